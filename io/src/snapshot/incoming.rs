@@ -4,6 +4,7 @@
 //! as soon as a sync of it fails: the lost data stays readable in the page cache, and later syncs
 //! do not report the error again.
 
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -34,6 +35,10 @@ pub struct IncomingFile {
     dir: PathBuf,
     path: PathBuf,
     file: File,
+    /// The length of the file when the transfer began.
+    resumed_bytes: u64,
+    /// The length and hash of each chunk that has replaced older content, by offset.
+    replaced: BTreeMap<u64, (u32, ChunkHash)>,
     unflushed: u64,
     flusher: Flusher,
 }
@@ -130,7 +135,17 @@ impl IncomingFile {
         let file_len = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
         files.ensure_space(log, &dir, layout.bytes.saturating_sub(file_len))?;
         let flusher = Flusher::start(&file, &dir).map_err(|error| io_fault(&path, &error))?;
-        let incoming = Self { files: files.clone(), log, dir, path, file, unflushed: 0, flusher };
+        let incoming = Self {
+            files: files.clone(),
+            log,
+            dir,
+            path,
+            file,
+            resumed_bytes: file_len,
+            replaced: BTreeMap::new(),
+            unflushed: 0,
+            flusher,
+        };
         let hashes = incoming.hash_existing_chunks(layout)?;
         Ok((incoming, hashes))
     }
@@ -183,10 +198,29 @@ impl IncomingFile {
         // only when the transfer is restarted.
         disk_space::check(&self.dir, u64::from(len))?;
         self.file.write_all_at(bytes, offset).map_err(|error| io_fault(&self.path, &error))?;
+        if offset < self.resumed_bytes {
+            self.replaced.insert(offset, (len, hash));
+        }
         self.unflushed += u64::from(len);
         if self.unflushed >= FLUSH_BYTES {
             self.unflushed = 0;
             self.flusher.flush();
+        }
+        Ok(())
+    }
+
+    /// Reads back the chunks that have replaced older content. If such a write is lost, the pages of
+    /// an earlier snapshot remain, and their checksums are valid.
+    fn check_replaced_chunks(&self) -> Result<(), Fault> {
+        let mut chunk = Vec::new();
+        for (offset, (len, hash)) in &self.replaced {
+            chunk.resize(*len as usize, 0);
+            let read = self.file.read_exact_at(&mut chunk, *offset);
+            read.map_err(|error| io_fault(&self.path, &error))?;
+            if blake3::hash(&chunk).as_bytes() != hash {
+                let path = self.path.display();
+                return Err(Fault::Io(format!("{path}: the write at byte {offset} was lost")));
+            }
         }
         Ok(())
     }
@@ -198,6 +232,7 @@ impl IncomingFile {
     /// [`Fault::Corrupt`] if the check fails; the file is then deleted. After other faults, its
     /// durable part is kept for resuming.
     pub fn finish(self, bytes: u64, at: Position, to: Generation) -> Result<(), Fault> {
+        self.check_replaced_chunks()?;
         let Self { files, log, dir, path, file, mut flusher, .. } = self;
         flusher.join()?;
         discard_on_error(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
@@ -222,6 +257,7 @@ impl IncomingFile {
     /// # Errors
     /// The file is invalid, or it cannot be read or written.
     pub fn finish_stage(self, bytes: u64, stage: StageId) -> Result<(), Fault> {
+        self.check_replaced_chunks()?;
         let Self { files, log, dir, path, file, mut flusher, .. } = self;
         flusher.join()?;
         discard_on_error(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;

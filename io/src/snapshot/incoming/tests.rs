@@ -1,4 +1,4 @@
-//! A partly received file is discarded after a failed sync, even though it is still readable.
+//! Failed syncs and lost writes of a file that is being received.
 
 use bytes::Bytes;
 use quorate_core::{Index, Term};
@@ -67,4 +67,29 @@ fn file_is_discarded_after_a_failed_sync() {
         let (_, known) = begin(&files, stage, &content);
         assert!(known.is_empty(), "{stage:?}");
     }
+}
+
+#[test]
+fn resumed_transfer_notices_a_chunk_that_has_kept_its_old_content() {
+    let (old, new) = (content(), content());
+    let dir = TempDir::new().unwrap();
+    let files = CopyFiles::new(dir.path());
+    let receive = |content: &[u8]| {
+        let (mut incoming, _) = begin(&files, None, content);
+        for (number, part) in (0_u64..).zip(content.chunks(4096)) {
+            let (hash, data) = (*blake3::hash(part).as_bytes(), Bytes::copy_from_slice(part));
+            incoming.write(number * 4096, 4096, hash, &ChunkData::Plain(data)).unwrap();
+        }
+        incoming
+    };
+    let finish = |incoming: IncomingFile| {
+        incoming.finish(new.len() as u64, Position::default(), Generation(2))
+    };
+    drop(receive(&old));
+    let incoming = receive(&new);
+    let offset = (0..old.len()).rfind(|at| old[*at] != new[*at]).unwrap() / 4096 * 4096;
+    incoming.file.write_all_at(&old[offset..offset + 4096], offset as u64).unwrap();
+    let result = finish(incoming);
+    assert!(matches!(&result, Err(Fault::Io(text)) if text.contains("was lost")), "{result:?}");
+    finish(receive(&new)).unwrap();
 }
