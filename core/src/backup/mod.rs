@@ -59,6 +59,8 @@ pub struct BackupSettings {
     pub retention: Duration,
     /// A segment ends with the entry that reaches this size.
     pub segment_bytes: usize,
+    /// How many bytes that are not in the store yet all logs of a node retain together.
+    pub backlog_bytes: u64,
     /// The time between two audits of a shard.
     pub audit_interval: Duration,
     /// How many of a node's audits per interval list the segments. The others only probe.
@@ -82,6 +84,7 @@ impl Default for BackupSettings {
             snapshot_interval: Duration::from_secs(6 * 3600),
             retention: Duration::from_secs(7 * 24 * 3600),
             segment_bytes: 8 << 20,
+            backlog_bytes: 4 << 30,
             audit_interval: Duration::from_secs(30),
             audit_listings: 30,
             audit_bytes: 8 << 20,

@@ -25,6 +25,42 @@ const NODE_RETAIN_BYTES: u64 = 4 << 30;
 /// so that a server that restarts or is a few entries behind needs no full sync.
 const TAIL_DIVISOR: u64 = 8;
 
+/// How many bytes that the continuous backup has not stored one log may retain.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct BacklogLimits {
+    /// The limit that keeps the node's logs within their common budget.
+    pub(crate) bytes_max: u64,
+    /// The limit when disk space is urgently needed.
+    pub(crate) urgent_bytes_max: u64,
+}
+
+impl Default for BacklogLimits {
+    fn default() -> Self {
+        Self { bytes_max: u64::MAX, urgent_bytes_max: u64::MAX }
+    }
+}
+
+impl BacklogLimits {
+    /// Divides `budget` bytes, and half of the disk's `reserve`, among logs with these backlogs.
+    pub(crate) fn new(mut backlogs: Vec<u64>, budget: u64, reserve: Option<u64>) -> Self {
+        backlogs.sort_unstable();
+        let urgent_bytes_max = reserve.map_or(u64::MAX, |it| max_min_share(&backlogs, it / 2));
+        Self { bytes_max: max_min_share(&backlogs, budget), urgent_bytes_max }
+    }
+}
+
+/// The highest limit with which the ascending `demands` fit in `budget`. What a small demand leaves
+/// of its share goes to the larger ones.
+fn max_min_share(demands: &[u64], mut budget: u64) -> u64 {
+    for (remaining, demand) in (2..=demands.len() as u64).rev().zip(demands) {
+        if *demand > budget / remaining {
+            return budget / remaining;
+        }
+        budget -= demand;
+    }
+    budget
+}
+
 /// An index up to which the log could be compacted.
 #[derive(Clone, Copy, Debug)]
 struct CompactionPoint {
@@ -232,7 +268,8 @@ impl LogRetention {
         let matched = members.filter(follows).filter_map(|node| raft.matched(node));
         let holds = self.holds.values().filter(|hold| hold.until > now);
         let peers = matched.chain(holds.map(|hold| hold.index));
-        let backup = self.backup_hold(env).and_then(|index| needed_after(index, share / 2));
+        let backlog_max = env.backlog.urgent_bytes_max;
+        let backup = self.backup_hold(env).and_then(|index| needed_after(index, backlog_max));
         let needed = peers.filter_map(|index| needed_after(index, reserve)).chain(backup);
         let cut = needed.fold(within(share / TAIL_DIVISOR), Index::min);
         // The copy's own limit is exact, and so need not be a compaction point.
@@ -241,12 +278,20 @@ impl LogRetention {
 
     /// Approximately the size of the entries that have not been applied.
     pub(super) fn unapplied_bytes(&self, raft: &Raft, copy: &LocalCopy) -> u64 {
-        let (applied, points) = (copy.applied(), &self.points);
-        if applied >= raft.last_index() {
+        self.bytes_after(raft, copy.applied())
+    }
+
+    /// Approximately the size of the entries that the continuous backup has not stored.
+    pub(super) fn backlog_bytes(&self, raft: &Raft) -> u64 {
+        self.bytes_after(raft, self.archived)
+    }
+
+    fn bytes_after(&self, raft: &Raft, index: Index) -> u64 {
+        if index >= raft.last_index() {
             return 0;
         }
-        let after = points.partition_point(|point| point.index <= applied);
-        let point = points.get(after.saturating_sub(1));
+        let after = self.points.partition_point(|point| point.index <= index);
+        let point = self.points.get(after.saturating_sub(1));
         point.map_or(0, |point| raft.appended_bytes() - point.bytes)
     }
 
@@ -293,18 +338,14 @@ impl LogRetention {
 
     /// The minimum number of bytes to retain, reduced when many shards share the disk.
     fn retain_bytes(&self, env: &Environment) -> u64 {
-        env.limits.retain_bytes.min(self.share_of_node_bytes(env))
-    }
-
-    fn share_of_node_bytes(&self, env: &Environment) -> u64 {
-        NODE_RETAIN_BYTES / env.policy.local_shard_count.max(1) as u64
+        env.limits.retain_bytes.min(NODE_RETAIN_BYTES / env.policy.local_shard_count.max(1) as u64)
     }
 
     /// The index up to which no entry is retained for the continuous backup. The size limit keeps
     /// an unreachable store from filling the disk; the backup then continues from a new snapshot.
     fn backup_compaction_limit(&self, raft: &Raft, env: &Environment) -> Option<Index> {
         let hold = self.backup_hold(env)?;
-        let bytes_max = env.limits.retain_bytes_max.min(self.share_of_node_bytes(env));
+        let bytes_max = env.limits.retain_bytes_max.min(env.backlog.bytes_max);
         let end = raft.appended_bytes();
         Some(hold.max(self.latest_point_before(end, bytes_max, |_| true)))
     }
@@ -332,4 +373,17 @@ impl LogRetention {
 
 fn fraction(total: u64, step: u64, steps: u64) -> u64 {
     u64::try_from(u128::from(total) * u128::from(step) / u128::from(steps)).unwrap_or(total)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backlogs_share_what_the_smaller_ones_leave() {
+        let limit = |backlogs: &[u64]| BacklogLimits::new(backlogs.to_vec(), 100, Some(40));
+        assert_eq!(limit(&[0, 70, 0, 0]), BacklogLimits { bytes_max: 100, urgent_bytes_max: 20 });
+        assert_eq!(limit(&[90, 10, 0]), BacklogLimits { bytes_max: 90, urgent_bytes_max: 10 });
+        assert_eq!(limit(&[90, 10, 60]), BacklogLimits { bytes_max: 45, urgent_bytes_max: 6 });
+    }
 }

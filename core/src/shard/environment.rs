@@ -1,6 +1,7 @@
 //! Read-only state of a shard's components: the node's inputs, and facts about the log.
 
 use super::api::{ShardLimits, ShardPolicy};
+use super::compaction::BacklogLimits;
 use super::disks::DiskSpace;
 use crate::backup::Stamp;
 use crate::configuration::QuorumRule;
@@ -18,6 +19,7 @@ pub(super) struct Environment {
     /// Its wall-clock time, which is the commit time of the entries that it proposes. `None` if
     /// this node does not back up.
     pub wall: Option<Stamp>,
+    pub backlog: BacklogLimits,
     pub limits: ShardLimits,
     pub policy: ShardPolicy,
     pub disks: DiskSpace,
@@ -30,7 +32,8 @@ pub(super) struct Environment {
 impl Environment {
     pub(super) fn new(limits: ShardLimits, now: Time) -> Self {
         let (policy, disks) = (ShardPolicy::default(), DiskSpace::default());
-        Self { now, wall: None, limits, policy, disks, sealed: false, role_since: now }
+        let backlog = BacklogLimits::default();
+        Self { now, wall: None, backlog, limits, policy, disks, sealed: false, role_since: now }
     }
 
     /// A new leader does not know its followers' progress yet.

@@ -73,6 +73,7 @@ use crate::storage::{CopyTrust, StorageOp};
 use crate::time::Time;
 use api::WriteOutcome;
 use batch::{WriteBatch, WriteLock};
+pub(crate) use compaction::BacklogLimits;
 use compaction::LogRetention;
 use copy::{ApplyGroup, ApplyStep, CopyContext, PendingEngineCall};
 use environment::{Environment, not_owner};
@@ -987,6 +988,16 @@ impl Shard {
     /// Sets the wall-clock time of the current input, or `None` if this node does not back up.
     pub(crate) fn set_wall_clock(&mut self, wall: Option<Stamp>) {
         self.env.wall = wall;
+    }
+
+    /// Sets this log's part of what the node retains for the backup.
+    pub(crate) fn set_backlog_limits(&mut self, limits: BacklogLimits) {
+        self.env.backlog = limits;
+    }
+
+    /// Approximately the size of the entries that the backup has not stored.
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        self.retention.backlog_bytes(&self.raft)
     }
 
     /// Retains the entries after `archived`, up to a size limit. Followers do so too, because any

@@ -81,7 +81,7 @@ impl BackupPlan {
             period_ms: rng.between(500, 20_000),
             ahead_seconds: [(); 3].map(|()| rng.pick(&[0, 0, 60, -60, 8 * 86_400, -8 * 86_400])),
         };
-        let plan = Self {
+        let mut plan = Self {
             settings,
             latency_max_ms: rng.pick(&[2, 50, 500]),
             fail_ppm: zero_or_up_to(&mut rng, 300_000),
@@ -91,6 +91,8 @@ impl BackupPlan {
             write_only_host: rng.one_in(8).then(|| rng.index(hosts)),
             wrong_clock: rng.one_in(2).then_some(wrong_clock),
         };
-        rng.one_in(3).then_some(plan)
+        let is_enabled = rng.one_in(3);
+        plan.settings.backlog_bytes = rng.pick(&[3_000, 30_000, settings.backlog_bytes]);
+        is_enabled.then_some(plan)
     }
 }

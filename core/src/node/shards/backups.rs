@@ -202,6 +202,7 @@ impl Backups {
             self.follow_ownership(cx, settings);
             self.drive_audits(cx, settings);
             self.update_reports(cx, settings, wall);
+            cx.shards.share_backlog_budget(cx.view.id(), settings.backlog_bytes);
             self.store_watermarks(cx, settings);
             self.drive_manifests(cx, settings, wall);
         }

@@ -23,7 +23,7 @@ use crate::node::persist::{AfterPersist, LogBatch};
 use crate::node::sync::restore;
 use crate::node::{Event, Node, NodeLimits, Output, StopReason};
 use crate::raft::{Body, Entry, Message, Raft};
-use crate::shard::Shard;
+use crate::shard::{BacklogLimits, Shard};
 use crate::space::{Disks, SpaceLevel};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
@@ -56,6 +56,8 @@ pub(crate) struct ShardRegistry {
     pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
     /// The wall-clock time of the current input, if this node backs up its shards.
     pub(crate) wall: Option<Stamp>,
+    /// What each log may retain for the backup, which it learns when it is touched.
+    backlog: BacklogLimits,
     /// The disks of this node and its peers, which each shard gets when it is touched.
     pub(crate) disks: Arc<Disks>,
     /// The time of the current input.
@@ -87,6 +89,7 @@ impl ShardRegistry {
     pub(crate) fn touch(&mut self, log: LogId) -> Option<&mut Shard> {
         let shard = self.all.get_mut(&log)?;
         shard.set_wall_clock(self.wall);
+        shard.set_backlog_limits(self.backlog);
         shard.set_disks(&self.disks);
         if shard.is_idle() {
             shard.wake(self.now, self.idle.remove(log));
@@ -98,6 +101,21 @@ impl ShardRegistry {
             self.touches += 1;
         }
         Some(shard)
+    }
+
+    /// Divides `budget` bytes among the logs of the node `me` that the backup has yet to store, and
+    /// lets those that exceed their part compact.
+    pub(super) fn share_backlog_budget(&mut self, me: NodeId, budget: u64) {
+        let backlogs = self.all.values().map(|shard| shard.backlog_bytes());
+        let backlogs = backlogs.filter(|bytes| *bytes > 0).collect();
+        let reserve = self.disks.get(&me).map(|disk| disk.space.reserve());
+        self.backlog = BacklogLimits::new(backlogs, budget, reserve);
+        let now = self.now;
+        for log in self.matching(|shard| shard.backlog_bytes() > self.backlog.bytes_max) {
+            if let Some(shard) = self.touch(log) {
+                shard.tick(now);
+            }
+        }
     }
 
     pub(super) fn clear_timer(&mut self, log: LogId) {

@@ -14,6 +14,9 @@ use crate::time::{Time, WallTime};
 #[derive(Default)]
 pub(super) struct TestStore {
     unreachable: bool,
+    /// The timeline, if there are several. Each of the others has a store in `others`.
+    only: Option<LogId>,
+    others: BTreeMap<LogId, Self>,
     snapshots: BTreeMap<SnapshotName, Vec<u8>>,
     segments: BTreeMap<SegmentName, Segment>,
     watermarks: BTreeMap<NodeId, Vec<Watermark>>,
@@ -50,6 +53,14 @@ impl TestStore {
         match call.op {
             _ if self.unreachable => {
                 return BackupResult { id: call.id, outcome: Err("unreachable".to_owned()) };
+            }
+            BackupOp::List(ref timeline)
+            | BackupOp::PutSegment(ref timeline, _)
+            | BackupOp::PutSnapshot(ref timeline, ..)
+            | BackupOp::Audit(ref timeline, _)
+                if self.only.is_some_and(|log| log != timeline.log) =>
+            {
+                return self.others.entry(timeline.log).or_default().execute(machine, call);
             }
             BackupOp::List(_) => output = BackupOutput::Listed(self.catalog()),
             BackupOp::PutSegment(_, segment) => _ = self.segments.insert(segment.name(), segment),
@@ -196,6 +207,49 @@ fn unreachable_store_holds_a_bounded_log_and_then_gets_a_new_snapshot() {
     world.run(SECOND * 2);
     assert_eq!(world.store.catalog().ranges().len(), 2);
     assert_eq!(world.store.keys_at(world.now).0, rows(0..101));
+}
+
+/// One server with eight idle databases beside `demo`, whose store has become unreachable. Returns
+/// the bytes that 50 rows add to a log; the server retains three times as much for the backup.
+fn outage_beside_idle_databases() -> (World, LogId, u64) {
+    let (mut world, log) = backed_up(1, |machine| {
+        machine.keep_short_log().retain_bytes_max = 1 << 30;
+    });
+    let before = world.shard(0, log).log().appended_bytes();
+    insert_keys(&mut world, 0, 0..50);
+    let bytes = world.shard(0, log).log().appended_bytes() - before;
+    world.store.only = Some(log);
+    for number in 0..8 {
+        assert_matches!(world.call(0, SECOND, create(&format!("d{number}"))), Reply::Done { .. });
+    }
+    world[0].config.backup.as_mut().unwrap().backlog_bytes = bytes * 3;
+    world.restart(0);
+    world.run(SECOND * 5);
+    world.store.unreachable = true;
+    (world, log, bytes)
+}
+
+#[test]
+fn idle_databases_leave_the_whole_backlog_to_one_that_is_written() {
+    let (mut world, log, _) = outage_beside_idle_databases();
+    let archived = world.shard(0, log).log().commit();
+    insert_keys(&mut world, 0, 50..150);
+    world.run(SECOND * 10);
+    assert!(world.shard(0, log).log().snapshot().index <= archived);
+    assert!(!has_condition(&world, 0, "backup_interrupted"));
+}
+
+#[test]
+fn idle_log_gives_way_when_the_backlogs_together_exceed_the_budget() {
+    let (mut world, log, bytes) = outage_beside_idle_databases();
+    insert_keys(&mut world, 0, 50..175);
+    world.run(SECOND * 10);
+    fill(&mut world, 0, "other", 0..50);
+    world.run(SECOND * 10);
+    let backlog = |log| world.shard(0, log).backlog_bytes();
+    let (first, second) = (backlog(log), backlog(super::log(&world, 0, "other")));
+    assert!(second > bytes / 2 && first + second <= bytes * 3, "{first} + {second} of {bytes}");
+    assert!(has_condition(&world, 0, "backup_interrupted"));
 }
 
 #[test]
