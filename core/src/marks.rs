@@ -180,6 +180,8 @@ marks! {
     BackupLossFound = "backup-loss-found",
     /// A peer cannot read objects that the owner can.
     BackupUnreadableByPeer = "backup-unreadable-by-peer",
+    /// The store leaves a request unanswered for so long that the backup counts as failing.
+    BackupStoreHangs = "backup-store-hangs",
     /// A server's wall clock leaves its monotonic clock.
     WallClockJumped = "wall-clock-jumped",
     /// A server goes by the clocks of its peers instead of its own.

@@ -36,6 +36,8 @@ counts! {
     BackupSegments = "backup-segments",
     /// A request to the backup store failed.
     BackupFailures = "backup-failures",
+    /// A request to the backup store waited for the end of an outage.
+    BackupHangs = "backup-hangs",
     /// At the end of the run, a backup had a gap between two restorable ranges.
     BackupGaps = "backup-gaps",
     /// The backup store deleted or damaged objects.

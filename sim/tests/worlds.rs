@@ -387,6 +387,17 @@ fn backup_has_no_gap_despite_crashes_and_a_failing_store() {
 }
 
 #[test]
+fn store_that_hangs_is_reported_and_leaves_no_gap() {
+    let store_patience = std::time::Duration::from_secs(1);
+    let settings = BackupSettings { store_patience, ..BackupSettings::default() };
+    let backup = BackupPlan { outage_ms: 5_000, hangs: true, ..BackupPlan::reliable(settings) };
+    let plan = Plan { backup: Some(backup), ..scripted(0, Vec::new()) };
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean(), "{:?}", report.violation);
+    assert!(report.counts["backup-hangs"] > 0 && report.counts["backup-gaps"] == 0);
+}
+
+#[test]
 fn backup_survives_a_lossy_store_and_a_clock_that_jumps() {
     let second = std::time::Duration::from_secs(1);
     let settings = BackupSettings {

@@ -61,6 +61,9 @@ pub struct BackupSettings {
     pub segment_bytes: usize,
     /// How many bytes that are not in the store yet all logs of a node retain together.
     pub backlog_bytes: u64,
+    /// The backup counts as failing once the store has left a request unanswered for this long.
+    /// Snapshots, their pruning and audits are exempt, because their size has no limit.
+    pub store_patience: Duration,
     /// The time between two audits of a shard.
     pub audit_interval: Duration,
     /// How many of a node's audits per interval list the segments. The others only probe.
@@ -85,6 +88,7 @@ impl Default for BackupSettings {
             retention: Duration::from_secs(7 * 24 * 3600),
             segment_bytes: 8 << 20,
             backlog_bytes: 4 << 30,
+            store_patience: Duration::from_secs(20),
             audit_interval: Duration::from_secs(30),
             audit_listings: 30,
             audit_bytes: 8 << 20,

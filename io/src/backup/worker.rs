@@ -34,6 +34,9 @@ const PART_BYTES: usize = 8 << 20;
 const PARTS_MAX: u64 = 9_000;
 /// How often a snapshot that waits for the store checks the copy's WAL and for a shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a snapshot waits for one request. A directory has no time limit of its own, and the core
+/// cannot tell a snapshot that hangs from a large one.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a shutdown waits for the last uploads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between log lines about failures.
@@ -291,13 +294,15 @@ impl SnapshotUpload<'_> {
         &mut self,
         request: impl Future<Output = Result<T, impl Into<BackupError>>>,
     ) -> Result<T, BackupError> {
-        let mut request = pin!(request);
-        loop {
+        let (mut request, started) = (pin!(request), Instant::now());
+        while started.elapsed() < REQUEST_TIMEOUT {
             match Handle::current().block_on(timeout(POLL_INTERVAL, &mut request)) {
                 Ok(result) => return result.map_err(Into::into),
                 Err(_) => self.maintain()?,
             }
         }
+        let seconds = REQUEST_TIMEOUT.as_secs();
+        Err(BackupError::Store(format!("no answer to the upload of a snapshot within {seconds} s")))
     }
 
     fn maintain(&mut self) -> Result<(), BackupError> {

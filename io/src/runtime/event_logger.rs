@@ -114,6 +114,9 @@ impl EventLogger {
                 database, shard, %loss,
                 "the backup store has lost data; uploading it again. Earlier points may be gone"
             ),
+            Event::BackupStoreHangs { seconds } => {
+                warn!(seconds, "the backup store does not answer; waiting for it");
+            }
             Event::Paused { ms } => warn!(
                 ms,
                 "process was paused (suspended, stopped or starved of CPU); discounting the pause \

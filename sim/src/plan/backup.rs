@@ -18,6 +18,8 @@ pub struct BackupPlan {
     pub fail_ppm: u32,
     /// The store is unreachable for every third period of this many milliseconds; 0 for never.
     pub outage_ms: u64,
+    /// Whether requests during an outage wait for its end instead of failing.
+    pub hangs: bool,
     /// The probability that a request finds objects deleted or damaged, in parts per million.
     pub loss_ppm: u32,
     /// A host that has a store of its own until the faults end.
@@ -48,6 +50,7 @@ impl BackupPlan {
             latency_max_ms: 2,
             fail_ppm: 0,
             outage_ms: 0,
+            hangs: false,
             loss_ppm: 0,
             separate_host: None,
             write_only_host: None,
@@ -86,6 +89,7 @@ impl BackupPlan {
             latency_max_ms: rng.pick(&[2, 50, 500]),
             fail_ppm: zero_or_up_to(&mut rng, 300_000),
             outage_ms: u64::from(zero_or_up_to(&mut rng, 8_000)),
+            hangs: false,
             loss_ppm: rng.pick(&[0, 10_000, 50_000]),
             separate_host: rng.one_in(5).then(|| rng.index(hosts)),
             write_only_host: rng.one_in(8).then(|| rng.index(hosts)),
@@ -93,6 +97,9 @@ impl BackupPlan {
         };
         let is_enabled = rng.one_in(3);
         plan.settings.backlog_bytes = rng.pick(&[3_000, 30_000, settings.backlog_bytes]);
+        if rng.one_in(3) {
+            (plan.hangs, plan.settings.store_patience) = (true, Duration::from_millis(1_500));
+        }
         is_enabled.then_some(plan)
     }
 }

@@ -1,8 +1,9 @@
-//! The simulated object store for continuous backup. Requests are delayed and reordered, fail, and
+//! The simulated object store for continuous backup. Requests are reordered, hang or fail, and
 //! can take effect after their failure was reported or their process has died. Objects vanish
 //! or are damaged, and one host may see another store or be unable to read.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,18 @@ const UNREPORTED_MARGIN: Duration = Duration::from_secs(12);
 /// A backup that is further behind does not count as healthy.
 const LAG_MAX: Duration = Duration::from_secs(3);
 
+/// How much later than its patience ends a node may report a store that hangs.
+const HANG_MARGIN: Duration = Duration::from_secs(2);
+
+/// An upload that waits for the end of an outage.
+#[derive(Debug)]
+struct HangingUpload {
+    process: ProcessId,
+    log: LogId,
+    /// The simulated times between which it hangs.
+    period: Range<u64>,
+}
+
 /// The store that all hosts share.
 #[derive(Debug)]
 pub(super) struct BackupStore {
@@ -39,6 +52,7 @@ pub(super) struct BackupStore {
     targets: BTreeMap<ShardKey, Index>,
     /// Since when each owner has reported a healthy backup that cannot be restored.
     unreported: BTreeMap<(ShardKey, Term), u64>,
+    hanging: Vec<HangingUpload>,
     pub(super) wrong_clock: WrongClockState,
     rng: SimRng,
 }
@@ -57,7 +71,7 @@ impl BackupStore {
     pub(super) fn new(seed: u64) -> Self {
         let rng = SimRng::new(seed ^ 0x5707e, RngStream::Backup);
         let (timelines, manifests, targets, unreported, wrong_clock) = Default::default();
-        Self { timelines, manifests, targets, unreported, wrong_clock, rng }
+        Self { timelines, manifests, targets, unreported, hanging: Vec::new(), wrong_clock, rng }
     }
 }
 
@@ -124,8 +138,18 @@ impl World {
             snapshot = Some((name, (time, copy)));
         }
         let outage = (self.now / MS).checked_div(plan.outage_ms).is_some_and(|n| n % 3 == 2);
-        let fails = self.fault_free.is_none() && (outage || self.store.rng.chance(plan.fail_ppm));
+        let hangs = outage && plan.hangs && self.fault_free.is_none();
+        let fails =
+            self.fault_free.is_none() && !hangs && (outage || self.store.rng.chance(plan.fail_ppm));
         let mut delay = self.draw_store_latency();
+        if hangs {
+            let period = self.now..(self.now + 1).next_multiple_of(plan.outage_ms * MS);
+            delay += period.end - period.start;
+            self.counts.add(Count::BackupHangs);
+            if let BackupOp::List(timeline) | BackupOp::PutSegment(timeline, _) = &call.op {
+                self.store.hanging.push(HangingUpload { process, log: timeline.log, period });
+            }
+        }
         if fails {
             self.counts.add(Count::BackupFailures);
             self.reply_from_store(process, id, Err("the request timed out".into()));
@@ -308,10 +332,36 @@ impl World {
         lagging
     }
 
+    /// Reports `hanging-store-reported-healthy` if an owner reports no error although one of its
+    /// uploads has outlasted its patience.
+    fn check_hanging_uploads(&mut self, patience: Duration) -> CheckResult {
+        self.store.hanging.retain(|upload| self.now < upload.period.end);
+        for HangingUpload { process, log, period } in &self.store.hanging {
+            let (index, host) = (process.host, &self.hosts[process.host]);
+            let waited = Duration::from_nanos(self.now - period.start.max(host.resumed_at));
+            if waited <= patience + HANG_MARGIN
+                || host.paused
+                || self.process_of(index) != *process
+                || self.disturbs_monotonic_clock(|disturbed| disturbed == index)
+            {
+                continue;
+            }
+            let Some(node) = &host.node else { continue };
+            let term = node.shard(*log).filter(|shard| shard.is_owner()).map(|it| it.log().term());
+            let report = node.backup_report(*log).filter(|report| Some(report.term) == term);
+            let is_reported = report.is_none_or(|report| report.error.is_some());
+            ensure(is_reported, "hanging-store-reported-healthy", || {
+                format!("an upload of {log:?} has hung for {waited:?}; host {index} has {report:?}")
+            })?;
+        }
+        Ok(())
+    }
+
     /// Reports `lost-backup-reported-healthy` if an owner has called a backup healthy for longer
     /// than its audits take, although what it claims to have stored cannot be restored.
     pub(super) fn check_backup_reports(&mut self) -> CheckResult {
         let Some(plan) = self.plan.backup else { return Ok(()) };
+        self.check_hanging_uploads(plan.settings.store_patience)?;
         let limit = plan.settings.audit_interval * UNREPORTED_INTERVALS + UNREPORTED_MARGIN;
         let earlier = std::mem::take(&mut self.store.unreported);
         for (index, host) in self.hosts.iter().enumerate().filter(|(_, host)| !host.paused) {

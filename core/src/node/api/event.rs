@@ -166,6 +166,11 @@ pub enum Event {
         /// The first object that a restore would miss.
         loss: Loss,
     },
+    /// The backup store has stopped answering this node's requests.
+    BackupStoreHangs {
+        /// How long the oldest request has waited at least.
+        seconds: u64,
+    },
     /// The node detected that its process was paused.
     Paused {
         /// The length of the pause in milliseconds.

@@ -2,11 +2,13 @@
 //! their state with the other servers. See [`crate::backup`].
 
 mod audits;
+mod calls;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use self::audits::Audits;
+use self::calls::{Caller, Calls, Overdue};
 use self::requests::SnapshotRequest;
 use crate::backup::{
     AgreedClock, Archiver, Attempts, BackupCall, BackupMessage, BackupOp, BackupOutput,
@@ -14,8 +16,9 @@ use crate::backup::{
     Stamp, Timeline, UploadStep, WrongClock,
 };
 use crate::ids::{Index, LinkId, LogId, NodeId, Term};
-use crate::node::Output;
+use crate::marks::sometimes;
 use crate::node::context::{Context, View};
+use crate::node::{Event, Output};
 use crate::time::{Time, WallTime};
 use crate::wire::{LOGS_MAX, Packet};
 
@@ -23,17 +26,8 @@ use crate::wire::{LOGS_MAX, Packet};
 const TICKS_PER_INTERVAL: u32 = 5;
 /// Watermarks are stored once per this many intervals.
 const INTERVALS_PER_WATERMARK: u32 = 5;
-
-/// The issuer of a call in flight.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Caller {
-    Upload(LogId, Term),
-    Maintenance(LogId, Term),
-    Watermarks,
-    Manifests(Term),
-    /// The audit with this ID, of the owner behind the link or of this node.
-    Audit(Option<LinkId>, u64),
-}
+/// A server counts as backing up until it has omitted this many requests for the wall clock.
+const READINGS_MISSED_MAX: u32 = 10;
 
 /// Shards that wait for a slot, in order of arrival and without duplicates.
 #[derive(Default, Debug)]
@@ -60,8 +54,8 @@ pub(crate) struct Backups {
     archivers: BTreeMap<LogId, Archiver>,
     /// The latest report about each shard in the configuration.
     reports: BTreeMap<LogId, BackupReport>,
-    calls: BTreeMap<u64, Caller>,
-    last_call: u64,
+    calls: Calls,
+    overdue: Overdue,
     /// Shards whose next segment is being read from disk. Each occupies an upload slot.
     reading: BTreeSet<LogId>,
     uploads: WaitQueue,
@@ -78,6 +72,8 @@ pub(crate) struct Backups {
     /// The driver's wall clock for the next input.
     wall: Option<WallTime>,
     clock: AgreedClock,
+    /// When a server last showed that it backs up, by asking for the wall clock.
+    last_asked: Option<Time>,
     next_reading: Option<Time>,
 }
 
@@ -88,6 +84,10 @@ fn send(cx: &mut Context, link: LinkId, message: BackupMessage) {
     {
         cx.send_packet(link, &Packet::Backups { cluster, message });
     }
+}
+
+fn unanswered(settings: BackupSettings) -> String {
+    format!("the store has not answered for more than {} s", settings.store_patience.as_secs())
 }
 
 impl Backups {
@@ -141,6 +141,9 @@ impl Backups {
     ) {
         match message {
             BackupMessage::ReadClock { sent } => {
+                if cx.is_server(peer) {
+                    self.last_asked = Some(cx.now);
+                }
                 if let Some((_, wall)) = self.clock.raw() {
                     send(cx, link, BackupMessage::Clock { sent, wall });
                 }
@@ -162,6 +165,12 @@ impl Backups {
 
     pub(crate) fn report(&self, log: LogId) -> Option<&BackupReport> {
         self.reports.get(&log)
+    }
+
+    /// Whether another server backs up, even if it owns no shard.
+    pub(crate) fn has_peer_that_backs_up(&self, now: Time) -> bool {
+        let is_recent = |asked| now.since(asked) < READING_INTERVAL * READINGS_MISSED_MAX;
+        !self.reports.is_empty() || self.last_asked.is_some_and(is_recent)
     }
 
     /// The wall clocks that differ from the time that this node goes by.
@@ -190,6 +199,7 @@ impl Backups {
         let (Some(settings), Some(wall)) = (cx.config.backup, cx.shards.wall) else { return };
         if self.next_reading.is_none_or(|at| at <= cx.now) {
             self.read_clocks(cx);
+            self.find_overdue_calls(cx, settings);
             self.drive_manifests(cx, settings, wall);
         }
         if cx.shards.all.is_empty() {
@@ -201,6 +211,7 @@ impl Backups {
             self.next_tick = Some(cx.now.after_multiple(interval / TICKS_PER_INTERVAL));
             self.follow_ownership(cx, settings);
             self.drive_audits(cx, settings);
+            self.find_overdue_calls(cx, settings);
             self.update_reports(cx, settings, wall);
             cx.shards.share_backlog_budget(cx.view.id(), settings.backlog_bytes);
             self.store_watermarks(cx, settings);
@@ -208,6 +219,24 @@ impl Backups {
         }
         self.start_uploads(cx, wall.time);
         self.start_maintenance(cx, wall);
+    }
+
+    fn find_overdue_calls(&mut self, cx: &mut Context, settings: BackupSettings) {
+        let (patience, slots) = (settings.store_patience, cx.config.node_limits.backup_uploads_max);
+        let overdue = self.calls.overdue(cx.now, patience, slots);
+        if self.overdue.is_empty() && !overdue.is_empty() {
+            sometimes!(BackupStoreHangs);
+            self.errors += 1;
+            cx.emit(Event::BackupStoreHangs { seconds: patience.as_secs() });
+        }
+        self.overdue = overdue;
+    }
+
+    /// Why this coordinator cannot store the manifest, unless the report of a shard says so.
+    pub(crate) fn unreported_manifest_error(&self, view: &View) -> Option<String> {
+        let archiver = self.manifests.as_ref().filter(|_| self.archivers.is_empty())?;
+        let settings = view.config.backup.filter(|_| self.overdue.affects_manifests());
+        settings.map(unanswered).or_else(|| archiver.error().cloned())
     }
 
     fn drive_manifests(&mut self, cx: &mut Context, settings: BackupSettings, wall: Stamp) {
@@ -294,7 +323,8 @@ impl Backups {
                 archiver.update_report(now, wall.time, report);
                 let manifest_error = self.manifests.as_ref().and_then(ManifestArchiver::error);
                 let shared_error = self.watermarks.error().or(manifest_error);
-                report.error = report.error.take().or_else(|| shared_error.cloned());
+                let hang = self.overdue.affects(*log).then(|| unanswered(settings));
+                report.error = hang.or(report.error.take()).or_else(|| shared_error.cloned());
                 advanced.extend(shard.set_archived(report.archived).then_some(*log));
                 outgoing.extend(is_due.then(|| (*log, report.clone())));
             }
@@ -344,13 +374,9 @@ impl Backups {
         }
     }
 
-    fn count_calls(&self, filter: impl Fn(&Caller) -> bool) -> usize {
-        self.calls.values().filter(|caller| filter(caller)).count()
-    }
-
     fn start_uploads(&mut self, cx: &mut Context, wall: WallTime) {
         let now = cx.now;
-        while self.reading.len() + self.count_calls(|caller| matches!(caller, Caller::Upload(..)))
+        while self.reading.len() + self.calls.count(|caller| matches!(caller, Caller::Upload(..)))
             < cx.config.node_limits.backup_uploads_max
             && let Some(log) = self.uploads.pop()
         {
@@ -369,7 +395,7 @@ impl Backups {
 
     fn start_maintenance(&mut self, cx: &mut Context, wall: Stamp) {
         let now = cx.now;
-        while self.count_calls(|caller| matches!(caller, Caller::Maintenance(..)))
+        while self.calls.count(|caller| matches!(caller, Caller::Maintenance(..)))
             < cx.config.node_limits.backup_maintenance_max
             && let Some(log) = self.maintenance.pop()
         {
@@ -384,9 +410,8 @@ impl Backups {
     }
 
     fn call(&mut self, cx: &mut Context, caller: Caller, op: BackupOp) {
-        self.last_call += 1;
-        self.calls.insert(self.last_call, caller);
-        cx.out.push_back(Output::Backup(BackupCall { id: self.last_call, op }));
+        let id = self.calls.begin(cx.now, caller);
+        cx.out.push_back(Output::Backup(BackupCall { id, op }));
     }
 
     /// Advances the next tick to `now` if the open copy of `log` has just applied the restore entry
@@ -412,7 +437,7 @@ impl Backups {
         cx: &mut Context,
         BackupResult { id, mut outcome }: BackupResult,
     ) {
-        let (Some(caller), Some(settings)) = (self.calls.remove(&id), cx.config.backup) else {
+        let (Some(caller), Some(settings)) = (self.calls.end(id), cx.config.backup) else {
             return;
         };
         if let (Caller::Maintenance(log, _), Ok(BackupOutput::CorruptCopy(live, fault))) =

@@ -176,6 +176,9 @@ causes! {
     /// Shard: its backup reports `error`.
     BackupFailing { error: String }
         => Kind::new(Warning, "backup_failing", "BACKUP FAILING").unshared();
+    /// Server: it is the coordinator, owns no shard, and cannot store a manifest because of `error`.
+    BackupManifestFailing { error: String }
+        => Kind::new(Warning, "backup_manifest_failing", "BACKUP FAILING");
     /// Shard: its log was compacted before the backup had stored it.
     BackupInterrupted
         => Kind::new(Warning, "backup_interrupted", "BACKUP GAP").unshared();

@@ -27,9 +27,11 @@ impl Inspector<'_> {
         self.check_membership(&mut own);
         self.check_discovery(&mut own);
         own.extend(self.disk_shortage());
-        if self.config.backup.is_none() && self.backups.reports().next().is_some() {
+        if self.config.backup.is_none() && self.backups.has_peer_that_backs_up(self.now) {
             own.push(Cause::BackupOff);
         }
+        let manifest_error = self.backups.unreported_manifest_error(self);
+        own.extend(manifest_error.map(|error| Cause::BackupManifestFailing { error }));
         let subject = || Subject::Server(self.server_name());
         found.extend(own.into_iter().map(|cause| Condition { subject: subject(), cause }));
         self.check_cluster(found);

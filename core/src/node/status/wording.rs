@@ -318,6 +318,10 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
              the owner keeps trying"
                 .to_owned(),
         ),
+        Cause::BackupManifestFailing { error } => (
+            format!("{subject} cannot back up the list of databases and the users: {error}"),
+            format!("Check the backup store, and the access of {subject} to it; it keeps trying"),
+        ),
         Cause::BackupInterrupted => (
             format!(
                 "the log of {subject} was compacted before the backup had stored it, so no later \
@@ -366,7 +370,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::BackupOff => (
             format!(
                 "other servers back up continuously, but shards are not backed up while {subject} \
-                 owns them"
+                 owns them, nor are the list of databases and the users while it is the coordinator"
             ),
             format!("Start {subject} with the same --backup-to"),
         ),

@@ -14,6 +14,8 @@ use crate::time::{Time, WallTime};
 #[derive(Default)]
 pub(super) struct TestStore {
     unreachable: bool,
+    /// Earlier calls are executed only then.
+    pub(super) hangs_until: Time,
     /// The timeline, if there are several. Each of the others has a store in `others`.
     only: Option<LogId>,
     others: BTreeMap<LogId, Self>,
@@ -207,6 +209,42 @@ fn unreachable_store_holds_a_bounded_log_and_then_gets_a_new_snapshot() {
     world.run(SECOND * 2);
     assert_eq!(world.store.catalog().ranges().len(), 2);
     assert_eq!(world.store.keys_at(world.now).0, rows(0..101));
+}
+
+#[test]
+fn store_that_hangs_is_reported_until_it_answers() {
+    reaches!(BackupStoreHangs);
+    for keys in [0..0, 0..3] {
+        let (mut world, _) = backed_up(3, |_| {});
+        world.store.hangs_until = world.now + SECOND * 40;
+        insert_keys(&mut world, 0, keys.clone());
+        world.run(SECOND * 15);
+        assert!(!has_condition(&world, 0, "backup_failing"), "a slow store is not failing");
+        world.run(SECOND * 15);
+        assert!((0..3).all(|at| has_condition(&world, at, "backup_failing")));
+        world.run(SECOND * 15);
+        assert_eq!(world.status(0).conditions, []);
+        assert_eq!(world.store.keys_at(world.now).0, rows(keys));
+    }
+}
+
+#[test]
+fn coordinator_without_shards_reports_a_manifest_that_it_cannot_store() {
+    let (mut world, _) = backed_up(3, |_| {});
+    world.store.unreachable = true;
+    assert_dropped(&mut world, 0, "demo");
+    world.run(SECOND * 5);
+    assert!((0..3).all(|at| has_condition(&world, at, "backup_manifest_failing")));
+    world.store.unreachable = false;
+    world.wait(SECOND * 30, |world| world.status(0).conditions.is_empty());
+}
+
+#[test]
+fn server_without_a_backup_is_named_before_any_shard_is_reported() {
+    let mut world = machines(2, &Defaults::default());
+    world[0].config.backup = Some(BackupSettings::default());
+    start_members(&mut world, &[0, 1], &[0, 1]);
+    world.wait(SECOND * 5, |world| has_condition(world, 0, "backup_off"));
 }
 
 /// One server with eight idle databases beside `demo`, whose store has become unreachable. Returns

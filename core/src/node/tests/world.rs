@@ -717,6 +717,9 @@ impl World {
                 self.schedule(at, number, WorldEvent::Copy(log, call));
             }
             Output::Spool { id, .. } => self.post(number, WorldEvent::Spool(id)),
+            Output::Backup(call) if self.now < self.store.hangs_until => {
+                self.schedule(self.store.hangs_until, number, WorldEvent::Backup(call));
+            }
             // A segment arrives even if the process stops next.
             Output::Backup(call) if TestStore::is_segment(&call) => {
                 self.store.execute(&self.machines[number], call.clone());

@@ -92,7 +92,7 @@ impl Backups {
         let Some((cluster, shard)) = known.filter(|_| cx.config.backup.is_some()) else {
             return self.answer_audit(cx, link, id, None);
         };
-        let running = self.count_calls(|caller| matches!(caller, Caller::Audit(..)));
+        let running = self.calls.count(|caller| matches!(caller, Caller::Audit(..)));
         if running >= cx.config.node_limits.backup_audits_max {
             // A burst of audits says nothing about the store, so the owner asks again later.
             let hangs = cx.now.since(self.audits.last_call) > TIMEOUT_MIN;
