@@ -182,6 +182,8 @@ marks! {
     BackupUnreadableByPeer = "backup-unreadable-by-peer",
     /// The store leaves a request unanswered for so long that the backup counts as failing.
     BackupStoreHangs = "backup-store-hangs",
+    /// The keys of the backup have changed, so a shard needs a new snapshot.
+    BackupRekeyed = "backup-rekeyed",
     /// A server's wall clock leaves its monotonic clock.
     WallClockJumped = "wall-clock-jumped",
     /// A server goes by the clocks of its peers instead of its own.

@@ -386,6 +386,23 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
+  /admin/backup-recipients:
+    post:
+      summary: Set the public keys to which the continuous backup is encrypted
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [recipients]
+              properties:
+                recipients: { type: array, maxItems: 16, items: { type: string }, description: "Public keys of age, which replace the current ones. Empty for no encryption." }
+            example: { recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p] }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
   /admin/restoration:
     post:
       summary: Begin or finish the restore of a whole cluster
@@ -856,6 +873,7 @@ components:
             joint: { type: boolean }
         preferred_tie_breakers: { $ref: "#/components/schemas/Strings" }
         restoring: { type: boolean, description: Whether `quorate restore-cluster` has yet to finish. }
+        backup_recipients: { $ref: "#/components/schemas/Strings" }
         conditions: { type: array, description: "Everything that is wrong, most urgent first.", items: { $ref: "#/components/schemas/Condition" } }
         no_quorum: { type: [object, "null"], description: "Set while the quorum is lost; `missing` names the voters." }
         split_with: { $ref: "#/components/schemas/Strings" }

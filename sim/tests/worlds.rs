@@ -2,7 +2,7 @@
 
 use quorate_core::backup::BackupSettings;
 use quorate_sim::plan::{
-    Action, BackupPlan, CrashPoint, DatabaseRequest, Plan, RestoreSource, ScheduledAction,
+    Action, BackupPlan, CrashPoint, DatabaseRequest, KeyPlan, Plan, RestoreSource, ScheduledAction,
     SwapStep, WrongClockPlan,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
@@ -395,6 +395,23 @@ fn store_that_hangs_is_reported_and_leaves_no_gap() {
     let (report, _) = run_plan(plan, Options::default());
     assert!(report.is_clean(), "{:?}", report.violation);
     assert!(report.counts["backup-hangs"] > 0 && report.counts["backup-gaps"] == 0);
+}
+
+#[test]
+fn backup_follows_the_keys_of_the_cluster_whichever_host_differs() {
+    for (host, keys) in [(0, ""), (1, "x"), (2, "")] {
+        let keys = Some(KeyPlan { usual: "a", odd: (host, keys), rotates: host == 2 });
+        let backup = BackupPlan { keys, ..BackupPlan::reliable(BackupSettings::default()) };
+        let script = vec![at(5_000, DatabaseRequest::BackUp("main").sent_to(1, 0))];
+        let plan = Plan { backup: Some(backup), ..scripted(host as u64, script) };
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(
+            report.is_clean() && report.reasons.is_empty(),
+            "host {host}: {:?}",
+            report.violation
+        );
+        assert!(report.counts["backup-snapshots"] > u64::from(host == 2));
+    }
 }
 
 #[test]

@@ -3,17 +3,19 @@
 //! Two operations can be in flight: an *upload* (the initial listing, then segments) and a
 //! *maintenance* operation (a snapshot or pruning). A slow snapshot therefore delays no segment.
 
+mod rekeying;
 mod repair;
 
 use std::collections::{BTreeSet, VecDeque};
 
+use self::rekeying::Rekeying;
 use self::repair::Losses;
 use super::catalog::is_restore;
 use super::{
     Attempts, AuditCycle, AuditFailure, BackupOp, BackupOutput, BackupReport, BackupSettings, Lane,
     Segment, SnapshotFailure, SnapshotName, Stamp, Timeline, Uptime, Verdict, Watermark, shortened,
 };
-use crate::ids::{Index, Term};
+use crate::ids::{ConfigVersion, Index, Term};
 use crate::marks::sometimes;
 use crate::raft::{Entry, Raft, UnreadableEntry, size_of_entry};
 use crate::shard::Shard;
@@ -89,8 +91,9 @@ pub(crate) struct Archiver {
     comparison: Option<Time>,
     /// The last restore entry that the local copy has applied.
     restored: Index,
-    /// The index before which objects are being deleted.
-    pruning: Index,
+    rekeying: Rekeying,
+    /// The snapshot before which objects are being deleted.
+    pruning: Option<SnapshotName>,
     upload: Attempts,
     maintenance: Attempts,
     next_segment: Time,
@@ -131,7 +134,8 @@ impl Archiver {
             snapshots: BTreeSet::new(),
             comparison: None,
             restored: Index::ZERO,
-            pruning: Index::ZERO,
+            rekeying: Rekeying::default(),
+            pruning: None,
             upload: Attempts::default(),
             maintenance: Attempts::default(),
             next_segment: Time::ZERO,
@@ -358,6 +362,11 @@ impl Archiver {
         std::mem::replace(&mut self.restored, index) < index
     }
 
+    /// Records the keys to which uploads are encrypted, and the current commit index.
+    pub(crate) fn note_keys(&mut self, keys: Option<ConfigVersion>, commit: Index) {
+        self.rekeying.observe(keys, self.snapshots.last(), commit);
+    }
+
     /// Starts a snapshot or pruning, if either is due.
     pub(crate) fn next_maintenance(
         &mut self,
@@ -369,6 +378,9 @@ impl Archiver {
             return None;
         }
         let (position, newest) = (shard.position().index, self.snapshots.last());
+        if let Some(index) = self.rekeying.needs_snapshot(newest).filter(|it| position < *it) {
+            shard.advance_copy_position(now, index);
+        }
         let snapshot_due = match self.chain {
             Chain::Unknown => return None,
             Chain::NeedsSnapshot(index) if position < index => {
@@ -387,7 +399,7 @@ impl Archiver {
         // Pruning goes first, so that continuous snapshots cannot starve it.
         let op = match self.prunable(now, wall) {
             Some(keep) if live.is_none() || !is_requested && self.maintenance.error().is_none() => {
-                self.pruning = keep.at.index;
+                self.pruning = Some(keep);
                 BackupOp::Prune(self.timeline.clone(), keep)
             }
             _ => {
@@ -429,6 +441,7 @@ impl Archiver {
             && !self.is_snapshot_outdated(now, end, shard.position().index)
             && self.prunable(now, wall).is_none()
             && !self.requested.is_pending()
+            && self.rekeying.needs_snapshot(self.snapshots.last()).is_none()
             && !self.losses.needs_listing()
     }
 
@@ -439,7 +452,10 @@ impl Archiver {
         self.snapshots.last().is_some_and(|newest| {
             let is_outdated = newest.at.index < self.restored
                 || self.uptime(now).since(newest.uptime) >= self.settings.snapshot_interval;
-            let is_due = newest.at.index <= end.index && newest.at.index < position && is_outdated;
+            let rekeys =
+                self.rekeying.needs_snapshot(Some(newest)).is_some_and(|it| it <= position);
+            let is_due = newest.at.index <= end.index
+                && (newest.at.index < position && is_outdated || rekeys);
             is_due || self.losses.has(newest) && newest.at.index <= position
         })
     }
@@ -453,7 +469,7 @@ impl Archiver {
             age >= self.settings.retention && snapshot.is_confirmed && !self.losses.has(snapshot)
         };
         let keep = self.snapshots.iter().rfind(is_old)?;
-        (self.snapshots.first()?.at.index < keep.at.index).then_some(*keep)
+        (self.snapshots.first()? < keep).then_some(*keep)
     }
 
     /// Handles the outcome of the operation from [`Archiver::next_maintenance`].
@@ -479,12 +495,12 @@ impl Archiver {
                 self.cycle_mut(Lane::Content).expedite(soon);
             }
             Ok(BackupOutput::Audited(Verdict::Lost(loss))) => {
-                self.pruning = Index::ZERO;
+                self.pruning = None;
                 self.losses.record(loss);
             }
             Ok(_) => {
                 sometimes!(BackupPruned);
-                self.snapshots.retain(|snapshot| snapshot.at.index >= self.pruning);
+                self.snapshots.retain(|snapshot| Some(*snapshot) >= self.pruning);
             }
         }
         self.maintenance.succeed();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{Segment, Stamp, Uptime};
-use crate::ids::{ClusterId, Index, LogId};
+use crate::ids::{ClusterId, ConfigVersion, Index, LogId};
 use crate::raft::{Entry, Payload};
 use crate::shard::{commit_time, restored_stage};
 use crate::sql::Position;
@@ -39,8 +39,8 @@ pub struct SnapshotName {
     /// Whether a comparison of the copies confirmed the owner's just before. Nothing is pruned on
     /// account of an unconfirmed snapshot.
     pub is_confirmed: bool,
-    /// Whether only the holder of a private key can read it.
-    pub is_encrypted: bool,
+    /// The [`id`](crate::configuration::BackupRecipients::id) of the keys to which it is encrypted.
+    pub keys: Option<ConfigVersion>,
 }
 
 /// Identifies a segment within a timeline.
@@ -159,11 +159,12 @@ impl Catalog {
         ranges
     }
 
-    /// The objects that no restore to `index` or later needs, given a snapshot at `index`.
+    /// The objects that no restore to the snapshot `keep` or a later point needs. They include
+    /// older snapshots of the same position, which may be readable without the current keys.
     #[must_use]
-    pub fn before(&self, index: Index) -> Self {
-        let snapshots = self.snapshots.iter().filter(|snapshot| snapshot.at.index < index);
-        let segments = self.segments.iter().filter(|segment| segment.last.index <= index);
+    pub fn before(&self, keep: SnapshotName) -> Self {
+        let snapshots = self.snapshots.range(..keep);
+        let segments = self.segments.iter().filter(|segment| segment.last.index <= keep.at.index);
         Self { snapshots: snapshots.copied().collect(), segments: segments.copied().collect() }
     }
 
@@ -197,7 +198,7 @@ mod tests {
     fn catalog(snapshots: &[u64], segments: &[(u64, u64)], restores: &[u64]) -> Catalog {
         let snapshot = |index: &u64| SnapshotName {
             is_confirmed: true,
-            is_encrypted: false,
+            keys: None,
             at: at(*index),
             uptime: Uptime(*index),
             taken: Stamp::certain(WallTime(*index)),
@@ -244,6 +245,6 @@ mod tests {
     #[test]
     fn segment_that_spans_the_kept_snapshot_is_not_pruned() {
         let all = catalog(&[2, 7], &[(3, 5), (6, 8)], &[]);
-        assert_eq!(all.before(Index(7)), catalog(&[2], &[(3, 5)], &[]));
+        assert_eq!(all.before(*all.snapshots.last().unwrap()), catalog(&[2], &[(3, 5)], &[]));
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Timeline, Uptime};
-use crate::configuration::{Configuration, Credentials, DatabaseRules, Role};
+use crate::configuration::{Configuration, Credentials, DatabaseRules, RecipientKeys, Role};
 use crate::ids::{ClusterId, ConfigVersion, LogId};
 use crate::time::WallTime;
 
@@ -41,6 +41,8 @@ pub struct Manifest {
     pub databases: BTreeMap<String, DatabaseManifest>,
     /// The users and the keys of signed tokens.
     pub credentials: Credentials,
+    /// The keys to which the backup is encrypted.
+    pub recipients: RecipientKeys,
 }
 
 /// A database in a [`Manifest`].
@@ -68,6 +70,7 @@ impl Manifest {
             tie_breakers: config.tie_breakers.clone(),
             databases: databases.collect(),
             credentials: Credentials::of(config),
+            recipients: config.backup_recipients.keys.clone(),
         }
     }
 

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{Audit, AuditFailure, BackupReport, Verdict};
+use crate::configuration::{BackupRecipients, RecipientKeys};
 use crate::ids::LogId;
 use crate::time::WallTime;
 use crate::wire::LOGS_MAX;
@@ -41,6 +42,8 @@ pub enum BackupMessage {
         /// The verdict or the store's error. `None` if the sender does not know the shard yet.
         outcome: Option<Result<Verdict, String>>,
     },
+    /// The keys that the sender was started with. Sent until the cluster has set its own.
+    Recipients(RecipientKeys),
 }
 
 /// Why a requested snapshot was not stored.
@@ -82,6 +85,7 @@ impl BackupMessage {
                 reports.len() <= LOGS_MAX && reports.iter().all(|(_, report)| is_valid(report))
             }
             Self::Audited { outcome: Some(Err(error)), .. } => fits(error),
+            Self::Recipients(keys) => BackupRecipients::admits(keys),
             _ => true,
         }
     }

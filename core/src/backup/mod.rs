@@ -12,6 +12,8 @@
 //!   period, both by the wall clocks and by the monotonic ones.
 //! * A timeline is deleted only if a [`Manifest`] of its own cluster, older than the retention
 //!   period, shows that its shard was dropped.
+//! * Content is uploaded only to the cluster's [`BackupRecipients`], and never in plain text by a
+//!   node that was started with keys. After a change of the keys, each shard gets a new snapshot.
 //! * The store is not trusted to keep anything. Other servers [`Audit`] it.
 
 mod archiver;
@@ -42,6 +44,7 @@ pub(crate) use self::manifest_archiver::ManifestArchiver;
 pub use self::message::{BackupMessage, SnapshotFailure};
 pub use self::replay::{ClockDoubt, Replay, ReplayEnd, RestoreTarget};
 pub use self::time::{Stamp, Uptime};
+use crate::configuration::{BackupRecipients, RecipientKeys};
 use crate::engine::Fault;
 use crate::ids::{ClusterId, Generation, Index, LogId, NodeId, Term};
 use crate::raft::Entry;
@@ -137,7 +140,7 @@ pub enum BackupOp {
     /// The flag is [`SnapshotName::is_confirmed`].
     PutSnapshot(Timeline, Generation, Stamp, Uptime, bool),
     /// Read this snapshot and, if it is intact, delete the objects that [`Catalog::before`] returns
-    /// for its index, snapshots first.
+    /// for it, snapshots first.
     Prune(Timeline, SnapshotName),
     /// Check a claim about a timeline.
     Audit(Timeline, Audit),
@@ -159,6 +162,8 @@ pub struct BackupCall {
     pub id: u64,
     /// The operation.
     pub op: BackupOp,
+    /// The keys to which a snapshot, segment or manifest is encrypted.
+    pub recipients: BackupRecipients,
 }
 
 /// The value that a [`BackupOp`] returns.
@@ -229,6 +234,8 @@ pub struct BackupStatus {
     pub shards: Vec<(LogId, BackupReport)>,
     /// The most plausible time of day, if this node backs up.
     pub time: Option<WallTime>,
+    /// The keys of the cluster's backup, or those that it is about to take from its servers' flags.
+    pub recipients: RecipientKeys,
 }
 
 /// Truncates an error message to the length that packets may carry.

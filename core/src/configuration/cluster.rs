@@ -8,6 +8,7 @@ use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
 use super::database::Database;
+use super::recipients::BackupRecipients;
 use super::reservation::ImportReservation;
 use super::restoration::Restoration;
 use super::server::{Registration, Role, Server};
@@ -135,6 +136,8 @@ pub struct Configuration {
     pub tie_breakers: Vec<String>,
     /// Set while the cluster is being rebuilt from a backup. Clients cannot write until then.
     pub restoration: Option<Restoration>,
+    /// The keys to which the continuous backup is encrypted.
+    pub backup_recipients: BackupRecipients,
 }
 
 /// The cluster that the members of a dissolved cluster join.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::{Configuration, Defaults};
 use super::database::CopyStatus;
+use super::recipients::{RecipientKeys, RecipientSource};
 use super::rejection::Rejection;
 use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 use super::restoration::{Restoration, RestorationStep};
@@ -288,6 +289,8 @@ pub enum ConfigCommand {
     SetTieBreakers(Vec<String>),
     /// Begins or finishes rebuilding the cluster from a backup.
     Restoration(Restoration, RestorationStep),
+    /// Sets [`Configuration::backup_recipients`].
+    SetBackupRecipients(RecipientKeys, RecipientSource),
 }
 
 impl ConfigCommand {
@@ -314,6 +317,7 @@ impl ConfigCommand {
                 | Self::Signing(_)
                 | Self::SetTieBreakers(_)
                 | Self::Restoration(..)
+                | Self::SetBackupRecipients(..)
         )
     }
 
@@ -350,6 +354,7 @@ impl ConfigCommand {
                 | Self::Signing(_)
                 | Self::SetTieBreakers(_)
                 | Self::Restoration(..)
+                | Self::SetBackupRecipients(..)
         )
     }
 }

@@ -4,7 +4,7 @@ use super::cluster::{Absorption, Configuration, Defaults};
 use super::command::{Applied, ConfigCommand, change, server_mut};
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
-use super::{archiving, databases, import, merge, restoration, servers, users};
+use super::{archiving, databases, import, merge, recipients, restoration, servers, users};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
@@ -104,6 +104,7 @@ fn initial_config(
         signed_tokens: Default::default(),
         tie_breakers: Vec::new(),
         restoration: None,
+        backup_recipients: Default::default(),
     }
 }
 
@@ -155,6 +156,7 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         ConfigCommand::Signing(change) => users::change_signing(config, change),
         ConfigCommand::SetTieBreakers(names) => servers::set_tie_breakers(config, names),
         ConfigCommand::Restoration(point, step) => restoration::transition(config, *point, step),
+        ConfigCommand::SetBackupRecipients(keys, source) => recipients::set(config, keys, *source),
         ConfigCommand::CreateDatabase { name, .. } => {
             let applied = databases::transition(config, command)?;
             let revocation = config.signed_tokens.initial_revocation(name);

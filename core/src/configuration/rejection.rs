@@ -624,6 +624,12 @@ pub enum Rejection {
          interrupted command, or drop all databases to start over"
     )]
     OtherRestoration,
+    /// The recipients of the backup exceed their limits.
+    #[error("a backup can be encrypted to at most {max} public keys")]
+    TooManyRecipients {
+        /// The maximum number of keys.
+        max: usize,
+    },
 }
 
 impl Rejection {

@@ -17,7 +17,7 @@ use super::shards::sql_router::sql_context;
 use super::{Node, Output, State, StopReason};
 use crate::ids::LogId;
 use crate::time::Time;
-use crate::wire::Packet;
+use crate::wire::{Packet, Request};
 
 impl Node {
     /// Runs all due work and emits the resulting outputs. Called after every input.
@@ -37,7 +37,9 @@ impl Node {
             self.run_copies();
             self.run_owner_tasks();
             self.sql.drive(sql_context!(self));
-            self.backups.drive(context!(self));
+            if let Some(command) = self.backups.drive(context!(self)) {
+                self.submit_shard_request(Request::Change(command));
+            }
             self.stats.drive(context!(self));
             self.barriers.drive(barrier_check!(self), &mut self.out);
         }

@@ -216,6 +216,12 @@ impl Node {
         self.backups.report(log)
     }
 
+    /// Whether the keys of the continuous backup allow this node to upload to it.
+    #[must_use]
+    pub fn may_upload_backups(&self) -> bool {
+        self.backups.may_upload(view!(self))
+    }
+
     /// The next output, or `None` when all are drained.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
@@ -550,8 +556,8 @@ impl Node {
             let action = lifecycle::follow_dissolution(cx, peer);
             self.carry_out(action);
             self.send_info(link);
-            // Compare clocks before this node can come to own a shard.
-            self.backups.read_clock(context!(self), link);
+            // Compare clocks and keys before this node can come to own a shard.
+            self.backups.greet(context!(self), link);
         }
     }
 

@@ -84,7 +84,7 @@ impl<'a> Auditor<'a> {
         let is_probe = depth < AuditDepth::Content;
         let range_bytes = if is_probe { ZSTD_MAGIC.len() as u64 } else { RANGE_BYTES };
         let mut download = Download::start(self.store, &runtime, &path, range_bytes)?;
-        let checked = match (is_probe, name.is_encrypted) {
+        let checked = match (is_probe, name.keys.is_some()) {
             (true, true) => expect_start(&path, &mut download, AGE_MAGIC),
             (true, false) => expect_start(&path, &mut download, &ZSTD_MAGIC),
             (false, true) => {

@@ -5,6 +5,7 @@
 //! plain age file, and has the hash in a second object. A segment starts with [`SEGMENT_MAGIC`] and
 //! its hash, so that it still takes one request.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
@@ -12,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, Recipient};
 use object_store::path::Path;
+use quorate_core::configuration::{BackupRecipients, RecipientKeys, Rejection};
 
 use super::BackupError;
 use super::store::damaged;
@@ -26,18 +28,26 @@ const COMPRESSION_LEVEL: i32 = 1;
 
 /// The public keys to which new objects are encrypted. Without any, they are not encrypted.
 #[derive(Clone, Default)]
-pub struct Recipients(Arc<[Box<dyn Recipient + Send + Sync>]>);
+pub(super) struct Recipients(Arc<[Box<dyn Recipient + Send + Sync>]>);
+
+/// Checks X25519 keys (`age1...`) or post-quantum keys (`age1pq1...`), and returns them in the form
+/// in which equal keys compare equal.
+///
+/// # Errors
+/// [`BackupError::Key`], which does not repeat the text because that may be a private key.
+pub fn recipient_keys(keys: &[String]) -> Result<RecipientKeys, BackupError> {
+    let keys = keys.iter().map(|key| key.trim().to_ascii_lowercase()).collect();
+    Recipients::parse(&keys)?;
+    let too_many = || Rejection::TooManyRecipients { max: BackupRecipients::KEYS_MAX }.to_string();
+    BackupRecipients::admits(&keys).then(|| keys.into()).ok_or_else(|| BackupError::Key(too_many()))
+}
 
 impl Recipients {
-    /// Parses X25519 keys (`age1...`), or post-quantum keys (`age1pq1...`).
-    ///
-    /// # Errors
-    /// [`BackupError::Key`], which does not repeat the text because that may be a private key.
-    pub fn parse(keys: &[String]) -> Result<Self, BackupError> {
+    pub(super) fn parse(keys: &BTreeSet<String>) -> Result<Self, BackupError> {
         fn parse<R: Recipient + FromStr + Send + Sync + 'static>(
-            keys: &[String],
+            keys: &BTreeSet<String>,
         ) -> Option<Recipients> {
-            let parsed = keys.iter().map(|key| Some(Box::new(key.trim().parse::<R>().ok()?) as _));
+            let parsed = keys.iter().map(|key| Some(Box::new(key.parse::<R>().ok()?) as _));
             parsed.collect::<Option<_>>().map(Recipients)
         }
         #[expect(deprecated, reason = "`age-keygen` makes such keys by default")]
@@ -50,8 +60,7 @@ impl Recipients {
     }
 
     /// Whether objects are encrypted.
-    #[must_use]
-    pub fn is_enabled(&self) -> bool {
+    fn is_enabled(&self) -> bool {
         !self.0.is_empty()
     }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::encryption::AGE_MAGIC;
 use super::store::damaged;
-use super::{BackupError, BackupStore, names};
+use super::{BackupError, BackupStore, Recipients, names};
 
 /// Contains a dot, which no database name does.
 const MANIFESTS: &str = "quorate.manifests";
@@ -91,16 +91,17 @@ impl BackupStore {
         &self,
         name: ManifestName,
         manifest: &Manifest,
+        recipients: &Recipients,
     ) -> Result<(), BackupError> {
         // A store that cannot be read may still accept the manifest. Audits report that.
         if let Ok(Some(_)) = self.indexed_timelines(manifest.cluster, name).await {
             return Ok(());
         }
         let json = serde_json::to_vec(manifest).map_err(std::io::Error::other)?;
-        let stored = self.recipients.encode(&json)?;
+        let stored = recipients.encode(&json)?;
         let (hash, timelines) = (blake3::hash(&stored).to_string(), manifest.timelines().collect());
         let index = serde_json::to_vec(&ManifestIndex { hash, timelines });
-        let index = super::Recipients::default().encode(&index.map_err(std::io::Error::other)?)?;
+        let index = Recipients::default().encode(&index.map_err(std::io::Error::other)?)?;
         self.put(&self.manifest_path(manifest.cluster, name, INDEX_SUFFIX), index).await?;
         self.put(&self.manifest_path(manifest.cluster, name, MANIFEST_SUFFIX), stored).await
     }

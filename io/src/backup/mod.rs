@@ -4,14 +4,15 @@
 //! backups without a running node. Layout under the configured location:
 //!
 //! ```text
-//! DB/SHARD/CLUSTER-LOG/snapshots/INDEX-TERM-UPTIME-TIME[-EARLIEST-LATEST].sqlite.zst[.age]
+//! DB/SHARD/CLUSTER-LOG/snapshots/INDEX-TERM-UPTIME-TIME[-EARLIEST-LATEST][.keysN].sqlite.zst[.age]
 //! DB/SHARD/CLUSTER-LOG/log/HOUR/FIRST-LAST-TERM-UPTIME-TIME-TIME-TIME[.restore].log.zst
 //! quorate.manifests/CLUSTER/VERSION-UPTIME-TIME.json.zst
 //! quorate.watermarks/CLUSTER/NODE.json
 //! ```
 //!
 //! `HOUR` counts hours of uptime, so that no wall clock can misplace a segment. The times of a
-//! segment are those of its first and last write and of its assembly.
+//! segment are those of its first and last write and of its assembly. `N` is the configuration
+//! version that set the keys of an encrypted snapshot.
 //!
 //! Snapshots and segments are single zstd frames with a checksum, which may then be encrypted.
 //! Nothing depends on modification times, on the order of listings or on conditional writes.
@@ -34,7 +35,8 @@ use quorate_core::WallTime;
 use quorate_core::engine::Fault;
 use thiserror::Error;
 
-pub use self::encryption::{Identities, Recipients};
+use self::encryption::Recipients;
+pub use self::encryption::{Identities, recipient_keys};
 pub use self::history::{History, select_history};
 pub use self::names::{format_time, parse_time, timeline_id};
 pub use self::reader::{BackupReader, RestorePoint};

@@ -10,6 +10,8 @@ const SEGMENT_SUFFIX: &str = ".log.zst";
 const RESTORE_SUFFIX: &str = ".restore";
 const UNCONFIRMED_SUFFIX: &str = ".unconfirmed";
 const ENCRYPTED_SUFFIX: &str = ".age";
+/// Precedes the ID of the keys of an encrypted snapshot.
+const KEYS_PREFIX: &str = ".keys";
 const NO_TIME: &str = "none";
 
 fn timestamp(time: WallTime) -> Timestamp {
@@ -51,8 +53,11 @@ pub(super) fn parse_timeline_id(text: &str) -> Option<(ClusterId, LogId)> {
 }
 
 pub(super) fn snapshot_file(name: SnapshotName) -> String {
-    let SnapshotName { at, uptime, taken, is_confirmed, is_encrypted } = name;
-    let suffix = [SNAPSHOT_SUFFIX, if is_encrypted { ENCRYPTED_SUFFIX } else { "" }].concat();
+    let SnapshotName { at, uptime, taken, is_confirmed, keys } = name;
+    let suffix = match keys {
+        Some(keys) => format!("{KEYS_PREFIX}{}{SNAPSHOT_SUFFIX}{ENCRYPTED_SUFFIX}", keys.0),
+        None => SNAPSHOT_SUFFIX.to_owned(),
+    };
     let unconfirmed = if is_confirmed { "" } else { UNCONFIRMED_SUFFIX };
     let times = [taken.time, taken.earliest, taken.latest].map(compact_time);
     let times = if taken.is_certain() { times[0].clone() } else { times.join("-") };
@@ -60,8 +65,13 @@ pub(super) fn snapshot_file(name: SnapshotName) -> String {
 }
 
 pub(super) fn parse_snapshot_file(file: &str) -> Option<SnapshotName> {
-    let unencrypted = file.strip_suffix(ENCRYPTED_SUFFIX);
-    let stem = unencrypted.unwrap_or(file).strip_suffix(SNAPSHOT_SUFFIX)?;
+    let (stem, keys) = match file.strip_suffix(ENCRYPTED_SUFFIX) {
+        Some(file) => {
+            let (stem, keys) = file.strip_suffix(SNAPSHOT_SUFFIX)?.split_once(KEYS_PREFIX)?;
+            (stem, Some(ConfigVersion(keys.parse().ok()?)))
+        }
+        None => (file.strip_suffix(SNAPSHOT_SUFFIX)?, None),
+    };
     let is_confirmed = !stem.ends_with(UNCONFIRMED_SUFFIX);
     let stem = stem.strip_suffix(UNCONFIRMED_SUFFIX).unwrap_or(stem);
     let certain = fields(stem).map(|[index, term, uptime, t]| [index, term, uptime, t, t, t]);
@@ -73,7 +83,7 @@ pub(super) fn parse_snapshot_file(file: &str) -> Option<SnapshotName> {
         uptime: Uptime(uptime.parse().ok()?),
         taken,
         is_confirmed,
-        is_encrypted: unencrypted.is_some(),
+        keys,
     })
 }
 
@@ -139,13 +149,14 @@ mod tests {
             uptime,
             taken: Stamp::certain(time),
             is_confirmed: true,
-            is_encrypted: false,
+            keys: None,
         };
         let file = "00000000000000000042-3-7300000000-20260301T120005.250000Z.sqlite.zst";
         assert_eq!(snapshot_file(snapshot), file);
         assert_eq!(parse_snapshot_file(file), Some(snapshot));
         let taken = Stamp { time, earliest: WallTime(1), latest: time };
-        let doubted = SnapshotName { taken, is_confirmed: false, is_encrypted: true, ..snapshot };
+        let keys = Some(ConfigVersion(7));
+        let doubted = SnapshotName { taken, is_confirmed: false, keys, ..snapshot };
         assert_eq!(parse_snapshot_file(&snapshot_file(doubted)), Some(doubted));
         for (ends_with_restore, first_committed) in [(false, None), (true, Some(time))] {
             let (first, committed) = (Index(7), WallTime(0));

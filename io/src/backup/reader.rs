@@ -234,7 +234,7 @@ impl BackupReader {
         let (path, file) = (self.store.snapshot_path(timeline, name), dir.join(FILE));
         let mut download = Download::start(&self.store, self.runtime.handle(), &path, RANGE_BYTES)?;
         let mut output = File::create_new(&file)?;
-        let plain = self.store.identities.decode((&path, name.is_encrypted), &mut download);
+        let plain = self.store.identities.decode((&path, name.keys.is_some()), &mut download);
         let copied = plain.and_then(|plain| {
             let mut plain = BufReader::with_capacity(1 << 20, plain);
             while let part @ [_, ..] = plain.fill_buf().map_err(|error| damaged(&path, error))? {

@@ -14,7 +14,7 @@ use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfi
 use quorate_core::backup::{
     Catalog, Segment, SegmentName, SnapshotName, Timeline, Uptime, Watermark,
 };
-use quorate_core::{ClusterId, Index, NodeId};
+use quorate_core::{ClusterId, NodeId};
 
 use super::encryption::encrypted_segment;
 use super::{BackupError, Identities, Recipients, names};
@@ -44,7 +44,6 @@ pub struct BackupStore {
     prefix: Path,
     /// The location, if it is a directory.
     directory: Option<PathBuf>,
-    pub(super) recipients: Recipients,
     pub(super) identities: Identities,
 }
 
@@ -108,8 +107,7 @@ impl BackupStore {
         });
         let streams = Arc::new(streams.build().map_err(invalid)?);
         let prefix = Path::parse(prefix).map_err(invalid)?;
-        let (recipients, identities) = Default::default();
-        Ok(Self { objects, streams, prefix, directory: None, recipients, identities })
+        Ok(Self { objects, streams, prefix, directory: None, identities: Identities::default() })
     }
 
     fn directory(path: &str) -> Result<Self, BackupError> {
@@ -122,14 +120,8 @@ impl BackupStore {
         let prefix = Path::from_absolute_path(&directory).map_err(invalid)?;
         let objects = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
         let objects = Arc::new(objects);
-        let (directory, (recipients, identities)) = (Some(directory), Default::default());
-        Ok(Self { streams: objects.clone(), objects, prefix, directory, recipients, identities })
-    }
-
-    /// Encrypts the objects that are written from now on.
-    #[must_use]
-    pub fn with_recipients(self, recipients: Recipients) -> Self {
-        Self { recipients, ..self }
+        let (directory, identities) = (Some(directory), Identities::default());
+        Ok(Self { streams: objects.clone(), objects, prefix, directory, identities })
     }
 
     pub(super) async fn get(&self, path: &Path) -> Result<Bytes, BackupError> {
@@ -284,9 +276,10 @@ impl BackupStore {
         &self,
         timeline: &Timeline,
         segment: Segment,
+        recipients: Recipients,
     ) -> Result<(), BackupError> {
         let path = self.segment_path(timeline, segment.name());
-        let (recipients, file) = (self.recipients.clone(), names::segment_file(segment.name()));
+        let file = names::segment_file(segment.name());
         let encode = move || {
             let plain = postcard::to_extend(&segment, [SEGMENT_MAGIC, &[SEGMENT_FORMAT]].concat());
             recipients.encode_segment(&file, &plain.map_err(std::io::Error::other)?)
@@ -341,18 +334,22 @@ impl BackupStore {
         Ok(segment)
     }
 
-    /// Deletes the objects before the snapshot at `index`. Snapshots go first, so that an
+    /// Deletes the objects before the snapshot `keep`. Snapshots go first, so that an
     /// interruption leaves none whose segments are missing.
-    pub(super) async fn prune(&self, timeline: &Timeline, index: Index) -> Result<(), BackupError> {
+    pub(super) async fn prune(
+        &self,
+        timeline: &Timeline,
+        keep: SnapshotName,
+    ) -> Result<(), BackupError> {
         let catalog = self.catalog(timeline).await?;
-        if !catalog.snapshots.iter().any(|snapshot| snapshot.at.index >= index) {
+        if !catalog.snapshots.contains(&keep) {
             // Something else has deleted the snapshot, so the older objects are still needed.
             return Ok(());
         }
-        let Catalog { snapshots, segments } = catalog.before(index);
+        let Catalog { snapshots, segments } = catalog.before(keep);
         self.delete(snapshots.iter().map(|name| self.snapshot_path(timeline, *name)).collect())
             .await?;
-        let encrypted = snapshots.into_iter().filter(|name| name.is_encrypted);
+        let encrypted = snapshots.into_iter().filter(|name| name.keys.is_some());
         self.delete(encrypted.map(|name| self.snapshot_hash_path(timeline, name)).collect())
             .await?;
         self.delete(segments.into_iter().map(|name| self.segment_path(timeline, name)).collect())

@@ -11,6 +11,7 @@ use quorate_core::backup::{
     Loss, Manifest, ManifestName, RestoreTarget, Segment, SnapshotName, Stamp, Timeline, Uptime,
     Verdict, Watermark,
 };
+use quorate_core::configuration::BackupRecipients;
 use quorate_core::engine::{Engine as _, SqlLimits};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::sql::{Position, Statement, Transaction};
@@ -55,6 +56,7 @@ fn with_each_format(test: fn(Fixture, &str)) {
 struct Fixture {
     engine: SqliteEngine,
     worker: BackupWorker,
+    recipients: BackupRecipients,
     results: UnboundedReceiver<BackupResult>,
     reader: BackupReader,
     dir: TempDir,
@@ -75,10 +77,11 @@ impl Fixture {
         let (sender, results) = unbounded_channel();
         let public: Vec<String> = keys.iter().map(|key| key.to_public().to_string()).collect();
         let store = BackupStore::open(&location).unwrap();
-        let store = store.with_recipients(Recipients::parse(&public).unwrap());
+        let since = Some(ConfigVersion(1));
+        let recipients = BackupRecipients { keys: recipient_keys(&public).unwrap(), since };
         let worker = BackupWorker::start(store, files, sender).unwrap();
         let reader = reader(&dir, keys.last());
-        let mut fixture = Self { engine, worker, results, reader, dir };
+        let mut fixture = Self { engine, worker, recipients, results, reader, dir };
         fixture.write("CREATE TABLE t (id INTEGER PRIMARY KEY, data)");
         fixture.snapshot();
         fixture
@@ -86,7 +89,7 @@ impl Fixture {
 
     fn call(&mut self, op: BackupOp) -> BackupOutput {
         self.worker.begin_input();
-        self.worker.call(BackupCall { id: 1, op });
+        self.worker.call(BackupCall { id: 1, op, recipients: self.recipients.clone() });
         self.results.blocking_recv().unwrap().outcome.unwrap()
     }
 
@@ -270,7 +273,7 @@ fn timeline_is_selected_only_if_it_is_unambiguous() {
     let history = |cluster, log, times: [u64; 2]| {
         let snapshot = |time| SnapshotName {
             is_confirmed: true,
-            is_encrypted: false,
+            keys: None,
             at: Position::default(),
             uptime: Uptime(time),
             taken: Stamp::certain(WallTime(time)),
@@ -361,7 +364,7 @@ fn only_a_recipients_key_restores_an_encrypted_backup() {
     let other = Identity::generate();
     assert!(rows(Some(&other)).unwrap_err().contains("no key given"));
     let private = other.to_string().expose_secret().to_owned();
-    let error = Recipients::parse(std::slice::from_ref(&private)).err().unwrap();
+    let error = recipient_keys(std::slice::from_ref(&private)).unwrap_err();
     assert!(!error.to_string().contains(&private));
 }
 
@@ -370,11 +373,14 @@ fn manifest(cluster: u128, version: u64, log: u64) -> (ManifestName, Arc<Manifes
     let logs = [("main".to_owned(), LogId(log))].into();
     let databases =
         [("demo".to_owned(), DatabaseManifest { rules: Default::default(), logs })].into();
-    let (servers, tie_breakers, credentials) = Default::default();
+    let (servers, tie_breakers, credentials, recipients) = Default::default();
     let cluster = ClusterId(cluster);
     let name =
         ManifestName { version: ConfigVersion(version), uptime: Uptime(0), time: WallTime(1) };
-    (name, Arc::new(Manifest { cluster, servers, tie_breakers, databases, credentials }))
+    (
+        name,
+        Arc::new(Manifest { cluster, servers, tie_breakers, databases, credentials, recipients }),
+    )
 }
 
 #[test]

@@ -11,6 +11,7 @@ use quorate_core::backup::{
     AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Stamp, Timeline,
     Uptime, Verdict,
 };
+use quorate_core::configuration::{BackupRecipients, RecipientKeys};
 use quorate_core::engine::Fault;
 use quorate_core::transfer::ChunkData;
 use quorate_core::{Generation, WallTime};
@@ -22,7 +23,7 @@ use tracing::{debug, warn};
 
 use super::audit::Auditor;
 use super::encryption::Encoder;
-use super::{BackupError, BackupStore, store_runtime, wall_clock};
+use super::{BackupError, BackupStore, Recipients, store_runtime, wall_clock};
 use crate::snapshot::{CopyFiles, EvictionPolicy, SnapshotSource};
 use crate::sqlite::check_copy_pages;
 
@@ -60,6 +61,8 @@ struct Shared {
     files: CopyFiles,
     stopping: Arc<AtomicBool>,
     last_logged: Mutex<Option<Instant>>,
+    /// The keys of the last upload, and their parsed form.
+    recipients: Mutex<(RecipientKeys, Recipients)>,
 }
 
 impl BackupWorker {
@@ -69,8 +72,8 @@ impl BackupWorker {
         results: UnboundedSender<BackupResult>,
     ) -> std::io::Result<Self> {
         store.create_directory();
-        let (stopping, last_logged) = (Arc::default(), Mutex::new(None));
-        let shared = Arc::new(Shared { store, files, stopping, last_logged });
+        let (stopping, last_logged, recipients) = Default::default();
+        let shared = Arc::new(Shared { store, files, stopping, last_logged, recipients });
         let (runtime, input_at) = (Some(store_runtime()?), Instant::now());
         Ok(Self { runtime, tasks: JoinSet::new(), shared, results, input_at })
     }
@@ -82,12 +85,12 @@ impl BackupWorker {
     }
 
     /// Starts a call. Its result arrives on the result channel.
-    pub(crate) fn call(&mut self, BackupCall { id, op }: BackupCall) {
+    pub(crate) fn call(&mut self, call: BackupCall) {
         while self.tasks.try_join_next().is_some() {}
-        let (shared, results) = (self.shared.clone(), self.results.clone());
+        let (shared, results, id) = (self.shared.clone(), self.results.clone(), call.id);
         let Some(runtime) = &self.runtime else { return };
         // Runs as a task of its own, so that even a panic in a library produces a result.
-        let execution = runtime.spawn(shared.clone().execute(id, op, self.input_at));
+        let execution = runtime.spawn(shared.clone().execute(call, self.input_at));
         let report = async move {
             let outcome = match execution.await {
                 Ok(outcome) => outcome.map_err(|error| error.to_string()),
@@ -122,8 +125,7 @@ impl Drop for BackupWorker {
 impl Shared {
     async fn execute(
         self: Arc<Self>,
-        id: u64,
-        op: BackupOp,
+        BackupCall { id, op, recipients }: BackupCall,
         input_at: Instant,
     ) -> Result<BackupOutput, BackupError> {
         let store = &self.store;
@@ -140,6 +142,7 @@ impl Shared {
                         &timeline,
                         (live, is_confirmed),
                         (input_at, wall, uptime),
+                        &recipients,
                     )
                 };
                 let name = tokio::task::spawn_blocking(upload).await;
@@ -152,7 +155,7 @@ impl Shared {
                 };
             }
             BackupOp::PutSegment(timeline, segment) => {
-                store.put_segment(&timeline, segment).await?
+                store.put_segment(&timeline, segment, self.parse(&recipients)?).await?
             }
             BackupOp::Prune(timeline, keep) => {
                 let check =
@@ -161,7 +164,7 @@ impl Shared {
                     self.log_failure(&loss.to_string());
                     return Ok(BackupOutput::Audited(Verdict::Lost(loss)));
                 }
-                store.prune(&timeline, keep.at.index).await?;
+                store.prune(&timeline, keep).await?;
             }
             BackupOp::Audit(timeline, audit) => {
                 let verdict = self.with_auditor(timeline, move |auditor| auditor.audit(audit));
@@ -170,7 +173,9 @@ impl Shared {
             BackupOp::ListManifests(cluster) => {
                 return store.manifests(cluster).await.map(BackupOutput::Manifests);
             }
-            BackupOp::PutManifest(name, manifest) => store.put_manifest(name, &manifest).await?,
+            BackupOp::PutManifest(name, manifest) => {
+                store.put_manifest(name, &manifest, &self.parse(&recipients)?).await?
+            }
             BackupOp::PruneManifests(keep, current) => {
                 store.prune_manifests(keep, &current).await?
             }
@@ -193,6 +198,17 @@ impl Shared {
         self.store.check_directory().await.and(found)
     }
 
+    fn parse(
+        &self,
+        BackupRecipients { keys, .. }: &BackupRecipients,
+    ) -> Result<Recipients, BackupError> {
+        let mut last = crate::lock(&self.recipients);
+        if last.0 != *keys {
+            *last = (keys.clone(), Recipients::parse(keys)?);
+        }
+        Ok(last.1.clone())
+    }
+
     fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }
@@ -211,6 +227,7 @@ impl Shared {
         timeline: &Timeline,
         (live, is_confirmed): (Generation, bool),
         (input_at, wall, uptime): (Instant, Stamp, Uptime),
+        recipients: &BackupRecipients,
     ) -> Result<SnapshotName, BackupError> {
         // A corrupt snapshot cannot be restored, and would cause the intact ones to be pruned.
         let stopping = Arc::clone(&self.stopping);
@@ -222,11 +239,11 @@ impl Shared {
         let source = SnapshotSource::pin(&self.files, timeline.log, live, export, keep, running)?;
         let (at, elapsed) = (source.position(), input_at.elapsed());
         let (uptime, taken) = (uptime + elapsed, wall + elapsed);
-        let is_encrypted = self.store.recipients.is_enabled();
-        let name = SnapshotName { at, uptime, taken, is_confirmed, is_encrypted };
-        let hash_path = is_encrypted.then(|| self.store.snapshot_hash_path(timeline, name));
+        let name = SnapshotName { at, uptime, taken, is_confirmed, keys: recipients.id() };
+        let hash_path = name.keys.map(|_| self.store.snapshot_hash_path(timeline, name));
         let path = self.store.snapshot_path(timeline, name);
-        let mut upload = SnapshotUpload { shared: self, source };
+        let mut upload =
+            SnapshotUpload { shared: self, source, recipients: self.parse(recipients)? };
         let mut multipart = None;
         let result = upload.run((&path, hash_path.as_ref()), &mut multipart);
         if let (Err(_), Some(mut multipart)) = (&result, multipart) {
@@ -241,6 +258,7 @@ impl Shared {
 struct SnapshotUpload<'a> {
     shared: &'a Shared,
     source: SnapshotSource,
+    recipients: Recipients,
 }
 
 impl SnapshotUpload<'_> {
@@ -253,7 +271,7 @@ impl SnapshotUpload<'_> {
     ) -> Result<(), BackupError> {
         let (store, bytes) = (&self.shared.store, self.source.bytes());
         let part_bytes = usize::try_from(bytes / PARTS_MAX).unwrap_or(usize::MAX).max(PART_BYTES);
-        let mut encoder = Encoder::new(&self.shared.store.recipients)?;
+        let mut encoder = Encoder::new(&self.recipients)?;
         let mut hasher = blake3::Hasher::new();
         for offset in (0..bytes).step_by(READ_BYTES as usize) {
             self.maintain()?;

@@ -117,6 +117,10 @@ impl EventLogger {
             Event::BackupStoreHangs { seconds } => {
                 warn!(seconds, "the backup store does not answer; waiting for it");
             }
+            Event::BackupRecipientsDiffer => warn!(
+                "--backup-recipient differs from the keys of the cluster's backup; see `quorate \
+                 status`"
+            ),
             Event::Paused { ms } => warn!(
                 ms,
                 "process was paused (suspended, stopped or starved of CPU); discounting the pause \

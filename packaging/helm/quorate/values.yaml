@@ -40,7 +40,8 @@ persistence:
 backup:
   # s3://BUCKET/PREFIX enables continuous backup.
   to: ""
-  # Public keys from age-keygen, to which the backup is encrypted.
+  # Public keys from age-keygen, to which the backup is encrypted. To change them later, run
+  # `quorate backups recipients` too.
   recipients: []
   # How far back every point in time stays restorable.
   retention: 7d

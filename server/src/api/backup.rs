@@ -39,6 +39,14 @@ pub(crate) struct ShardBackupView {
     pub(crate) error: Option<String>,
 }
 
+/// The body of `/admin/backup-recipients`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RecipientsRequest {
+    /// Public keys of age. Empty for no encryption.
+    pub(crate) recipients: Vec<String>,
+}
+
 /// The body of `POST /db/{db}/snapshot`.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -48,6 +48,8 @@ pub(crate) struct StatusView {
     pub(crate) quorum: QuorumView,
     pub(crate) preferred_tie_breakers: Vec<String>,
     pub(crate) restoring: bool,
+    /// The public keys to which the continuous backup is encrypted.
+    pub(crate) backup_recipients: Vec<String>,
     /// Everything that is wrong, most urgent first.
     pub(crate) conditions: Vec<ConditionReport>,
     /// Details if the quorum is lost.
@@ -192,6 +194,7 @@ impl StatusView {
                 .map(|c| c.tie_breakers.clone())
                 .unwrap_or_default(),
             restoring,
+            backup_recipients: status.backup.recipients.iter().cloned().collect(),
             conditions: status.conditions.iter().map(Condition::report).collect(),
             no_quorum: status.no_quorum.clone(),
             needed_by: needed_by(status),

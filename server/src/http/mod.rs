@@ -29,6 +29,7 @@
 //! | `/admin/server` | POST | admin | change or remove a server |
 //! | `/admin/tie-breakers` | POST | admin | choose the preferred tie-breakers |
 //! | `/admin/restoration` | POST | admin | begin or finish the restore of a whole cluster |
+//! | `/admin/backup-recipients` | POST | admin | set the keys of the continuous backup |
 //! | `/admin/merge` | POST | admin | start or renew a merge into another cluster |
 //! | `/admin/archives` | GET | admin | the databases that merges have archived on this node |
 //! | `/admin/stop` | POST | admin | stop the node, unless that ends a quorum |
@@ -309,6 +310,7 @@ fn router(app: App) -> Router {
         .route("/db/{db}/sync", post(routes::copies::sync))
         .route("/db/{db}/import", post(routes::import::import))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
+        .route("/admin/backup-recipients", post(routes::admin::set_backup_recipients))
         .route("/admin/restoration", post(routes::restoration::change))
         .layer(DefaultBodyLimit::max(CREDENTIALS_BODY_BYTES_MAX));
     let admin = Router::new()

@@ -106,7 +106,7 @@ impl Objects {
         let is_old = |name: &&SnapshotName| {
             self.snapshots[*name].as_ref().is_some_and(|(taken, _)| *taken <= cutoff)
         };
-        let (before, obsolete) = (self.intact(), self.listed().before(keep.at.index));
+        let (before, obsolete) = (self.intact(), self.listed().before(keep));
         let oldest = before.snapshots.iter().rfind(is_old).copied();
         self.snapshots.retain(|name, _| !obsolete.snapshots.contains(name));
         self.segments.retain(|name, _| !obsolete.segments.contains(name));

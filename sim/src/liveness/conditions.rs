@@ -41,11 +41,14 @@ pub(super) fn check_no_false_alarm(world: &World, assessment: &mut Assessment) {
     }
 }
 
-/// Whether the cause follows from a run's settings, which may name servers that never start and
-/// leave a wall clock wrong.
+/// Whether the cause follows from a run's settings, which may name servers that never start, leave
+/// a wall clock wrong and give a host other keys for the backup.
 fn is_configured(world: &World, cause: &Cause) -> bool {
     match cause {
         Cause::ServersAwaited { .. } | Cause::ServersExpected { .. } => true,
+        Cause::BackupRecipientsDiffer { is_uploading } => {
+            *is_uploading && world.plan.backup.is_some_and(|plan| plan.keys.is_some())
+        }
         Cause::ClockWrong { .. } => {
             // A wrong monotonic clock looks like a jump of the wall clock.
             world.disturbs_monotonic_clock(|_| true)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::backup::BackupSettings;
+use quorate_core::configuration::RecipientKeys;
 
 use super::zero_or_up_to;
 use crate::random::{RngStream, SimRng};
@@ -28,6 +29,27 @@ pub struct BackupPlan {
     pub write_only_host: Option<usize>,
     /// The host whose wall clock jumps.
     pub wrong_clock: Option<WrongClockPlan>,
+    /// The keys of the backup, if any host has one.
+    pub keys: Option<KeyPlan>,
+}
+
+/// The keys that hosts are started with, each named by a letter.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyPlan {
+    /// The keys of most hosts.
+    pub usual: &'static str,
+    /// The host that differs, and its keys.
+    pub odd: (usize, &'static str),
+    /// Whether an operator changes the cluster's keys before some requests.
+    pub rotates: bool,
+}
+
+impl KeyPlan {
+    /// The keys that a host is started with.
+    pub(crate) fn of_host(&self, host: usize) -> RecipientKeys {
+        let letters = if host == self.odd.0 { self.odd.1 } else { self.usual };
+        RecipientKeys::new(letters.chars().map(String::from).collect())
+    }
 }
 
 /// A wall clock that cycles through several offsets, and keeps the last when the faults end.
@@ -55,6 +77,7 @@ impl BackupPlan {
             separate_host: None,
             write_only_host: None,
             wrong_clock: None,
+            keys: None,
         }
     }
 
@@ -94,12 +117,16 @@ impl BackupPlan {
             separate_host: rng.one_in(5).then(|| rng.index(hosts)),
             write_only_host: rng.one_in(8).then(|| rng.index(hosts)),
             wrong_clock: rng.one_in(2).then_some(wrong_clock),
+            keys: None,
         };
         let is_enabled = rng.one_in(3);
         plan.settings.backlog_bytes = rng.pick(&[3_000, 30_000, settings.backlog_bytes]);
         if rng.one_in(3) {
             (plan.hangs, plan.settings.store_patience) = (true, Duration::from_millis(1_500));
         }
+        let (usual, odd) = rng.pick(&[("ab", ""), ("a", "x"), ("", "a")]);
+        let keys = KeyPlan { usual, odd: (rng.index(hosts), odd), rotates: rng.one_in(2) };
+        plan.keys = rng.one_in(2).then_some(keys);
         is_enabled.then_some(plan)
     }
 }

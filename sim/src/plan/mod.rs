@@ -21,7 +21,7 @@ mod targeted;
 pub use action::{
     Action, CrashPoint, DatabaseRequest, OperatorRequest, RestoreSource, SwapStep, TriggeredAction,
 };
-pub use backup::{BackupPlan, WrongClockPlan};
+pub use backup::{BackupPlan, KeyPlan, WrongClockPlan};
 pub use case::{Case, RANDOM_FAULTS, RandomFault};
 pub use databases::{ClientPlan, ClientWorkload, DatabasePlan, IsolatedHost};
 pub use failover::{AppPlan, AppWorkload, FailoverPlan};

@@ -14,6 +14,7 @@ use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault};
 use quorate_core::{ClusterId, Index, Input, LogId, Node, Term, WallTime};
 
+use super::backup_keys::awaits_keys;
 use super::wall_clocks::WrongClockState;
 use super::{ProcessId, SimEvent, World};
 use crate::checks::{Location, ShardKey, StoredManifests, StoredTimeline};
@@ -133,7 +134,7 @@ impl World {
                 uptime: *uptime,
                 taken: *taken,
                 is_confirmed: *is_confirmed,
-                is_encrypted: false,
+                keys: call.recipients.id(),
             };
             snapshot = Some((name, (time, copy)));
         }
@@ -186,7 +187,7 @@ impl World {
         process: ProcessId,
         request: StoreRequest,
     ) -> CheckResult {
-        let StoreRequest { call: BackupCall { id, op }, snapshot, timed_out } = request;
+        let StoreRequest { call: BackupCall { id, op, .. }, snapshot, timed_out } = request;
         let (host, now) = (process.host, self.true_time());
         let Some(plan) = self.plan.backup else { return Ok(()) };
         let (location, has_faults) = (self.store_location(host), self.fault_free.is_none());
@@ -292,10 +293,10 @@ impl World {
     /// that they had when this was first asked. A shard is exempt if its owner has detected that
     /// its copy is corrupt and no running node has another copy.
     pub(super) fn lagging_backups(&mut self) -> Vec<String> {
-        let mut lagging = Vec::new();
+        let mut lagging = self.misreported_keys();
         let hosts = self.hosts.iter().filter(|_| self.plan.backup.is_some());
         let nodes = hosts.filter_map(|host| host.node.as_ref());
-        for node in nodes.clone() {
+        for node in nodes.clone().filter(|node| !awaits_keys(node)) {
             let Some(cluster) = node.cluster() else { continue };
             let is_coordinator =
                 node.configuration_log().is_some_and(|raft| raft.is_established_leader());
@@ -323,6 +324,10 @@ impl World {
                 if !objects.restores(target) {
                     let ranges = objects.intact().ranges();
                     lagging.push(format!("the backup of {log:?} lacks entry {target}: {ranges:?}"));
+                }
+                let keys = node.latest_config().and_then(|config| config.backup_recipients.id());
+                if objects.intact().snapshots.last().is_some_and(|newest| newest.keys != keys) {
+                    lagging.push(format!("the newest snapshot of {log:?} lacks the keys {keys:?}"));
                 }
                 if let Some(failure) = node.backup_report(log).and_then(|at| at.audit.as_ref()) {
                     lagging.push(format!("the audit of {log:?} still fails: {failure:?}"));

@@ -5,6 +5,7 @@
 
 mod archives;
 mod attempts;
+mod backup_keys;
 mod backups;
 mod call;
 mod clients;

@@ -50,6 +50,7 @@ impl World {
         }
         self.cancel_activity(host)?;
         self.choose_tie_breakers(host)?;
+        self.rotate_backup_keys(host)?;
         if !self.hosts[host].is_up() {
             return Ok(());
         }
@@ -102,6 +103,12 @@ impl World {
         let names = masters.iter().cycle().skip(turn).take([1, 2, 2, 0][turn % 4]).cloned();
         self.counts.add(Count::TieBreakersChosen);
         self.issue_command(host, Command::Change(ConfigCommand::SetTieBreakers(names.collect())))
+    }
+
+    /// Changes the keys of the backup, if the plan says so.
+    fn rotate_backup_keys(&mut self, host: usize) -> CheckResult {
+        let command = self.key_rotation(self.issued.len()).filter(|_| self.hosts[host].is_up());
+        command.map_or(Ok(()), |command| self.issue_command(host, Command::Change(command)))
     }
 
     fn issue_command(&mut self, host: usize, command: Command) -> CheckResult {

@@ -168,6 +168,7 @@ impl World {
             }
             Output::Backup(call) => {
                 self.observe_final_segment(host, &call.op)?;
+                self.check_upload_keys(host, &call)?;
                 self.call_store(host, call);
             }
             Output::ReclaimSpace { .. } => self.start_reclaiming(host),

@@ -166,6 +166,7 @@ impl World {
             import_target: None,
             join: self.join_options(host),
             backup: self.plan.backup.map(|plan| plan.settings),
+            backup_recipients: self.backup_keys_of(host),
         }
     }
 

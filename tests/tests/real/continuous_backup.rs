@@ -3,6 +3,7 @@
 mod audit;
 mod clocks;
 mod cluster;
+mod keys;
 
 use std::collections::BTreeSet;
 use std::fs;

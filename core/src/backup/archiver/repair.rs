@@ -118,7 +118,7 @@ impl Archiver {
     ) -> Option<Loss> {
         let audit = self.cycle(lane).running()?;
         // Pruning, or a loss that the other lane has found, has overtaken the audit.
-        let is_outdated = audit.snapshot.at.index < self.pruning
+        let is_outdated = Some(audit.snapshot) < self.pruning
             || self.losses.has(&audit.snapshot)
             || self.claim().is_none();
         let is_intact = matches!(outcome, Some(Ok(Verdict::Intact { .. })));

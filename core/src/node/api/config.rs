@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::backup::BackupSettings;
 use crate::budget::MemoryBudget;
-use crate::configuration::{Addresses, Defaults, Registration, Role};
+use crate::configuration::{Addresses, Defaults, RecipientKeys, Registration, Role};
 use crate::ids::ClusterId;
 use crate::node::{LocalAccess, NodeLimits, SeedSource};
 use crate::protocol::SqliteVersion;
@@ -118,6 +118,9 @@ pub struct NodeConfig {
     pub join: JoinOptions,
     /// Continuous backup of the shards that this node owns; `None` disables it.
     pub backup: Option<BackupSettings>,
+    /// The keys to which this node expects the backup to be encrypted. They count towards the
+    /// cluster's first setting, after which the node uses the cluster's keys.
+    pub backup_recipients: RecipientKeys,
 }
 
 /// An operator's choices about how a node joins a cluster.
@@ -169,6 +172,7 @@ impl NodeConfig {
             import_target: None,
             join: JoinOptions::default(),
             backup: None,
+            backup_recipients: RecipientKeys::default(),
         }
     }
 }

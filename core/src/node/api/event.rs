@@ -171,6 +171,8 @@ pub enum Event {
         /// How long the oldest request has waited at least.
         seconds: u64,
     },
+    /// This node was started with other keys for the backup than the cluster has set.
+    BackupRecipientsDiffer,
     /// The node detected that its process was paused.
     Paused {
         /// The length of the pause in milliseconds.

@@ -3,18 +3,21 @@
 
 mod audits;
 mod calls;
+mod recipients;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use self::audits::Audits;
 use self::calls::{Caller, Calls, Overdue};
+use self::recipients::RecipientChoice;
 use self::requests::SnapshotRequest;
 use crate::backup::{
     AgreedClock, Archiver, Attempts, BackupCall, BackupMessage, BackupOp, BackupOutput,
     BackupReport, BackupResult, BackupSettings, BackupStatus, ManifestArchiver, READING_INTERVAL,
     Stamp, Timeline, UploadStep, WrongClock,
 };
+use crate::configuration::ConfigCommand;
 use crate::ids::{Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
@@ -56,6 +59,9 @@ pub(crate) struct Backups {
     reports: BTreeMap<LogId, BackupReport>,
     calls: Calls,
     overdue: Overdue,
+    recipients: RecipientChoice,
+    /// Since when the keys have kept this node from uploading.
+    blocked_since: Option<Time>,
     /// Shards whose next segment is being read from disk. Each occupies an upload slot.
     reading: BTreeSet<LogId>,
     uploads: WaitQueue,
@@ -111,10 +117,12 @@ impl Backups {
         self.clock.stamp()
     }
 
-    /// Asks the peer behind `link` for its wall clock.
-    pub(crate) fn read_clock(&self, cx: &mut Context, link: LinkId) {
-        if let Some(sent) = self.clock.raw() {
-            send(cx, link, BackupMessage::ReadClock { sent });
+    /// Asks the peer behind `link` for its wall clock, and offers it this node's keys.
+    pub(crate) fn greet(&self, cx: &mut Context, link: LinkId) {
+        let Some(sent) = self.clock.raw() else { return };
+        send(cx, link, BackupMessage::ReadClock { sent });
+        if recipients::is_undecided(cx) {
+            send(cx, link, BackupMessage::Recipients(cx.config.backup_recipients.clone()));
         }
     }
 
@@ -122,13 +130,13 @@ impl Backups {
         self.clock.retain_peers(|peer| view.is_server(peer) && view.is_connected(peer));
     }
 
-    fn read_clocks(&mut self, cx: &mut Context) {
+    fn greet_servers(&mut self, cx: &mut Context) {
         self.next_reading = Some(cx.now.after_multiple(READING_INTERVAL));
         let view = cx.view;
         self.forget_departed_clocks(&view);
         let servers = view.cluster_config.iter().flat_map(|config| config.servers.keys());
         for link in servers.filter_map(|server| view.links.usable(*server)) {
-            self.read_clock(cx, link);
+            self.greet(cx, link);
         }
     }
 
@@ -155,6 +163,7 @@ impl Backups {
                     self.clock.on_reading(peer, sent, wall, settings);
                 }
             }
+            BackupMessage::Recipients(keys) => self.recipients.on_offer(cx, peer, keys),
             BackupMessage::Reports(reports) => self.on_reports(cx, peer, reports),
             BackupMessage::Audit { id, log, audit } => {
                 self.run_audit(cx, Some(link), id, log, audit);
@@ -186,7 +195,18 @@ impl Backups {
             errors: self.errors,
             shards,
             time: self.clock.stamp().map(|stamp| stamp.time),
+            recipients: self.recipients.expected(view),
         }
+    }
+
+    /// Whether this node was started with other keys than the cluster has set.
+    pub(crate) fn has_other_recipients(view: &View) -> bool {
+        recipients::differs(view)
+    }
+
+    /// Whether the keys of the backup allow this node to upload content.
+    pub(crate) fn may_upload(&self, view: &View) -> bool {
+        self.recipients.obstacle(view).is_none()
     }
 
     /// The latest report about each shard, whichever server owns it.
@@ -194,17 +214,21 @@ impl Backups {
         self.reports.iter().map(|(log, report)| (*log, report))
     }
 
-    /// Runs the work that is due. Called after every input.
-    pub(crate) fn drive(&mut self, cx: &mut Context) {
-        let (Some(settings), Some(wall)) = (cx.config.backup, cx.shards.wall) else { return };
-        if self.next_reading.is_none_or(|at| at <= cx.now) {
-            self.read_clocks(cx);
+    /// Runs the work that is due. Called after every input. Returns a command for the coordinator.
+    pub(crate) fn drive(&mut self, cx: &mut Context) -> Option<ConfigCommand> {
+        let (settings, wall, mut command) = (cx.config.backup?, cx.shards.wall?, None);
+        if self.recipients.has_news(cx) || self.next_reading.is_none_or(|at| at <= cx.now) {
+            self.greet_servers(cx);
+            command = self.recipients.first_setting(cx);
+            if self.recipients.begins_to_differ(cx) {
+                cx.emit(Event::BackupRecipientsDiffer);
+            }
             self.find_overdue_calls(cx, settings);
             self.drive_manifests(cx, settings, wall);
         }
         if cx.shards.all.is_empty() {
             self.next_tick = None;
-            return;
+            return command;
         }
         if self.next_tick.is_none_or(|at| at <= cx.now) {
             let interval = settings.interval.min(settings.audit_interval);
@@ -217,8 +241,12 @@ impl Backups {
             self.store_watermarks(cx, settings);
             self.drive_manifests(cx, settings, wall);
         }
-        self.start_uploads(cx, wall.time);
-        self.start_maintenance(cx, wall);
+        let has_work = !self.uploads.order.is_empty() || !self.maintenance.order.is_empty();
+        if has_work && self.may_upload(cx) {
+            self.start_uploads(cx, wall.time);
+            self.start_maintenance(cx, wall);
+        }
+        command
     }
 
     fn find_overdue_calls(&mut self, cx: &mut Context, settings: BackupSettings) {
@@ -243,8 +271,9 @@ impl Backups {
         let term = cx.raft.filter(|raft| raft.is_established_leader()).map(|raft| raft.term());
         self.manifests.take_if(|archiver| Some(archiver.term()) != term);
         let (Some(term), Some(config)) = (term, cx.cluster_config) else { return };
+        let may_upload = self.may_upload(cx);
         let archiver = self.manifests.get_or_insert_with(|| ManifestArchiver::new(term, settings));
-        if let Some(op) = archiver.next(cx.now, wall, config) {
+        if may_upload && let Some(op) = archiver.next(cx.now, wall, config) {
             self.call(cx, Caller::Manifests(term), op);
         }
     }
@@ -283,6 +312,7 @@ impl Backups {
         let Some(archiver) = self.archivers.remove(&log) else { return };
         let caller = Caller::Upload(log, archiver.term());
         if let (Some(wall), Some(shard)) = (cx.shards.wall, cx.shards.shard(log))
+            && self.may_upload(cx)
             && let Some(op) = archiver.finish(cx.now, wall.time, shard.log())
         {
             self.call(cx, caller, op);
@@ -296,6 +326,7 @@ impl Backups {
         }
         if let (Some(archiver), Some(wall), Some(config)) =
             (self.manifests.take(), cx.shards.wall, cx.cluster_config)
+            && self.may_upload(cx)
             && let Some(op) = archiver.finish(cx.now, wall, config)
         {
             self.call(cx, Caller::Manifests(Term::default()), op);
@@ -310,9 +341,14 @@ impl Backups {
     fn update_reports(&mut self, cx: &mut Context, settings: BackupSettings, wall: Stamp) {
         let (now, is_due) = (cx.now, cx.now >= self.next_report);
         let (mut outgoing, mut advanced) = (Vec::new(), Vec::new());
+        let (keys, obstacle) = (recipients::current(cx).id(), self.recipients.obstacle(cx));
+        self.blocked_since = obstacle.and(self.blocked_since.or(Some(now)));
+        let has_lasted = |since| now.since(since) > settings.store_patience;
+        let obstacle = obstacle.filter(|_| self.blocked_since.is_some_and(has_lasted));
         for (log, archiver) in &mut self.archivers {
             let watermarks_max = cx.config.node_limits.backup_watermarks_max;
             let Some(shard) = cx.shards.all.get_mut(log) else { continue };
+            archiver.note_keys(keys, shard.log().commit());
             archiver.track_commit(wall, shard.log(), watermarks_max);
             if !shard.is_idle() || !archiver.is_up_to_date(now, wall, shard) {
                 self.uploads.push(*log);
@@ -324,7 +360,8 @@ impl Backups {
                 let manifest_error = self.manifests.as_ref().and_then(ManifestArchiver::error);
                 let shared_error = self.watermarks.error().or(manifest_error);
                 let hang = self.overdue.affects(*log).then(|| unanswered(settings));
-                report.error = hang.or(report.error.take()).or_else(|| shared_error.cloned());
+                let own_error = hang.or(obstacle.map(str::to_owned)).or(report.error.take());
+                report.error = own_error.or_else(|| shared_error.cloned());
                 advanced.extend(shard.set_archived(report.archived).then_some(*log));
                 outgoing.extend(is_due.then(|| (*log, report.clone())));
             }
@@ -411,7 +448,8 @@ impl Backups {
 
     fn call(&mut self, cx: &mut Context, caller: Caller, op: BackupOp) {
         let id = self.calls.begin(cx.now, caller);
-        cx.out.push_back(Output::Backup(BackupCall { id, op }));
+        let recipients = recipients::current(cx);
+        cx.out.push_back(Output::Backup(BackupCall { id, op, recipients }));
     }
 
     /// Advances the next tick to `now` if the open copy of `log` has just applied the restore entry

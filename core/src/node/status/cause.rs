@@ -192,6 +192,10 @@ causes! {
     /// `is_outvoted` if another server confirms that time.
     ClockWrong { ahead_ms: i64, seen_by: String, is_outvoted: bool }
         => Kind::new(Warning, "clock_wrong", "CLOCK").delayed().unshared();
+    /// Server: it was started with other keys than the cluster has set. If it `is_uploading`, it
+    /// uses the cluster's.
+    BackupRecipientsDiffer { is_uploading: bool }
+        => Kind::new(Warning, "backup_recipients_differ", "BACKUP KEYS");
     /// Server: other servers back up continuously, but it does not.
     BackupOff
         => Kind::new(Warning, "backup_off", "BACKUP OFF");

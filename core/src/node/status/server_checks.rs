@@ -11,6 +11,7 @@ use crate::backup::WrongClock;
 use crate::configuration::{Configuration, ServerStatus};
 use crate::ids::{LogId, NodeId};
 use crate::node::lifecycle::bootstrap_blocker;
+use crate::node::shards::backups::Backups;
 use crate::node::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState, State};
 use crate::raft::Latency;
 use crate::space::{Disk, SpaceLevel};
@@ -29,6 +30,9 @@ impl Inspector<'_> {
         own.extend(self.disk_shortage());
         if self.config.backup.is_none() && self.backups.has_peer_that_backs_up(self.now) {
             own.push(Cause::BackupOff);
+        }
+        if Backups::has_other_recipients(self) {
+            own.push(Cause::BackupRecipientsDiffer { is_uploading: self.backups.may_upload(self) });
         }
         let manifest_error = self.backups.unreported_manifest_error(self);
         own.extend(manifest_error.map(|error| Cause::BackupManifestFailing { error }));

@@ -367,6 +367,17 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 ),
             }
         }
+        Cause::BackupRecipientsDiffer { is_uploading } => (
+            format!(
+                "the --backup-recipient of {subject} differs from the keys of the cluster's \
+                 backup, {}",
+                if *is_uploading { "which it uses instead" } else { "so it uploads nothing" }
+            ),
+            format!(
+                "Check the cluster's keys with `quorate backups recipients`. Restart {subject} \
+                 with those, or pass the right keys to that command"
+            ),
+        ),
         Cause::BackupOff => (
             format!(
                 "other servers back up continuously, but shards are not backed up while {subject} \

@@ -7,6 +7,7 @@ use crate::backup::{
     ClockDoubt, Loss, Manifest, ManifestName, Replay, ReplayEnd, RestoreTarget, Segment,
     SegmentName, SnapshotFailure, SnapshotName, Verdict, Watermark,
 };
+use crate::configuration::{RecipientKeys, RecipientSource};
 use crate::engine::Fault;
 use crate::time::{Time, WallTime};
 
@@ -26,6 +27,8 @@ pub(super) struct TestStore {
     /// The timelines that were deleted because their shards were dropped.
     deleted: BTreeSet<LogId>,
     calls: usize,
+    /// The keys of every snapshot, segment and manifest, in order.
+    keys: Vec<RecipientKeys>,
     /// The servers that see an empty directory instead of the store.
     blind: BTreeSet<String>,
     /// How many seconds each server's wall clock is ahead, by name.
@@ -51,6 +54,11 @@ impl TestStore {
 
     pub(super) fn execute(&mut self, machine: &Machine, call: BackupCall) -> BackupResult {
         self.calls += 1;
+        if let BackupOp::PutSnapshot(..) | BackupOp::PutSegment(..) | BackupOp::PutManifest(..) =
+            call.op
+        {
+            self.keys.push(call.recipients.keys.clone());
+        }
         let mut output = BackupOutput::Done;
         match call.op {
             _ if self.unreachable => {
@@ -78,7 +86,7 @@ impl TestStore {
                     uptime,
                     taken,
                     is_confirmed,
-                    is_encrypted: false,
+                    keys: call.recipients.id(),
                 };
                 self.snapshots.insert(name, copy.to_file());
                 output = BackupOutput::Snapshot(name);
@@ -93,7 +101,7 @@ impl TestStore {
                 output = BackupOutput::Audited(loss.map_or(intact, Verdict::Lost));
             }
             BackupOp::Prune(_, keep) => {
-                let obsolete = self.catalog().before(keep.at.index);
+                let obsolete = self.catalog().before(keep);
                 self.snapshots.retain(|name, _| !obsolete.snapshots.contains(name));
                 self.segments.retain(|name, _| !obsolete.segments.contains(name));
             }
@@ -578,4 +586,104 @@ fn lost_manifest_is_stored_again() {
     let stored = std::mem::take(&mut world.store.manifests);
     world.wait(SECOND * 40, |world| !world.store.manifests.is_empty());
     assert_eq!(world.store.manifests.last_key_value(), stored.last_key_value());
+}
+
+/// A set with one key for each letter.
+fn key_set(letters: &str) -> RecipientKeys {
+    Arc::new(letters.chars().map(String::from).collect())
+}
+
+fn set_keys(world: &mut World, letters: &str) {
+    let command = ConfigCommand::SetBackupRecipients(key_set(letters), RecipientSource::Operator);
+    assert_matches!(change(world, 0, command), Reply::Done { .. });
+}
+
+fn restart_with_keys(world: &mut World, at: usize, letters: &str) {
+    world[at].config.backup_recipients = key_set(letters);
+    world.restart(at);
+    world.run(SECOND * 5);
+}
+
+/// Asserts that something was uploaded since the last call, and all of it to these keys.
+#[track_caller]
+fn assert_uploaded_to(world: &mut World, letters: &str) {
+    let used = BTreeSet::from_iter(std::mem::take(&mut world.store.keys));
+    assert_eq!(used, [key_set(letters)].into());
+}
+
+fn servers_with_other_keys(world: &World) -> Vec<String> {
+    let conditions = world.status(0).conditions.into_iter();
+    let differing = conditions.filter(|it| it.kind().code == "backup_recipients_differ");
+    differing.map(|condition| condition.subject.to_string()).collect()
+}
+
+#[test]
+fn server_with_other_keys_or_none_uses_those_of_the_cluster_and_is_named() {
+    // One of the three is the first coordinator, and one is the owner.
+    for (odd, letters) in ["n0", "n1", "n2"].into_iter().flat_map(|it| [(it, ""), (it, "x")]) {
+        let (mut world, _) = backed_up(3, |machine| {
+            let is_odd = machine.config.name.as_deref() == Some(odd);
+            machine.config.backup_recipients = key_set(if is_odd { letters } else { "ab" });
+        });
+        insert_keys(&mut world, 0, 0..3);
+        world.run(SECOND * 3);
+        assert_eq!(world.store.keys_at(world.now).0, rows(0..3));
+        assert_uploaded_to(&mut world, "ab");
+        assert_eq!(servers_with_other_keys(&world), [odd]);
+    }
+}
+
+#[test]
+fn restart_with_other_keys_or_none_changes_nothing() {
+    let (mut world, _) = backed_up(1, |machine| machine.config.backup_recipients = key_set("a"));
+    for (key, letters) in [(0, ""), (1, "x")] {
+        restart_with_keys(&mut world, 0, letters);
+        insert_keys(&mut world, 0, key..key + 1);
+        world.run(SECOND * 2);
+        assert_uploaded_to(&mut world, "a");
+        assert_eq!(servers_with_other_keys(&world), ["n0"]);
+    }
+}
+
+#[test]
+fn new_keys_replace_the_snapshot_and_the_manifest_of_an_idle_cluster() {
+    reaches!(BackupRekeyed);
+    let (mut world, log) = backed_up(3, |machine| {
+        machine.config.backup.as_mut().unwrap().retention = SECOND * 20;
+    });
+    assert_uploaded_to(&mut world, "");
+    let other = (owner(&world, log) + 1) % 3;
+    restart_with_keys(&mut world, other, "a");
+    for letters in ["a", "b", "c"] {
+        set_keys(&mut world, letters);
+        world.run(SECOND * 30);
+        let (id, store) = (world.config(0).backup_recipients.id(), &world.store);
+        assert_eq!(Vec::from_iter(store.snapshots.keys().map(|name| name.keys)), [id]);
+        assert!(store.segments.is_empty());
+        assert!(store.manifests.values().all(|manifest| manifest.recipients == key_set(letters)));
+    }
+}
+
+#[test]
+fn flag_on_one_server_encrypts_a_backup_that_never_had_keys() {
+    let (mut world, log) = backed_up(3, |_| {});
+    let other = (owner(&world, log) + 1) % 3;
+    restart_with_keys(&mut world, other, "a");
+    assert_eq!(world.config(0).backup_recipients.keys, key_set("a"));
+    assert!(world.store.snapshots.last_key_value().unwrap().0.keys.is_some());
+}
+
+#[test]
+fn server_with_keys_never_uploads_plain_text() {
+    let (mut world, _) = backed_up(1, |machine| machine.config.backup_recipients = key_set("a"));
+    set_keys(&mut world, "");
+    insert_keys(&mut world, 0, 0..3);
+    world.run(SECOND * 25);
+    assert_uploaded_to(&mut world, "a");
+    assert!(has_condition(&world, 0, "backup_failing"));
+    assert_eq!(servers_with_other_keys(&world), ["n0"]);
+    restart_with_keys(&mut world, 0, "");
+    assert_uploaded_to(&mut world, "");
+    assert_eq!(world.store.keys_at(world.now).0, rows(0..3));
+    assert_eq!(world.status(0).conditions, []);
 }

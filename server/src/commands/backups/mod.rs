@@ -1,6 +1,7 @@
 //! `quorate backups`: lists and verifies continuous backups, which needs no running node, and
-//! requests snapshots.
+//! requests snapshots and changes of the keys.
 
+pub(crate) mod recipients;
 pub(crate) mod restore;
 mod snapshot;
 
@@ -39,6 +40,14 @@ Example:
 
 Works through any node. The snapshot has every write that was acknowledged before the command.")]
     Snapshot(snapshot::Snapshot),
+    /// Show or replace the public keys to which the cluster encrypts its backup
+    #[command(after_help = "\
+Example:
+  quorate backups recipients \"$(age-keygen -y new.key)\" --data a
+
+Works through any node. After a change, every database gets a new snapshot. Objects that are already
+stored stay as they are.")]
+    Recipients(recipients::Recipients),
 }
 
 /// The backups that a command reads.
@@ -138,6 +147,7 @@ pub(crate) fn run(args: &Backups) -> Result<(), Failure> {
     let selection = match args {
         Backups::List(selection) | Backups::Verify(selection) => selection,
         Backups::Snapshot(args) => return snapshot::run(args),
+        Backups::Recipients(args) => return recipients::run(args),
     };
     let (database, shard) =
         selection.database.as_deref().map(parse_database_name).transpose()?.unzip();

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use self::plan::{DatabasePlan, Plan, ShardPlan};
 use super::backups::restore::{clock_warning, time};
-use super::backups::{IdentityArgs, working_dir};
+use super::backups::{IdentityArgs, recipients, working_dir};
 use super::{commit_change, warn_if_pending};
 use crate::api::admin::{RestorationRequest, TieBreakerRequest};
 use crate::api::databases::DatabaseRequest;
@@ -99,6 +99,9 @@ pub(crate) fn run(args: &RestoreCluster) -> Result<(), Failure> {
         commit_change(&client, "/admin/restoration", &request)
     };
     step(None)?;
+    if !plan.recipients.is_empty() {
+        recipients::set(&client, plan.recipients.clone())?;
+    }
     // An earlier run may have created them before it failed.
     for name in args.skip.iter().filter(|name| status.databases.contains(name)) {
         commit_change(&client, "/admin/db", &DatabaseRequest::Drop { name: name.clone() })?;

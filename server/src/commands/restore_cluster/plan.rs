@@ -26,6 +26,10 @@ pub(super) struct Plan {
     pub(super) databases: Vec<DatabasePlan>,
     pub(super) tie_breakers: Vec<String>,
     pub(super) credentials: Credentials,
+    /// The keys of the new cluster's backup: its own, or else those of the source.
+    pub(super) recipients: Vec<String>,
+    /// Whether the source had keys, and other ones.
+    changes_recipients: bool,
     at: Option<WallTime>,
     /// When the manifest with the credentials was written.
     credentials_time: WallTime,
@@ -111,6 +115,10 @@ impl Plan {
             });
         }
         let tie_breakers = servers.masters_for(&manifest.tie_breakers);
+        let (old, new) =
+            (Vec::from_iter(newest.recipients.iter().cloned()), &status.backup_recipients);
+        let recipients = if new.is_empty() { old.clone() } else { new.clone() };
+        let changes_recipients = !old.is_empty() && recipients != old;
         let (credentials, credentials_time) = (newest.credentials, newest_name.time);
         let at = args.at;
         Ok(Self {
@@ -118,6 +126,8 @@ impl Plan {
             databases,
             tie_breakers,
             credentials,
+            recipients,
+            changes_recipients,
             at,
             credentials_time,
             servers,
@@ -155,6 +165,14 @@ impl Plan {
             "users:      {users} (tokens: {tokens}) at {changed}, the newest backup"
         );
         let _ = writeln!(text, "servers:    {}", self.servers);
+        let encryption = match (self.recipients.is_empty(), self.changes_recipients) {
+            (true, _) => "not encrypted",
+            (false, false) => "encrypted",
+            (false, true) => {
+                "encrypted to OTHER keys than the old; see `quorate backups recipients`"
+            }
+        };
+        let _ = writeln!(text, "new backup: {encryption}");
         for name in &self.unlisted {
             let _ = writeln!(
                 text,

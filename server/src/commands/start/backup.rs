@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_core::backup::BackupSettings;
-use quorate_io::backup::{BackupStore, Recipients};
+use quorate_core::configuration::RecipientKeys;
+use quorate_io::backup::{BackupStore, recipient_keys};
 
 use crate::exit::Failure;
 
@@ -22,7 +23,8 @@ pub(super) struct BackupArgs {
     #[arg(long, env = "QUORATE_BACKUP_TO", value_name = "URL", hide_env_values = true)]
     backup_to: Option<String>,
     /// Encrypt the backup to this age public key (age1...). May be repeated. Nodes need no private
-    /// key
+    /// key. A cluster keeps the keys that it has first taken from this flag; change them with
+    /// `quorate backups recipients`
     #[arg(
         long,
         env = "QUORATE_BACKUP_RECIPIENT",
@@ -80,12 +82,19 @@ impl BackupArgs {
         if settings.audit_interval > AUDIT_INTERVAL_MAX {
             return Err(Failure::usage("--backup-audit-interval must be at most 1d"));
         }
-        let invalid = |flag: &str, error| Failure::Usage(format!("--backup-{flag}: {error}"));
-        let recipients = Recipients::parse(&self.backup_recipient);
-        let recipients = recipients.map_err(|error| invalid("recipient", error))?;
-        let store = BackupStore::open(location).map_err(|error| invalid("to", error))?;
+        let store = BackupStore::open(location);
+        let store = store.map_err(|error| Failure::Usage(format!("--backup-to: {error}")))?;
         // The library that writes to a directory has no option for the mode of its files.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-        Ok(Some((settings, store.with_recipients(recipients))))
+        Ok(Some((settings, store)))
+    }
+
+    /// The keys to which this node expects the backup to be encrypted.
+    ///
+    /// # Errors
+    /// [`Failure::Usage`] if one is invalid.
+    pub(super) fn recipients(&self) -> Result<RecipientKeys, Failure> {
+        let keys = recipient_keys(&self.backup_recipient);
+        keys.map_err(|error| Failure::Usage(format!("--backup-recipient: {error}")))
     }
 }

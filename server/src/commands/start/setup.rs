@@ -96,6 +96,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         import_target: None,
         join: args.membership.join_options(),
         backup: backup_settings,
+        backup_recipients: args.backup.recipients()?,
     };
     let discovery = discovery::sources(args, &settings)?;
     if settings.multicast.is_none() && discovery.is_empty() {

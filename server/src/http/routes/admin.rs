@@ -3,16 +3,18 @@
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::{ConfigCommand, Registration, Role};
+use quorate_core::configuration::{ConfigCommand, RecipientSource, Registration, Role};
 use quorate_core::node::Departure;
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterId, Command, CommandError, Reply};
+use quorate_io::backup::recipient_keys;
 use serde_json::json;
 
 use super::barrier;
 use crate::api::admin::{
     ChangeRequest, ChangeResponse, MergeRequest, ServerAction, TieBreakerRequest,
 };
+use crate::api::backup::RecipientsRequest;
 use crate::auth::Principal;
 use crate::http::App;
 use crate::http::body::JsonBody;
@@ -50,6 +52,21 @@ pub(crate) async fn set_tie_breakers(
     app.auth.audit.action(&principal, "tie-breaker change requested", json!(request));
     let command = Command::Change(ConfigCommand::SetTieBreakers(request.servers));
     Json(barrier::commit(&app, command, BarrierScope::Membership).await)
+}
+
+pub(crate) async fn set_backup_recipients(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    JsonBody(request): JsonBody<RecipientsRequest>,
+) -> Json<ChangeResponse> {
+    // Checked before it is logged, because the text may be a private key.
+    let keys = match recipient_keys(&request.recipients) {
+        Ok(keys) => keys,
+        Err(error) => return Json(ChangeResponse::Refused { error: error.to_string() }),
+    };
+    app.auth.audit.action(&principal, "change of the backup's keys requested", json!(request));
+    let command = ConfigCommand::SetBackupRecipients(keys, RecipientSource::Operator);
+    Json(barrier::commit(&app, Command::Change(command), BarrierScope::Configuration).await)
 }
 
 pub(crate) async fn merge(

@@ -48,6 +48,7 @@ pub(super) fn view() -> StatusView {
         databases: vec![],
         preferred_tie_breakers: Vec::new(),
         restoring: false,
+        backup_recipients: Vec::new(),
         quorum: QuorumView { voters: 3, needed: 2, tie_breaker_counts: false, joint: false },
         conditions: vec![],
         no_quorum: None,

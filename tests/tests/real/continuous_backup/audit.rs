@@ -111,6 +111,23 @@ fn directory_that_is_not_shared_is_reported_without_further_uploads() {
 }
 
 #[test]
+fn store_that_hangs_shows_in_status_and_in_the_log() {
+    let lab = Lab::loopback();
+    // It accepts connections, and never answers.
+    let listener = lab.inside(1, || std::net::TcpListener::bind("127.0.0.1:8333"));
+    let _listener = listener.expect("a free port");
+    let store = Store { lab: &lab, url: "s3://backups/prefix".to_owned() };
+    let mut node = store.node("n1");
+    // Like a directory, the store then has no time limit of its own.
+    node.launcher.push("AWS_TIMEOUT=1h".to_owned());
+    let nodes = with_database_on(&lab, vec![node]);
+    eventually("the backup fails", Duration::from_secs(90), || {
+        nodes[0].run(&["status"]).check(0, &["BACKUP FAILING", "has not answered"])
+    });
+    nodes[0].await_log("the backup store does not answer", DEADLINE);
+}
+
+#[test]
 fn snapshot_is_taken_on_request_through_any_node() {
     let lab = Lab::loopback();
     let store = Store { lab: &lab, url: lab.path_string("store") };

@@ -1,0 +1,74 @@
+//! The keys of the continuous backup: hosts whose flags differ, an operator who changes the keys,
+//! and the checks that uploads follow the cluster's setting.
+
+use quorate_core::Node;
+use quorate_core::backup::{BackupCall, BackupOp};
+use quorate_core::configuration::{ConfigCommand, RecipientKeys, RecipientSource};
+use quorate_core::node::{Cause, State};
+
+use super::World;
+use crate::outcome::{CheckResult, ensure};
+
+/// Whether a node rightly uploads nothing, because it cannot get the cluster to commit its keys.
+pub(super) fn awaits_keys(node: &Node) -> bool {
+    let can_commit = node.state() == State::Member
+        && node.configuration_log().is_some_and(|raft| raft.leader().is_some())
+        && node.configuration().is_some_and(|config| config.servers.contains_key(&node.id()));
+    !node.may_upload_backups() && !can_commit
+}
+
+impl World {
+    /// The keys that a host is started with.
+    pub(super) fn backup_keys_of(&self, host: usize) -> RecipientKeys {
+        let plan = self.plan.backup.and_then(|plan| plan.keys);
+        plan.map(|plan| plan.of_host(host)).unwrap_or_default()
+    }
+
+    /// The command with which an operator changes the keys before their request number `turn`.
+    pub(super) fn key_rotation(&self, turn: usize) -> Option<ConfigCommand> {
+        self.plan.backup?.keys.filter(|plan| plan.rotates)?;
+        let keys = RecipientKeys::new([format!("key{}", turn / 8)].into());
+        Some(ConfigCommand::SetBackupRecipients(keys, RecipientSource::Operator))
+    }
+
+    /// Reports `backup-with-wrong-keys` if a host that has keys uploads plain text, or if any host
+    /// uploads to keys that its cluster has not committed or that it knows to be replaced.
+    pub(super) fn check_upload_keys(&self, host: usize, call: &BackupCall) -> CheckResult {
+        let cluster = match &call.op {
+            BackupOp::PutSnapshot(timeline, ..) | BackupOp::PutSegment(timeline, _) => {
+                timeline.cluster
+            }
+            BackupOp::PutManifest(_, manifest) => manifest.cluster,
+            _ => return Ok(()),
+        };
+        let (used, node) = (&call.recipients, self.hosts[host].node.as_ref());
+        let applied = node.and_then(Node::configuration).map(|it| it.backup_recipients.since);
+        let ledger = self.checks.config_ledger(cluster);
+        let committed = used.since.and_then(|version| ledger?.version(version));
+        let is_right = used.since >= applied.flatten()
+            && committed.is_none_or(|config| config.backup_recipients == *used)
+            && (used.since.is_some() || used.keys.is_empty())
+            && (!used.keys.is_empty() || self.backup_keys_of(host).is_empty());
+        ensure(is_right, "backup-with-wrong-keys", || {
+            format!("host {host} uploads to {used:?}, having applied the keys of {applied:?}")
+        })
+    }
+
+    /// Describes the nodes that do not say that their keys differ from the cluster's, or the reverse.
+    pub(super) fn misreported_keys(&self) -> Vec<String> {
+        let has_keys = self.plan.backup.is_some_and(|plan| plan.keys.is_some());
+        let misreports = |(host, node): &(usize, &Node)| {
+            let Some(config) = node.configuration() else { return false };
+            let (set, name) = (&config.backup_recipients, config.name_of(node.id()));
+            let is_named = node.conditions().iter().any(|condition| {
+                matches!(condition.cause, Cause::BackupRecipientsDiffer { .. })
+                    && condition.subject.server() == Some(&name)
+            });
+            let differs = set.since.is_some() && set.keys != self.backup_keys_of(*host);
+            let has_leader = node.configuration_log().is_some_and(|raft| raft.leader().is_some());
+            has_leader && config.servers.contains_key(&node.id()) && is_named != differs
+        };
+        let wrong = self.running().filter(|_| has_keys).filter(misreports);
+        wrong.map(|(host, _)| format!("host {host} misreports the keys of its backup")).collect()
+    }
+}
