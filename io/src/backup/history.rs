@@ -1,7 +1,11 @@
 //! The backup history of one timeline, and the selection among a shard's timelines.
 
-use quorate_core::backup::{Catalog, RestorableRange, Timeline, Watermark};
+use quorate_core::backup::{
+    Catalog, RestorableRange, RestoreTarget, SnapshotName, Timeline, Watermark,
+};
 use quorate_core::{Index, WallTime};
+
+use super::format_time;
 
 /// The listing of one timeline.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,6 +40,35 @@ impl History {
         let RestorableRange { end, ends_with_restore, .. } = *range;
         let last = if ends_with_restore { end.index.previous() } else { end.index };
         self.unchanged_until(last).unwrap_or_default().max(range.end_time)
+    }
+
+    /// The snapshot from which `target` is restored, judging by the names of the objects.
+    ///
+    /// # Errors
+    /// Why a restore would not reach the target.
+    pub fn snapshot_for(&self, target: RestoreTarget) -> Result<SnapshotName, String> {
+        let first = self.catalog.snapshots.first().ok_or("its backup has no snapshot")?;
+        let too_early = || format!("its backup begins at {}", format_time(first.taken.time));
+        let snapshot = target.snapshot_in(&self.catalog).ok_or_else(too_early)?;
+        let range = self.catalog.range_from(snapshot);
+        let (end, end_time) = (range.end.index, self.end_time(&range));
+        let place = match target {
+            RestoreTarget::Index(index) => index.cmp(&end),
+            RestoreTarget::Time(time) => time.cmp(&end_time),
+        };
+        let end_time = format_time(end_time);
+        if place.is_lt() || place.is_eq() && !range.ends_with_restore {
+            Ok(snapshot)
+        } else if range.ends_with_restore {
+            Err(format!(
+                "a restore replaced the content at LSN {end} ({end_time}), and the backup has no \
+                 snapshot of the new content by the requested point"
+            ))
+        } else if end < self.last_index() {
+            Err(format!("the log segment with LSN {}, after {end_time}, is missing", end.next()))
+        } else {
+            Err(format!("its backup ends at {end_time}"))
+        }
     }
 
     /// The times of the first snapshot and of the last sign of activity.

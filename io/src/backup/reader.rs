@@ -21,6 +21,8 @@ use crate::sqlite::{SqliteEngine, adopt, check_file_pages, checkpoint_all, verif
 
 /// The number of segments or listings that are downloaded concurrently.
 const PREFETCH: usize = 16;
+/// Enough for the header of an encrypted object with the most keys.
+const HEADER_BYTES: u64 = 64 << 10;
 /// The name of the database file in the working directory.
 const FILE: &str = "restored.sqlite";
 
@@ -124,6 +126,22 @@ impl BackupReader {
         self.runtime.block_on(stream::iter(timelines).map(history).buffered(PREFETCH).try_collect())
     }
 
+    /// Checks that one of the keys decrypts a snapshot, reading only its beginning.
+    ///
+    /// # Errors
+    /// [`BackupError::Key`] if none does, or the store fails. Damage is not reported, because a
+    /// restore may be able to bypass it.
+    pub fn check_key(&self, timeline: &Timeline, name: SnapshotName) -> Result<(), BackupError> {
+        let path = self.store.snapshot_path(timeline, name);
+        let mut download =
+            Download::start(&self.store, self.runtime.handle(), &path, HEADER_BYTES)?;
+        let opened = self.store.identities.decode((&path, name.keys.is_some()), &mut download);
+        match opened.map(drop).map_err(|error| download.explain(error)) {
+            Err(BackupError::Damaged { .. }) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Builds the database as of `target` in the private directory `dir`, and returns the file,
     /// which is durable and self-contained. Damaged objects are bypassed if others cover them.
     ///
@@ -194,6 +212,13 @@ impl BackupReader {
             let range = catalog.range_from(snapshot);
             // The content between a restore entry and the next snapshot is never in the backup.
             let replaced = range.ends_with_restore && range.end.index <= next;
+            if replaced && snapshots.peek().is_none() {
+                problems.push(format!(
+                    "a restore replaced the content at LSN {}, and the backup has no snapshot of the \
+                     new content",
+                    range.end.index
+                ));
+            }
             let end = if replaced { range.end.index.previous() } else { next };
             let expected: Option<ContentHash> = replayed.take();
             let mut check = || {

@@ -8,8 +8,8 @@ use age::pq::Identity;
 use age::secrecy::ExposeSecret as _;
 use quorate_core::backup::{
     Audit, AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, Catalog, DatabaseManifest,
-    Loss, Manifest, ManifestName, RestoreTarget, Segment, SnapshotName, Stamp, Timeline, Uptime,
-    Verdict, Watermark,
+    Loss, Manifest, ManifestName, RestoreTarget, Segment, SegmentName, SnapshotName, Stamp,
+    Timeline, Uptime, Verdict, Watermark,
 };
 use quorate_core::configuration::BackupRecipients;
 use quorate_core::engine::{Engine as _, SqlLimits};
@@ -290,6 +290,34 @@ fn timeline_is_selected_only_if_it_is_unambiguous() {
     assert_eq!(select_history(&all, None), None);
 }
 
+#[test]
+fn names_rule_out_the_points_in_a_gap_and_after_a_restore_without_a_snapshot() {
+    let at = |index| Position { index: Index(index), term: Term(1) };
+    let snapshot = |index| SnapshotName {
+        is_confirmed: true,
+        keys: None,
+        at: at(index),
+        uptime: Uptime(index),
+        taken: Stamp::certain(WallTime(index)),
+    };
+    let segment = |(first, last, ends_with_restore)| SegmentName {
+        first: Index(first),
+        last: at(last),
+        first_committed: Some(WallTime(first)),
+        committed: WallTime(last),
+        sealed: WallTime(last),
+        uptime: Uptime(last),
+        ends_with_restore,
+    };
+    let segments = [(3, 4, false), (8, 9, true)].map(segment).into();
+    let catalog = Catalog { snapshots: [2, 7].map(snapshot).into(), segments };
+    let history = History { timeline: timeline(1, 1), catalog, watermarks: Vec::new() };
+    for target in [lsn, |time| RestoreTarget::Time(WallTime(time))] {
+        let restorable = (0..12).filter(|point| history.snapshot_for(target(*point)).is_ok());
+        assert_eq!(Vec::from_iter(restorable), [2, 3, 4, 7, 8]);
+    }
+}
+
 /// Overwrites the header of the last page.
 fn damage_last_page(file: &mut [u8]) {
     let start = file.len() - 4096;
@@ -363,6 +391,8 @@ fn only_a_recipients_key_restores_an_encrypted_backup() {
     assert!(rows(None).unwrap_err().contains("is encrypted; pass"));
     let other = Identity::generate();
     assert!(rows(Some(&other)).unwrap_err().contains("no key given"));
+    let check = |key| reader(&fixture.dir, Some(key)).check_key(&timeline(1, 1), fixture.newest());
+    assert!(check(&keys[1]).is_ok() && matches!(check(&other), Err(BackupError::Key(_))));
     let private = other.to_string().expose_secret().to_owned();
     let error = recipient_keys(std::slice::from_ref(&private)).unwrap_err();
     assert!(!error.to_string().contains(&private));

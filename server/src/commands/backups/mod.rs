@@ -154,6 +154,16 @@ pub(crate) fn run(args: &Backups) -> Result<(), Failure> {
     let reader = selection.identities.open(&selection.from)?;
     let mut timelines = reader.timelines(database)?;
     timelines.retain(|timeline| shard.flatten().is_none_or(|shard| timeline.shard == shard));
+    if matches!(args, Backups::Verify(_)) && database.is_none() {
+        // A shard of which the store has nothing appears only in its cluster's manifest.
+        for (cluster, names) in reader.manifests()? {
+            if let Some(newest) = names.last() {
+                timelines.extend(reader.manifest(cluster, *newest)?.timelines());
+            }
+        }
+        timelines.sort();
+        timelines.dedup();
+    }
     let histories = reader.histories(timelines)?;
     let mut views: Vec<TimelineView> = histories.iter().map(TimelineView::new).collect();
     if matches!(args, Backups::List(_)) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use quorate_core::backup::{Manifest, ManifestName, RestoreTarget};
+use quorate_core::backup::{Manifest, ManifestName, RestoreTarget, SnapshotName};
 use quorate_core::configuration::{Credentials, DatabaseRules, Rejection};
 use quorate_core::{ClusterId, WallTime};
 use quorate_io::backup::{BackupReader, History, format_time};
@@ -81,10 +81,14 @@ impl Plan {
         }
         let live: BTreeSet<_> = newest.timelines().collect();
         let (mut shards, mut problems) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        let mut checked_keys = BTreeSet::new();
         for history in reader.histories(manifest.timelines().collect())? {
             let (database, shard) = (history.timeline.database.clone(), &history.timeline.shard);
             match target(&history, args.at, !live.contains(&history.timeline)) {
-                Ok(target) => {
+                Ok((target, snapshot)) => {
+                    if snapshot.keys.is_some_and(|keys| checked_keys.insert(keys)) {
+                        reader.check_key(&history.timeline, snapshot)?;
+                    }
                     shards.entry(database).or_default().push(ShardPlan { history, target })
                 }
                 Err(problem) => problems.push((problem, format!("{database}/{shard}"))),
@@ -234,24 +238,18 @@ fn unlisted(
     Ok(late.map(|history| history.timeline.database).collect())
 }
 
-/// The point to which a shard is restored, or why the names of its objects rule that out.
+/// The point to which a shard is restored and the snapshot for it, or why the names of its objects
+/// rule that out.
 fn target(
     history: &History,
     at: Option<WallTime>,
     is_dropped: bool,
-) -> Result<RestoreTarget, String> {
-    let ranges = history.catalog.ranges();
-    let end = ranges.iter().map(|range| history.end_time(range)).max();
-    let (Some(first), Some(end)) = (ranges.first(), end) else {
-        return Err("its backup has no snapshot".to_owned());
-    };
-    match at {
-        Some(time) if RestoreTarget::Time(time).snapshot_in(&history.catalog).is_none() => {
-            Err(format!("its backup begins at {}", format_time(first.start.taken.time)))
-        }
-        Some(time) if time <= end => Ok(RestoreTarget::Time(time)),
-        Some(_) if !is_dropped => Err(format!("its backup ends at {}", format_time(end))),
+) -> Result<(RestoreTarget, SnapshotName), String> {
+    let end = history.catalog.ranges().iter().map(|range| history.end_time(range)).max();
+    let target = match at {
         // A dropped shard has no watermark to show that it was idle after its last write.
-        _ => Ok(RestoreTarget::Index(history.last_index())),
-    }
+        Some(time) if !is_dropped || Some(time) <= end => RestoreTarget::Time(time),
+        _ => RestoreTarget::Index(history.last_index()),
+    };
+    Ok((target, history.snapshot_for(target)?))
 }

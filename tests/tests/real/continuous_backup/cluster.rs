@@ -211,6 +211,42 @@ fn database_that_no_manifest_lists_yet_is_reported() {
 }
 
 #[test]
+fn checks_name_a_database_whose_backup_lacks_the_snapshot_of_its_content() {
+    let lab = Lab::loopback();
+    let store = Store { lab: &lab, url: lab.path_string("store") };
+    let old = with_database_on(&lab, vec![store.node("n1").with(["--group", "old"])]);
+    let mut new = [lab.named("m1", 1).with(["--group", "new"])];
+    lab.start(&mut new);
+    let dry_run = ["restore-cluster", "--dry-run", "--data", &new[0].data_dir()];
+    let file = lab.path_string("demo.sqlite");
+    old[0].run_ok(&["backup", "demo", &file]);
+    old[0].run_ok(&["db", "create", "copy"]);
+    await_current(&old[0]);
+    let earlier = files_under(&lab.path("store/copy"));
+    old[0].run_ok(&["restore", "copy", &file, "--yes"]);
+    await_current(&old[0]);
+    await_manifest(&store, &dry_run[2..], &["databases:  2"]);
+    destroy(old);
+
+    // The state before the upload of the new snapshot.
+    fs::remove_dir_all(lab.path("store/quorate.watermarks")).expect("removed");
+    let is_snapshot = |file: &PathBuf| file.to_string_lossy().ends_with(".sqlite.zst");
+    for file in files_under(&lab.path("store/copy")).into_iter().filter(is_snapshot) {
+        if !earlier.contains(&file) {
+            fs::remove_file(file).expect("removed");
+        }
+    }
+    let expected = ["copy/main", "a restore replaced the content"];
+    store.run(&dry_run).assert(1, &expected);
+    store.run(&["backups", "verify", "copy"]).assert(1, &expected);
+    store.run(&[&dry_run[..], &["--skip", "copy"]].concat()).assert(0, &[]);
+
+    fs::remove_dir_all(lab.path("store/copy")).expect("removed");
+    store.run(&dry_run).assert(1, &["copy/main", "no snapshot"]);
+    store.run(&["backups", "verify"]).assert(1, &["copy/main", "no snapshot"]);
+}
+
+#[test]
 fn only_the_cluster_that_dropped_a_database_prunes_its_backup() {
     let lab = Lab::loopback();
     let store = Store { lab: &lab, url: lab.path_string("store") };
