@@ -33,6 +33,10 @@ impl ManifestName {
 pub struct Manifest {
     /// The cluster.
     pub cluster: ClusterId,
+    /// Its group name.
+    pub group: String,
+    /// See [`Configuration::restored_from`].
+    pub restored_from: Option<ClusterId>,
     /// The role of each server, by name.
     pub servers: BTreeMap<String, Role>,
     /// See [`Configuration::tie_breakers`].
@@ -66,6 +70,8 @@ impl Manifest {
         let servers = config.servers.values().map(|server| (server.name.clone(), server.role));
         Self {
             cluster: config.cluster,
+            group: config.group.clone(),
+            restored_from: config.restored_from,
             servers: servers.collect(),
             tie_breakers: config.tie_breakers.clone(),
             databases: databases.collect(),

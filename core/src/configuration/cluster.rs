@@ -136,6 +136,8 @@ pub struct Configuration {
     pub tie_breakers: Vec<String>,
     /// Set while the cluster is being rebuilt from a backup. Clients cannot write until then.
     pub restoration: Option<Restoration>,
+    /// The cluster from whose backup this one was last rebuilt.
+    pub restored_from: Option<ClusterId>,
     /// The keys to which the continuous backup is encrypted.
     pub backup_recipients: BackupRecipients,
 }

@@ -104,6 +104,7 @@ fn initial_config(
         signed_tokens: Default::default(),
         tie_breakers: Vec::new(),
         restoration: None,
+        restored_from: None,
         backup_recipients: Default::default(),
     }
 }

@@ -67,6 +67,7 @@ pub(super) fn transition(
         RestorationStep::Finish(credentials) if is_running => {
             users::add_all(config, &credentials.users)?;
             Arc::make_mut(&mut config.signed_tokens).merge(&credentials.signed_tokens)?;
+            config.restored_from = Some(restoration.source);
             Ok(change(&mut config.restoration, None))
         }
         _ if config.restoration.is_some() => Err(Rejection::OtherRestoration),

@@ -403,13 +403,22 @@ fn manifest(cluster: u128, version: u64, log: u64) -> (ManifestName, Arc<Manifes
     let logs = [("main".to_owned(), LogId(log))].into();
     let databases =
         [("demo".to_owned(), DatabaseManifest { rules: Default::default(), logs })].into();
-    let (servers, tie_breakers, credentials, recipients) = Default::default();
+    let (group, restored_from, servers, tie_breakers, credentials, recipients) = Default::default();
     let cluster = ClusterId(cluster);
     let name =
         ManifestName { version: ConfigVersion(version), uptime: Uptime(0), time: WallTime(1) };
     (
         name,
-        Arc::new(Manifest { cluster, servers, tie_breakers, databases, credentials, recipients }),
+        Arc::new(Manifest {
+            cluster,
+            group,
+            restored_from,
+            servers,
+            tie_breakers,
+            databases,
+            credentials,
+            recipients,
+        }),
     )
 }
 

@@ -5,6 +5,7 @@
 
 mod plan;
 mod servers;
+mod source;
 
 use std::io::IsTerminal as _;
 use std::sync::Mutex;
@@ -56,8 +57,9 @@ pub(crate) struct RestoreCluster {
     /// then [default: everything in the backup]
     #[arg(long, value_name = "TIME", value_parser = time)]
     at: Option<WallTime>,
-    /// The id of the cluster to restore, or a prefix of it, if the location has several
-    #[arg(long, value_name = "ID")]
+    /// The cluster to restore: its group name, its id or a prefix of that [default: the only one at
+    /// the location, or else the only one of this cluster's group]
+    #[arg(long, value_name = "GROUP|ID")]
     cluster: Option<String>,
     /// Place the shards of server OLD on server NEW. May be repeated [default: the server of the
     /// same name, or else an unused one]
@@ -87,6 +89,9 @@ pub(crate) fn run(args: &RestoreCluster) -> Result<(), Failure> {
     let plan = Plan::new(args, &reader, &status)?;
     plan.validate(&client, &status)?;
     print(&plan.describe())?;
+    if let Some(warning) = &plan.warning {
+        eprintln!("warning: {warning}");
+    }
     if args.dry_run {
         return Ok(());
     }

@@ -10,6 +10,7 @@ use quorate_io::backup::{BackupReader, History, format_time};
 
 use super::RestoreCluster;
 use super::servers::ServerMap;
+use super::source::{self, Source};
 use crate::api::databases::DatabaseRequest;
 use crate::api::db_config_json::DbConfigJson;
 use crate::api::view::StatusView;
@@ -23,13 +24,17 @@ const PROBLEMS_MAX: usize = 10;
 /// The cluster to rebuild.
 pub(super) struct Plan {
     pub(super) source: ClusterId,
+    group: String,
+    restored_from: Option<ClusterId>,
+    /// Why the operator may have meant another cluster.
+    pub(super) warning: Option<String>,
     pub(super) databases: Vec<DatabasePlan>,
     pub(super) tie_breakers: Vec<String>,
     pub(super) credentials: Credentials,
     /// The keys of the new cluster's backup: its own, or else those of the source.
     pub(super) recipients: Vec<String>,
-    /// Whether the source had keys, and other ones.
-    changes_recipients: bool,
+    /// Describes the new cluster's backup.
+    new_backup: &'static str,
     at: Option<WallTime>,
     /// When the manifest with the credentials was written.
     credentials_time: WallTime,
@@ -63,14 +68,15 @@ impl Plan {
         reader: &BackupReader,
         status: &StatusView,
     ) -> Result<Self, Failure> {
-        let (source, names) = select_cluster(args, reader, status)?;
+        let Source { names, newest, warning } =
+            source::select(reader, args.cluster.as_deref(), status)?;
+        let source = newest.cluster;
         let current = |time| ManifestName::current_at(&names, time);
         let (Some(name), Some(newest_name)) = (current(args.at), current(None)) else {
             let first = names.iter().map(|name| name.time).min().unwrap_or_default();
             let first = format_time(first);
             return Err(Failure::Refused(format!("the backup of the cluster begins at {first}")));
         };
-        let newest = reader.manifest(source, newest_name)?;
         let mut manifest = reader.manifest(source, name)?;
         let unlisted = unlisted(reader, &manifest, name.time, args.at)?;
         if let Some(unknown) = args.skip.iter().find(|it| manifest.databases.remove(*it).is_none())
@@ -122,16 +128,27 @@ impl Plan {
         let (old, new) =
             (Vec::from_iter(newest.recipients.iter().cloned()), &status.backup_recipients);
         let recipients = if new.is_empty() { old.clone() } else { new.clone() };
-        let changes_recipients = !old.is_empty() && recipients != old;
+        let new_backup = if status.backup.is_none() {
+            "off"
+        } else if recipients.is_empty() {
+            "not encrypted"
+        } else if old.is_empty() || recipients == old {
+            "encrypted"
+        } else {
+            "encrypted, but to other keys than the old one; see `quorate backups recipients`"
+        };
         let (credentials, credentials_time) = (newest.credentials, newest_name.time);
         let at = args.at;
         Ok(Self {
             source,
+            group: newest.group,
+            restored_from: newest.restored_from,
+            warning,
             databases,
             tie_breakers,
             credentials,
             recipients,
-            changes_recipients,
+            new_backup,
             at,
             credentials_time,
             servers,
@@ -158,7 +175,9 @@ impl Plan {
     pub(super) fn describe(&self) -> String {
         let shards: usize = self.databases.iter().map(|database| database.shards.len()).sum();
         let point = self.at.map_or_else(|| "the end of the backup".to_owned(), format_time);
-        let mut text = format!("cluster:    {}\n", self.source);
+        let origin = self.restored_from.map(|id| format!(", restored from {id}"));
+        let (source, group, origin) = (self.source, &self.group, origin.unwrap_or_default());
+        let mut text = format!("cluster:    {source} (group {group}{origin})\n");
         let _ =
             writeln!(text, "databases:  {} (shards: {shards}) at {point}", self.databases.len());
         let (users, changed) = (&self.credentials.users, format_time(self.credentials_time));
@@ -169,14 +188,7 @@ impl Plan {
             "users:      {users} (tokens: {tokens}) at {changed}, the newest backup"
         );
         let _ = writeln!(text, "servers:    {}", self.servers);
-        let encryption = match (self.recipients.is_empty(), self.changes_recipients) {
-            (true, _) => "not encrypted",
-            (false, false) => "encrypted",
-            (false, true) => {
-                "encrypted to OTHER keys than the old; see `quorate backups recipients`"
-            }
-        };
-        let _ = writeln!(text, "new backup: {encryption}");
+        let _ = writeln!(text, "new backup: {}", self.new_backup);
         for name in &self.unlisted {
             let _ = writeln!(
                 text,
@@ -186,36 +198,6 @@ impl Plan {
         }
         text
     }
-}
-
-/// The cluster to restore, and its manifests.
-fn select_cluster(
-    args: &RestoreCluster,
-    reader: &BackupReader,
-    status: &StatusView,
-) -> Result<(ClusterId, BTreeSet<ManifestName>), Failure> {
-    let (mut found, prefix) = (reader.manifests()?, args.cluster.as_deref().unwrap_or_default());
-    found.retain(|id, _| {
-        let id = id.to_string();
-        id.starts_with(prefix) && Some(&id) != status.cluster.as_ref()
-    });
-    if found.len() > 1 {
-        let mut text = "the location has the backups of several clusters; nothing was changed. \
-            Choose one with --cluster:"
-            .to_owned();
-        for (id, names) in &found {
-            let times = || names.iter().map(|name| name.time);
-            let [first, last] =
-                [times().min(), times().max()].map(|it| format_time(it.unwrap_or_default()));
-            let _ = write!(text, "\n  {id}  configurations from {first} to {last}");
-        }
-        return Err(Failure::Usage(text));
-    }
-    found.pop_first().ok_or_else(|| {
-        Failure::refused(
-            "this location has no matching backup of another cluster; nothing was changed",
-        )
-    })
 }
 
 /// The databases whose backup began after `manifest` was `written`, and by the time `at`.

@@ -191,6 +191,51 @@ fn restore_to_a_time_keeps_later_revocations_and_continues_after_a_failure() {
 }
 
 #[test]
+fn runbook_restores_the_lost_cluster_and_not_a_rehearsal_that_has_a_backup() {
+    let lab = Lab::loopback();
+    let store = Store { lab: &lab, url: lab.path_string("store") };
+    let recipient = follow(&store, "Prepare", &[]);
+    let start = |name, group| {
+        let flags = ["--backup-recipient", recipient.trim(), "--group", group];
+        let mut nodes = vec![store.node(name).with(flags)];
+        lab.start(&mut nodes);
+        nodes
+    };
+    let flags = ["--backup-recipient", recipient.trim(), "--group", "shop"];
+    let old = with_database_on(&lab, vec![store.node("n1").with(flags)]);
+    let (id, key) = (old[0].get("/status").expect("a status").1, lab.path_string("backup.key"));
+    let origin = format!("restored from: {}", id["cluster"].as_str().expect("an id"));
+    insert_all(&old[0], 0..1);
+    await_current(&old[0]);
+    let rehearsal = start("r1", "rehearsal");
+    let flags = ["--data", &rehearsal[0].data_dir(), "--identity", &key];
+    await_manifest(&store, &flags, &["databases:  1"]);
+    follow(&store, "Rebuild", &[("QUORATE_DATA", flags[1])]);
+    await_current(&rehearsal[0]);
+
+    // Neither a cluster of a third group nor the next rehearsal restores it by default.
+    let other = start("r2", "other");
+    let flags = ["--data", &other[0].data_dir(), "--identity", &key];
+    await_manifest(&store, &[&flags[..], &["--cluster", "rehearsal"]].concat(), &["is a copy of"]);
+    destroy(rehearsal);
+    insert_all(&old[0], 1..2);
+    await_current(&old[0]);
+    let listed = ["group shop", "group rehearsal", &origin, "1 (demo)", "last write:    20"];
+    store.run(&[&["restore-cluster", "--yes"], &flags[..]].concat()).assert(2, &listed);
+    destroy(other);
+    let again = start("r3", "rehearsal");
+    let restore = ["restore-cluster", "--yes", "--data", &again[0].data_dir(), "--identity", &key];
+    store.run(&restore).assert(2, &["is a copy of"]);
+    destroy(again);
+
+    destroy(old);
+    let new = start("m1", "shop");
+    let output = follow(&store, "Rebuild", &[("QUORATE_DATA", &new[0].data_dir())]);
+    assert!(output.contains("(group shop)"), "{output}");
+    await_exact_ids(&new, &(0..2).collect());
+}
+
+#[test]
 fn database_that_no_manifest_lists_yet_is_reported() {
     let lab = Lab::loopback();
     let store = Store { lab: &lab, url: lab.path_string("store") };
