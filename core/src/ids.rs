@@ -143,13 +143,15 @@ pub struct Incarnation {
     pub nonce: u64,
     /// The protocol version of the running release.
     pub protocol: Protocol,
+    /// The directory's write count when the incarnation began; see [`crate::WriteMark`].
+    pub writes_before: u64,
 }
 
 impl Incarnation {
-    /// An incarnation of the current release.
+    /// An incarnation of the current release, on a directory without writes.
     #[must_use]
     pub const fn new(number: u64, nonce: u64) -> Self {
-        Self { number, nonce, protocol: Protocol::CURRENT }
+        Self { number, nonce, protocol: Protocol::CURRENT, writes_before: 0 }
     }
 }
 

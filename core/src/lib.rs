@@ -61,6 +61,7 @@ pub mod configuration;
 pub mod connection;
 pub mod engine;
 pub mod feed;
+mod history;
 mod ids;
 mod layout;
 mod local_peers;
@@ -81,6 +82,7 @@ mod time;
 pub mod transfer;
 pub mod wire;
 
+pub use history::{LogConflict, PeerRecord, WriteMark};
 pub use ids::{
     ClusterId, ClusterSecret, CommandId, ConfigVersion, DatabaseId, Generation, Incarnation, Index,
     LinkId, LogId, NodeId, PersistId, Term,

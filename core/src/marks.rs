@@ -192,6 +192,10 @@ marks! {
     // Clusters.
     /// A node stops because its data directory contradicts what its peers remember.
     StaleDirectory = "stale-directory",
+    /// A node has links to two incarnations of a peer, and asks the earlier one to write.
+    IncarnationChallenged = "incarnation-challenged",
+    /// A node learns that a peer has committed other entries.
+    CommittedEntriesConflict = "committed-entries-conflict",
     /// Two clusters each offer to absorb the other.
     OffersCrossed = "offers-crossed",
     /// A dissolved cluster confirms its dissolution again, because the first response was lost.

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use thiserror::Error;
 
 use crate::configuration::{self, ConfigCommand, Configuration, Rejection};
+use crate::history::LOST_WRITES_GAP;
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Snapshot};
 use crate::sql::Position;
@@ -170,6 +171,10 @@ pub fn recover_unsafe(
     ops.push(StorageOp::Snapshot { log: id, snapshot, reset: true });
     let state = HardState { term, vote: None, commit: index };
     ops.push(StorageOp::HardState { log: id, state });
+    // The operator has accepted this directory, whatever the abandoned servers remember of it.
+    let began_at = recovered.identity.incarnations.last().map_or(0, |last| last.writes_before);
+    let writes = recovered.write_count.max(began_at);
+    ops.push(StorageOp::WriteCount(writes.saturating_add(LOST_WRITES_GAP)));
     ops.extend(is_damaged.then_some(StorageOp::AcceptLoss));
     let last = last.into_iter().map(|(id, (index, term))| (id, index, term)).collect();
     let commit = log.hard_state.commit;

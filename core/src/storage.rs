@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::history::PeerRecord;
 use crate::ids::{ClusterId, Generation, Incarnation, Index, LogId, NodeId, Term};
 use crate::log_types::{Entry, LogRead, Membership, Payload, Snapshot, size_of_entry};
 
@@ -97,13 +98,15 @@ pub enum Standing {
 pub enum StorageOp {
     /// Replaces the identity.
     Identity(Identity),
-    /// Records the latest incarnation of a peer that this node has acknowledged.
-    PeerIncarnation {
+    /// Replaces what this node remembers about a peer.
+    Peer {
         /// The peer.
         peer: NodeId,
-        /// Its incarnation.
-        incarnation: Incarnation,
+        /// The new record.
+        record: PeerRecord,
     },
+    /// Replaces the write count. It follows the operations that it counts.
+    WriteCount(u64),
     /// Replaces a log's hard state.
     HardState {
         /// The log.
@@ -168,7 +171,7 @@ impl StorageOp {
     #[must_use]
     pub fn log(&self) -> Option<LogId> {
         match self {
-            Self::Identity(_) | Self::PeerIncarnation { .. } | Self::AcceptLoss => None,
+            Self::Identity(_) | Self::Peer { .. } | Self::WriteCount(_) | Self::AcceptLoss => None,
             Self::HardState { log, .. }
             | Self::Append { log, .. }
             | Self::Truncate { log, .. }
@@ -311,8 +314,10 @@ impl UnloadedEntries {
 pub struct Recovered {
     /// The node's identity.
     pub identity: Identity,
-    /// The latest acknowledged incarnation of each peer.
-    pub peer_incarnations: BTreeMap<NodeId, Incarnation>,
+    /// The number of batches that have stored votes or entries; see [`crate::WriteMark`].
+    pub write_count: u64,
+    /// What the node remembers about each peer.
+    pub peers: BTreeMap<NodeId, PeerRecord>,
     /// The state of each log.
     pub logs: BTreeMap<LogId, RecoveredLog>,
 }
@@ -322,7 +327,7 @@ impl Recovered {
     #[must_use]
     pub fn fresh(node: NodeId) -> Self {
         let identity = Identity::new(node);
-        Self { identity, peer_incarnations: BTreeMap::new(), logs: BTreeMap::new() }
+        Self { identity, write_count: 0, peers: BTreeMap::new(), logs: BTreeMap::new() }
     }
 
     /// The state of a new data directory that replaces one of the dissolved cluster `from`.
@@ -345,9 +350,8 @@ impl Recovered {
     pub fn apply(&mut self, op: &StorageOp) {
         match op {
             StorageOp::Identity(identity) => self.identity = identity.clone(),
-            StorageOp::PeerIncarnation { peer, incarnation } => {
-                self.peer_incarnations.insert(*peer, *incarnation);
-            }
+            StorageOp::Peer { peer, record } => _ = self.peers.insert(*peer, record.clone()),
+            StorageOp::WriteCount(count) => self.write_count = *count,
             StorageOp::HardState { log, state } => {
                 self.logs.entry(*log).or_default().hard_state = *state;
             }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use proptest::prelude::*;
 use quorate_core::configuration::{Addresses, ConfigCommand, Configuration};
-use quorate_core::raft::{AckWatermark, Body, Entry, Latency, Message, Payload, Snapshot};
+use quorate_core::raft::{Body, Entry, Latency, Message, Payload, Snapshot};
 use quorate_core::shard::{Ballot, HashUnavailable, Verdict, VerifyMark, VerifyStep};
 use quorate_core::sql::{Op, RequestError, Transaction};
 use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
@@ -25,10 +25,11 @@ fn samples() -> Vec<Packet> {
         name: "n1".to_owned(),
         incarnation: Incarnation::new(3, 99),
         recent: vec![Incarnation::new(1, 8), Incarnation::new(3, 9)],
-        remembered: Some(Incarnation::new(2, 1)),
+        writes: 40,
+        is_active: true,
         last_index: Index(7),
         term: Term(2),
-        acknowledged: None,
+        committed: None,
         addresses,
     };
     let payload = Payload::Data(vec![7; 300].into());
@@ -41,7 +42,7 @@ fn samples() -> Vec<Packet> {
     vec![
         Packet::Hello(hello),
         Packet::Welcome { incarnation: Incarnation::new(1, 2) },
-        Packet::Raft { cluster: ClusterId(5), log: LogId(0), message },
+        Packet::Raft { cluster: ClusterId(5), log: LogId(0), message, writes: 41 },
         Packet::Alive { heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }] },
         Packet::Request { id: 4, request },
         Packet::StatsRequest { id: 300, with_activity: true },
@@ -111,12 +112,12 @@ fn other_samples() -> Vec<Packet> {
     let mark = VerifyMark { term: Term(1), number: 1 };
     let (error, transaction) = (RequestError::Busy, Transaction::default());
     let message = |body| Message { term: Term(1 << 20), body };
-    let raft = |body| Packet::Raft { cluster, log, message: message(body) };
+    let raft = |body| Packet::Raft { cluster, log, message: message(body), writes: 1 << 40 };
     let mut all: Vec<Packet> = bodies().into_iter().map(raft).collect();
     all.extend([
         Packet::Stale(StaleReason::UnknownIncarnation(Incarnation::new(1, 2))),
         Packet::Response { id, response: Response::Unknown },
-        Packet::Logs { cluster, messages: vec![(log, message(Body::TimeoutNow))] },
+        Packet::Logs { cluster, messages: vec![(log, message(Body::TimeoutNow))], writes: 1 },
         Packet::Sql { id, log, transaction, op: Op::Write, timeout_ms: 5, caller: None },
         Packet::Cancel(quorate_core::activity::ActivityId::Transaction(log, id)),
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
@@ -129,7 +130,7 @@ fn other_samples() -> Vec<Packet> {
             ballot: Ballot { hashed: Err(HashUnavailable::Busy), donor: None },
         },
         Packet::RelayedConfig(Box::new(config())),
-        Packet::AckWatermarks { cluster, logs: vec![(log, AckWatermark::default())] },
+        Packet::Witnessed { writes: 1, reports: Vec::new() },
         Packet::LocalPeers(Default::default()),
         Packet::SqliteVersions(Vec::new()),
         Packet::Barrier { id: 1, version: ConfigVersion(2), scope: BarrierScope::Membership },
@@ -149,6 +150,8 @@ fn other_samples() -> Vec<Packet> {
         Packet::Conditions(Vec::new()),
         Packet::DiskSpace { space: Default::default(), level: Default::default(), answered: 1 },
         Packet::ReclaimSpace { number: 1 },
+        Packet::Challenge,
+        Packet::Conflict { log, index: Index(2) },
     ]);
     all
 }

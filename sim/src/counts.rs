@@ -70,6 +70,10 @@ counts! {
     Restores = "restores",
     /// A clone of a data directory was started on a second host.
     Clones = "clones",
+    /// An outdated snapshot of a data directory was put on a second host, beside its original.
+    SnapshotsStarted = "directory-snapshots",
+    /// Such a snapshot stopped as stale.
+    SnapshotsRefused = "directory-snapshots-refused",
     /// A disk was wiped.
     Wipes = "wipes",
     /// An operator ran an unsafe recovery after a loss of quorum.

@@ -481,6 +481,23 @@ fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
     }
 }
 
+#[test]
+fn outdated_snapshot_stops_beside_its_original_even_behind_a_partition() {
+    for (host, has_partition) in (0..3).flat_map(|host| [(host, false), (host, true)]) {
+        let side = if has_partition { 1 << ((host + 1) % 3) } else { 0 };
+        let start = Action::StartSnapshot { host, id: 900, side, lasts: 8_000_000_000 };
+        let mut plan = Plan::fault_free(host as u64, 3, 25_000).with_database();
+        plan.script = vec![at(5_000, Action::BackUp { host }), at(13_000, start)];
+        let mut spare = plan.hosts[0].clone();
+        (spare.index, spare.start_at) = (plan.hosts.len(), None);
+        plan.hosts.push(spare);
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "host {host}, side {side}: {:?}", report.violation);
+        assert!(report.reasons.is_empty(), "host {host}, side {side}: {:?}", report.reasons);
+        assert_eq!(report.counts["directory-snapshots-refused"], 1, "host {host}, side {side}");
+    }
+}
+
 /// Retention would fill these disks several times, and one of them has no room at all.
 #[test]
 fn writes_succeed_while_a_quorum_has_room() {

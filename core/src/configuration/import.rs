@@ -234,7 +234,12 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
         status: ServerStatus::Online,
         addresses: Addresses { node: addr, client: Some(addr), http: Some(addr) },
         joined: config.version.next(),
-        incarnation: Some(Incarnation { number: u64::MAX, nonce: u64::MAX, protocol }),
+        incarnation: Some(Incarnation {
+            number: u64::MAX,
+            nonce: u64::MAX,
+            protocol,
+            writes_before: u64::MAX,
+        }),
         replaces: None,
     }
 }

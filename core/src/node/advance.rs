@@ -106,6 +106,9 @@ impl Node {
     fn run_timers(&mut self) {
         let now = self.now;
         if self.schedule.take_keepalive(now + self.config.timings.keepalive_interval()) {
+            self.announce_marks();
+            self.witness.save(context!(self), &mut self.persist);
+            self.review_links();
             self.detector.send_keepalives(context!(self));
             self.close_timed_out_links();
             self.duplicates.close_old(context!(self));
@@ -202,8 +205,8 @@ impl Node {
             count += 1;
             // Without a usable link the message is dropped, and Raft retransmits it.
             if let Some(link) = self.links.usable(to) {
-                let log = LogId::CONFIGURATION;
-                self.send_packet(link, &Packet::Raft { cluster, log, message });
+                let (log, writes) = (LogId::CONFIGURATION, self.persist.synced());
+                self.send_packet(link, &Packet::Raft { cluster, log, message, writes });
             }
         }
         count

@@ -23,7 +23,7 @@ use crate::raft::Raft;
 use crate::shard::CopyIdentity;
 use crate::time::Time;
 use crate::transfer::CopyMessage;
-use crate::wire::{Hello, Packet};
+use crate::wire::{Committed, Hello, Packet};
 
 /// Read-only access to the time, the settings, the links and the cluster configuration.
 #[derive(Clone, Copy)]
@@ -126,18 +126,29 @@ impl<'a> View<'a> {
         self.config.name.clone().or_else(previous).unwrap_or_else(generated)
     }
 
-    /// The peer-independent part of this node's hello.
+    /// Whether this node is a member and knows a coordinator.
+    pub(super) fn is_active_member(&self) -> bool {
+        self.state == State::Member && self.raft.is_some_and(|raft| raft.leader().is_some())
+    }
+
+    /// This node's hello, with the write count at which it started.
     pub(super) fn hello(&self) -> Hello {
         let count = self.identity.incarnations.len();
         let raft = self.raft;
+        let intact = raft.filter(|raft| !raft.abstains()).zip(self.identity.known_cluster());
+        let committed = intact.and_then(|(raft, cluster)| {
+            let index = raft.commit();
+            Some(Committed { cluster, term: raft.term_at(index)?, index })
+        });
         Hello {
             name: self.name(),
             incarnation: self.identity.incarnation(),
             recent: self.identity.incarnations[count.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
-            remembered: None,
+            writes: self.identity.incarnation().writes_before,
+            is_active: self.is_active_member(),
             last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
             term: raft.map(|r| r.term()).unwrap_or_default(),
-            acknowledged: None,
+            committed,
             addresses: self.config.addresses,
         }
     }

@@ -3,6 +3,7 @@
 use std::ops::Deref;
 
 use super::NodeConfig;
+use crate::history::History;
 use crate::ids::{ClusterId, Incarnation};
 use crate::storage::{Identity, StorageOp};
 
@@ -18,10 +19,15 @@ pub(crate) struct LocalIdentity {
 }
 
 impl LocalIdentity {
-    /// Adds a new incarnation to the recovered identity.
-    pub(super) fn new(mut identity: Identity, config: &NodeConfig, nonce: u64) -> Self {
+    /// Adds a new incarnation to the recovered identity, whose directory has the count `writes`.
+    pub(super) fn new(
+        mut identity: Identity,
+        config: &NodeConfig,
+        nonce: u64,
+        writes: u64,
+    ) -> Self {
         let number = identity.incarnations.last().map_or(0, |s| s.number).saturating_add(1);
-        let incarnation = Incarnation::new(number, nonce);
+        let incarnation = Incarnation { writes_before: writes, ..Incarnation::new(number, nonce) };
         identity.incarnations.push(incarnation);
         if identity.incarnations.len() > Identity::INCARNATIONS_MAX {
             identity.incarnations.remove(0);
@@ -36,6 +42,11 @@ impl LocalIdentity {
 
     pub(super) fn incarnation(&self) -> Incarnation {
         self.incarnation
+    }
+
+    /// The history of the directory, whose durable write count is `writes`.
+    pub(super) fn history(&self, writes: u64) -> History<'_> {
+        History { incarnations: &self.identity.incarnations, writes }
     }
 
     pub(super) fn incarnation_durable(&self) -> bool {
@@ -88,7 +99,7 @@ mod tests {
     #[test]
     fn the_cluster_is_reported_only_once_it_is_durable() {
         let config = NodeConfig::loopback("demo", 1);
-        let mut identity = LocalIdentity::new(Identity::new(NodeId(1)), &config, 7);
+        let mut identity = LocalIdentity::new(Identity::new(NodeId(1)), &config, 7, 0);
         identity.mark_incarnation_durable();
         identity.enter_cluster(ClusterId(5), "a".to_owned());
         assert_eq!(identity.known_cluster(), None);

@@ -37,6 +37,7 @@ use self::shards::owner_commands::{Assignment, Requester};
 use self::shards::sql_router::sql_context;
 use crate::backup::{BackupReport, Stamp};
 use crate::configuration::Configuration;
+use crate::history::LOST_WRITES_GAP;
 use crate::ids::{ClusterId, CommandId, Index, LinkId, LogId, NodeId, PersistId};
 use crate::layout::Layout;
 use crate::raft::{Message, Raft, RaftSettings, SnapshotData};
@@ -85,6 +86,7 @@ pub struct Node {
     reported: status::report::Reported,
     monitor: status::monitor::Monitor,
     links: peers::links::Links,
+    witness: peers::witness::Witness,
     duplicates: peers::duplicate_id::DuplicateLinks,
     local_peers: LocalPeers,
     space: space::SpaceManager,
@@ -114,8 +116,12 @@ impl Node {
     #[must_use]
     pub fn new(config: NodeConfig, recovered: Recovered, seed: [u8; 32], now: Time) -> Self {
         let mut rng = ChaCha8Rng::from_seed(seed);
-        let Recovered { identity, peer_incarnations, mut logs } = recovered;
-        let identity = LocalIdentity::new(identity, &config, rng.next_u64());
+        let Recovered { identity, write_count, peers: records, mut logs } = recovered;
+        let is_damaged = logs.values().any(|log| log.damaged);
+        let began_at = identity.incarnations.last().map_or(0, |last| last.writes_before);
+        let gap = if is_damaged { LOST_WRITES_GAP } else { 0 };
+        let writes = write_count.max(began_at).saturating_add(gap);
+        let identity = LocalIdentity::new(identity, &config, rng.next_u64(), writes);
         let (member, number) = (identity.cluster.is_some(), identity.incarnation().number);
         let local_peers = LocalPeers::new(identity.node, number, config.local_access);
         let mut node = Self {
@@ -128,7 +134,7 @@ impl Node {
             identity,
 
             state: if member { State::Returning } else { State::Discovering },
-            persist: persist::PersistQueue::default(),
+            persist: persist::PersistQueue::new(writes),
             raft: None,
 
             cluster_config: None,
@@ -136,7 +142,8 @@ impl Node {
             shard_index: shards::index::ShardIndex::default(),
             reported: status::report::Reported::default(),
             monitor: status::monitor::Monitor::default(),
-            links: peers::links::Links::new(peer_incarnations),
+            links: peers::links::Links::default(),
+            witness: peers::witness::Witness::new(records),
             local_peers,
             duplicates: peers::duplicate_id::DuplicateLinks::default(),
             space: space::SpaceManager::default(),
@@ -165,7 +172,7 @@ impl Node {
         if member {
             let mut configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
             // A node abstains in all logs or in none, so that replacing it changes no quorum.
-            if configuration.damaged || logs.values().any(|log| log.damaged) {
+            if is_damaged {
                 logs.values_mut().chain([&mut configuration]).for_each(|log| log.damaged = true);
                 // Apply nothing more: a lost record may have overwritten entries that remain.
                 logs.values_mut().for_each(|log| log.hard_state.commit = Index::ZERO);
@@ -355,7 +362,8 @@ impl Node {
 
     fn on_packet(&mut self, link: LinkId, bytes: &[u8]) {
         if self.duplicates.contains(link) {
-            if let Some(reason) = self.duplicates.on_packet(context!(self), link, bytes) {
+            let writes = self.persist.synced();
+            if let Some(reason) = self.duplicates.on_packet(context!(self), writes, link, bytes) {
                 self.stop(reason);
             }
             return;
@@ -389,10 +397,17 @@ impl Node {
             },
             whole => whole,
         };
+        if let Packet::Raft { writes, .. }
+        | Packet::Logs { writes, .. }
+        | Packet::Witnessed { writes, .. } = packet
+        {
+            link_state.writes = link_state.writes.max(writes);
+        }
         // Routine packets are most of the traffic. They change nothing that the coordinator must
         // react to before its next timer.
         let routine = match &packet {
             Packet::Alive { .. }
+            | Packet::Witnessed { .. }
             | Packet::DiskSpace { .. }
             | Packet::ReclaimSpace { .. }
             | Packet::Conditions(_) => true,
@@ -433,9 +448,9 @@ impl Node {
             Packet::Hello(hello) => self.on_hello(link, hello),
             Packet::Welcome { incarnation } => self.on_welcome(link, incarnation),
             Packet::Stale(reason) => self.on_stale(link, reason),
-            Packet::AckWatermarks { cluster, logs } => {
-                self.on_acknowledged_positions(link, cluster, &logs)
-            }
+            Packet::Witnessed { reports, .. } => self.on_witnessed(link, &reports),
+            Packet::Challenge => self.on_challenge(),
+            Packet::Conflict { log, index } => self.on_conflict(link, log, index),
             Packet::SqliteVersions(reports) => {
                 if self.sqlite_versions.on_reports(view!(self), peer, &reports) {
                     self.refresh_all_policies();
@@ -454,7 +469,7 @@ impl Node {
                 self.lifecycle.on_merge_message(lifecycle_context!(self), link, peer, message)
             }
             Packet::RelayedConfig(config) => self.on_relayed_config(*config),
-            Packet::Raft { cluster, log, message } => match &mut self.raft {
+            Packet::Raft { cluster, log, message, .. } => match &mut self.raft {
                 Some(raft) if Some(cluster) == own_cluster => match log {
                     LogId::CONFIGURATION => raft.receive(self.now, peer, message),
                     _ => self.on_shard_message(log, peer, message),
@@ -601,10 +616,11 @@ impl Node {
                     self.lifecycle.begin_discovery(self.now);
                     self.schedule.dial_at(self.now);
                     self.send_hellos();
+                    self.review_links();
                 }
-                AfterPersist::PeerIncarnationDurable { link, peer, incarnation } => {
-                    self.on_incarnation_persisted(link, peer, incarnation)
-                }
+                AfterPersist::PeerIncarnationDurable(peer) => self.on_incarnation_persisted(peer),
+                AfterPersist::MarksSaved => self.witness.on_saved(),
+                AfterPersist::ChallengeAnswered => self.send_hellos(),
                 AfterPersist::Bootstrapped => self.on_bootstrapped(),
                 AfterPersist::Joined => self.identity.mark_cluster_durable(),
                 AfterPersist::ShardLogInitialized(log) => self.on_shard_log_initialized(log),
@@ -676,6 +692,11 @@ impl Node {
     fn stop(&mut self, reason: StopReason) {
         if self.stopped {
             return;
+        }
+        if let StopReason::CommittedEntryLost { log, index } = reason {
+            for link in self.links.matching(|link| link.usable()) {
+                self.send_packet(link, &Packet::Conflict { log, index });
+            }
         }
         self.set_state(State::Left);
         self.stopped = true;

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::{Incarnation, Index, LinkId, LogId, NodeId, PersistId};
+use crate::ids::{Index, LogId, NodeId, PersistId};
 use crate::raft::{Ticket, size_of_entry};
 use crate::storage::StorageOp;
 use crate::time::Time;
@@ -14,7 +14,11 @@ pub(super) enum AfterPersist {
     /// This node's incarnation is durable, so it may contact peers.
     IncarnationDurable,
     /// A peer's incarnation is durable, so its link may be accepted.
-    PeerIncarnationDurable { link: LinkId, peer: NodeId, incarnation: Incarnation },
+    PeerIncarnationDurable(NodeId),
+    /// The latest marks of the peers are durable.
+    MarksSaved,
+    /// A write that a peer has asked for is durable.
+    ChallengeAnswered,
     /// The first entries of a new cluster are durable.
     Bootstrapped,
     /// The id of the joined cluster is durable.
@@ -38,6 +42,8 @@ struct InFlightBatch {
     entry_bytes: u64,
     /// The configuration log's commit index that this batch persists.
     commit: Index,
+    /// The write count once this batch is durable.
+    writes: u64,
     tickets: Vec<(LogId, Ticket)>,
     actions: Vec<AfterPersist>,
 }
@@ -50,9 +56,29 @@ pub(super) struct PersistQueue {
     in_flight: VecDeque<InFlightBatch>,
     /// The durable commit index of the configuration log, which a restart will recover.
     pub(super) commit: Index,
+    /// The write count, including the batches in flight.
+    writes: u64,
+    /// The durable write count.
+    synced: u64,
 }
 
 impl PersistQueue {
+    /// The queue of a directory with the write count `writes`.
+    pub(super) fn new(writes: u64) -> Self {
+        Self { writes, synced: writes, ..Self::default() }
+    }
+
+    /// The durable write count. No other may be reported, because a power failure could undo it.
+    pub(super) fn synced(&self) -> u64 {
+        self.synced
+    }
+
+    /// Increases the write count without another write.
+    pub(super) fn count_write(&mut self, action: AfterPersist) {
+        self.writes += 1;
+        self.push(StorageOp::WriteCount(self.writes), Some(action));
+    }
+
     /// Adds a write to the open batch, with an optional action to run once it is durable.
     pub(super) fn push(&mut self, op: StorageOp, action: Option<AfterPersist>) {
         self.ops.push(op);
@@ -88,6 +114,10 @@ impl PersistQueue {
         if ops.is_empty() {
             return None;
         }
+        if ops.iter().any(is_promise) {
+            self.writes += 1;
+            ops.push(StorageOp::WriteCount(self.writes));
+        }
         self.last_id = PersistId(self.last_id.0 + 1);
         let actions = std::mem::take(&mut self.actions);
         let commit = ops.iter().filter_map(config_commit_in).max().unwrap_or_default();
@@ -96,6 +126,7 @@ impl PersistQueue {
             issued: now,
             entry_bytes: ops.iter().map(entry_bytes_in).sum(),
             commit,
+            writes: self.writes,
             tickets,
             actions,
         });
@@ -119,7 +150,17 @@ impl PersistQueue {
             batch.unwrap_or_else(|| unreachable!("a batch completed, but none was in flight"));
         assert_eq!(batch.id, id, "batches become durable in order");
         self.commit = self.commit.max(batch.commit);
+        self.synced = batch.writes;
         (batch.tickets, batch.actions)
+    }
+}
+
+/// Whether `op` may store a vote or entries, on which other nodes will rely.
+fn is_promise(op: &StorageOp) -> bool {
+    match op {
+        StorageOp::HardState { state, .. } => state.vote.is_some(),
+        StorageOp::Snapshot { reset, .. } => *reset,
+        op => matches!(op, StorageOp::Append { .. }),
     }
 }
 

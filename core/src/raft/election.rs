@@ -85,7 +85,6 @@ impl Raft {
     }
 
     pub(super) fn reset_role(&mut self) {
-        self.save_ack_watermarks();
         self.role_state = RoleState::Follower;
     }
 

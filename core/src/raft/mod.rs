@@ -19,7 +19,6 @@
 //! take_restored, take_committed                           apply to the state machine
 //! ```
 
-mod ack_watermark;
 mod change;
 mod election;
 mod fetch;
@@ -54,7 +53,6 @@ use outbox::{DurabilityBarrier, Outbox};
 use progress::Progress;
 use read::Reads;
 
-pub use ack_watermark::AckWatermark;
 pub use change::{ChangeError, MembershipChange};
 pub use fetch::UnreadableEntry;
 pub use latency::Latency;
@@ -266,8 +264,6 @@ pub struct Raft {
     /// Total size of all appended entries, including those recovered at startup.
     appended_bytes: u64,
     role_state: RoleState,
-    /// Members' watermarks, saved when this node last stepped down or the member restarted.
-    ack_watermarks: BTreeMap<NodeId, AckWatermark>,
     leader: Option<NodeId>,
     /// When the leader was last heard from, which starts its lease.
     leader_heard: Option<Time>,
@@ -325,7 +321,6 @@ impl Raft {
             fetches: fetch::Fetches::default(),
             appended_bytes,
             role_state: RoleState::Follower,
-            ack_watermarks: BTreeMap::new(),
             leader: None,
             leader_heard: None,
             election_deadline: now,
@@ -650,6 +645,16 @@ impl Raft {
             self.leader_heard = None;
             let spread = self.settings.heartbeat / 2;
             self.election_deadline = now + self.random(spread);
+        }
+    }
+
+    /// Reports that `member` has restarted. Its acknowledgements count towards commits only once it
+    /// repeats them.
+    pub fn restarted(&mut self, member: NodeId) {
+        if let RoleState::Leader(leading) = &mut self.role_state
+            && let Some(progress) = leading.progress.get_mut(&member)
+        {
+            progress.restart();
         }
     }
 

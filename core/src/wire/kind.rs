@@ -59,7 +59,9 @@ impl Packet {
             | Self::ReclaimSpace { .. }
             | Self::LocalPeers(_)
             | Self::SqliteVersions(_)
-            | Self::AckWatermarks { .. } => PacketKind::Links,
+            | Self::Witnessed { .. }
+            | Self::Challenge
+            | Self::Conflict { .. } => PacketKind::Links,
             Self::Raft { message, .. } => match &message.body {
                 Body::PreVote { .. }
                 | Body::PreVoteReply { .. }

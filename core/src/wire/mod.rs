@@ -23,11 +23,12 @@ use crate::configuration::{
     Absorption, Addresses, Caller, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
     Rejection,
 };
+use crate::history::{History, PeerRecord, WriteMark};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
 use crate::local_peers::LocalPeers;
 use crate::node::Condition;
 use crate::protocol::SqliteVersion;
-use crate::raft::{AckWatermark, Body, Message, size_of_entry};
+use crate::raft::{Body, Message, size_of_entry};
 use crate::shard::{Ballot, VerifyMark, VerifyStep};
 use crate::space::{DiskSpace, SpaceLevel};
 use crate::sql::{Op, Transaction};
@@ -50,8 +51,11 @@ pub const DATAGRAM_MAGIC: [u8; 4] = *b"QRT\x01";
 /// Maximum number of [`LastHeard`] records in one packet.
 pub const HEARD_MAX: usize = 256;
 
-/// Maximum number of messages in a [`Packet::Logs`], and of logs in a [`Packet::AckWatermarks`].
+/// Maximum number of messages in a [`Packet::Logs`].
 pub const LOGS_MAX: usize = 256;
+
+/// Maximum number of reports in a [`Packet::Witnessed`].
+pub const WITNESSED_MAX: usize = 256;
 
 /// Maximum number of reports in a [`Packet::Copies`].
 pub const COPIES_MAX: usize = 256;
@@ -85,6 +89,8 @@ pub enum Packet {
         log: LogId,
         /// The message.
         message: Message,
+        /// The sender's durable write count.
+        writes: u64,
     },
     /// A keepalive, which also reports the nodes that the sender has heard from.
     Alive {
@@ -111,6 +117,8 @@ pub enum Packet {
         cluster: ClusterId,
         /// At most [`LOGS_MAX`].
         messages: Vec<(LogId, Message)>,
+        /// The sender's durable write count.
+        writes: u64,
     },
     /// A transaction for the receiver's copy of a shard. Gets one response, unless the link is
     /// lost.
@@ -185,14 +193,14 @@ pub enum Packet {
     },
     /// The sender's cluster configuration, relayed to a removed server that shards may still need.
     RelayedConfig(Box<Configuration>),
-    /// The committed positions that the receiver has acknowledged, in logs that the sender has led
-    /// since it started. Precedes [`Packet::Welcome`]. A receiver whose logs end earlier has lost
-    /// data.
-    AckWatermarks {
-        /// The sender's cluster.
-        cluster: ClusterId,
-        /// By log; at most [`LOGS_MAX`].
-        logs: Vec<(LogId, AckWatermark)>,
+    /// What the sender knows of data directories. Precedes [`Packet::Welcome`], or takes its place
+    /// if the receiver is refused, and is then sent for every change. A receiver whose directory
+    /// lacks a state that is reported for it stops.
+    Witnessed {
+        /// The sender's durable write count.
+        writes: u64,
+        /// At most [`WITNESSED_MAX`].
+        reports: Vec<WitnessReport>,
     },
     /// The members that run on the same host as both sender and receiver.
     LocalPeers(LocalPeers),
@@ -294,6 +302,16 @@ pub enum Packet {
     },
     /// An operator's command to end a request or a transaction of the receiver. It has no response.
     Cancel(ActivityId),
+    /// The sender has met a later incarnation of the receiver. The receiver increases its write
+    /// count and repeats its hello, which shows that the other runs on a copy of its directory.
+    Challenge,
+    /// The sender has committed another entry than the receiver, and refuses the link or stops.
+    Conflict {
+        /// The log.
+        log: LogId,
+        /// The index of the entry.
+        index: Index,
+    },
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.
@@ -345,17 +363,16 @@ pub struct Hello {
     /// [`Hello::RECENT_MAX`]. If the receiver remembers a conflicting one, the sender's data
     /// directory was restored or cloned.
     pub recent: Vec<Incarnation>,
-    /// The latest incarnation of the *receiver* that the sender knows, or one that the receiver's
-    /// hello contradicts. If the receiver does not recognize it, its data directory was restored or
-    /// cloned.
-    pub remembered: Option<Incarnation>,
+    /// The sender's durable write count.
+    pub writes: u64,
+    /// Whether the sender is a member and knows a coordinator.
+    pub is_active: bool,
     /// The last index of the sender's configuration log.
     pub last_index: Index,
     /// The sender's term in the configuration log.
     pub term: Term,
-    /// The position that the receiver has acknowledged in the configuration log. If its log ends
-    /// earlier, it has lost data.
-    pub acknowledged: Option<Acknowledged>,
+    /// The sender's last committed entry in the configuration log, unless that log is damaged.
+    pub committed: Option<Committed>,
     /// The sender's addresses.
     pub addresses: Addresses,
 }
@@ -364,25 +381,40 @@ impl Hello {
     /// Maximum number of incarnations in a hello. Only the sender itself can check older ones.
     pub const RECENT_MAX: usize = 32;
 
-    /// Whether the sender's history rules out `incarnation`: it falls in or after the listed range,
-    /// but is not listed.
+    /// Whether the sender's history rules out `mark`. Its current incarnation may have written more
+    /// since.
     #[must_use]
-    pub fn contradicts(&self, incarnation: Incarnation) -> bool {
-        let oldest = self.recent.first().unwrap_or(&self.incarnation);
-        incarnation.number >= oldest.number && !self.recent.contains(&incarnation)
+    pub fn contradicts(&self, mark: WriteMark) -> bool {
+        !History { incarnations: &self.recent, writes: u64::MAX }.contains(mark)
     }
 }
 
-/// A member's acknowledged position, as known to its leader. Within the same term the member's log
-/// never shrinks below it; a later term may truncate it.
+/// A committed entry of a configuration log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Acknowledged {
-    /// The leader's cluster.
+pub struct Committed {
+    /// The log's cluster.
     pub cluster: ClusterId,
-    /// The term of the acknowledgement.
+    /// The entry's term.
     pub term: Term,
-    /// The member's match index.
+    /// The entry's index.
     pub index: Index,
+}
+
+/// What the sender knows of one node's data directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WitnessReport {
+    /// The node.
+    pub node: NodeId,
+    /// States that the directory has been in; at most [`PeerRecord::MARKS_MAX`].
+    pub marks: Vec<WriteMark>,
+    /// The [`Incarnation::number`] of the process to which the sender has a link, if any.
+    pub linked: Option<u64>,
+}
+
+impl WitnessReport {
+    pub(crate) fn of(node: NodeId, mark: WriteMark) -> Self {
+        Self { node, marks: vec![mark], linked: None }
+    }
 }
 
 /// The evidence that a data directory was restored from a backup or cloned.
@@ -391,17 +423,19 @@ pub enum StaleReason {
     /// A peer remembers an incarnation that the directory does not.
     #[error("a peer remembers incarnation {} of this node, but the data directory has no record of it", .0.number)]
     UnknownIncarnation(Incarnation),
-    /// The log ends before an index that the node has acknowledged.
+    /// The directory dates from before a write that the node has reported as durable.
     #[error(
-        "this node acknowledged log entries up to {acknowledged}, but the log in its data \
-         directory ends at {last_index}"
+        "incarnation {} of this node reported write {} as durable, but the data directory dates \
+         from before that",
+        .0.incarnation.number, .0.writes
     )]
-    LogShrank {
-        /// The acknowledged index.
-        acknowledged: Index,
-        /// The log's last index.
-        last_index: Index,
-    },
+    WritesMissing(WriteMark),
+    /// Two copies of the directory have each stored votes or entries that the other lacks.
+    #[error(
+        "two copies of this data directory have been in use, and each has writes that the other \
+         lacks"
+    )]
+    Diverged,
 }
 
 /// A node's status, as sent to one peer.
@@ -578,14 +612,17 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
         Packet::Alive { heard } => heard.len() <= HEARD_MAX,
         Packet::Logs { messages, .. } => messages.len() <= LOGS_MAX,
         Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
-        Packet::AckWatermarks { logs, .. } => logs.len() <= LOGS_MAX,
+        Packet::Witnessed { reports, .. } => {
+            reports.len() <= WITNESSED_MAX
+                && reports.iter().all(|report| report.marks.len() <= PeerRecord::MARKS_MAX)
+        }
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
         Packet::OwnerOutcome { outcome, .. } => outcome.is_within_bounds(),
         Packet::Merge(message) => message.is_within_bounds(),
         Packet::Backups { message, .. } => message.is_within_bounds(),
         // The variant and the length of the list take a few more bytes.
         Packet::Conditions(_) => bytes.len() <= CONDITIONS_BYTES_MAX + 8,
-        Packet::Hello(hello) => hello.name.len() <= 64,
+        Packet::Hello(hello) => hello.name.len() <= 64 && hello.recent.len() <= Hello::RECENT_MAX,
         Packet::StatsResponse { stats, .. } => stats.is_within_bounds(),
         Packet::Request { request: Request::Dissolve { addresses, .. }, .. } => {
             addresses.len() <= 16

@@ -156,8 +156,9 @@ fn metadata_ops(shared: &DurableState) -> Vec<StorageOp> {
     let state = &shared.state;
     let mut ops: Vec<StorageOp> = Vec::new();
     ops.extend(state.identity.clone().map(StorageOp::Identity));
-    for (&peer, &incarnation) in &state.peer_incarnations {
-        ops.push(StorageOp::PeerIncarnation { peer, incarnation });
+    ops.push(StorageOp::WriteCount(state.write_count));
+    for (&peer, record) in &state.peers {
+        ops.push(StorageOp::Peer { peer, record: record.clone() });
     }
     for (&log, stored) in &state.logs {
         ops.push(StorageOp::HardState { log, state: stored.hard_state });

@@ -7,7 +7,7 @@
 
 use quorate_core::raft::{Entry, Index, Payload, Snapshot};
 use quorate_core::{
-    CopyTrust, Generation, HardState, Identity, Incarnation, LogId, NodeId, StorageOp, Term,
+    CopyTrust, Generation, HardState, Identity, LogId, NodeId, PeerRecord, StorageOp, Term,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,7 @@ pub(super) struct Span {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Change {
     Identity(Box<Identity>),
-    PeerIncarnation(NodeId, Incarnation),
+    Peer(NodeId, Box<PeerRecord>),
     HardState(LogId, HardState),
     /// Appends one entry, truncating any entries at or after its index.
     Entry(LogId, EntryMeta, Span),
@@ -66,6 +66,7 @@ pub(super) enum Change {
     },
     Copy(LogId, Generation, CopyTrust),
     DropLog(LogId),
+    WriteCount(u64),
 }
 
 /// The description of an entry in a manifest.
@@ -121,9 +122,8 @@ impl Batch {
             StorageOp::Repair { log, entry } => return self.push_carried(*log, entry),
             StorageOp::Append { log, .. } => Change::Touch(*log),
             StorageOp::Identity(identity) => Change::Identity(Box::new(identity.clone())),
-            StorageOp::PeerIncarnation { peer, incarnation } => {
-                Change::PeerIncarnation(*peer, *incarnation)
-            }
+            StorageOp::Peer { peer, record } => Change::Peer(*peer, Box::new(record.clone())),
+            StorageOp::WriteCount(count) => Change::WriteCount(*count),
             StorageOp::HardState { log, state } => Change::HardState(*log, *state),
             StorageOp::Truncate { log, from } => Change::Truncate(*log, *from),
             StorageOp::Snapshot { log, snapshot, reset } => {

@@ -50,7 +50,8 @@ impl DurableState {
             // Every node has a configuration log, even if nothing is left of it.
             logs.entry(LogId::CONFIGURATION).or_default().damaged = true;
         }
-        Ok(Recovered { identity, peer_incarnations: self.state.peer_incarnations.clone(), logs })
+        let (write_count, peers) = (self.state.write_count, self.state.peers.clone());
+        Ok(Recovered { identity, write_count, peers, logs })
     }
 
     fn recovered_log(&self, log: LogId) -> Result<RecoveredLog, StoreError> {

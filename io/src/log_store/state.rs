@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::raft::Snapshot;
-use quorate_core::{CopyTrust, Generation, HardState, Identity, Incarnation, LogId, NodeId};
+use quorate_core::{CopyTrust, Generation, HardState, Identity, LogId, NodeId, PeerRecord};
 
 use super::entry_index::EntryIndex;
 use super::item::{Change, Checkpoint, Span};
@@ -54,7 +54,8 @@ pub(super) struct StoreState {
     pub(super) identity: Option<Identity>,
     /// Whether an identity newer than `identity` may have been lost.
     pub(super) identity_may_be_stale: bool,
-    pub(super) peer_incarnations: BTreeMap<NodeId, Incarnation>,
+    pub(super) write_count: u64,
+    pub(super) peers: BTreeMap<NodeId, PeerRecord>,
     pub(super) logs: BTreeMap<LogId, LogState>,
     /// Whether a manifest was lost together with its mirror. It may have changed any log.
     pub(super) damaged: bool,
@@ -69,9 +70,8 @@ impl StoreState {
                 self.identity = Some((**identity).clone());
                 self.identity_may_be_stale = false;
             }
-            Change::PeerIncarnation(peer, incarnation) => {
-                self.peer_incarnations.insert(*peer, *incarnation);
-            }
+            Change::Peer(peer, record) => _ = self.peers.insert(*peer, (**record).clone()),
+            Change::WriteCount(count) => self.write_count = *count,
             Change::HardState(log, state) => self.log(*log).hard_state = *state,
             Change::Entry(log, meta, span) => {
                 let stored = self.log(*log);
@@ -142,7 +142,7 @@ impl StoreState {
         const RECORD_BYTES: u64 = 64;
         let incarnations =
             self.identity.as_ref().map_or(0, |identity| identity.incarnations.len() as u64);
-        let mut sum = RECORD_BYTES * (1 + self.peer_incarnations.len() as u64) + 24 * incarnations;
+        let mut sum = RECORD_BYTES * (1 + self.peers.len() as u64) + 24 * incarnations;
         for log in self.logs.values() {
             let snapshot = log.snapshot.as_ref().map_or(0, |s| RECORD_BYTES + s.data.len() as u64);
             sum += RECORD_BYTES + snapshot;

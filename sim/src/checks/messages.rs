@@ -1,7 +1,7 @@
 //! Checks that a node sends a message only after the state it depends on is durable.
 
 use quorate_core::raft::{Body, Message};
-use quorate_core::wire::Packet;
+use quorate_core::wire::{Hello, Packet};
 use quorate_core::{ClusterId, Index, LogId, NodeId, Term};
 
 use super::Checks;
@@ -12,7 +12,7 @@ impl Checks {
     /// Checks a packet that the node on `directory` sends to `to`.
     /// Reports `vote-not-durable`, `voted-twice`, `append-not-durable`, `term-not-durable`,
     /// `incarnation-not-durable`, `welcome-not-durable`, `cluster-not-durable`,
-    /// `damaged-node-takes-part` or `lost-entry-acknowledged`.
+    /// `write-count-not-durable`, `damaged-node-takes-part` or `lost-entry-acknowledged`.
     pub(crate) fn check_packet(
         &mut self,
         directory: &Directory,
@@ -20,6 +20,17 @@ impl Checks {
         packet: &Packet,
     ) -> CheckResult {
         let node = directory.node;
+        if let Packet::Raft { writes, .. }
+        | Packet::Logs { writes, .. }
+        | Packet::Witnessed { writes, .. }
+        | Packet::Hello(Hello { writes, .. }) = packet
+        {
+            let began_at = directory.durable.identity.incarnations.last().map(|i| i.writes_before);
+            let durable = directory.durable.write_count.max(began_at.unwrap_or_default());
+            ensure(*writes <= durable, "write-count-not-durable", || {
+                format!("{node:?} reports write {writes} to {to:?}, but has synced only {durable}")
+            })?;
+        }
         match packet {
             Packet::Raft { log, message, .. } => {
                 self.check_raft_message(directory, to, *log, message)

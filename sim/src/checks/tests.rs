@@ -137,7 +137,7 @@ impl Fixture {
 
     fn send_raft(&mut self, node: u128, to: u128, term: u64, body: Body) -> CheckResult {
         let message = Message { term: Term(term), body };
-        self.sends(node, to, &Packet::Raft { cluster: CLUSTER, log: LOG, message })
+        self.sends(node, to, &Packet::Raft { cluster: CLUSTER, log: LOG, message, writes: 0 })
     }
 }
 
@@ -364,7 +364,7 @@ fn detects_double_vote_after_a_directory_rollback() {
     fixture.send_raft(2, 3, 2, Body::VoteReply { granted: true }).expect("durable");
     let directory = fixture.disks.get_mut(Fixture::dir(2));
     let copies = crate::disk::CopyFiles::default();
-    directory.restore(crate::disk::DirectoryBackup { state: before, copies });
+    directory.restore(crate::disk::DirectoryBackup { state: before, copies, appends: 0 });
     directory.votes.clear();
     fixture.store(2, vec![hard(2, Some(1), 0)]);
     let again = fixture.send_raft(2, 1, 2, Body::VoteReply { granted: true });
@@ -377,7 +377,8 @@ fn detects_welcome_sent_before_the_incarnation_is_durable() {
     let incarnation = Incarnation::new(1, 9);
     let welcome = Packet::Welcome { incarnation };
     assert_violates(fixture.sends(1, 2, &welcome), "welcome-not-durable");
-    fixture.store(1, vec![StorageOp::PeerIncarnation { peer: NodeId(2), incarnation }]);
+    let record = quorate_core::PeerRecord { incarnation: Some(incarnation), ..Default::default() };
+    fixture.store(1, vec![StorageOp::Peer { peer: NodeId(2), record }]);
     fixture.sends(1, 2, &welcome).expect("durable now");
 }
 

@@ -33,6 +33,8 @@ pub(crate) struct DirectoryBackup {
     pub state: Recovered,
     /// The files of the shard copies.
     pub copies: CopyFiles,
+    /// [`Directory::appends`] at that time.
+    pub appends: u64,
 }
 
 /// A data directory: its durable state and its pending writes.
@@ -72,6 +74,13 @@ pub(crate) struct Directory {
     pub retired: Option<BTreeMap<LogId, ShadowLog>>,
     /// Whether the directory was rolled back to a backup. Peers must then detect it as stale.
     pub restored: bool,
+    /// Whether this is a backup that was started beside its original.
+    pub is_snapshot: bool,
+    /// The number of appends that have become durable, in all logs.
+    pub appends: u64,
+    /// The number of appends that each peer had completed before a keepalive that this directory's
+    /// node has had time to store.
+    pub witnessed: BTreeMap<NodeId, u64>,
     /// Backups of this directory, oldest first.
     pub backups: Vec<DirectoryBackup>,
 }
@@ -100,6 +109,9 @@ impl Directory {
             votes,
             retired: None,
             restored: false,
+            is_snapshot: false,
+            appends: 0,
+            witnessed: BTreeMap::new(),
             backups: Vec::new(),
         }
     }
@@ -164,6 +176,7 @@ impl Directory {
             self.dropped.insert(*log, shadow.clone());
         }
         apply_in_place(&mut self.durable, op);
+        self.appends += u64::from(matches!(op, StorageOp::Append { .. }));
         self.clear_overwritten_corruption(op);
         apply(&mut self.durable_log, &mut self.durable_shards, op);
         if let StorageOp::HardState { log, .. } = op {
@@ -327,7 +340,7 @@ impl Directory {
             self.backups.remove(0);
         }
         let (state, copies) = (self.durable.clone(), self.copy_files.clone());
-        self.backups.push(DirectoryBackup { state, copies });
+        self.backups.push(DirectoryBackup { state, copies, appends: self.appends });
     }
 
     /// Rolls the directory back to a backup. This retires it, and peers must detect it as stale.
@@ -339,6 +352,8 @@ impl Directory {
         self.written_shards = self.durable_shards.clone();
         self.durable = copy.state;
         self.copy_files = copy.copies;
+        self.appends = copy.appends;
+        self.witnessed.clear();
         self.pending.clear();
         self.unreadable.clear();
         self.lost.clear();
@@ -368,7 +383,7 @@ impl Directory {
 
     /// The last incarnation of `peer` that is durably recorded here.
     pub(crate) fn peer_incarnation(&self, peer: NodeId) -> Option<Incarnation> {
-        self.durable.peer_incarnations.get(&peer).copied()
+        self.durable.peers.get(&peer)?.incarnation
     }
 
     /// The files of a shard.

@@ -5,11 +5,11 @@ mod directory;
 mod shadow;
 
 pub(crate) use copies::ShardFiles;
-pub(crate) use directory::{Batch, DirId, Directory};
+pub(crate) use directory::{Batch, DirId, Directory, DirectoryBackup};
 pub(crate) use shadow::{EntrySummary, LogChange, ShadowLog};
 
 #[cfg(test)]
-pub(crate) use {copies::CopyFiles, directory::DirectoryBackup};
+pub(crate) use copies::CopyFiles;
 
 use quorate_core::{Index, LogId, NodeId, Term};
 
@@ -48,6 +48,13 @@ impl Disks {
     pub(crate) fn is_ambiguous(&self, node: NodeId) -> bool {
         let mut directories_of = self.dirs.iter().filter(|d| d.node == node);
         directories_of.clone().count() > 1 || directories_of.any(|d| d.restored)
+    }
+
+    /// Whether a directory is the only one of its node, apart from snapshots started beside it.
+    pub(crate) fn is_original(&self, id: DirId) -> bool {
+        let directory = self.get(id);
+        let rivals = self.directories_of(directory.node).filter(|other| !other.is_snapshot);
+        !directory.is_snapshot && !directory.restored && rivals.count() == 1
     }
 
     /// Whether `node` has the entry on disk, or had it when its directory was retired. The latter

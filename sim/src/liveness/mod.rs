@@ -124,7 +124,8 @@ fn check_stale_nodes(
             let meets = !waits || old.status.cluster == l.status.cluster;
             meets
                 && l.id != old.id
-                && remembered.is_some_and(|seen| !identity.knows_incarnation(seen))
+                && (remembered.is_some_and(|seen| !identity.knows_incarnation(seen))
+                    || l.directory.witnessed.get(&old.id) > Some(&old.directory.appends))
         };
         if running.iter().any(detects) {
             assessment.fail(format!(

@@ -69,6 +69,8 @@ pub(crate) struct Link {
 pub(crate) struct StreamPacket {
     /// Whether it is a pre-vote request, which must not change the receiver's term or vote.
     pub pre_vote: bool,
+    /// For a keepalive, the number of appends that its sender knew to be durable. Otherwise zero.
+    pub appends: u64,
     /// The packet's id in the recording, if the run is recorded.
     pub trace_id: Option<MessageId>,
     /// The encoded packet.

@@ -44,8 +44,12 @@ fn send_as(
     bytes: [u8; 2],
 ) {
     assert_eq!(PacketKind::of(&bytes).is_low_priority(), bytes[0] == LOW_PRIORITY);
-    let packet =
-        StreamPacket { pre_vote: false, trace_id: None, bytes: Bytes::copy_from_slice(&bytes) };
+    let packet = StreamPacket {
+        pre_vote: false,
+        appends: 0,
+        trace_id: None,
+        bytes: Bytes::copy_from_slice(&bytes),
+    };
     network.send(queue, now, link.id(0), packet);
 }
 

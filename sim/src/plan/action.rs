@@ -223,6 +223,10 @@ pub enum Action {
     Restore { host: usize, copy: usize },
     /// Stops a host, clones its data directory to a spare host and starts the clone.
     Clone { host: usize },
+    /// Starts the latest backup of a running host's directory on a spare host, provided that all
+    /// peers have seen later writes. For `lasts`, the snapshot and the hosts in the mask `side` reach
+    /// only each other, unless `side` is empty.
+    StartSnapshot { host: usize, id: u32, side: u32, lasts: u64 },
     /// Makes a disk fail all writes until the process restarts.
     FailDisk { host: usize, down: u64 },
     /// Adds the delay `extra` to each sync of a disk.
@@ -310,6 +314,7 @@ impl Action {
             | Self::BackUp { host }
             | Self::Restore { host, .. }
             | Self::Clone { host }
+            | Self::StartSnapshot { host, .. }
             | Self::FailDisk { host, .. }
             | Self::SlowDisk { host, .. }
             | Self::Drift { host, .. }

@@ -200,6 +200,8 @@ pub struct Plan {
     pub log_corruption_every_ms: u64,
     /// The mean interval between misplaced copies in milliseconds, or 0 for none.
     pub misplace_every_ms: u64,
+    /// The mean interval between snapshots of data directories in milliseconds, or 0 for none.
+    pub snapshot_every_ms: u64,
     /// The mean interval between triggers on coverage marks in milliseconds, or 0 for none.
     pub trigger_every_ms: u64,
     /// The cluster-level operator requests.
@@ -336,6 +338,7 @@ impl Plan {
             shape_every_ms: interval(0x5a9e, 1_000, 10_000),
             log_corruption_every_ms: interval(0x7077, 2_000, 20_000),
             misplace_every_ms: interval(0x3159, 2_000, 20_000),
+            snapshot_every_ms: interval(0x01dd, 2_000, 10_000),
             trigger_every_ms: interval(0xa3b5, 200, 5_000),
             workload: workload(&mut rng),
             hosts,
@@ -402,6 +405,7 @@ impl Plan {
         plan.faults = FaultPlan::default();
         (plan.shape_every_ms, plan.log_corruption_every_ms) = (0, 0);
         (plan.misplace_every_ms, plan.trigger_every_ms) = (0, 0);
+        plan.snapshot_every_ms = 0;
         plan.workload = OperatorPlan::default();
         (plan.cancels_work, plan.chooses_tie_breakers) = (false, false);
         plan
@@ -524,6 +528,7 @@ impl fmt::Display for Plan {
         writeln!(f, "  a shaped partition every {} ms", self.shape_every_ms)?;
         writeln!(f, "  a log corruption every {} ms", self.log_corruption_every_ms)?;
         writeln!(f, "  a misplaced copy every {} ms", self.misplace_every_ms)?;
+        writeln!(f, "  a snapshot of a data directory every {} ms", self.snapshot_every_ms)?;
         writeln!(f, "  a trigger on a coverage mark every {} ms", self.trigger_every_ms)?;
         write!(f, "  an operator request every {} ms:", self.workload.every_ms)?;
         list(f, &OperatorPlan::KINDS, &self.workload.weights)?;

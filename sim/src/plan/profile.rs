@@ -71,6 +71,7 @@ impl Profile {
         plan.shape_every_ms = only_in(Self::Partition, plan.shape_every_ms, 5_000);
         plan.log_corruption_every_ms = only_in(Self::Disk, plan.log_corruption_every_ms, 10_000);
         plan.misplace_every_ms = only_in(Self::Disk, plan.misplace_every_ms, 10_000);
+        plan.snapshot_every_ms = only_in(Self::Disk, plan.snapshot_every_ms, 5_000);
         if !is(&[Self::Churn]) {
             plan.trigger_every_ms = 0;
             plan.merges.request_every_ms = 0;

@@ -50,6 +50,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     generator.reseed(0x7077, RngStream::Faults).log_corruptions();
     generator.reseed(0xa3b5, RngStream::Faults).triggers();
     generator.reseed(0x3159, RngStream::Faults).misplacements();
+    generator.reseed(0x01dd, RngStream::Faults).directory_snapshots();
     generator.reseed(0x5bac, RngStream::Space).space_takers();
     generator.reseed(1, RngStream::Merges).merges();
     generator.actions
@@ -427,7 +428,7 @@ mod tests {
         let kinds = "Partition Pause Crash CrashAt Wipe BackUp Restore Clone FailDisk SlowDisk \
                      Drift Jump SlowLinks Reset Request FillDisk TakeSpace SlowEngines HangEngines \
                      CorruptCopy DamageCopy CorruptLog Trigger Configure AddShard DropShard SetOwner \
-                     SetOffline BackUp( Restore( Sync(";
+                     SetOffline StartSnapshot BackUp( Restore( Sync(";
         for kind in kinds.split(' ') {
             assert!(all.contains(kind), "{kind} is never drawn");
         }

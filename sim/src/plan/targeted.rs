@@ -47,6 +47,21 @@ impl ActionGenerator<'_> {
         });
     }
 
+    /// Schedules backups of a directory that start beside their original some seconds later, half of
+    /// them behind a partition.
+    pub(super) fn directory_snapshots(&mut self) {
+        self.repeat(self.plan.snapshot_every_ms, |this, at| {
+            let (host, start) = (this.host(), at + this.rng.between(2_000, 8_000) * MS);
+            let side = if this.rng.one_in(2) { this.random_hosts() & !(1 << host) } else { 0 };
+            let (id, lasts) = (this.next_partition_id, this.duration());
+            this.next_partition_id += 1;
+            if start < this.plan.faults_until {
+                this.push(at, Action::BackUp { host });
+                this.push(start, Action::StartSnapshot { host, id, side, lasts });
+            }
+        });
+    }
+
     /// Schedules triggers on random coverage marks.
     pub(super) fn triggers(&mut self) {
         self.repeat(self.plan.trigger_every_ms, |this, at| {

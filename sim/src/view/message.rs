@@ -61,7 +61,7 @@ pub(super) const KINDS: [(&str, u8); 51] = [
     ("pong", 5),
     ("client copy status", 5),
     ("configuration", 2),
-    ("promised", 1),
+    ("witnessed", 1),
     ("local peers", 1),
     ("sqlite versions", 1),
     ("barrier", 3),
@@ -136,7 +136,11 @@ impl From<&Packet> for MessageInfo {
             Packet::StatsRequest { .. } => Self::of(27),
             Packet::StatsResponse { .. } => Self::of(28),
             Packet::RelayedConfig(_) => Self::of(39),
-            Packet::AckWatermarks { logs, .. } => Self { count: Some(logs.len()), ..Self::of(40) },
+            Packet::Witnessed { reports, .. } => {
+                Self { count: Some(reports.len()), ..Self::of(40) }
+            }
+            Packet::Challenge => Self::of(40),
+            Packet::Conflict { log, .. } => with_log(4, log),
             Packet::LocalPeers(_) => Self::of(41),
             Packet::SqliteVersions(_) => Self::of(42),
             Packet::Barrier { .. } => Self::of(43),

@@ -54,6 +54,15 @@ impl World {
             }
             Action::Restore { host, copy } => self.roll_back_directory(host, copy)?,
             Action::Clone { host } => self.clone_disk(host)?,
+            Action::StartSnapshot { host, id, side, lasts } => {
+                if let Some(spare) = self.start_snapshot(host).filter(|_| side != 0) {
+                    let side = side | 1 << spare;
+                    let cut = Partition::one_way(id, side, !side, true, true);
+                    self.network.partitions.begin(cut.both_ways());
+                    self.counts.add(Count::Partitions);
+                    self.schedule_in(lasts, SimEvent::Heal(id));
+                }
+            }
             Action::FailDisk { host, down } => self.fail_disk(host, down)?,
             Action::SlowDisk { host, extra, lasts } => {
                 self.hosts[host].disk_delay = extra;
@@ -312,7 +321,7 @@ impl World {
             return Ok(());
         }
         let mut older = directory.backups.iter().rev().skip(copy);
-        let detectable = older.find(|old| self.may_roll_back(dir, &old.state));
+        let detectable = older.find(|old| self.may_roll_back(dir, old));
         let Some(old) = detectable.cloned() else { return Ok(()) };
         self.kill(host, true, None)?;
         self.counts.add(Count::Restores);
@@ -323,11 +332,37 @@ impl World {
         Ok(())
     }
 
+    fn spare_host(&self) -> Option<usize> {
+        self.hosts.iter().position(|h| h.plan.start_at.is_none() && h.dir.is_none())
+    }
+
+    /// Starts the latest backup of a running host that its peers must refuse, on the spare host that
+    /// it returns.
+    fn start_snapshot(&mut self, host: usize) -> Option<usize> {
+        let (spare, dir) = self.spare_host().zip(self.hosts[host].dir)?;
+        let original = self.disks.get(dir);
+        if !self.hosts[host].is_up() || original.retired.is_some() {
+            return None;
+        }
+        let mut backups = original.backups.iter().rev();
+        let backup = backups.find(|old| self.may_start_beside(dir, old))?.clone();
+        let mut copy = Directory::new(backup.state);
+        (copy.copy_files, copy.appends, copy.is_snapshot) = (backup.copies, backup.appends, true);
+        copy.retire();
+        self.hosts[spare].dir = Some(self.disks.add(copy));
+        self.hosts[spare].plan.name = self.hosts[host].plan.name.clone();
+        self.hosts[spare].plan.credentials = self.hosts[host].plan.credentials;
+        self.counts.add(Count::SnapshotsStarted);
+        trace_host!(self, host, Disk, "a snapshot of host {host} starts on host {spare}");
+        self.make_room_for_directory(spare);
+        self.schedule_start(spare, MS);
+        Some(spare)
+    }
+
     /// Stops a host, clones its directory to a spare host and starts the clone. The original
     /// restarts later, but only if all peers can by then detect it as stale.
     fn clone_disk(&mut self, host: usize) -> CheckResult {
-        let spare = self.hosts.iter().position(|h| h.plan.start_at.is_none() && h.dir.is_none());
-        let (Some(spare), Some(dir)) = (spare, self.hosts[host].dir) else { return Ok(()) };
+        let Some((spare, dir)) = self.spare_host().zip(self.hosts[host].dir) else { return Ok(()) };
         let directory = self.disks.get(dir);
         let member = directory.durable.identity.cluster.is_some();
         if self.hosts[host].end_reason.is_some() || directory.retired.is_some() || !member {
@@ -340,6 +375,7 @@ impl World {
         self.disks.get_mut(dir).retire();
         let mut copy = Directory::new(state);
         copy.copy_files = files;
+        copy.appends = self.disks.get(dir).appends;
         copy.copy_corruption_from(self.disks.get(dir));
         let copy = self.disks.add(copy);
         self.hosts[spare].dir = Some(copy);

@@ -64,6 +64,11 @@ pub(crate) struct Host {
     pub leaderships: BTreeMap<LogId, Leadership>,
     /// When the last packet from each node arrived.
     pub last_received: BTreeMap<NodeId, u64>,
+    /// The number of appends in the directory that this process has been told are durable.
+    pub appends_synced: u64,
+    /// For each peer, the appends before a keepalive that the node may not have stored yet, and the
+    /// time at which it arrived.
+    pub witnessing: BTreeMap<NodeId, (u64, u64)>,
     /// The generation that the node last recorded as the live copy of each shard.
     pub live_generations: BTreeMap<LogId, Generation>,
     /// The engine of each open copy.

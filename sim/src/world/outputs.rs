@@ -71,7 +71,9 @@ pub(super) enum DeferredCheck {
 
 /// The tags (first bytes) of packets that no check inspects, so that decoding them can be skipped:
 /// `Stale`, `Alive`, `Copies`, `Verify`, `Verified` and `StatsRequest`.
-const UNCHECKED_PACKET_TAGS: [u8; 6] = [2, 5, 11, 13, 14, 15];
+const UNCHECKED_PACKET_TAGS: [u8; 6] = [2, KEEPALIVE_TAG, 11, 13, 14, 15];
+/// The tag of `Alive`.
+const KEEPALIVE_TAG: u8 = 5;
 
 /// The time that the transport takes to report its traffic counters.
 const TRAFFIC_REPORT_DELAY: u64 = MS / 10;
@@ -328,7 +330,11 @@ impl World {
         }
         let batch = self.disks.get(dir).pending.front();
         let switches_copy = batch.is_some_and(|batch| batch.ops.iter().any(records_live_copy));
+        let appends = self.disks.get(dir).appends;
         let Some((id, grown)) = self.disks.get_mut(dir).sync() else { return Ok(()) };
+        if self.disks.get(dir).appends > appends && !self.hosts[process.host].paused {
+            self.hosts[process.host].appends_synced = self.disks.get(dir).appends;
+        }
         if !grown.is_empty() {
             let directory = self.disks.get(dir);
             self.checks.record_durable_logs(directory);
@@ -419,7 +425,9 @@ impl World {
                 bytes.len()
             )
         })?;
-        let packet = StreamPacket { pre_vote, trace_id, bytes };
+        let is_keepalive = bytes.first() == Some(&KEEPALIVE_TAG);
+        let appends = if is_keepalive { self.hosts[host].appends_synced } else { 0 };
+        let packet = StreamPacket { pre_vote, appends, trace_id, bytes };
         self.network.send(&mut self.queue, self.now, id, packet);
         Ok(())
     }

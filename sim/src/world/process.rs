@@ -90,6 +90,8 @@ impl World {
         host_state.permits = Default::default();
         host_state.file_calls.clear();
         host_state.links.clear();
+        host_state.appends_synced = 0;
+        host_state.witnessing.clear();
         host_state.reported_config = ReportedConfig::default();
         host_state.dials = 0;
         host_state.spins = 0;
@@ -344,8 +346,15 @@ impl World {
                  rolled back: {reason}"
             )
         })?;
+        ensure(!self.disks.is_original(dir), "original-displaced", || {
+            format!("host {host} {node:?} stopped as stale because of its own snapshot: {reason}")
+        })?;
         self.disks.get_mut(dir).retire();
-        if self.hosts[host].plan.replaces_stale_directory {
+        if self.disks.get(dir).is_snapshot {
+            self.counts.add(Count::SnapshotsRefused);
+            // The host is a spare again.
+            self.hosts[host].dir = None;
+        } else if self.hosts[host].plan.replaces_stale_directory {
             self.new_directory(host);
             self.start_in(host, 100, 10_000);
         } else {
@@ -361,6 +370,7 @@ impl World {
             return;
         }
         host_state.paused = true;
+        host_state.witnessing.clear();
         self.due[host] = NEVER;
         self.counts.add(Count::Pauses);
         let process = self.process_of(host);

@@ -1,8 +1,8 @@
 //! Decides when a stale data directory (rolled back or superseded by a clone) may be started.
 //!
 //! A stale directory lacks the votes and entries that its node has acknowledged since. Only peers
-//! can detect this, because they remember the node's latest incarnation. No protocol can detect it
-//! if no surviving peer knows a later incarnation, or if the stale directory is a quorum on its
+//! can detect this, because they remember the node's latest incarnation and writes. No protocol can
+//! detect it if no surviving peer knows of later ones, or if the stale directory is a quorum on its
 //! own. The simulator therefore starts a stale directory `r` of node `a` only if all of the
 //! following hold:
 //!
@@ -10,30 +10,65 @@
 //!    use.
 //! 2. `a` alone is not a quorum of any log in `r`.
 //! 3. Every other directory that may still take part in the cluster durably records an incarnation
-//!    of `a` that `r` does not know. This includes servers that have been down all along, because
-//!    they could form a quorum of an old membership with `r`.
+//!    of `a` that `r` does not know, or has received a keepalive that `a` sent after an append that
+//!    `r` lacks. The simulator counts those appends itself, whatever the nodes report or store. This
+//!    includes servers that have been down all along, because they could form a quorum of an old
+//!    membership with `r`.
 //! 4. The same remains true for every other stale directory that may still start, so that two of
 //!    them cannot vouch for each other.
 //!
 //! Every peer then rejects `r` with `StaleDisk`, which is equivalent to losing `a` permanently and
-//! is always safe.
+//! is always safe. If `r` was started beside its original, the original must continue.
 
 use quorate_core::{LogId, NodeId, Recovered};
 
 use super::World;
 use crate::checks::quorum::is_quorum;
-use crate::disk::{DirId, Directory, ShadowLog};
+use crate::disk::{DirId, Directory, DirectoryBackup, ShadowLog};
+use crate::network::MS;
+
+/// The time in which a node with an idle disk stores what it has heard: several keepalive intervals.
+const STORE_WITHIN: u64 = 1_500 * MS;
 
 impl World {
+    /// Notes that a keepalive, which `sender` sent after `appends` durable appends, reaches `host`.
+    pub(super) fn witness_appends(&mut self, host: usize, sender: NodeId, appends: u64) {
+        let Some(dir) = self.hosts[host].dir.filter(|_| appends > 0) else { return };
+        // A node may forget a peer if its table is small, and stores nothing on a full disk.
+        let may_forget = self.plan.node_limits.peer_incarnations_max < 64
+            || self.plan.databases.as_ref().is_some_and(|plan| plan.disk_bytes.is_some());
+        let (state, directory) = (&mut self.hosts[host], self.disks.get_mut(dir));
+        if may_forget || state.paused || state.disk_failed || !directory.pending.is_empty() {
+            return;
+        }
+        let (before, since) = *state.witnessing.entry(sender).or_insert((appends, self.now));
+        if self.now - since >= STORE_WITHIN {
+            directory.witnessed.insert(sender, before);
+            state.witnessing.insert(sender, (appends, self.now));
+        }
+    }
+
+    /// Whether the backup `old` of `dir` may be started while `dir` is in use.
+    pub(super) fn may_start_beside(&self, dir: DirId, old: &DirectoryBackup) -> bool {
+        let original = self.disks.get(dir);
+        let is_startable = |(other, d): (DirId, &Directory)| self.is_startable_stale(other, d);
+        // Two stale directories would not know of each other's later writes.
+        old.state.identity.cluster == original.durable.identity.cluster
+            && old.appends < original.appends
+            && !self.disks.iter().any(is_startable)
+            && self.is_known_stale(dir, (&old.state, old.appends), None)
+    }
+
     /// Whether the stale directory `dir` may be started.
     pub(super) fn may_start_stale(&self, dir: DirId) -> bool {
         let directory = self.disks.get(dir);
-        self.is_known_stale(dir, &directory.durable, None)
+        self.is_known_stale(dir, (&directory.durable, directory.appends), None)
     }
 
     /// Whether `dir` may be rolled back to the state `old`.
-    pub(super) fn may_roll_back(&self, dir: DirId, old: &Recovered) -> bool {
-        if !self.is_known_stale(dir, old, None) {
+    pub(super) fn may_roll_back(&self, dir: DirId, backup: &DirectoryBackup) -> bool {
+        let old = &backup.state;
+        if !self.is_known_stale(dir, (old, backup.appends), None) {
             return false;
         }
         let other_stale = self
@@ -42,7 +77,7 @@ impl World {
             .filter(|(other, d)| *other != dir && self.is_startable_stale(*other, d));
         other_stale
             .filter(|(_, d)| d.durable.identity.cluster == old.identity.cluster)
-            .all(|(other, d)| self.is_known_stale(other, &d.durable, Some((dir, old))))
+            .all(|(other, d)| self.is_known_stale(other, (&d.durable, d.appends), Some((dir, old))))
     }
 
     /// Whether a directory is stale and its host may still start it.
@@ -51,12 +86,12 @@ impl World {
             && self.hosts.iter().any(|h| h.dir == Some(dir) && h.end_reason.is_none())
     }
 
-    /// Whether all peers know an incarnation that `old` does not. `pending_rollback` substitutes
+    /// Whether all peers know of a later state than `old`. `pending_rollback` substitutes
     /// the state of a peer that is about to be rolled back.
     fn is_known_stale(
         &self,
         dir: DirId,
-        old: &Recovered,
+        (old, appends): (&Recovered, u64),
         pending_rollback: Option<(DirId, &Recovered)>,
     ) -> bool {
         let node = old.identity.node;
@@ -75,29 +110,29 @@ impl World {
         self.disks.iter().all(|(other, directory)| {
             let takes_part =
                 directory.retired.is_none() || self.is_startable_stale(other, directory);
-            let state = match pending_rollback {
-                Some((replaced, backup)) if replaced == other => backup,
-                _ => &directory.durable,
+            let (state, witnessed) = match pending_rollback {
+                Some((replaced, backup)) if replaced == other => (backup, None),
+                _ => (&directory.durable, directory.witnessed.get(&node)),
             };
             let concerned = takes_part
                 && other != dir
                 && state.identity.cluster == Some(cluster)
                 && state.identity.node != node;
-            !concerned || remembers_newer(state, node, old)
+            !concerned || remembers_newer(state, node, old) || witnessed > Some(&appends)
         })
     }
 }
 
 fn remembers_newer(state: &Recovered, node: NodeId, old: &Recovered) -> bool {
-    state.peer_incarnations.get(&node).is_some_and(|known| !old.identity.knows_incarnation(*known))
+    let known = state.peers.get(&node).and_then(|record| record.incarnation);
+    known.is_some_and(|known| !old.identity.knows_incarnation(known))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{CopyFiles, DirectoryBackup};
+    use crate::disk::CopyFiles;
     use crate::hash::Fingerprint;
-    use crate::network::MS;
     use crate::plan::Plan;
     use crate::trace::Trace;
 
@@ -120,18 +155,24 @@ mod tests {
         world.hosts[host].dir.expect("started")
     }
 
+    fn back_up(world: &World, dir: DirId) -> DirectoryBackup {
+        let Directory { durable, appends, .. } = world.disks.get(dir);
+        DirectoryBackup { state: durable.clone(), copies: CopyFiles::default(), appends: *appends }
+    }
+
     #[test]
     fn rollback_requires_all_peers_to_know_a_newer_incarnation() {
         let mut world = world(3, 4_000);
         let first = dir(&world, 0);
-        let old = world.disks.get(first).durable.clone();
+        let old = back_up(&world, first);
         assert!(!world.may_roll_back(first, &old), "the backup is from the current incarnation");
         world.kill(0, false, Some(MS)).expect("killed");
         run_for(&mut world, 4_000);
         assert!(world.may_roll_back(first, &old), "the peers know of the restart");
         let second = dir(&world, 1);
-        let forgetful = &mut world.disks.get_mut(second).durable.peer_incarnations;
-        forgetful.remove(&old.identity.node);
+        let forgetful = world.disks.get_mut(second);
+        forgetful.durable.peers.remove(&old.state.identity.node);
+        forgetful.witnessed.clear();
         assert!(!world.may_roll_back(first, &old), "one peer does not know of the restart");
     }
 
@@ -139,11 +180,11 @@ mod tests {
     fn never_rolls_back_a_sole_voter_or_a_directory_without_cluster() {
         let mut world = world(1, 4_000);
         let only = dir(&world, 0);
-        let old = world.disks.get(only).durable.clone();
+        let old = back_up(&world, only);
         world.kill(0, false, Some(MS)).expect("killed");
         run_for(&mut world, 4_000);
         assert!(!world.may_roll_back(only, &old), "the node alone is a quorum");
-        let fresh = Recovered::fresh(old.identity.node);
+        let fresh = DirectoryBackup { state: Recovered::fresh(old.state.identity.node), ..old };
         assert!(
             !world.may_roll_back(only, &fresh),
             "the node would bootstrap again with the same id"
@@ -154,8 +195,7 @@ mod tests {
     fn two_stale_directories_cannot_vouch_for_each_other() {
         let mut world = world(4, 4_000);
         let dirs: Vec<DirId> = (0..2).map(|host| dir(&world, host)).collect();
-        let old: Vec<Recovered> =
-            dirs.iter().map(|dir| world.disks.get(*dir).durable.clone()).collect();
+        let old: Vec<_> = dirs.iter().map(|dir| back_up(&world, *dir)).collect();
         for host in 0..2 {
             world.kill(host, false, Some(MS)).expect("killed");
             run_for(&mut world, 4_000);
@@ -163,8 +203,7 @@ mod tests {
         assert!(world.may_roll_back(dirs[0], &old[0]));
         assert!(world.may_roll_back(dirs[1], &old[1]));
         world.kill(0, false, None).expect("killed");
-        let backup = DirectoryBackup { state: old[0].clone(), copies: CopyFiles::default() };
-        world.disks.get_mut(dirs[0]).restore(backup);
+        world.disks.get_mut(dirs[0]).restore(old[0].clone());
         assert!(!world.may_roll_back(dirs[1], &old[1]), "the two would accept each other");
     }
 }

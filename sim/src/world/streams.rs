@@ -86,7 +86,7 @@ impl World {
         side: Side,
         packet: StreamPacket,
     ) -> CheckResult {
-        let StreamPacket { pre_vote, trace_id, bytes } = packet;
+        let StreamPacket { pre_vote, appends, trace_id, bytes } = packet;
         let arrival = self.network.arrival(link, side);
         let is_deliverable = arrival.is_some_and(|process| self.is_alive(process));
         if trace_id.is_some()
@@ -97,7 +97,9 @@ impl World {
         }
         let Some(process) = arrival.filter(|_| is_deliverable) else { return Ok(()) };
         if let Some(link_state) = self.network.links.get(link) {
-            self.hosts[process.host].last_received.insert(link_state.nodes[1 - side], self.now);
+            let sender = link_state.nodes[1 - side];
+            self.hosts[process.host].last_received.insert(sender, self.now);
+            self.witness_appends(process.host, sender, appends);
         }
         self.counts.add(Count::Packets);
         self.fingerprint.word(0x200 + process.host as u64);

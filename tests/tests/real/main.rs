@@ -58,6 +58,7 @@ mod migrations;
 mod modules;
 mod open_files;
 mod openapi;
+mod outdated_directories;
 mod overload;
 mod packaging;
 mod partitioned_writes;

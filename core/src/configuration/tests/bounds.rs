@@ -95,8 +95,11 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     let full = config.encoded_bytes();
     assert!(full > Configuration::BYTES_MAX - 8192, "{full}");
     let addr: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
-    let longest =
-        Incarnation { protocol: Protocol(u16::MAX), ..Incarnation::new(u64::MAX, u64::MAX) };
+    let longest = Incarnation {
+        protocol: Protocol(u16::MAX),
+        writes_before: u64::MAX,
+        ..Incarnation::new(u64::MAX, u64::MAX)
+    };
     for id in config.servers.clone().into_keys() {
         let addresses = Some(Addresses { node: addr, client: Some(addr), http: Some(addr) });
         let status = ServerStatus::Away;
@@ -123,7 +126,7 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     let message =
         Message { term: Term(u64::MAX), body: Body::Install { snapshot: Box::new(snapshot) } };
     let (cluster, log) = (ClusterId(u128::MAX), LogId::CONFIGURATION);
-    let bytes = wire::encode_packet(&Packet::Raft { cluster, log, message });
+    let bytes = wire::encode_packet(&Packet::Raft { cluster, log, message, writes: u64::MAX });
     assert!(bytes.len() < PACKET_BYTES_MAX, "{}", bytes.len());
 }
 

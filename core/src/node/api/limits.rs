@@ -12,7 +12,7 @@ pub struct NodeLimits {
     pub links_per_peer_max: usize,
     /// Maximum number of links to processes with this node's id.
     pub duplicate_links_max: usize,
-    /// Maximum number of peers whose incarnations are remembered. Servers are never forgotten.
+    /// Maximum number of peers whose data directories are remembered. Servers are never forgotten.
     pub peer_incarnations_max: usize,
     /// Maximum number of concurrent dials to seeds. A seed range may expand to thousands of unused
     /// addresses, each taking seconds to time out.

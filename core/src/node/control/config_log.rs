@@ -140,7 +140,7 @@ impl Node {
         let Some(config) = self.cluster_config.clone() else { return };
         self.relayed_config.take_if(|relayed| relayed.version <= config.version);
         self.schedule.dial_at(self.now);
-        self.recheck_incarnations();
+        self.review_links();
         let action = self.lifecycle.on_config_changed(view!(self));
         self.carry_out(action);
     }

@@ -1,26 +1,31 @@
 //! Handles another process that runs with this node's id, on a clone of its data directory.
 //!
-//! Normally a peer that remembers this node's incarnations detects the stale process. If no such
-//! peer is reachable, the two decide between themselves. An inactive node stops if the other is an
-//! active member of the same cluster, runs an incarnation unknown to this directory, and has a log
-//! at least as long.
+//! Normally a peer that remembers this node's writes detects the stale process. If no such peer is
+//! reachable, the two decide between themselves. A process stops if the other is an active member
+//! of the same cluster and has a history that this directory lacks, provided that either:
 //!
-//! If both or neither are active, nothing shows which one is right, so both keep running and the
-//! adapter warns the operator. A node that is a quorum by itself never stops, even while it is
-//! starting: it may have acknowledged writes that the other lacks.
+//! - this directory was copied from the other's current incarnation, which has written since, or
+//! - this process is inactive, its log is no longer, and the other was not started on an outdated
+//!   copy of this directory.
+//!
+//! Otherwise nothing shows which one is right, so both keep running and the adapter warns the
+//! operator. A node that is a quorum by itself never stops, even while it is starting: it may have
+//! acknowledged writes that the other lacks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::dialer::Dialer;
+use super::rollback_check::stale_reason;
+use crate::history::WriteMark;
 use crate::ids::LinkId;
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
-use crate::node::{Event, Output, State, StopReason};
+use crate::node::{Event, Output, StopReason};
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
 use crate::wire;
-use crate::wire::{Acknowledged, Hello, Packet, StaleReason};
+use crate::wire::{Hello, Packet, StaleReason};
 
 /// The links to other processes that use this node's id.
 #[derive(Default, Debug)]
@@ -42,6 +47,7 @@ impl DuplicateLinks {
         &mut self,
         cx: &mut Context,
         dialer: &mut Dialer,
+        writes: u64,
         link: LinkId,
         dialed: Option<SocketAddr>,
     ) {
@@ -55,7 +61,7 @@ impl DuplicateLinks {
             return;
         }
         self.opened.insert(link, cx.now);
-        let hello = Packet::Hello(hello_to_duplicate(cx));
+        let hello = Packet::Hello(Hello { writes, ..cx.hello() });
         cx.send_packet(link, &hello);
     }
 
@@ -63,12 +69,13 @@ impl DuplicateLinks {
     pub(crate) fn on_packet(
         &mut self,
         cx: &mut Context,
+        writes: u64,
         link: LinkId,
         bytes: &[u8],
     ) -> Option<StopReason> {
         match wire::decode_packet(bytes) {
             Ok(Packet::Hello(hello)) => {
-                if let Some(reason) = stale_compared_to(cx, &hello) {
+                if let Some(reason) = stale_compared_to(cx, writes, &hello) {
                     sometimes!(StaleDirectory);
                     cx.send_packet(link, &Packet::Stale(reason));
                     return Some(StopReason::StaleDisk(reason));
@@ -103,36 +110,24 @@ impl DuplicateLinks {
     }
 }
 
-/// An active member includes its own incarnation and log position, as a peer would report them.
-fn hello_to_duplicate(cx: &View) -> Hello {
-    let raft = cx.raft.filter(|_| is_active_member(cx));
-    let acknowledged = raft.zip(cx.identity.cluster).map(|(raft, cluster)| Acknowledged {
-        cluster,
-        term: raft.term(),
-        index: raft.last_index(),
-    });
-    let remembered = acknowledged.map(|_| cx.identity.incarnation());
-    Hello { remembered, acknowledged, ..cx.hello() }
-}
-
-fn is_active_member(cx: &View) -> bool {
-    let has_leader = cx.raft.is_some_and(|raft| raft.leader().is_some());
-    has_leader && cx.state == State::Member
-}
-
 fn is_quorum_alone(cx: &View) -> bool {
     let alone = |raft: &Raft| Quorum::of(raft.membership()).is_met(|node| node == cx.id());
     cx.raft.is_some_and(alone)
 }
 
-fn stale_compared_to(cx: &View, hello: &Hello) -> Option<StaleReason> {
-    if is_active_member(cx) || is_quorum_alone(cx) {
+fn stale_compared_to(cx: &View, writes: u64, hello: &Hello) -> Option<StaleReason> {
+    let is_fellow = hello.committed.is_some_and(|c| Some(c.cluster) == cx.identity.cluster);
+    let mark = WriteMark { incarnation: hello.incarnation, writes: hello.writes };
+    let history = cx.identity.history(writes);
+    if !hello.is_active || !is_fellow || is_quorum_alone(cx) || history.contains(mark) {
         return None;
     }
-    let remote = hello.acknowledged.filter(|a| Some(a.cluster) == cx.identity.cluster)?;
-    let last_index = cx.raft.map(|raft| raft.last_index()).unwrap_or_default();
-    let incarnation = hello.remembered.filter(|other| !cx.identity.knows_incarnation(*other))?;
-    (remote.index >= last_index).then_some(StaleReason::UnknownIncarnation(incarnation))
+    let is_copy = mark.incarnation != cx.identity.incarnation()
+        && history.incarnations.contains(&mark.incarnation);
+    let is_behind = !cx.is_active_member()
+        && !history.has_outlived(mark.incarnation)
+        && hello.last_index >= cx.raft.map(|raft| raft.last_index()).unwrap_or_default();
+    (is_copy || is_behind).then(|| stale_reason(history, mark))
 }
 
 #[cfg(test)]
@@ -143,7 +138,7 @@ mod tests {
     #[test]
     fn a_silent_link_to_a_duplicate_is_closed() {
         let (mut node, mut duplicates) = (Fixture::new(), DuplicateLinks::default());
-        duplicates.on_link_up(&mut node.context(), &mut Dialer::default(), LinkId(1), None);
+        duplicates.on_link_up(&mut node.context(), &mut Dialer::default(), 0, LinkId(1), None);
         assert!(duplicates.contains(LinkId(1)));
         node.now = node.now + node.config.timings.link_timeout() * 2;
         duplicates.close_old(&mut node.context());

@@ -1,25 +1,31 @@
 //! Links to peers: the `Hello`/`Welcome` exchange, and the choice of one primary link per peer.
 //!
-//! A link is *usable* once each end has durably recorded the other's incarnation. Raft messages use
+//! A link is *usable* once each end has checked and durably recorded the other's incarnation. Raft messages use
 //! only usable links, so a restored or cloned data directory is detected before it can vote.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use super::rollback_check;
 use crate::configuration::Addresses;
-use crate::ids::{ConfigVersion, Incarnation, Index, LinkId, LogId, NodeId, Term};
+use crate::history::WriteMark;
+use crate::ids::{ConfigVersion, Incarnation, LinkId, NodeId};
 use crate::marks::sometimes;
-use crate::node::context::{View, context, view};
-use crate::node::persist::AfterPersist;
-use crate::node::shards::registry::ShardRegistry;
+use crate::node::context::{context, view};
 use crate::node::shards::sql_router::sql_context;
 use crate::node::{Event, Node, Output, StopReason};
-use crate::storage::StorageOp;
 use crate::time::Time;
 use crate::wire;
 use crate::wire::fragments::Reassembly;
-use crate::wire::{Acknowledged, Hello, Packet, PeerInfo, StaleReason};
+use crate::wire::{Hello, Packet, PeerInfo, StaleReason};
+
+/// Why a link will never be accepted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Refusal {
+    /// The peer's data directory lacks a state that its node has reported.
+    Outdated,
+    /// The peer has committed other entries than this node.
+    Conflict,
+}
 
 #[derive(Debug)]
 pub(crate) struct Link {
@@ -31,6 +37,13 @@ pub(crate) struct Link {
     pub accepted: bool,
     /// Whether the peer has durably recorded this node's incarnation.
     pub welcomed: bool,
+    pub refusal: Option<Refusal>,
+    /// Whether this link has met another incarnation of the peer, and caused a challenge.
+    pub has_challenged: bool,
+    /// The highest durable write count that the peer has reported on this link.
+    pub writes: u64,
+    /// The incarnation number of each node to which the peer has a link.
+    pub linked: BTreeMap<NodeId, u64>,
     pub info: Option<PeerInfo>,
     pub info_sent: Option<PeerInfo>,
     /// Whether the peer has been sent the current `LocalPeers` table.
@@ -46,25 +59,22 @@ impl Link {
     pub(crate) fn usable(&self) -> bool {
         self.accepted && self.welcomed
     }
+
+    /// The latest state of its directory that the peer has reported on this link.
+    pub(crate) fn mark(&self) -> Option<WriteMark> {
+        Some(WriteMark { incarnation: self.hello.as_ref()?.incarnation, writes: self.writes })
+    }
 }
 
 #[derive(Default, Debug)]
 pub(crate) struct Links {
     pub all: BTreeMap<LinkId, Link>,
-    /// The last durably recorded incarnation of each peer.
-    pub peer_incarnations: BTreeMap<NodeId, Incarnation>,
-    /// Peer incarnations that are being written to disk.
-    pub persisting: BTreeMap<NodeId, Incarnation>,
     /// The newest usable link of each peer. Cached because every message needs it;
     /// [`Links::update_primary`] keeps it current.
     primary: BTreeMap<NodeId, LinkId>,
 }
 
 impl Links {
-    pub(crate) fn new(peer_incarnations: BTreeMap<NodeId, Incarnation>) -> Self {
-        Self { peer_incarnations, ..Self::default() }
-    }
-
     /// The primary link to `peer`: the newest usable one.
     pub(crate) fn usable(&self, peer: NodeId) -> Option<LinkId> {
         let link = self.primary.get(&peer).copied();
@@ -145,7 +155,8 @@ impl Node {
         same_host: bool,
     ) {
         if peer == self.id() {
-            self.duplicates.on_link_up(context!(self), &mut self.dialer, link, dialed);
+            let writes = self.persist.synced();
+            self.duplicates.on_link_up(context!(self), &mut self.dialer, writes, link, dialed);
             return;
         }
         if let Some(addr) = dialed {
@@ -175,6 +186,10 @@ impl Node {
             hello: None,
             accepted: false,
             welcomed: false,
+            refusal: None,
+            has_challenged: false,
+            writes: 0,
+            linked: BTreeMap::new(),
             info: None,
             info_sent: None,
             local_peers_sent: false,
@@ -189,6 +204,7 @@ impl Node {
 
     pub(crate) fn on_link_down(&mut self, link: LinkId) {
         self.duplicates.link_down(link);
+        self.observe_accepted_links();
         let Some(closed) = self.links.all.remove(&link) else { return };
         self.schedule.mark_dirty();
         self.links.update_primary(closed.peer);
@@ -202,16 +218,27 @@ impl Node {
         if let Some(addr) = closed.dialed {
             self.dialer.on_link_lost(self.now, addr, closed.opened_at, self.config.timings.redial);
         }
-        if closed.usable() && self.links.usable(closed.peer).is_none() {
-            let now = self.now;
-            if let Some(raft) = &mut self.raft {
-                raft.link_lost(now, closed.peer);
-            }
-            self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, closed.peer));
-            self.shards.early.forget_peer(closed.peer);
-            self.copies.receiver.link_lost(context!(self), closed.peer);
-            self.restores.link_lost(closed.peer);
+        if closed.usable() {
+            self.on_usable_link_lost(closed.peer);
         }
+        if closed.accepted {
+            // The peer's next incarnation waits for this news.
+            self.announce_marks();
+        }
+        self.review_links();
+    }
+
+    fn on_usable_link_lost(&mut self, peer: NodeId) {
+        if self.links.usable(peer).is_some() {
+            return;
+        }
+        if let Some(raft) = &mut self.raft {
+            raft.link_lost(self.now, peer);
+        }
+        self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, peer));
+        self.shards.early.forget_peer(peer);
+        self.copies.receiver.link_lost(context!(self), peer);
+        self.restores.link_lost(peer);
     }
 
     pub(crate) fn close(&mut self, link: LinkId) {
@@ -246,102 +273,43 @@ impl Node {
         if !self.identity.incarnation_durable() {
             return; // A crash would lose this incarnation. The hello is sent once it is durable.
         }
-        let Some(Link { peer, hello, .. }) = self.links.all.get(&link) else { return };
-        let (cx, peer) = (view!(self), *peer);
-        let conflicting = hello.as_ref().and_then(|hello| conflicting_incarnation(cx, peer, hello));
-        let acknowledged = acknowledged_by(cx, peer);
-        let remembered = conflicting.or_else(|| known_incarnations(cx, peer).max());
-        let hello = Hello { remembered, acknowledged, ..cx.hello() };
+        let hello = Hello { writes: self.persist.synced(), ..view!(self).hello() };
         self.send_packet(link, &Packet::Hello(hello));
     }
 
     pub(crate) fn on_hello(&mut self, id: LinkId, hello: Hello) {
-        if let Some(reason) = detect_own_staleness(view!(self), &self.shards, &hello) {
-            self.stop_as_stale(id, reason);
-            return;
-        }
         let Some(link) = self.links.all.get_mut(&id) else { return };
-        let (peer, incarnation) = (link.peer, hello.incarnation);
+        link.writes = link.writes.max(hello.writes);
         link.hello = Some(hello);
-        if self.reject_if_stale(id) {
-            return;
-        }
-        let durable = self.links.peer_incarnations.get(&peer).copied();
-        if durable == Some(incarnation) && !self.links.persisting.contains_key(&peer) {
-            self.accept(id, peer, incarnation);
-        } else {
-            self.persist_incarnation(id, peer, incarnation);
-        }
+        self.review_links();
     }
 
-    /// Returns whether the peer's hello contradicts its known incarnations. If so, the link is no
-    /// longer accepted, and a new hello lets the peer detect that it is stale.
-    fn reject_if_stale(&mut self, id: LinkId) -> bool {
-        let Some(&Link { peer, hello: Some(ref hello), .. }) = self.links.all.get(&id) else {
-            return false;
-        };
-        if conflicting_incarnation(view!(self), peer, hello).is_none() {
-            return false;
-        }
-        if let Some(link) = self.links.all.get_mut(&id) {
-            link.accepted = false;
-        }
+    /// Stops accepting packets on a link. It stays open, so that the peer can learn the reason.
+    pub(super) fn refuse(&mut self, id: LinkId, refusal: Refusal) {
+        self.observe_accepted_links();
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        link.refusal = Some(refusal);
+        let (peer, was_usable) = (link.peer, link.usable());
+        let was_accepted = std::mem::take(&mut link.accepted);
         self.links.update_primary(peer);
-        self.send_hello(id);
-        true
-    }
-
-    /// Rechecks accepted links, because a new configuration version may record more incarnations.
-    pub(crate) fn recheck_incarnations(&mut self) {
-        for link in self.links.matching(|link| link.accepted) {
-            self.reject_if_stale(link);
+        self.schedule.mark_dirty();
+        if was_usable {
+            self.on_usable_link_lost(peer);
+        }
+        if was_accepted {
+            self.announce_marks();
         }
     }
 
-    fn persist_incarnation(&mut self, link: LinkId, peer: NodeId, incarnation: Incarnation) {
-        if self.links.peer_incarnations.len() >= self.config.node_limits.peer_incarnations_max {
-            let servers = self.cluster_config.as_ref().map(|c| &c.servers);
-            let foreign = |id: &NodeId| servers.is_none_or(|s| !s.contains_key(id));
-            let victim = self.links.peer_incarnations.keys().find(|id| foreign(id)).copied();
-            victim.map(|id| self.links.peer_incarnations.remove(&id));
-        }
-        self.links.persisting.insert(peer, incarnation);
-        let action = AfterPersist::PeerIncarnationDurable { link, peer, incarnation };
-        self.persist.push(StorageOp::PeerIncarnation { peer, incarnation }, Some(action));
-    }
-
-    /// Accepts the peer once its incarnation is durable.
-    pub(crate) fn on_incarnation_persisted(
-        &mut self,
-        id: LinkId,
-        peer: NodeId,
-        incarnation: Incarnation,
-    ) {
-        if self.links.persisting.get(&peer) == Some(&incarnation) {
-            self.links.persisting.remove(&peer);
-        }
-        self.links.peer_incarnations.insert(peer, incarnation);
-        self.peer_restarted(peer);
-        if !self.links.persisting.contains_key(&peer) && !self.reject_if_stale(id) {
-            self.accept(id, peer, incarnation);
-        }
-    }
-
-    /// Accepts a link whose peer's incarnation is durable, and closes links to its other
-    /// incarnations.
-    fn accept(&mut self, id: LinkId, peer: NodeId, incarnation: Incarnation) {
-        let durable = self.links.peer_incarnations.get(&peer);
-        assert_eq!(durable, Some(&incarnation), "accepted an incarnation that is not durable");
-        let is_other = |hello: &Hello| hello.incarnation != incarnation;
-        let older =
-            self.links.matching(|l| l.peer == peer && l.hello.as_ref().is_some_and(is_other));
-        for other in older.into_iter().filter(|other| *other != id) {
-            self.close(other);
-        }
+    /// Accepts a link whose peer's incarnation is durable.
+    pub(super) fn accept(&mut self, id: LinkId, peer: NodeId, incarnation: Incarnation) {
         let Some(link) = self.links.all.get_mut(&id) else { return };
         link.accepted = true;
         self.links.update_primary(peer);
-        self.send_acknowledged_positions(id, peer);
+        self.schedule.mark_dirty();
+        self.coordinator.schedule_now();
+        self.announce_marks();
+        self.witness.introduce(context!(self), id, peer);
         self.sqlite_versions.send(context!(self), id);
         self.send_packet(id, &Packet::Welcome { incarnation });
         self.maybe_usable(id);
@@ -421,46 +389,4 @@ impl Node {
             self.close(link);
         }
     }
-}
-
-/// The incarnations of `peer` that this node has recorded, is recording, or finds in the
-/// configuration.
-fn known_incarnations(cx: &View, peer: NodeId) -> impl Iterator<Item = Incarnation> {
-    let recorded = cx.cluster_config.and_then(|config| config.last_incarnation(peer));
-    let local = [cx.links.persisting.get(&peer), cx.links.peer_incarnations.get(&peer)];
-    local.into_iter().flatten().copied().chain(recorded)
-}
-
-/// The latest known incarnation of `peer` that cannot be in the history its `hello` claims.
-/// Checking only the latest incarnation is not enough: a restored directory may since have been
-/// started more often than the one it replaced.
-fn conflicting_incarnation(cx: &View, peer: NodeId, hello: &Hello) -> Option<Incarnation> {
-    known_incarnations(cx, peer).filter(|incarnation| hello.contradicts(*incarnation)).max()
-}
-
-/// The position that `peer` is known to have acknowledged in the configuration log.
-fn acknowledged_by(cx: &View, peer: NodeId) -> Option<Acknowledged> {
-    let (raft, cluster) = cx.raft.zip(cx.identity.cluster)?;
-    let matched = raft.matched(peer).filter(|index| *index > Index::ZERO);
-    let matched = matched.map(|index| (raft.term(), index));
-    // A node becomes a voter only after it holds the log, so every voter has at least the first
-    // entry.
-    let votes = || raft.membership().is_voter(peer).then_some((Term(1), Index(1)));
-    let (term, index) = matched.or_else(votes)?;
-    Some(Acknowledged { cluster, term, index })
-}
-
-/// Whether the peer's hello proves that this node's data directory is an outdated backup or a
-/// clone.
-fn detect_own_staleness(cx: &View, shards: &ShardRegistry, hello: &Hello) -> Option<StaleReason> {
-    if let Some(incarnation) = hello.remembered
-        && !cx.identity.knows_incarnation(incarnation)
-    {
-        return Some(StaleReason::UnknownIncarnation(incarnation));
-    }
-    let claimed = hello.acknowledged?;
-    let (term, last_index) =
-        rollback_check::log_end(cx, shards, claimed.cluster, LogId::CONFIGURATION)?;
-    let shrank = term < claimed.term || (term == claimed.term && last_index < claimed.index);
-    shrank.then_some(StaleReason::LogShrank { acknowledged: claimed.index, last_index })
 }

@@ -9,3 +9,4 @@ pub(crate) mod local_peers;
 pub(crate) mod rollback_check;
 pub(crate) mod seeds;
 pub(crate) mod sqlite_versions;
+pub(crate) mod witness;

@@ -503,6 +503,7 @@ impl Node {
     pub(crate) fn drain_shards(&mut self) {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
         let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
+        let writes = self.persist.synced();
         for (to, log, message) in self.shards.idle.drain_messages() {
             if let Some(link) = self.links.usable(to) {
                 coalesced.entry(link).or_default().push((log, message));
@@ -518,8 +519,18 @@ impl Node {
                     // A large message gets its own packet. Flush earlier messages first to preserve
                     // the order.
                     let earlier = coalesced.remove(&link).unwrap_or_default();
-                    send_coalesced(&mut self.out, &self.config.node_limits, cluster, link, earlier);
-                    push_packet(&mut self.out, link, &Packet::Raft { cluster, log, message });
+                    send_coalesced(
+                        &mut self.out,
+                        &self.config.node_limits,
+                        (cluster, writes),
+                        link,
+                        earlier,
+                    );
+                    push_packet(
+                        &mut self.out,
+                        link,
+                        &Packet::Raft { cluster, log, message, writes },
+                    );
                 } else {
                     coalesced.entry(link).or_default().push((log, message));
                 }
@@ -589,7 +600,13 @@ impl Node {
         }
         if let Some(cluster) = cluster {
             for (link, messages) in coalesced {
-                send_coalesced(&mut self.out, &self.config.node_limits, cluster, link, messages);
+                send_coalesced(
+                    &mut self.out,
+                    &self.config.node_limits,
+                    (cluster, writes),
+                    link,
+                    messages,
+                );
             }
         }
         if let Some(reason) = stop_reason {
@@ -611,13 +628,13 @@ type CoalescedMessages = BTreeMap<LinkId, Vec<(LogId, Message)>>;
 fn send_coalesced(
     out: &mut VecDeque<Output>,
     limits: &NodeLimits,
-    cluster: ClusterId,
+    (cluster, writes): (ClusterId, u64),
     link: LinkId,
     mut messages: Vec<(LogId, Message)>,
 ) {
     while !messages.is_empty() {
         let rest = messages.split_off(messages.len().min(limits.packet_logs_max));
-        push_packet(out, link, &Packet::Logs { cluster, messages });
+        push_packet(out, link, &Packet::Logs { cluster, messages, writes });
         messages = rest;
     }
 }

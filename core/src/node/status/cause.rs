@@ -44,6 +44,9 @@ causes! {
     /// Server: it has lost records of its log, so it does not vote until it has rejoined.
     LogDamaged
         => Kind::new(Critical, "log_damaged", "DAMAGED").blocking(&[Readiness]);
+    /// Server: it and the server `seen_by` have committed different entries at `entry` of `log`.
+    LogConflict { seen_by: String, log: String, entry: u64 }
+        => Kind::new(Critical, "log_conflict", "CONFLICT");
     /// Server: an operator removed it, but the logs in `needed_by` still need its vote.
     Removed { needed_by: Vec<String> }
         => Kind::new(Warning, "removed", "REMOVED").blocking(&[Readiness]).unshared();

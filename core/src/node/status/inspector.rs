@@ -10,6 +10,7 @@ use crate::node::context::View;
 use crate::node::lifecycle::Lifecycle;
 use crate::node::peers::dialer::Dialer;
 use crate::node::peers::failure_detector::FailureDetector;
+use crate::node::peers::witness::Witness;
 use crate::node::persist::PersistQueue;
 use crate::node::shards::backups::Backups;
 use crate::node::shards::registry::ShardRegistry;
@@ -29,6 +30,7 @@ pub(in crate::node) struct Inspector<'a> {
     pub(super) persist: &'a PersistQueue,
     pub(super) reported: &'a Reported,
     pub(super) shards: &'a ShardRegistry,
+    pub(super) witness: &'a Witness,
 }
 
 impl<'a> Deref for Inspector<'a> {

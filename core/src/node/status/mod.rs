@@ -103,6 +103,7 @@ impl Node {
             persist: &self.persist,
             reported: &self.reported,
             shards: &self.shards,
+            witness: &self.witness,
         }
     }
 

@@ -39,6 +39,11 @@ impl Inspector<'_> {
         let subject = || Subject::Server(self.server_name());
         found.extend(own.into_iter().map(|cause| Condition { subject: subject(), cause }));
         self.check_cluster(found);
+        for conflict in self.witness.conflicts(self) {
+            let (log, entry) = (self.name_of_log(conflict.log), conflict.index.0);
+            let cause = Cause::LogConflict { seen_by: self.server_name(), log, entry };
+            found.push(Condition { subject: Subject::Server(conflict.server.clone()), cause });
+        }
         if let Some(config) = self.cluster_config {
             self.check_peers(config, found);
             self.check_followers(config, found);
@@ -54,6 +59,14 @@ impl Inspector<'_> {
     pub(super) fn server_name(&self) -> String {
         let listed = self.cluster_config.and_then(|c| c.servers.get(&self.id()));
         listed.map_or_else(|| self.name(), |server| server.name.clone())
+    }
+
+    fn name_of_log(&self, log: LogId) -> String {
+        match self.listed_shard(log) {
+            Some(shard) => ShardName::from(shard).to_string(),
+            None if log == LogId::CONFIGURATION => "the configuration".to_owned(),
+            None => "a dropped shard".to_owned(),
+        }
     }
 
     /// Whether `node` is reachable and does not abstain, as far as this node knows.
@@ -88,17 +101,13 @@ impl Inspector<'_> {
             return;
         }
         if self.lifecycle.joining().was_expelled(self) {
-            let name = |log: LogId| match self.listed_shard(log) {
-                Some(shard) => ShardName::from(shard).to_string(),
-                None => "the configuration".to_owned(),
-            };
             own.push(Cause::Removed {
                 needed_by: self
                     .lifecycle
                     .joining()
                     .needed_by(self, self.shards)
                     .into_iter()
-                    .map(name)
+                    .map(|log| self.name_of_log(log))
                     .collect(),
             });
             return;

@@ -19,6 +19,16 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
              server names the next step; if there is no such server, see `quorate recover --help`"
                 .to_owned(),
         ),
+        Cause::LogConflict { seen_by, log, entry } => (
+            format!(
+                "{subject} and {seen_by} have committed different entries at index {entry} of \
+                 {log}, because a restored or cloned data directory took part in a quorum. Each \
+                 may hold acknowledged writes that the other lacks"
+            ),
+            "Stop the applications, keep every data directory, and choose one side as described \
+             under \"Conflicting logs\" in docs/operations/recovery.md"
+                .to_owned(),
+        ),
         Cause::Removed { needed_by } => (
             match needed_by.is_empty() {
                 true => format!("an operator removed {subject} from the cluster"),

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn at_most_one_of_a_node_and_its_clone_keeps_running() {
+fn clone_stops_and_its_original_keeps_running() {
     for cut_from in [None, Some(0), Some(1)] {
         let mut world = cluster(3, &Defaults::default());
         let clone = world.add("n2", Defaults::default());
@@ -17,7 +17,7 @@ fn at_most_one_of_a_node_and_its_clone_keeps_running() {
         world.heal();
         world.run(SECOND * 5);
         let is_stale = |n: usize| matches!(world[n].stopped, Some(StopReason::StaleDisk(_)));
-        assert!(is_stale(2) || is_stale(clone), "{cut_from:?}: {world:?}");
+        assert!(is_stale(clone) && !is_stale(2), "{cut_from:?}: {world:?}");
         assert!(world.config_log(0).leader().is_some());
     }
 }
@@ -50,12 +50,7 @@ fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
         let ended = world.until(SECOND * 2, |w| w[voter].stopped.is_some());
         assert!(ended, "{down} {log_lost}: {world:?}");
         let reason = world[voter].stopped.clone();
-        let Some(StopReason::StaleDisk(StaleReason::LogShrank { acknowledged, last_index })) =
-            reason
-        else {
-            panic!("{reason:?}")
-        };
-        assert!(last_index < acknowledged);
+        assert_matches!(reason, Some(StopReason::StaleDisk(StaleReason::WritesMissing(_))));
         world.heal();
         world.wait(SECOND * 10, |w| [leader, lagging].iter().all(|n| keys(w, *n, log).len() == 25));
     }
@@ -75,6 +70,8 @@ fn node_with_entries_lost_by_all_others_stops_and_keeps_them() {
     (0..3).for_each(|n| world.kill(n));
     for (n, (disk, files)) in old.into_iter().enumerate() {
         (world[n].disk, world[n].files) = (disk, files);
+        // As if each snapshot had been taken before its node stored the latest marks.
+        world[n].disk.peers.values_mut().for_each(|record| record.marks.clear());
     }
     let before = world[2].disk.clone();
     [0, 1].into_iter().for_each(|n| world.start(n));
@@ -85,6 +82,12 @@ fn node_with_entries_lost_by_all_others_stops_and_keeps_them() {
     let reason = world[2].stopped.clone();
     assert_matches!(reason, Some(StopReason::CommittedEntryLost { log: id, .. }) if *id == log);
     assert_eq!(world[2].disk.logs[&log].end(), before.logs[&log].end());
+    world.run(SECOND);
+    for remaining in 0..2 {
+        let urgent = world.node(remaining).conditions().remove(0);
+        assert_eq!(urgent.subject, Subject::Server("n2".to_owned()));
+        assert_matches!(urgent.cause, Cause::LogConflict { log, .. } if log == "demo/main");
+    }
 }
 
 /// Otherwise a restored directory would write different entries with the same index and term as
@@ -330,10 +333,11 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             name: "other".to_owned(),
             incarnation: Incarnation::new(1, 5),
             recent: vec![Incarnation::new(1, 5)],
-            remembered: None,
+            writes: 0,
+            is_active: false,
             last_index: Default::default(),
             term: Default::default(),
-            acknowledged: None,
+            committed: None,
             addresses: config.addresses,
         };
         handle(&mut node, packet(link, &Packet::Hello(hello)));

@@ -31,7 +31,7 @@ pub(in crate::node) struct Fixture {
 impl Fixture {
     pub(in crate::node) fn new() -> Self {
         let config = NodeConfig::loopback("demo", 2434);
-        let mut identity = LocalIdentity::new(Identity::new(NodeId(1)), &config, 0);
+        let mut identity = LocalIdentity::new(Identity::new(NodeId(1)), &config, 0, 0);
         identity.mark_incarnation_durable();
         Self {
             now: Time::ZERO,

@@ -248,7 +248,7 @@ fn voter_restored_to_before_its_join_is_stale() {
         let mut world = cluster(2, &Defaults::default());
         world.launch("n2", Defaults::default());
         let id = world.id(2);
-        world.wait(SECOND, |w| (0..2).all(|n| w[n].disk.peer_incarnations.contains_key(&id)));
+        world.wait(SECOND, |w| (0..2).all(|n| w[n].disk.peers.contains_key(&id)));
         let old = world[2].disk.clone();
         assert!(old.identity.cluster.is_none() && !old.identity.incarnations.is_empty());
         world.converge(SECOND * 5, &[0, 1, 2]);
@@ -269,7 +269,7 @@ fn voter_restored_to_before_its_join_is_stale() {
         world.start(2);
         world.await_stop(SECOND * 3, 2);
         let stopped = world[2].stopped.clone();
-        let shrank = |reason: &StaleReason| matches!(reason, StaleReason::LogShrank { .. });
+        let shrank = |reason: &StaleReason| matches!(reason, StaleReason::WritesMissing(_));
         assert_matches!(stopped, Some(StopReason::StaleDisk(why)) if shrank(why));
     }
 }

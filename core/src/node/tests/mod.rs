@@ -40,6 +40,7 @@ mod leave;
 mod lifecycle;
 mod local_peers;
 mod merge;
+mod outdated;
 mod progress;
 mod readiness;
 mod rejoin;

@@ -122,6 +122,8 @@ pub(super) struct World {
     queue: BTreeMap<(Time, u64), ScheduledEvent>,
     sequence: u64,
     links: BTreeMap<LinkId, (usize, usize)>,
+    /// The links of nodes that have stopped by themselves, whose last packets still arrive.
+    flushed: BTreeMap<LinkId, (usize, usize)>,
     next_link: u64,
     pub next_command: u64,
     /// The number of steps that each transaction has been sent.
@@ -513,7 +515,8 @@ impl World {
             matches!(due.event, WorldEvent::Failed(..) | WorldEvent::Up(_, _, Some(_)));
         self.machines[due.to].dialing -= usize::from(answers_dial);
         let reachable = |link: &LinkId| {
-            let from = self.links.get(link).map(|(a, b)| if *a == due.to { *b } else { *a });
+            let ends = self.links.get(link).or(self.flushed.get(link));
+            let from = ends.map(|(a, b)| if *a == due.to { *b } else { *a });
             from.is_some_and(|from| self.can_deliver(from, due.to))
         };
         let input = match due.event {
@@ -731,6 +734,8 @@ impl World {
             Output::Event(event) => self.machines[number].events.push(event),
             Output::Stop(reason) => {
                 self.machines[number].stopped = Some(reason);
+                let own = self.links.iter().filter(|(_, (a, b))| *a == number || *b == number);
+                self.flushed.extend(own);
                 self.kill(number);
             }
         }

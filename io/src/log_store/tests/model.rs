@@ -5,15 +5,15 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::raft::{Entry, Index, Membership, Payload, Snapshot};
 use quorate_core::{
-    ClusterId, ConfigVersion, Generation, HardState, Incarnation, LogId, NodeId, Recovered,
-    StorageOp, Term,
+    ClusterId, ConfigVersion, Generation, HardState, Incarnation, LogId, NodeId, PeerRecord,
+    Recovered, StorageOp, Term, WriteMark,
 };
 
 /// An abstract operation, which is made concrete against the current state.
 #[derive(Clone, Debug)]
 pub(super) enum HistoryStep {
     Identity(u64),
-    PeerIncarnation(u64),
+    Peer(u64),
     HardState(u64, u64),
     Append { log: u64, back: u64, count: u64, bytes: usize },
     Truncate { log: u64, back: u64 },
@@ -25,7 +25,7 @@ pub(super) enum HistoryStep {
 pub(super) fn step() -> impl Strategy<Value = HistoryStep> {
     prop_oneof![
         1 => (0..9u64).prop_map(HistoryStep::Identity),
-        1 => (0..9u64).prop_map(HistoryStep::PeerIncarnation),
+        1 => (0..9u64).prop_map(HistoryStep::Peer),
         2 => (0..3u64, 0..9u64).prop_map(|(log, n)| HistoryStep::HardState(log, n)),
         6 => (0..3u64, 0..3u64, 0..4u64, 0..6000usize)
             .prop_map(|(log, back, count, bytes)| HistoryStep::Append { log, back, count, bytes }),
@@ -46,7 +46,7 @@ fn random_step(rng: &mut TestRng) -> HistoryStep {
     let log = rng.next_u64() % 3;
     match rng.below(15) {
         0 => HistoryStep::Identity(rng.next_u64() % 9),
-        1 => HistoryStep::PeerIncarnation(rng.next_u64() % 9),
+        1 => HistoryStep::Peer(rng.next_u64() % 9),
         2 | 3 => HistoryStep::HardState(log, rng.next_u64() % 9),
         4 => HistoryStep::Truncate { log, back: rng.next_u64() % 3 },
         5 | 6 => HistoryStep::Snapshot {
@@ -89,10 +89,13 @@ impl HistoryStep {
                 identity.incarnations.push(Incarnation::new(number, n));
                 StorageOp::Identity(identity)
             }
-            Self::PeerIncarnation(n) => StorageOp::PeerIncarnation {
-                peer: NodeId(u128::from(n % 3)),
-                incarnation: Incarnation::new(n, n),
-            },
+            Self::Peer(n) if n % 4 == 0 => StorageOp::WriteCount(state.write_count + 1),
+            Self::Peer(n) => {
+                let incarnation = Incarnation::new(n, n);
+                let marks = vec![WriteMark { incarnation, writes: n }];
+                let record = PeerRecord { incarnation: Some(incarnation), marks, conflict: None };
+                StorageOp::Peer { peer: NodeId(u128::from(n % 3)), record }
+            }
             Self::HardState(log, n) => StorageOp::HardState {
                 log: LogId(log),
                 state: HardState { term: Term(n), vote: Some(NodeId(7)), commit: Index(n) },

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use quorate_core::configuration::MAIN;
 use quorate_core::node::{ArchivedShard, LocalAccess};
+use quorate_core::wire::StaleReason;
 use quorate_core::{ClusterId, Command, NodeId, StopReason};
 use quorate_io::log_store::{DataDir, Predecessor};
 use quorate_io::runtime;
@@ -362,6 +363,11 @@ fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
     match reason {
         StopReason::Left => Ok(()),
         StopReason::LeftUnacknowledged => Err(Failure::LeaveUnconfirmed(reason.to_string())),
+        StopReason::StaleDisk(StaleReason::Diverged) => Err(Failure::StaleDisk(format!(
+            "{reason}. Keep the directory {data}: it may hold acknowledged writes that no other \
+             server has. Run `quorate status` on the other servers, and see \
+             docs/operations/recovery.md before you rejoin it with --new-identity"
+        ))),
         StopReason::StaleDisk(_) => Err(Failure::StaleDisk(format!(
             "{reason}. The directory {data} is outdated (restored from a backup?), or another \
              node is running on a copy of it. It cannot rejoin as it is, because it may lack \
