@@ -146,6 +146,10 @@ marks! {
     ConcurrentEscalated = "concurrent-escalated",
     /// A concurrent transaction takes the lock because similar ones keep conflicting.
     ConflictingTransactionLocked = "conflicting-transaction-locked",
+    /// A batch, or a request for the write lock, waits for the holder of a table's end.
+    WriterAwaitsTableEnd = "writer-awaits-table-end",
+    /// A step goes through the writer's queue before it holds the end of a table.
+    StepQueuedForTableEnd = "step-queued-for-table-end",
     /// A step runs again after it has acquired claims.
     StepRepeatedUnderClaims = "step-repeated-under-claims",
     /// A transaction without changes cannot move to a newer snapshot, and keeps its own.

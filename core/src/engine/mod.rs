@@ -25,7 +25,6 @@ pub mod conformance;
 mod inputs;
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod memory;
-mod rowids;
 mod workspace;
 
 use std::sync::Arc;
@@ -34,12 +33,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::ids::ClusterSecret;
-use crate::sql::{Inputs, Outcome, Position, RowidEpoch, SqlError, SqlErrorKind, Transaction};
+use crate::ids::{ClusterSecret, Term};
+use crate::sql::{Inputs, Outcome, Position, SqlError, SqlErrorKind, Transaction};
 
 pub use inputs::InputSource;
-pub use rowids::{NewRowid, RowidMarks, RowidTaken};
-pub use workspace::{Fingerprint, PrivateOptions, PrivateResult, PrivateStep};
+pub use workspace::{Fingerprint, PrivateOptions, PrivateResult, PrivateStep, Touched};
 
 /// The kinds of write that the shard's current leader may execute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -85,8 +83,8 @@ pub struct SqlLimits {
     /// The disk space that a transaction may use to enlarge the database, in bytes. The change feed
     /// gives way if it is short. Known only if there is a feed.
     pub room_bytes: u64,
-    /// The epoch of the [`RowidMarks`] that generated rowids must respect.
-    pub rowid_epoch: RowidEpoch,
+    /// The owner's term, from which an engine without a source of randomness derives nonces.
+    pub term: Term,
     /// The key for the [`Inputs`] of steps.
     pub secret: ClusterSecret,
 }
@@ -125,7 +123,7 @@ impl Default for SqlLimits {
             quota_bytes: None,
             measures_footprint: false,
             room_bytes: u64::MAX,
-            rowid_epoch: RowidEpoch::default(),
+            term: Term::default(),
             secret: ClusterSecret::default(),
         }
     }

@@ -44,12 +44,53 @@ pub struct PrivateStep {
     pub result: StepResult,
     /// The digest of its outcome.
     pub digest: Digest,
-    /// The rows that it has updated or deleted; at most [`Fingerprint::ROWS_MAX`].
-    pub rows: Vec<Fingerprint>,
+    /// What it has written.
+    pub touched: Box<Touched>,
 }
 
-/// A hash of a row's table and key, or of a statement. A collision can only cause a needless wait.
-/// The values mean nothing to another process.
+/// What a step has written, as far as other transactions may have to wait for it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Touched {
+    /// The rows that it has updated or deleted; at most [`Fingerprint::ROWS_MAX`].
+    pub rows: Vec<Fingerprint>,
+    /// The rows that its own statements, not triggers, have inserted without generating their key;
+    /// at most [`Fingerprint::ROWS_MAX`].
+    pub inserted: Vec<Fingerprint>,
+    /// The [ends](Fingerprint::end_of) of the tables in which its own statements have generated
+    /// rowids. The client is told such an id.
+    pub taken_ends: Vec<Fingerprint>,
+    /// The ends of all tables with rowids in which it has inserted or deleted rows.
+    pub moved_ends: Vec<Fingerprint>,
+}
+
+impl Touched {
+    /// Adds to [`Self::rows`].
+    pub fn change_row(&mut self, row: Fingerprint) {
+        self.rows.extend((self.rows.len() < Fingerprint::ROWS_MAX).then_some(row));
+    }
+
+    /// Adds to [`Self::inserted`].
+    pub fn insert_row(&mut self, row: Fingerprint) {
+        self.inserted.extend((self.inserted.len() < Fingerprint::ROWS_MAX).then_some(row));
+    }
+
+    /// Adds to [`Self::taken_ends`].
+    pub fn take_end(&mut self, table: &str) {
+        add_once(&mut self.taken_ends, Fingerprint::end_of(table));
+    }
+
+    /// Adds to [`Self::moved_ends`].
+    pub fn move_end(&mut self, table: &str) {
+        add_once(&mut self.moved_ends, Fingerprint::end_of(table));
+    }
+}
+
+fn add_once(ends: &mut Vec<Fingerprint>, end: Fingerprint) {
+    ends.extend((!ends.contains(&end)).then_some(end));
+}
+
+/// A hash of a row's table and key, of a table's end, or of a statement. A collision can only cause
+/// a needless wait. The values mean nothing to another process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Fingerprint(u64);
 
@@ -61,6 +102,12 @@ impl Fingerprint {
     #[must_use]
     pub fn of(value: impl Hash) -> Self {
         Self::build(|hasher| value.hash(hasher))
+    }
+
+    /// The fingerprint of the *end* of `table`: its largest rowid, on which the next one depends.
+    #[must_use]
+    pub fn end_of(table: &str) -> Self {
+        Self::build(|hasher| table.bytes().for_each(|it| hasher.write_u8(it.to_ascii_lowercase())))
     }
 
     /// The fingerprint of what `write` passes to the hasher.

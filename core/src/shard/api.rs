@@ -13,9 +13,9 @@ use crate::engine::{
     SnapshotKey, SqlLimits, StepResult, Trimmed, WriteRights,
 };
 use crate::feed::FeedOrder;
-use crate::ids::{ClusterSecret, Generation, NodeId};
+use crate::ids::{ClusterSecret, Generation, NodeId, Term};
 use crate::raft::{Membership, Quorum};
-use crate::sql::{Op, Outcome, Position, RequestError, RowidEpoch, ShardId, Transaction};
+use crate::sql::{Op, Outcome, Position, RequestError, ShardId, Transaction};
 use crate::time::Time;
 
 /// Identifies a request on this node. Unique within one incarnation.
@@ -381,7 +381,7 @@ impl ShardLimits {
     }
 
     /// The rights and limits of a transaction that runs on its own.
-    pub(super) fn sql_limits(&self, policy: &ShardPolicy, rowid_epoch: RowidEpoch) -> SqlLimits {
+    pub(super) fn sql_limits(&self, policy: &ShardPolicy, term: Term) -> SqlLimits {
         let (cap, entry_bytes) = (self.transaction_bytes_max, self.entry_bytes_max);
         SqlLimits {
             rights: policy.rights(),
@@ -389,7 +389,7 @@ impl ShardLimits {
             quota_bytes: policy.quota_bytes,
             effect_bytes: usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes)),
             spool_bytes: cap,
-            rowid_epoch,
+            term,
             secret: policy.secret,
             ..SqlLimits::default()
         }

@@ -119,6 +119,7 @@ macro_rules! transaction_context {
             is_sealed: $shard.env.sealed,
             can_call_engine: $shard.copy.accepts_call(&$shard.env),
             queued: $shard.writer.queued(),
+            has_writes: $shard.writer.has_pending(),
             has_other_waiters: $shard.handover.is_transfer_pending()
                 || $shard.writer.is_restore_waiting(),
         }
@@ -1245,17 +1246,14 @@ impl Shard {
 
     /// Gives the write lock to the batch or the transaction at the head of the queue.
     fn start_writes(&mut self) {
-        if self.writer.lock(&self.transactions) == WriteLock::Free {
-            self.transactions.release_rowids();
-        }
-        let Some(time) = self.with_writer(Writer::start_batch) else { return };
-        while let Some(shard) = self.env.policy.shard
+        while let Some(time) = self.with_writer(Writer::start_batch)
+            && let Some(shard) = self.env.policy.shard
             && let Some(request) = self.with_writer(|writer, cx| writer.next_lock_request(cx, time))
         {
             self.with_transactions(|table, cx| table.lock(cx, shard, request));
-        }
-        if self.transactions.is_locked() {
-            self.with_writer(Writer::on_lock_taken);
+            if self.transactions.is_locked() {
+                return self.with_writer(Writer::on_lock_taken);
+            }
         }
     }
 

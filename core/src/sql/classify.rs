@@ -119,6 +119,24 @@ impl StatementKind {
     }
 }
 
+/// The table that an `INSERT`, `REPLACE` or `DELETE` names, without quotes. Only the start of a long
+/// `WITH` clause is searched.
+pub(crate) fn resized_table(sql: &str) -> Option<&str> {
+    const BYTES_MAX: usize = 8 * 1024;
+    let tokens = Tokens(&sql[..sql.floor_char_boundary(BYTES_MAX)]);
+    let mut tokens = tokens.filter(|it| !matches!(it, Token::Space | Token::Semicolon)).peekable();
+    tokens.peek().filter(|it| ["insert", "replace", "delete", "with"].iter().any(|w| it.is(w)))?;
+    if tokens.find(|token| token.is("into") || token.is("delete"))?.is("delete") {
+        tokens.next();
+    }
+    let first = tokens.next()?;
+    match if tokens.next() == Some(Token::Other('.')) { tokens.next()? } else { first } {
+        Token::Word(name) => Some(name),
+        Token::Quoted(name) => name.get(1..name.len() - 1),
+        _ => None,
+    }
+}
+
 /// A savepoint statement, with the savepoint's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SavepointCommand {
@@ -235,6 +253,24 @@ fn is_true(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn table_of_an_insert_or_a_delete_is_found() {
+        for (sql, table) in [
+            ("INSERT INTO t(a) SELECT a FROM u", Some("t")),
+            ("; insert /* into u */ or replace into main . \"a b\" values (1)", Some("a b")),
+            ("REPLACE INTO [t] VALUES (1)", Some("t")),
+            ("DELETE FROM `main`.`t`", Some("t")),
+            ("WITH n AS (SELECT 'into' FROM u) DELETE FROM t WHERE k IN n", Some("t")),
+            ("WITH n AS (SELECT 1) SELECT * FROM n", None),
+            ("UPDATE t SET a = 1", None),
+            ("CREATE TRIGGER g AFTER DELETE ON u BEGIN INSERT INTO t VALUES (1); END", None),
+            ("INSERT INTO \"", None),
+            ("INSERT INTO \"é", None),
+        ] {
+            assert_eq!(resized_table(sql), table, "{sql}");
+        }
+    }
 
     #[test]
     fn statements_are_classified_by_first_keywords() {

@@ -1,28 +1,16 @@
-//! The inputs of a step besides the data: the time, random numbers and generated rowids.
+//! The inputs of a step besides the data: the time and random numbers.
 //!
 //! A step that is repeated gets the same inputs again. They pass through the failover client, which
 //! runs in the application's process, so the engine signs them. The random numbers derive from a
 //! nonce and the cluster's secret, and the nonce alone reveals nothing about them.
 
-use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
-
 use serde::{Deserialize, Serialize};
 
 use super::value::Transaction;
-use crate::ids::{ClusterSecret, Term};
+use crate::ids::ClusterSecret;
 
 const TAG_CONTEXT: &str = "quorate 2026-12-27 step inputs";
 const RANDOM_CONTEXT: &str = "quorate 2026-12-27 step randomness";
-
-/// Identifies one lifetime of an owner's [`RowidMarks`](crate::engine::RowidMarks).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub struct RowidEpoch {
-    /// The owner's term.
-    pub term: Term,
-    /// Increases whenever no transaction needs the marks.
-    pub number: u64,
-}
 
 /// The inputs that one step has used.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -31,24 +19,17 @@ pub struct Inputs {
     pub(crate) times: Vec<i64>,
     /// Set if a statement asked for random bytes.
     pub(crate) nonce: Option<[u8; 16]>,
-    /// The generated rowids of each table, in order.
-    pub(crate) rowids: BTreeMap<String, Vec<RangeInclusive<i64>>>,
-    /// The epoch in which no other transaction can be given these rowids, if they are reserved.
-    pub(crate) reserved_in: Option<RowidEpoch>,
     tag: [u8; 32],
 }
 
 impl Inputs {
     pub(crate) fn is_empty(&self) -> bool {
-        self.times.is_empty() && self.nonce.is_none() && self.rowids.is_empty()
+        self.times.is_empty() && self.nonce.is_none()
     }
 
     /// Approximate memory size in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        let table = |(name, runs): (&String, &Vec<_>)| 64 + name.len() + size_of_val(&runs[..]);
-        size_of::<Self>()
-            + size_of_val(&self.times[..])
-            + self.rowids.iter().map(table).sum::<usize>()
+        size_of::<Self>() + size_of_val(&self.times[..])
     }
 
     /// Marks the inputs as drawn by an engine for the statements of `step`.
@@ -62,8 +43,8 @@ impl Inputs {
     }
 
     fn expected_tag(&self, secret: ClusterSecret, step: &Transaction) -> blake3::Hash {
-        let Self { times, nonce, rowids, reserved_in, tag: _ } = self;
-        let inputs = postcard::to_allocvec(&(times, nonce, rowids, reserved_in));
+        let Self { times, nonce, tag: _ } = self;
+        let inputs = postcard::to_allocvec(&(times, nonce));
         let inputs = inputs.unwrap_or_else(|error| unreachable!("inputs always encode: {error}"));
         let mut hasher = blake3::Hasher::new_derive_key(TAG_CONTEXT);
         hasher.update(&secret.0.to_le_bytes()).update(&inputs);
@@ -98,8 +79,6 @@ mod tests {
         for altered in [
             Inputs { nonce: Some([2; 16]), ..inputs.clone() },
             Inputs { times: vec![6], ..inputs.clone() },
-            Inputs { rowids: [("t".to_owned(), vec![1..=1])].into(), ..inputs.clone() },
-            Inputs { reserved_in: Some(RowidEpoch::default()), ..inputs.clone() },
         ] {
             assert!(!altered.is_signed(secret, &signed_step), "{altered:?}");
         }

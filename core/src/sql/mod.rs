@@ -15,14 +15,15 @@ mod spool;
 mod state;
 mod value;
 
+pub(crate) use classify::resized_table;
 pub use classify::{BeginMode, SavepointCommand, StatementKind};
 pub use error::{Applied, Failover, Loss, RequestError, SqlError, SqlErrorKind};
 pub use ids::{
     ConsistencyToken, Home, IdempotencyKey, Position, SessionId, ShardId, TransactionId,
     TransactionKey,
 };
+pub use inputs::Inputs;
 pub(crate) use inputs::random_stream;
-pub use inputs::{Inputs, RowidEpoch};
 pub use journal::{Digest, Journal, JournalStep};
 pub use request::{Consistency, Op, Origin, Request, Resume, StepCount, TransactionMode};
 pub use response::{Outcome, Reply, Response};

@@ -24,7 +24,7 @@ use super::readers::{Query, QueueNeeds, Readers};
 use super::writer::Writer;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
-use crate::sqlite::{SharedMarks, SqliteReader};
+use crate::sqlite::SqliteReader;
 use crate::{lock, open_files};
 
 /// A copy that is idle for this long is closed.
@@ -288,12 +288,11 @@ impl Drop for Engines {
 impl CopyEntry {
     fn new(log: LogId, shared: &Arc<Shared>, files: &CopyFiles, spooler: &Spooler) -> Self {
         let (closing, worker) = (Arc::<AtomicBool>::default(), Arc::<Mutex<_>>::default());
-        let marks = SharedMarks::default();
         let writer = Writer::new(
             log,
             files.clone(),
             shared.budget.clone(),
-            (spooler.for_writes(), Arc::clone(&marks)),
+            spooler.for_writes(),
             closing.clone(),
             worker.clone(),
         );
@@ -305,11 +304,7 @@ impl CopyEntry {
             queue: Mutex::default(),
             writer: Mutex::new(writer),
             worker,
-            readers: Readers::new(
-                shared.budget.clone(),
-                (spooler.clone(), marks),
-                Arc::clone(&closing),
-            ),
+            readers: Readers::new(shared.budget.clone(), spooler.clone(), Arc::clone(&closing)),
             direct_reads: Backoff::default(),
             closing,
             last_used: Mutex::new(Instant::now()),

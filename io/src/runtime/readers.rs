@@ -21,7 +21,7 @@ use super::pool::MONITOR_INTERVAL;
 use super::workspaces::{Connection, Workspaces};
 use crate::spool::Spooler;
 use crate::sqlite::{
-    DamageWatch, ReadPurpose, SharedMarks, SqlSummary, SqliteReader, WalPin, check_copy_integrity,
+    DamageWatch, ReadPurpose, SqlSummary, SqliteReader, WalPin, check_copy_integrity,
     panic_to_fault,
 };
 use crate::{lock, tenant};
@@ -105,15 +105,10 @@ pub(super) struct Readers {
     workers: Mutex<Vec<RunningQuery>>,
     snapshots: Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>,
     workspaces: Workspaces,
-    marks: SharedMarks,
 }
 
 impl Readers {
-    pub(super) fn new(
-        budget: Arc<FileBudget>,
-        (spooler, marks): (Spooler, SharedMarks),
-        closing: Arc<AtomicBool>,
-    ) -> Self {
+    pub(super) fn new(budget: Arc<FileBudget>, spooler: Spooler, closing: Arc<AtomicBool>) -> Self {
         Self {
             budget,
             spooler,
@@ -125,7 +120,6 @@ impl Readers {
             workers: Mutex::default(),
             snapshots: Mutex::default(),
             workspaces: Workspaces::default(),
-            marks,
         }
     }
 
@@ -277,7 +271,7 @@ impl Readers {
             _ => {
                 let _permit = self.budget.acquire(READER_FILES)?;
                 let shared = (Arc::clone(&self.closing), self.spooler.clone());
-                Connection::open((&query.path, epoch), Arc::clone(&self.marks), shared)?
+                Connection::open((&query.path, epoch), shared)?
             }
         };
         let watch = connection.workspace().watch();

@@ -14,9 +14,7 @@ use quorate_core::sql::{Position, Transaction};
 
 use crate::lock;
 use crate::spool::Spooler;
-use crate::sqlite::{
-    ReadPurpose, SharedMarks, SqlSummary, WalPin, Workspace, Yielded, panic_to_fault,
-};
+use crate::sqlite::{ReadPurpose, SqlSummary, WalPin, Workspace, Yielded, panic_to_fault};
 
 /// A connection that no transaction has used for this long is closed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,10 +31,9 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn open(
         (path, epoch): (&Path, u64),
-        marks: SharedMarks,
         (closing, spooler): (Arc<AtomicBool>, Spooler),
     ) -> Result<Self, Fault> {
-        let mut workspace = Workspace::open(path, marks)?;
+        let mut workspace = Workspace::open(path)?;
         workspace.attach(closing, spooler);
         let (interrupt, watch) = (workspace.interrupt_handle(), workspace.watch());
         let workspace = Arc::new(Mutex::new(workspace));

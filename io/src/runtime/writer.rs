@@ -20,8 +20,8 @@ use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
 use crate::sqlite::{
-    DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SharedMarks, SqlSummary,
-    SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault,
+    DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SqlSummary, SqliteEngine,
+    catch_panic, check_copy_integrity, panic_to_fault,
 };
 use crate::tenant::run_for;
 
@@ -37,7 +37,6 @@ pub(super) struct Writer {
     files: CopyFiles,
     budget: Arc<FileBudget>,
     spooler: Spooler,
-    marks: SharedMarks,
     log: LogId,
     /// The generation that is open.
     generation: Generation,
@@ -62,7 +61,7 @@ impl Writer {
         log: LogId,
         files: CopyFiles,
         budget: Arc<FileBudget>,
-        (spooler, marks): (Spooler, SharedMarks),
+        spooler: Spooler,
         closing: Arc<AtomicBool>,
         worker: Arc<Mutex<Option<Worker>>>,
     ) -> Self {
@@ -71,7 +70,6 @@ impl Writer {
             files,
             budget,
             spooler,
-            marks,
             log,
             generation: Generation::ZERO,
             closing,
@@ -359,7 +357,6 @@ impl Writer {
         };
         self.had_disk_fault = false;
         engine.spool_to(self.spooler.clone());
-        engine.share_marks(Arc::clone(&self.marks));
         engine.interrupt_on(Arc::clone(&self.closing))?;
         *lock(&self.worker) = Some(Worker::current(Some(engine.watch())));
         let (position, records) = (engine.position(), engine.metadata()?);

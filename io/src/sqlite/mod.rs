@@ -113,7 +113,6 @@ pub(crate) use execute::watch::StatementWatch;
 pub(crate) use execute::watchdog::start as prepare_watchdog;
 pub use execute::workspace::Workspace;
 pub(crate) use ffi::cached_reads::is_supported as supports_cached_reads;
-pub(crate) use ffi::inputs::SharedMarks;
 pub use ffi::is_keyword;
 pub use files::adopt::{AdoptError, adopt};
 pub(crate) use files::adopt::{check_adopted, write_position};
@@ -284,12 +283,7 @@ impl SqliteEngine {
     /// # Errors
     /// The file cannot be opened.
     pub fn workspace(&self) -> Result<Workspace, Fault> {
-        Workspace::open(&self.path, Arc::clone(&self.executor.marks))
-    }
-
-    /// Makes the engine use `marks`, which outlive it while it is closed for being idle.
-    pub(crate) fn share_marks(&mut self, marks: SharedMarks) {
-        self.executor.marks = marks;
+        Workspace::open(&self.path)
     }
 
     /// Releases the page caches (at most about 70 MB), syncs the copy and truncates its WAL. For idle

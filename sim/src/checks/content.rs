@@ -51,7 +51,7 @@ impl ShardContent {
     /// - `committed-effects-inapplicable`: the entry's effects do not apply to the preceding
     ///   content.
     /// - `balance-not-conserved`: the total balance of the accounts changed.
-    /// - `generated-id-replaces-row`: a row with a generated id was overwritten.
+    /// - `generated-id-too-low`: a generated id does not exceed all that its table had.
     /// - `restore-of-unstaged-file`: the entry restores a file that was never staged.
     /// - Any violation of the session invariants.
     pub(crate) fn apply_entry(&mut self, entry: &Entry, stages: &StagedFiles) -> CheckResult {
@@ -95,12 +95,14 @@ impl ShardContent {
 
     fn record_changes(&mut self, at: Position, changes: Vec<RowChange>) -> CheckResult {
         self.rows.append(at.index, changes);
-        let replaced = self.rows.states_in(at.index).find_map(|(state, changes)| {
+        let too_low = self.rows.states_in(at.index).find_map(|(state, changes)| {
             let RowChange { table, key, .. } = &changes[0];
-            (table == GENERATED && self.rows.row(state, table, *key).is_some()).then_some(key)
+            let mut others = self.rows.keys(table).rev().take_while(|other| other >= key);
+            let exists = |other| self.rows.row(state, table, other).is_some();
+            (table == GENERATED && others.any(exists)).then_some(key)
         });
-        ensure(replaced.is_none(), "generated-id-replaces-row", || {
-            format!("entry {} overwrites row {replaced:?}", at.index)
+        ensure(too_low.is_none(), "generated-id-too-low", || {
+            format!("entry {} inserts row {too_low:?}", at.index)
         })
     }
 

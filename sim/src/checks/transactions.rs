@@ -27,7 +27,8 @@ pub(crate) struct Transcript {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ending {
     Committed(Position),
-    /// With `SQLITE_BUSY_SNAPSHOT`. `is_blind` says that none of its results depends on a row.
+    /// With `SQLITE_BUSY_SNAPSHOT`. `is_blind` says that none of its results depends on a row, apart
+    /// from generated ids.
     Conflict {
         is_blind: bool,
     },
@@ -91,6 +92,14 @@ impl Transcript {
                 }
                 ["INSERT", "INTO", table, ..] => {
                     let key = seen.last_insert_rowid.filter(|key| row(table, *key).is_none())?;
+                    let next = || {
+                        let own = changes.iter().filter(|it| it.table == table).map(|it| it.key);
+                        let stored = history.keys(table).rfind(|key| row(table, *key).is_some());
+                        own.chain(stored).max().map_or(1, |largest| largest + 1)
+                    };
+                    if table == GENERATED && key != next() {
+                        return None;
+                    }
                     (Vec::new(), Some((table, key, statement.args.last()?.clone())))
                 }
                 _ => unreachable!("no workload runs {statement:?} in a transaction"),
@@ -123,28 +132,23 @@ impl Transcript {
             self.replay(history, state).is_some_and(|changes| committed.starts_with(&changes))
         });
         ensure(is_serial, "not-serializable", describe)?;
-        // A later owner does not know which ids were committed before the transaction began.
         let Some((_, begun)) = self.begun.filter(|(term, _)| *term == at.term) else {
             return Ok(());
         };
         let restored = content.last_restore_at(at.index);
-        ensure(restored <= begun.committed, "transaction-outlives-restore", describe)?;
-        let earlier = history.state_at(acknowledged.max(restored));
-        let exists = |key: &i64| history.row(earlier, GENERATED, *key).is_some();
-        let largest = history.keys(GENERATED).rfind(exists);
-        ensure(self.generated_ids().all(|id| Some(id) > largest), "generated-id-too-low", describe)
+        ensure(restored <= begun.committed, "transaction-outlives-restore", describe)
     }
 }
 
 impl Checks {
     /// Checks a transaction that has ended. Reports:
     /// - `not-serializable`: its entry does not contain the changes that its statements make when
-    ///   they run alone at some point of that entry, with the results that the client saw.
+    ///   they run alone at some point of that entry, with the results that the client saw. Each
+    ///   generated id must follow the largest one at that point.
     /// - `stale-transaction`: it committed without writing, and no state that includes the writes
     ///   acknowledged before its `BEGIN` gives its results.
     /// - `inconsistent-snapshot`: it did not commit, and no committed state gives its results.
     /// - `needless-conflict`: it had a conflict although no commit could have caused one.
-    /// - `generated-id-too-low`: it got an id below one that was acknowledged before its `BEGIN`.
     /// - `transaction-outlives-restore`.
     pub(crate) fn check_transcript(
         &self,
@@ -160,7 +164,9 @@ impl Checks {
             Ending::Committed(at) => return transcript.check_commit(content, at),
             Ending::Conflict { is_blind } => {
                 let overlaps = content.position().index > transcript.before.acknowledged;
-                ensure(overlaps && !is_blind, "needless-conflict", describe)?;
+                let last = content.rows.keys(GENERATED).next_back();
+                let is_overtaken = transcript.generated_ids().any(|id| Some(id) <= last);
+                ensure(overlaps && (!is_blind || is_overtaken), "needless-conflict", describe)?;
             }
             Ending::Other => {}
         }

@@ -58,7 +58,7 @@ enum Stage {
 }
 
 /// Draws the statements of a transaction that does not compute balances itself, last first. The
-/// first kind is *blind*: its results depend on no row.
+/// first kind is *blind*: its results depend on no row, apart from generated ids.
 fn draw_script(rng: &mut SimRng, [from, to]: [i64; 2], amount: i64) -> (Vec<Statement>, bool) {
     let (_, mut increments) = workload::transfer(from, to, amount);
     let (_, table) = read_bank(Consistency::Local);
@@ -76,6 +76,10 @@ fn draw_script(rng: &mut SimRng, [from, to]: [i64; 2], amount: i64) -> (Vec<Stat
     };
     if kind < 2 {
         script.extend((0..rng.below(3)).map(|_| workload::generate(amount)));
+    }
+    // The owner tells transactions apart by their first statement, and those with ids can conflict.
+    if kind == 0 && script.last() == Some(&workload::generate(amount)) {
+        script.rotate_right(1);
     }
     script.reverse();
     (script, kind == 0)
@@ -100,6 +104,7 @@ struct Transfer {
     /// The rest of its script, last first.
     script: Vec<Statement>,
     is_blind: bool,
+    generates_ids: bool,
     transcript: Transcript,
     /// Whether a step has failed without ending the transaction.
     has_failed_step: bool,
@@ -300,6 +305,7 @@ impl World {
         };
         let may_lock = transfer.mode != TransactionMode::Concurrent
             || !transfer.is_blind
+            || transfer.generates_ids
             || sizes(&plan.limits) != sizes(&ShardLimits::default());
         let Some(id) = transfer.transaction.filter(|_| !may_lock) else { return Ok(()) };
         let shard = |host| self.node(host)?.shard(transfer.shard.1);
@@ -332,6 +338,7 @@ impl World {
             amount,
             balances: Vec::new(),
             mode: if is_long { TransactionMode::Deferred } else { mode },
+            generates_ids: script.contains(&workload::generate(amount)),
             script,
             is_blind,
             transcript: Transcript::new(self.checks.shard_progress(shard.0, shard.1)),

@@ -35,7 +35,7 @@ impl World {
         let Some(engine) = self.hosts[host].engines.get_mut(&log) else { return };
         match call {
             EngineCallKind::PrivateStep(_, key, _, options) => {
-                let origin = (options.limits.rowid_epoch.term, engine.open);
+                let origin = (options.limits.term, engine.open);
                 let new = Workspace { origin, idle_since: None, has_changes: false };
                 engine.workspaces.0.entry(*key).or_insert(new).idle_since = None;
             }

@@ -1,14 +1,13 @@
-//! Rowids and random numbers for the in-memory engine.
+//! Random numbers for the in-memory engine.
 
 use std::sync::Arc;
 
-use crate::engine::{InputSource, NewRowid, RowidMarks, SqlLimits};
+use crate::engine::{InputSource, SqlLimits};
 use crate::sql::{Inputs, Transaction};
 
 /// The sources of inputs, which the writer and the workspaces of a copy share.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sources {
-    marks: RowidMarks,
     /// The number of nonces drawn.
     nonces: u64,
 }
@@ -25,24 +24,18 @@ impl Sources {
         &mut self,
         earlier: Option<Arc<Inputs>>,
         limits: &SqlLimits,
-        is_private: bool,
     ) -> Generator<'_> {
-        let inputs = InputSource::new(earlier, limits, is_private);
-        Generator { sources: self, inputs, term: limits.rowid_epoch.term.0 }
+        let inputs = InputSource::new(earlier, limits);
+        Generator { sources: self, inputs, term: limits.term.0 }
     }
 
     /// The generator for statements that are never repeated.
     pub(super) fn unrecorded(&mut self, limits: &SqlLimits) -> Generator<'_> {
-        self.generator(None, limits, false)
+        self.generator(None, limits)
     }
 }
 
 impl Generator<'_> {
-    pub(super) fn rowid(&mut self, table: &str, natural: i64) -> Option<i64> {
-        let new = NewRowid { table, natural, is_autoincrement: false };
-        self.inputs.rowid(&mut self.sources.marks, new).ok()
-    }
-
     pub(super) fn random(&mut self) -> i64 {
         let mut bytes = [0; 8];
         self.inputs.fill_random(&mut bytes, || {

@@ -14,7 +14,6 @@ const VALUE_BYTES: usize = 16;
 #[derive(Clone, Debug)]
 pub(super) struct Interactive {
     limits: SqlLimits,
-    is_private: bool,
     /// Remaining result budget of the current step, in bytes.
     results_left: usize,
     pub changes: Vec<Change>,
@@ -23,14 +22,8 @@ pub(super) struct Interactive {
 }
 
 impl Interactive {
-    pub(super) fn new(limits: &SqlLimits, is_private: bool) -> Self {
-        Self {
-            limits: *limits,
-            is_private,
-            results_left: 0,
-            changes: Vec::new(),
-            has_written: false,
-        }
+    pub(super) fn new(limits: &SqlLimits) -> Self {
+        Self { limits: *limits, results_left: 0, changes: Vec::new(), has_written: false }
     }
 
     /// Repeats the steps of `journal`. After an error the caller must revert the changes.
@@ -52,7 +45,7 @@ impl Interactive {
         inputs: Option<Arc<Inputs>>,
     ) -> StepResult {
         self.results_left = self.limits.result_bytes;
-        let mut generator = sources.generator(inputs, &self.limits, self.is_private);
+        let mut generator = sources.generator(inputs, &self.limits);
         let mut lost = false;
         let result = step.statements().iter().enumerate().map(|numbered| {
             let before = self.changes.len();
@@ -89,7 +82,7 @@ impl Interactive {
 impl MemoryEngine {
     pub(super) fn begin_interactive(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
         self.require_no_transaction("begin")?;
-        (self.interactive, self.open) = (Some(Interactive::new(limits, false)), Some(Vec::new()));
+        (self.interactive, self.open) = (Some(Interactive::new(limits)), Some(Vec::new()));
         Ok(())
     }
 

@@ -378,7 +378,7 @@ impl MemoryEngine {
             let context = (limits.rights, &mut self.sources.unrecorded(limits));
             return sql::run(&mut self.tables, transaction, context, changes);
         };
-        let mut open = Interactive::new(limits, false);
+        let mut open = Interactive::new(limits);
         let repeated = open.repeat((&mut self.tables, &mut self.sources), journal);
         *changes = open.changes;
         repeated.map(|()| Vec::new())

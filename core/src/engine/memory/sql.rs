@@ -52,6 +52,11 @@ pub(super) fn rolls_back(sql: &str) -> bool {
     first == ["insert", "or", "rollback"]
 }
 
+/// Whether this statement inserts a row with a generated key.
+pub(super) fn generates_key(sql: &str) -> bool {
+    words(sql).get(3..6).is_some_and(|columns| columns == ["(", "v", ")"])
+}
+
 type Failure = (SqlErrorKind, i32, String);
 
 fn execute_statement(
@@ -96,11 +101,8 @@ fn execute_statement(
         }
         ["insert", "into", name, "(", "v", ")", "values", "(", "?", ")"] => {
             let rows = tables.get(*name).ok_or_else(|| no_table(name))?;
-            let natural = rows.last_key_value().map_or(1, |(last, _)| last.saturating_add(1));
-            let key = generator.rowid(name, natural).filter(|key| !rows.contains_key(key));
-            let busy = (SqlErrorKind::Engine, SqlError::SQLITE_BUSY_SNAPSHOT, "taken".to_owned());
-            // Like SQLite, this trusts the rowid and would overwrite a row.
-            insert(tables, changes, name, (key.ok_or(busy)?, arg(0)), true)
+            let key = rows.last_key_value().map_or(1, |(last, _)| last.saturating_add(1));
+            insert(tables, changes, name, (key, arg(0)), false)
         }
         [
             "update",

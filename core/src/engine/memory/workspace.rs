@@ -1,9 +1,11 @@
 //! Workspaces of the in-memory engine, each with its own copy of the tables.
 
 use super::interactive::Interactive;
-use super::{Change, MemoryEngine, Tables};
-use crate::engine::{Fingerprint, PrivateOptions, PrivateResult, PrivateStep, SnapshotKey};
-use crate::sql::{Digest, Position, SqlErrorKind, StatementKind, Transaction};
+use super::{Change, MemoryEngine, Tables, sql};
+use crate::engine::{
+    Fingerprint, PrivateOptions, PrivateResult, PrivateStep, SnapshotKey, Touched,
+};
+use crate::sql::{Digest, Position, SqlErrorKind, StatementKind, Transaction, resized_table};
 
 #[derive(Clone, Debug)]
 pub(super) struct Workspace {
@@ -30,7 +32,7 @@ impl MemoryEngine {
             Some(workspace) => workspace,
             None => {
                 let (mut tables, mut open) =
-                    (self.committed_tables(), Interactive::new(&options.limits, true));
+                    (self.committed_tables(), Interactive::new(&options.limits));
                 if let Some(journal) = step.journal()
                     && let Err(error) = open.repeat((&mut tables, &mut self.sources), journal)
                 {
@@ -47,25 +49,35 @@ impl MemoryEngine {
         }
         let before = workspace.open.changes.len();
         let state = (&mut workspace.tables, &mut self.sources);
-        let mut result = workspace.open.step(state, step, options.inputs.clone());
-        match (&mut result.outcome.result, step.journal()) {
-            (Err(error), _) if error.kind == SqlErrorKind::TooLarge && step.writes() => {
-                return (at, PrivateResult::NeedsLock);
-            }
-            (Err(error), Some(journal)) if error.is_conflict() => {
-                *error = journal.conflict(journal.steps().len(), step);
-            }
-            _ => {}
+        let result = workspace.open.step(state, step, options.inputs.clone());
+        let error = result.outcome.error();
+        if error.is_some_and(|error| error.kind == SqlErrorKind::TooLarge) && step.writes() {
+            return (at, PrivateResult::NeedsLock);
         }
-        let rows = workspace.open.changes.iter().skip(before).filter_map(|change| match change {
-            Change::Row { table, key, before: Some(_), .. } => Some(Fingerprint::of((table, key))),
-            _ => None,
-        });
-        let rows = rows.take(Fingerprint::ROWS_MAX).collect();
+        let touched = touched(step, workspace.open.changes.get(before..).unwrap_or_default());
         if !result.lost {
             self.workspaces.insert(key, workspace);
         }
         let digest = Digest::of_outcome(&result.outcome);
-        (at, PrivateResult::Ran(PrivateStep { result, digest, rows }))
+        (at, PrivateResult::Ran(PrivateStep { result, digest, touched }))
     }
+}
+
+fn touched(step: &Transaction, changes: &[Change]) -> Box<Touched> {
+    let generating = step.statements().iter().filter(|it| sql::generates_key(&it.sql));
+    let generating = Vec::from_iter(generating.filter_map(|it| resized_table(&it.sql)));
+    let mut touched = Box::<Touched>::default();
+    for change in changes {
+        let Change::Row { table, key, before, after } = change else { continue };
+        let row = Fingerprint::of((table, key));
+        match before {
+            Some(_) => touched.change_row(row),
+            None if generating.contains(&table.as_str()) => touched.take_end(table),
+            None => touched.insert_row(row),
+        }
+        if before.is_none() || after.is_none() {
+            touched.move_end(table);
+        }
+    }
+    touched
 }

@@ -28,32 +28,26 @@ fn assert_conflict(reply: &Reply, statement: &str) {
 }
 
 #[test]
-fn increments_and_generated_ids_do_not_conflict_and_commit_in_one_batch() {
+fn increments_and_inserts_of_other_keys_do_not_conflict_and_commit_in_one_batch() {
     reaches!(ConcurrentCommitted);
     let mut db = Clients::new();
     let txns = [Concurrent; 3].map(|mode| db.begin_with(mode, &[add(1, 10)]));
     assert_eq!(db.write(append(30)), Some(3));
-    for (txn, id) in txns.into_iter().zip(4..) {
-        assert_eq!(db.step(txn, append(id * 10)), Ok(Some(id)));
+    for (txn, key) in txns.into_iter().zip(4..) {
+        assert_eq!(db.step(txn, insert(key)), Ok(Some(key)));
     }
-    assert_eq!(db.write(append(70)), Some(7));
-    assert_eq!(db.rows(), [(1, 1), (2, 1), (3, 30), (7, 70)]);
+    assert_eq!(db.write(append(40)), Some(4));
+    db.write(sql("DELETE FROM t WHERE k = ?", &[4]));
+    db.write(insert(7));
+    assert_eq!(db.rows(), [(1, 1), (2, 1), (3, 30), (7, 1)]);
     let blocker = db.begin(Exclusive);
     let commits = [2, 0, 1].map(|number| db.send_commit(txns[number]));
     db.roll_back(blocker);
     let positions = commits.map(|commit| db.reply(commit).applied_at().unwrap());
     assert_eq!(positions, [positions[0]; 3]);
-    assert_eq!(db.rows(), [(1, 31), (2, 1), (3, 30), (4, 40), (5, 50), (6, 60), (7, 70)]);
+    assert_eq!(db.rows(), [(1, 31), (2, 1), (3, 30), (4, 1), (5, 1), (6, 1), (7, 1)]);
     let counters = db.counters();
     assert_eq!((counters.concurrent_commits, counters.waits, db.workspaces()), (3, 0, 0));
-}
-
-#[test]
-fn rowids_have_no_gaps_once_no_transaction_reserves_any() {
-    let mut db = Clients::new();
-    let txn = db.begin_with(Concurrent, &[append(0)]);
-    db.roll_back(txn);
-    assert_eq!(db.write(append(0)), Some(3));
 }
 
 #[test]
@@ -67,7 +61,7 @@ fn conflict_names_the_statement_and_leaves_nothing() {
         for ending in endings.clone() {
             let mut db = Clients::new();
             let txn = db.begin_with(Concurrent, &[set(2, 5), second.clone()]);
-            db.write(rival.clone());
+            assert_done(&write(&mut db.world, db.at, rival.clone()));
             let (before, named) =
                 (db.rows(), format!("statement 2 ({})", second.statements()[0].sql));
             if let Some((pause, step)) = ending {
@@ -85,13 +79,13 @@ fn conflict_names_the_statement_and_leaves_nothing() {
 #[test]
 fn write_skew_is_refused_without_affecting_the_rest_of_the_batch() {
     let mut db = Clients::new();
-    let steps = [vec![select(1), set(2, 0)], vec![select(2), set(1, 0)], vec![append(9)]];
+    let steps = [vec![select(1), set(2, 0)], vec![select(2), set(1, 0)], vec![insert(3)]];
     let txns = steps.map(|steps| db.begin_with(Concurrent, &steps));
     let blocker = db.begin(Exclusive);
     let commits = txns.map(|txn| db.send_commit(txn));
     db.roll_back(blocker);
     assert_eq!(commits.map(|commit| db.answer(commit)), [Ok(None), CONFLICT, Ok(None)]);
-    assert_eq!(db.rows(), [(1, 1), (2, 0), (3, 9)]);
+    assert_eq!(db.rows(), [(1, 1), (2, 0), (3, 1)]);
 }
 
 #[test]
@@ -129,6 +123,18 @@ fn step_that_observes_a_claimed_row_waits_for_its_holder() {
         db.commit(waiter);
         assert_eq!((db.counters().waits, db.workspaces()), (1, 0));
     }
+}
+
+#[test]
+fn insert_of_the_same_new_key_waits_and_then_sees_the_row() {
+    let mut db = Clients::new();
+    let (holder, waiter) = (db.begin_with(Concurrent, &[insert(9)]), db.begin(Concurrent));
+    let step = db.send_step(waiter, insert(9));
+    assert!(db.waits(step, MOMENT));
+    db.commit(holder);
+    assert_eq!(db.answer(step), Err(1555));
+    db.commit(waiter);
+    assert_eq!(db.counters().conflicts, 0);
 }
 
 #[test]
@@ -233,14 +239,14 @@ fn step_that_a_workspace_cannot_run_takes_the_lock_and_keeps_the_earlier_changes
             let txn = db.begin_with(Concurrent, &[add(1, 1), append(30)]);
             assert_eq!(db.lock_holder(), None);
             if is_overtaken {
-                db.write(append(40));
+                db.write(add(2, 1));
             }
             db.step(txn, step.clone()).unwrap();
             assert_eq!((db.lock_holder(), db.workspaces()), (Some(txn), 0));
             db.commit(txn);
             let rows = db.rows();
-            assert_eq!(rows[..3], [(1, 2), (2, 1), (3, 30)]);
-            assert_eq!(rows.len(), 3 + usize::from(is_overtaken) + added);
+            assert_eq!(rows[..3], [(1, 2), (2, 1 + i64::from(is_overtaken)), (3, 30)]);
+            assert_eq!(rows.len(), 3 + added);
             assert_eq!(db.counters().statement_escalations, 1);
         }
     }
@@ -401,10 +407,9 @@ fn idle_transaction_delays_no_writer_and_gives_up_its_workspace() {
     db.world.run(writer_patience());
     assert_eq!(db.workspaces(), 0);
     db.world.run(SECOND * 10);
-    assert_eq!(db.write(append(40)), Some(4));
     assert_eq!([1, 2, 3].map(|key| db.step(txn, select(key))), [2, 7, 30].map(|it| Ok(Some(it))));
     db.commit(txn);
-    assert_eq!(db.rows(), [(1, 2), (2, 7), (3, 30), (4, 40)]);
+    assert_eq!(db.rows(), [(1, 2), (2, 7), (3, 30)]);
 }
 
 #[test]
@@ -425,14 +430,14 @@ fn workspaces_are_limited_and_readers_keep_theirs_longest() {
     reaches!(WorkspaceEvicted);
     let mut db = Clients::with(&Settings::default(), |limits| limits.workspaces_max = 2);
     let reader = db.begin_with(Concurrent, &[select(1)]);
-    let writers = [3, 4, 5].map(|id| (db.begin_with(Concurrent, &[append(id), add(1, 1)]), id));
+    let writers = [3, 4, 5].map(|id| (db.begin_with(Concurrent, &[insert(id), add(1, 1)]), id));
     assert_eq!(db.workspaces(), 2);
     for (txn, id) in writers {
-        assert_eq!(db.step(txn, select(id)), Ok(Some(id)));
+        assert_eq!(db.step(txn, select(id)), Ok(Some(1)));
         db.commit(txn);
     }
     assert_eq!(db.step(reader, select(1)), Ok(Some(1)));
-    assert_eq!(db.rows(), [(1, 4), (2, 1), (3, 3), (4, 4), (5, 5)]);
+    assert_eq!(db.rows(), [(1, 4), (2, 1), (3, 1), (4, 1), (5, 1)]);
 }
 
 #[test]

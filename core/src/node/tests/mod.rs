@@ -30,6 +30,7 @@ mod duplicate_id;
 mod failures;
 pub(super) mod fixture;
 mod fresh_reads;
+mod generated_ids;
 mod helpers;
 mod idle;
 mod idle_shards;

@@ -46,12 +46,16 @@ impl Recorded {
         }
     }
 
-    fn resume(&self, world: &mut World, at: usize) -> Reply {
-        let key = world.begin_op(self.mode).begins().unwrap();
+    fn resume_op(&self, key: crate::sql::TransactionKey) -> Op {
         let journal = self.steps.clone().into();
         let resume =
             Resume { key, replaces: self.id, mode: self.mode, origin: self.origin, journal };
-        let reply = world.query(at, "demo", Op::Resume(resume.into()), Transaction::default());
+        Op::Resume(resume.into())
+    }
+
+    fn resume(&self, world: &mut World, at: usize) -> Reply {
+        let key = world.begin_op(self.mode).begins().unwrap();
+        let reply = world.query(at, "demo", self.resume_op(key), Transaction::default());
         if let Reply::Began { transaction, .. } = reply {
             world.steps.insert(transaction, self.steps.len() as u64);
         }
@@ -141,17 +145,15 @@ fn any_copy_resumes_a_read_only_transaction_while_its_results_are_unchanged() {
 fn resumed_transaction_gets_the_same_random_values_and_rowids() {
     for mode in [Immediate, Deferred, Concurrent] {
         let (mut world, log, owner, other) = owner_and_follower();
-        // This reserves the rowid 1, so the next one is not SQLite's own choice.
-        Recorded::in_mode(&mut world, other, Concurrent, &[append(0)]);
         let lost = Recorded::in_mode(&mut world, other, mode, &[random(), append(7), random()]);
         assert_ne!(lost.steps[0].digest, lost.steps[2].digest);
         world.kill(owner);
         world.run(SECOND * 3);
         let txn = began(&lost.resume(&mut world, other));
-        assert_eq!(value_of(&world.run_step(other, txn, append(8))), Ok(Some(3)));
+        assert_eq!(value_of(&world.run_step(other, txn, append(8))), Ok(Some(2)));
         assert_done(&world.commit(other, txn, None));
         world.run(SECOND / 10);
-        assert_eq!(keys(&world, other, log), [2, 3], "{mode:?}");
+        assert_eq!(keys(&world, other, log), [1, 2], "{mode:?}");
     }
 }
 
@@ -188,10 +190,13 @@ fn resumed_transaction_never_takes_the_rowid_of_another() {
         if is_committed {
             assert_done(&world.commit(other, rival, None));
         }
-        assert_lost(&lost.resume(&mut world, other), "different results");
+        let key = world.begin_op(lost.mode).begins().unwrap();
+        let resume = world.sql(other, "demo", lost.resume_op(key), Transaction::default());
         if !is_committed {
+            world.run(SECOND / 10);
             assert_done(&world.commit(other, rival, None));
         }
+        assert_lost(&await_reply(&mut world, other, resume), "different results");
         world.run(SECOND / 10);
         assert_eq!(world[other].engine(log).table("t"), [(1, Value::Integer(8))].into());
     }
@@ -201,7 +206,7 @@ fn resumed_transaction_never_takes_the_rowid_of_another() {
 fn journal_with_forged_inputs_is_refused() {
     let forgeries: [fn(&mut [JournalStep]); 3] = [
         |steps| Arc::make_mut(steps[0].inputs.as_mut().unwrap()).nonce = Some([0; 16]),
-        |steps| Arc::make_mut(steps[1].inputs.as_mut().unwrap()).reserved_in = None,
+        |steps| Arc::make_mut(steps[0].inputs.as_mut().unwrap()).times.push(1),
         |steps| steps[1].inputs = steps[0].inputs.clone(),
     ];
     let (mut world, _, _, other) = owner_and_follower();

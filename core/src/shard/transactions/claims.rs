@@ -5,7 +5,9 @@
 //! or to commit a change to those rows, waits until the first has ended. Transactions that change a
 //! row without looking at it never wait for each other, so increments commit in one batch.
 //!
-//! Other writers ignore claims, and any wait may be cut short. That can only cause a conflict.
+//! An insert claims its row, or the [end](super::ends) of its table if the key is generated.
+//!
+//! Other writers respect only ends, and any wait may be cut short. That can only cause a conflict.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -93,8 +95,7 @@ impl Claims {
     }
 
     fn wait(&mut self, id: TransactionId, holder: Option<TransactionId>) -> Blocked {
-        let awaited = std::iter::successors(holder, |holder| self.awaited_by(*holder));
-        if awaited.take(self.waiters.len() + 1).any(|holder| holder == id) {
+        if holder.is_some_and(|holder| self.depends_on(holder, id)) {
             return Blocked::Deadlock;
         }
         match self.waiters.iter_mut().find(|(waiter, _)| *waiter == id) {
@@ -102,6 +103,12 @@ impl Claims {
             None => self.waiters.push((id, holder)),
         }
         Blocked::Waiting
+    }
+
+    /// Whether `id` is `other` or waits for it, directly or not.
+    pub(super) fn depends_on(&self, id: TransactionId, other: TransactionId) -> bool {
+        let awaited = std::iter::successors(Some(id), |id| self.awaited_by(*id));
+        awaited.take(self.waiters.len() + 1).any(|id| id == other)
     }
 
     /// The holder that `id` waits for.

@@ -23,7 +23,7 @@ impl Transactions {
         request: ShardRequest,
     ) {
         let written = self.private_mut(id).filter(|private| private.has_written);
-        let Some(rows) = written.map(|private| private.rows.clone()) else {
+        let Some(keys) = written.map(|private| private.written()) else {
             self.learn_outcome(cx, id, false);
             self.end(cx, id, End::Appended(cx.copy.position()));
             return self.actions.push_back(Action::Confirm(request));
@@ -31,7 +31,7 @@ impl Transactions {
         self.close_workspace(id);
         let until = self.wait_limit(cx, &request, true);
         self.set_running(id, Running::new(request, Stage::Claiming(until)));
-        let acquired = self.acquire(cx, id, &rows, Purpose::Commit);
+        let acquired = self.acquire(cx, id, &keys, Purpose::Commit);
         self.counters.waits += u64::from(acquired.is_err());
         self.on_claims(cx, id, acquired);
     }

@@ -93,7 +93,7 @@ impl Transactions {
             Some(Stage::Claiming(until)) => {
                 // A holder that is running a request cannot lapse any sooner than this.
                 let holder = self.claims.awaited_by(id);
-                let lapse = holder.map(|holder| self.claims_lapse_at(cx, holder));
+                let lapse = holder.map(|holder| self.claims_lapse_at(cx.limits, holder));
                 let lapse = lapse.map(|at| at.unwrap_or(cx.now + cx.limits.reader_patience()));
                 Some(lapse.map_or(until, |lapse| lapse.min(until)))
             }
@@ -172,9 +172,9 @@ impl Transactions {
         } else if self.lock.take_if(|lock| lock.id == id).is_some() {
             sometimes!(TentativeLockReleased);
             self.changed.push_back(id);
-        } else if let Some(request) = self.take_running(id) {
+        } else if let Some((request, attempt)) = self.take_with_attempt(id) {
             sometimes!(TentativeWaitEnded);
-            self.run_in_workspace(cx, id, request, None);
+            self.leave_queue(cx, id, request, attempt);
         }
     }
 

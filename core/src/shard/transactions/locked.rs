@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::history::End;
 use super::table::{Action, Lock, Running, Stage, State, TransactionContext, Transactions};
+use super::waits::Attempt;
 use crate::engine::StepResult;
 use crate::marks::sometimes;
 use crate::shard::api::{RequestId, ShardRequest};
@@ -20,16 +21,24 @@ pub(super) fn different_results() -> Loss {
 
 impl Transactions {
     /// Makes a step wait for the write lock.
-    pub(super) fn queue_for_lock(
+    pub(super) fn queue_for_lock(&mut self, id: TransactionId, running: Running) {
+        self.tentative_waiters += usize::from(running.stage != Stage::Queued);
+        self.enqueued.insert(running.request.id, id);
+        self.actions.push_back(Action::Enqueue(running.request.clone()));
+        self.set_running(id, running);
+    }
+
+    /// Runs a step that was [`Stage::QueuedTentatively`] in its workspace.
+    pub(super) fn leave_queue(
         &mut self,
+        cx: &TransactionContext,
         id: TransactionId,
         request: ShardRequest,
-        stage: Stage,
+        attempt: Option<Box<Attempt>>,
     ) {
-        self.tentative_waiters += usize::from(stage != Stage::Queued);
-        self.enqueued.insert(request.id, id);
-        self.actions.push_back(Action::Enqueue(request.clone()));
-        self.set_running(id, Running::new(request, stage));
+        let Some(attempt) = attempt else { return self.run_in_workspace(cx, id, request, None) };
+        self.ends.hold(id, &attempt.step.touched.taken_ends);
+        self.repeat_step(cx, id, request, attempt);
     }
 
     /// Whether `id` is that of a request for which [`Self::on_refused`] must be called.
@@ -49,9 +58,11 @@ impl Transactions {
             return self.on_commit_refused(cx, id, request, error);
         }
         let stage = self.open.get(&id).and_then(|open| open.stage());
-        match self.take_running(id) {
-            Some(request) if stage != Some(Stage::Queued) && cx.now < request.deadline => {
-                self.run_in_workspace(cx, id, request, None);
+        match self.take_with_attempt(id) {
+            Some((request, attempt))
+                if stage != Some(Stage::Queued) && cx.now < request.deadline =>
+            {
+                self.leave_queue(cx, id, request, attempt);
             }
             _ => {
                 self.open.entry(id).and_modify(|open| open.idle_since = cx.now);
@@ -75,12 +86,14 @@ impl Transactions {
             return;
         };
         let stage = self.open.get(&id).and_then(|open| open.stage());
-        self.take_running(id);
+        let attempt = self.take_with_attempt(id).and_then(|(_, attempt)| attempt);
         if stage == Some(Stage::Queued) {
             return self.enter_writer(id, request);
         }
-        self.lock = Some(Lock { id, tentative_since: Some(cx.now) });
-        self.run_in_workspace(cx, id, request, None);
+        if attempt.is_none() {
+            self.lock = Some(Lock { id, tentative_since: Some(cx.now) });
+        }
+        self.leave_queue(cx, id, request, attempt);
     }
 
     /// Moves a private transaction to the engine's writer, where `request` then runs.
@@ -107,7 +120,7 @@ impl Transactions {
             // Unlike a deferred transaction, it cannot return to its snapshot after a conflict.
             self.close_workspace(id);
         }
-        self.queue_for_lock(id, request, Stage::Queued);
+        self.queue_for_lock(id, Running::new(request, Stage::Queued));
     }
 
     /// Begins the transaction in the engine's writer. It is private until its journal has been

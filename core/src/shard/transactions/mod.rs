@@ -23,8 +23,9 @@
 //! * A transaction runs one request at a time, and only the step that follows those that its client
 //!   has seen. One that has ended is never run again.
 //! * Only the engine's writer changes the copy, and it accepts a journal only if every step has the
-//!   same result again. What commits is therefore a serial execution. [`claims`] and [`profiles`]
-//!   only make conflicts rare; safety depends on neither.
+//!   same result again. What commits is therefore a serial execution, in which the engine chooses
+//!   all rowids. [`claims`], [`ends`] and [`profiles`] only make conflicts rare; safety depends on
+//!   none of them.
 //! * A leadership transfer to the preferred owner and a restore wait for the locked transaction, and
 //!   block new ones. Sealing and a change of the owner's rights abort all transactions.
 //!
@@ -38,6 +39,7 @@ mod begin;
 mod claims;
 mod commit;
 mod deadlines;
+mod ends;
 mod history;
 mod locked;
 mod private;
@@ -47,6 +49,7 @@ mod table;
 mod waits;
 
 pub(crate) use activity::OpenTransaction;
+pub(super) use ends::EndGate;
 pub(crate) use snapshots::too_many_snapshots;
 pub use table::TransactionCounters;
 pub(super) use table::{Action, TransactionContext, Transactions};

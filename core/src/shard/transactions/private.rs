@@ -4,6 +4,7 @@
 //! lock to write, and may do so, takes it *tentatively* before it reads, so that what it reads cannot
 //! change. It still reads in its workspace, so giving up the lock costs it nothing but that guarantee.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::locked::different_results;
@@ -18,8 +19,8 @@ use crate::marks::sometimes;
 use crate::shard::api::{RequestId, ShardRequest};
 use crate::shard::reads::{Read, SnapshotAccess};
 use crate::sql::{
-    Consistency, Failover, Journal, JournalStep, Loss, Position, RequestError, RowidEpoch,
-    SqlError, Statement, StatementKind, Transaction, TransactionId,
+    Consistency, Failover, Journal, JournalStep, Loss, Position, RequestError, SqlError, Statement,
+    StatementKind, Transaction, TransactionId,
 };
 
 /// The state of a transaction that runs in a workspace.
@@ -41,6 +42,8 @@ pub(super) struct Private {
     pub is_profiled: bool,
     /// The rows that it has updated or deleted.
     pub rows: Vec<Fingerprint>,
+    /// The ends of the tables in which it has inserted or deleted rows.
+    pub moved_ends: BTreeSet<Fingerprint>,
 }
 
 impl Private {
@@ -57,7 +60,13 @@ impl Private {
             prediction: Prediction::Unknown,
             is_profiled: false,
             rows: Vec::new(),
+            moved_ends: BTreeSet::new(),
         }
+    }
+
+    /// What its commit changes, as far as others can claim it.
+    pub(super) fn written(&self) -> Vec<Fingerprint> {
+        self.rows.iter().chain(&self.moved_ends).copied().collect()
     }
 
     /// Whether the transaction has written or is expected to.
@@ -73,17 +82,6 @@ fn uses_data(step: &Transaction) -> bool {
 }
 
 impl Transactions {
-    /// The epoch of the engine's rowid marks.
-    pub(in crate::shard) fn rowid_epoch(&self, raft: &crate::raft::Raft) -> RowidEpoch {
-        RowidEpoch { term: raft.term(), number: self.rowid_epoch }
-    }
-
-    /// Lets the engine forget its rowid marks, unless a transaction relies on them. Call while the
-    /// write lock is free.
-    pub(in crate::shard) fn release_rowids(&mut self) {
-        self.rowid_epoch += u64::from(self.reserving.is_empty());
-    }
-
     pub(super) fn private_mut(&mut self, id: TransactionId) -> Option<&mut Private> {
         self.open.get_mut(&id)?.private_mut()
     }
@@ -113,7 +111,7 @@ impl Transactions {
         if step.writes() && !may_write || !fits && !may_be_unrecorded {
             self.escalate(cx, id, request);
         } else if is_first && wants_lock && !holds_lock {
-            self.queue_for_lock(id, request, Stage::QueuedTentatively(cx.now));
+            self.queue_for_lock(id, Running::new(request, Stage::QueuedTentatively(cx.now)));
         } else {
             self.run_in_workspace(cx, id, request, None);
         }
@@ -163,7 +161,7 @@ impl Transactions {
         request: ShardRequest,
         attempt: Option<Box<Attempt>>,
     ) {
-        let (holds_lock, rowid_epoch) = (self.holds_lock(id), self.rowid_epoch(cx.raft));
+        let holds_lock = self.holds_lock(id);
         let Some(private) = self.open.get_mut(&id).and_then(|open| open.private_mut()) else {
             unreachable!("{id} is private");
         };
@@ -175,10 +173,7 @@ impl Transactions {
             self.count += 1;
             SnapshotKey(self.count)
         });
-        if private.is_concurrent {
-            self.reserving.insert(id);
-        }
-        let limits = cx.limits.sql_limits(cx.policy, rowid_epoch);
+        let limits = cx.limits.sql_limits(cx.policy, cx.raft.term());
         let effect_bytes = limits.effect_bytes.min(cx.limits.workspace_bytes_max);
         let options = PrivateOptions {
             limits: SqlLimits { effect_bytes, spool_bytes: 0, ..limits },
@@ -233,14 +228,11 @@ impl Transactions {
         let error = match result {
             _ if private.is_incomplete && private.at != Some(at) => SqlError::unrecorded_conflict(),
             PrivateResult::Diverged(error) => error,
-            PrivateResult::Ran(step) => match step.result.outcome.error() {
-                Some(error) if error.is_conflict() => error.clone(),
-                _ => {
-                    sometimes!(private.at.is_some_and(|before| before != at), JournalRebased);
-                    self.close_snapshot(attempt.as_mut().and_then(|it| it.workspace.take()));
-                    return self.accept_or_wait(cx, id, (request, attempt), (at, step));
-                }
-            },
+            PrivateResult::Ran(step) => {
+                sometimes!(private.at.is_some_and(|before| before != at), JournalRebased);
+                self.close_snapshot(attempt.as_mut().and_then(|it| it.workspace.take()));
+                return self.accept_or_wait(cx, id, (request, attempt), (at, step));
+            }
             PrivateResult::NeedsLock => {
                 self.close_snapshot(attempt.and_then(|attempt| attempt.workspace));
                 return self.escalate(cx, id, request);
@@ -298,7 +290,7 @@ impl Transactions {
         cx: &TransactionContext,
         id: TransactionId,
         request: ShardRequest,
-        (at, PrivateStep { result, digest, rows }): (Position, PrivateStep),
+        (at, PrivateStep { result, digest, touched }): (Position, PrivateStep),
     ) {
         let Some(private) = self.open.get(&id).and_then(|open| open.private()) else { return };
         let is_query = request.transaction.is_query() && !result.changed;
@@ -315,7 +307,8 @@ impl Transactions {
         };
         (private.at, private.has_written) = (Some(at), private.has_written || result.changed);
         let room = Fingerprint::ROWS_MAX - private.rows.len();
-        private.rows.extend(rows.into_iter().take(room));
+        private.rows.extend(touched.rows.into_iter().take(room));
+        private.moved_ends.extend(touched.moved_ends);
         if request.op.begins().is_none() && !is_void {
             let (transaction, inputs) = (request.transaction.clone(), result.inputs.clone());
             let (step, before) =

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::claims::Claims;
 use super::deadlines::Conditions;
+use super::ends::TableEnds;
 use super::history::{End, History};
 use super::private::Private;
 use super::profiles::Profiles;
@@ -37,6 +38,8 @@ pub(in crate::shard) struct TransactionContext<'a> {
     pub queued: usize,
     /// Whether a leadership transfer or a restore waits for it too.
     pub has_other_waiters: bool,
+    /// Whether the writer has any request, queued or started.
+    pub has_writes: bool,
 }
 
 /// What the shard must do for the table, in order and before it makes any other engine call.
@@ -108,7 +111,8 @@ impl Running {
 pub(super) enum Stage {
     /// It waits for the write lock, which it needs.
     Queued,
-    /// It has waited for the write lock since this time, and can do without.
+    /// It has waited for the write lock since this time, and can do without. A step with an
+    /// [`Attempt`] only waits for the lock to be free; see [`super::ends`].
     QueuedTentatively(Time),
     /// It waits for other transactions' claims, until this time at most.
     Claiming(Time),
@@ -174,6 +178,11 @@ impl Open {
         self.running.as_ref().map(|running| running.stage)
     }
 
+    /// Whether its step has run before, and the result was withheld.
+    pub(super) fn has_attempt(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| running.attempt.is_some())
+    }
+
     pub(super) fn private(&self) -> Option<&Private> {
         if let State::Private(private) = &self.state { Some(private) } else { None }
     }
@@ -201,6 +210,7 @@ pub(in crate::shard) struct Transactions {
     pub(super) lock: Option<Lock>,
     pub(super) history: History,
     pub(super) claims: Claims,
+    pub(super) ends: TableEnds,
     pub(super) profiles: Profiles,
     /// The requests that [`Action::Enqueue`] has given to the writer.
     pub(super) enqueued: BTreeMap<RequestId, TransactionId>,
@@ -216,9 +226,6 @@ pub(in crate::shard) struct Transactions {
     pub(super) workspaces: BTreeSet<SnapshotKey>,
     /// The total size of the journals of private transactions.
     pub(super) journal_bytes: usize,
-    /// The transactions that rely on the engine's rowid marks.
-    pub(super) reserving: BTreeSet<TransactionId>,
-    pub(super) rowid_epoch: u64,
     /// Numbers the owner's transactions, and all snapshots and workspaces.
     pub(super) count: u64,
     /// The transactions that have changed since the last [`Self::drive`].
@@ -381,7 +388,7 @@ impl Transactions {
         end: End,
     ) {
         self.journal_bytes -= open.private().map_or(0, |private| private.journal.bytes());
-        self.reserving.remove(&id);
+        self.ends.release(id);
         let has_written = open.private().is_none_or(|private| private.has_written);
         let changed = match end {
             End::Appended(at) if has_written => Some(at.index),
@@ -437,6 +444,15 @@ impl Transactions {
         }
         self.close_snapshot(attempt.and_then(|attempt| attempt.workspace));
         Some(request)
+    }
+
+    /// Like [`Self::take_running`], but also returns the request's earlier attempt.
+    pub(super) fn take_with_attempt(
+        &mut self,
+        id: TransactionId,
+    ) -> Option<(ShardRequest, Option<Box<Attempt>>)> {
+        let attempt = self.open.get_mut(&id)?.running.as_mut()?.attempt.take();
+        Some((self.take_running(id)?, attempt))
     }
 
     pub(super) fn set_running(&mut self, id: TransactionId, running: Running) {

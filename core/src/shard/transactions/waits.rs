@@ -12,7 +12,7 @@ use super::table::{Running, Stage, TransactionContext, Transactions};
 use crate::engine::{Fingerprint, PrivateStep, SnapshotKey};
 use crate::ids::Index;
 use crate::marks::sometimes;
-use crate::shard::api::ShardRequest;
+use crate::shard::api::{ShardLimits, ShardRequest};
 use crate::sql::{Op, Position, Transaction, TransactionId, Value};
 use crate::time::Time;
 
@@ -75,7 +75,9 @@ impl Transactions {
             return self.accept(cx, id, request, (at, step));
         }
         let acquired = self.acquire(cx, id, &keys, Purpose::Observe);
-        if acquired.is_ok_and(|changed| changed <= at.index) {
+        if acquired.is_ok_and(|changed| changed <= at.index)
+            && self.try_to_hold_ends(cx, id, (&step.touched.taken_ends, at))
+        {
             return self.accept(cx, id, request, (at, step));
         }
         let is_writer = self.private_mut(id).is_some_and(|private| private.is_writer());
@@ -91,7 +93,7 @@ impl Transactions {
         self.on_claims(cx, id, acquired);
     }
 
-    /// The claims that protect the result of a step: none unless it returns rows.
+    /// The claims that protect the result of a step.
     fn keys_of(
         &self,
         id: TransactionId,
@@ -105,11 +107,16 @@ impl Transactions {
         let observes = results.any(|rows| !rows.columns.is_empty() && rows.description.is_none());
         let may_write = ran.result.changed || private.prediction != Prediction::Reader;
         let may_wait = private.is_concurrent && !private.is_incomplete && !self.holds_lock(id);
-        if !(observes && may_write && may_wait) || self.profiles.waits_in_vain(step) {
+        if !may_wait {
             return Vec::new();
         }
-        let query = (step.is_query() && step.bytes() <= QUERY_BYTES_MAX).then(|| query_key(step));
-        private.rows.iter().chain(&ran.rows).copied().chain(query).collect()
+        let mut keys = [&ran.touched.taken_ends[..], &ran.touched.inserted].concat();
+        if observes && may_write && !self.profiles.waits_in_vain(step) {
+            let is_small_query = step.is_query() && step.bytes() <= QUERY_BYTES_MAX;
+            keys.extend(private.rows.iter().chain(&ran.touched.rows));
+            keys.extend(is_small_query.then(|| query_key(step)));
+        }
+        keys
     }
 
     /// When a request that begins to wait for claims now goes ahead without them.
@@ -126,11 +133,11 @@ impl Transactions {
     /// When the claims of `holder` lapse unless it sends a request. `None` while it runs one.
     pub(super) fn claims_lapse_at(
         &self,
-        cx: &TransactionContext,
+        limits: &ShardLimits,
         holder: TransactionId,
     ) -> Option<Time> {
         let open = self.open.get(&holder).filter(|open| open.is_idle())?;
-        Some(open.idle_since + cx.limits.reader_patience())
+        Some(open.idle_since + limits.reader_patience())
     }
 
     pub(super) fn acquire(
@@ -141,7 +148,8 @@ impl Transactions {
         purpose: Purpose,
     ) -> Result<Index, Blocked> {
         let mut claims = std::mem::take(&mut self.claims);
-        let is_active = |holder| self.claims_lapse_at(cx, holder).is_none_or(|at| cx.now < at);
+        let is_active =
+            |holder| self.claims_lapse_at(cx.limits, holder).is_none_or(|at| cx.now < at);
         let acquired = claims.acquire(id, keys, purpose, is_active);
         self.claims = claims;
         acquired
@@ -164,7 +172,7 @@ impl Transactions {
         };
         let (keys, purpose) = match attempt {
             Some(attempt) => (attempt.keys.clone(), Purpose::Observe),
-            None => (private.rows.clone(), Purpose::Commit),
+            None => (private.written(), Purpose::Commit),
         };
         let acquired = self.acquire(cx, id, &keys, purpose);
         self.on_claims(cx, id, acquired);
@@ -177,7 +185,7 @@ impl Transactions {
         id: TransactionId,
         acquired: Result<Index, Blocked>,
     ) {
-        let Some(open) = self.open.get_mut(&id) else { return };
+        let Some(open) = self.open.get(&id) else { return };
         let Some(Stage::Claiming(until)) = open.stage() else { return };
         match acquired {
             Ok(_) => {}
@@ -190,8 +198,7 @@ impl Transactions {
             Err(Blocked::Waiting) if cx.now >= until => {}
             Err(Blocked::Waiting) => return self.changed.push_back(id),
         }
-        let attempt = open.running.as_mut().and_then(|running| running.attempt.take());
-        let Some(request) = self.take_running(id) else { return };
+        let Some((request, attempt)) = self.take_with_attempt(id) else { return };
         let Some(mut attempt) = attempt else {
             debug_assert!(matches!(request.op, Op::Commit(..)));
             return self.submit_commit(cx, id, request);
@@ -199,6 +206,22 @@ impl Transactions {
         sometimes!(acquired.is_ok(), StepRepeatedUnderClaims);
         attempt.needed = acquired.unwrap_or(Index::ZERO);
         attempt.repetitions_left = if acquired.is_ok() { attempt.repetitions_left - 1 } else { 0 };
+        if acquired.is_err() || self.ends.are_held_by(id, &attempt.step.touched.taken_ends) {
+            return self.repeat_step(cx, id, request, attempt);
+        }
+        sometimes!(StepQueuedForTableEnd);
+        let (stage, attempt) = (Stage::QueuedTentatively(cx.now), Some(attempt));
+        self.queue_for_lock(id, Running { request, stage, attempt });
+    }
+
+    /// Runs a step whose result was withheld again, on a new snapshot.
+    pub(super) fn repeat_step(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        request: ShardRequest,
+        mut attempt: Box<Attempt>,
+    ) {
         attempt.workspace = self.private_mut(id).and_then(|private| private.workspace.take());
         self.run_in_workspace(cx, id, request, Some(attempt));
     }

@@ -18,6 +18,7 @@ use crate::shard::copy::PendingEngineCall;
 use crate::shard::entry;
 use crate::shard::environment::{not_owner, write_quorum_error};
 use crate::shard::session::DedupResult;
+use crate::shard::transactions::EndGate;
 use crate::shard::types::SessionRecords;
 use crate::sql::{Op, Outcome, Position, RequestError, SqlErrorKind};
 
@@ -126,10 +127,9 @@ impl Writer {
 
     /// The rights and limits of a transaction that has the engine's writer to itself.
     pub(super) fn base_sql_limits(&self, cx: &WriterContext) -> SqlLimits {
-        let epoch = cx.transactions.rowid_epoch(cx.raft);
         let measures_footprint = cx.env.disks.needs_footprints();
         let room_bytes = self.room_for_feed(cx.raft, cx.env);
-        let limits = cx.env.limits.sql_limits(&cx.env.policy, epoch);
+        let limits = cx.env.limits.sql_limits(&cx.env.policy, cx.raft.term());
         SqlLimits { measures_footprint, room_bytes, ..limits }
     }
 
@@ -140,7 +140,8 @@ impl Writer {
 
     /// Takes the next batch from the queue. The batch ends before an interactive transaction, and
     /// an indivisible transaction runs alone because it may be slow. Requests that have already run
-    /// are answered from their session. A duplicate within the batch stays queued.
+    /// are answered from their session. A duplicate within the batch stays queued, and so does a
+    /// request that waits for the end of a table.
     fn take_next_writes(&mut self, cx: &mut WriterContext, time: u64) -> Vec<ShardRequest> {
         let (mut picked, mut deferred) = (Vec::new(), VecDeque::new());
         let (mut claimed, mut opens) = (BTreeSet::new(), 0);
@@ -151,11 +152,13 @@ impl Writer {
                 || write.id == UPKEEP_REQUEST
         };
         let batch_max = if self.admission.runs_singly() { 1 } else { cx.env.limits.batch_max };
+        let mut gate = EndGate::default();
         while picked.len() < batch_max
             && !picked.last().is_some_and(alone)
             && let Some(write) = self.queue.pop_front_if(|write| picked.is_empty() || !alone(write))
         {
             match write.op {
+                _ if gate.holds(cx.transactions, cx.env, &write) => deferred.push_back(write),
                 Op::Write => picked.push(write),
                 Op::OpenSession if opens > usize::from(u8::MAX) => deferred.push_back(write),
                 Op::OpenSession => {

@@ -8,7 +8,7 @@ use crate::shard::batch::WriteLock;
 use crate::shard::copy::PendingEngineCall;
 use crate::shard::environment::{not_owner, write_quorum_error};
 use crate::shard::handover::Handover;
-use crate::shard::transactions::Transactions;
+use crate::shard::transactions::{EndGate, Transactions};
 use crate::sql::{
     Failover, Loss, Op, Origin, RequestError, StatementKind, Transaction, TransactionId,
     TransactionKey,
@@ -77,7 +77,7 @@ impl Writer {
         time: u64,
     ) -> Option<ShardRequest> {
         while self.lock(cx.transactions) == WriteLock::Free
-            && let Some(next) = self.queue.iter().position(|it| !is_held_back(cx.handover, it))
+            && let Some(next) = self.next_in_turn(cx)
             && matches!(self.queue[next].op, Op::Begin(..) | Op::Resume(_) | Op::Step(..))
             && let Some(request) = self.queue.remove(next)
         {
@@ -87,6 +87,14 @@ impl Writer {
             }
         }
         None
+    }
+
+    /// The place in the queue of the first request that others may not pass.
+    fn next_in_turn(&self, cx: &WriterContext) -> Option<usize> {
+        let mut gate = EndGate::default();
+        self.queue.iter().position(|request| {
+            !gate.holds(cx.transactions, cx.env, request) && !is_held_back(cx.handover, request)
+        })
     }
 
     /// Begins the locked transaction in the engine.

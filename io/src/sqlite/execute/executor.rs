@@ -14,7 +14,6 @@ use super::watch::StatementWatch;
 use super::workspace::PrivateMode;
 use crate::lock;
 use crate::sqlite::errors::fault;
-use crate::sqlite::ffi::inputs::SharedMarks;
 use crate::sqlite::ffi::preupdate::ObservedConnection;
 use crate::sqlite::files::open::{self, ConnectionRole};
 use crate::sqlite::replicate::capture::{Capture, CaptureMode};
@@ -52,7 +51,6 @@ pub(crate) struct Executor {
     pub(crate) temp: TempSchema,
     /// Whether a statement of the open batch ran with `ignore_check_constraints`.
     pub(crate) ignored_checks: bool,
-    pub(crate) marks: SharedMarks,
     /// Set if this is the connection of a workspace.
     pub(crate) private: Option<PrivateMode>,
 }
@@ -94,7 +92,6 @@ impl Executor {
             vacuum: VacuumState::default(),
             temp: TempSchema::default(),
             ignored_checks: false,
-            marks: SharedMarks::default(),
             private: None,
         };
         executor.set_foreign_keys(foreign_keys).map_err(fault)?;

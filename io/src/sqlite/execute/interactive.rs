@@ -126,10 +126,8 @@ impl Executor {
         earlier: Option<Arc<Inputs>>,
         records: bool,
     ) -> Result<(Outcome, Option<Arc<Inputs>>), Fault> {
-        let source = InputSource::new(earlier, &txn.limits, self.private.is_some());
-        let (marks, epoch) = (Arc::clone(&self.marks), txn.limits.rowid_epoch);
-        let (outcome, source) =
-            inputs::with_inputs((&marks, epoch), Some(source), || self.step_statements(txn, step));
+        let source = InputSource::new(earlier, &txn.limits);
+        let (outcome, source) = inputs::with_inputs(source, || self.step_statements(txn, step));
         Ok((outcome?, source.filter(|_| records).and_then(|source| source.finish(step))))
     }
 

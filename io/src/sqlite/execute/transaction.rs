@@ -18,7 +18,7 @@ use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::feed::SchemaStatement;
-use crate::sqlite::ffi::{has_deferred_violations, inputs, memory};
+use crate::sqlite::ffi::{has_deferred_violations, memory};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
 };
@@ -82,10 +82,8 @@ impl Executor {
         let mut last_error = None;
         // After a full rollback, rerun only the transactions before the one that caused it. That
         // one gets its error, and later transactions are deferred to the next call.
-        let marks = Arc::clone(&self.marks);
         let outcomes = loop {
-            let pass = || self.run_pass(&transactions[..count], limits);
-            match inputs::with_inputs((&marks, limits.rowid_epoch), None, pass).0? {
+            match self.run_pass(&transactions[..count], limits)? {
                 PassResult::Done(mut outcomes) => {
                     if let Some(error) = last_error
                         && outcomes.len() == count

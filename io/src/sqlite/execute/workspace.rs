@@ -24,7 +24,6 @@ use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
-use crate::sqlite::ffi::inputs::SharedMarks;
 use crate::sqlite::files::open::{BEGIN_IMMEDIATE, ConnectionRole, READ_SCHEMA_VERSION, read_meta};
 
 /// A workspace whose steps have taken longer than this is worth keeping.
@@ -86,11 +85,11 @@ pub struct Workspace {
 }
 
 impl Workspace {
-    /// Opens a connection to the copy at `path`, whose engine uses `marks`.
-    pub(crate) fn open(path: &Path, marks: SharedMarks) -> Result<Self, Fault> {
+    /// Opens a connection to the copy at `path`.
+    pub(crate) fn open(path: &Path) -> Result<Self, Fault> {
         let mut executor = Executor::open(path, ConnectionRole::Workspace, true)?;
-        (executor.marks, executor.private) = (marks, Some(PrivateMode::default()));
-        executor.capture().track_changed_rows();
+        executor.private = Some(PrivateMode::default());
+        executor.capture().track_touched();
         Ok(Self { executor, open: None, schema_version: None, has_failed: false })
     }
 
@@ -205,22 +204,14 @@ impl Workspace {
             }
         }
         self.executor.private = Some(PrivateMode { may_write: options.may_write });
-        self.executor.capture().take_changed_rows();
-        let mut result = self.executor.own_step(&mut open.txn, step, options.inputs.clone())?;
-        let (at, rows) = (open.at, self.executor.capture().take_changed_rows());
-        let needs_lock = match (&mut result.outcome.result, step.journal()) {
-            (Err(error), Some(journal)) if error.is_conflict() => {
-                *error = journal.conflict(journal.steps().len(), step);
-                false
-            }
-            (Err(error), _) => {
-                // `WITH` counts as a query, but can start a write.
-                let has_with = step.statements().iter().any(|it| it.kind() == StatementKind::With);
-                let may_write = !step.is_query() || has_with && options.may_write;
-                is_for_writer(error, may_write)
-            }
-            (Ok(_), _) => false,
-        };
+        self.executor.capture().take_touched();
+        let result = self.executor.own_step(&mut open.txn, step, options.inputs.clone())?;
+        let (at, touched) = (open.at, Box::new(self.executor.capture().take_touched()));
+        let needs_lock = result.outcome.error().is_some_and(|error| {
+            // `WITH` counts as a query, but can start a write.
+            let has_with = step.statements().iter().any(|it| it.kind() == StatementKind::With);
+            is_for_writer(error, !step.is_query() || has_with && options.may_write)
+        });
         // The step may also have set a savepoint, and a pragma takes effect when it is compiled.
         if result.lost || needs_lock && (result.changed || !step.is_query()) {
             self.roll_back()?;
@@ -233,7 +224,7 @@ impl Workspace {
             return Ok((at, PrivateResult::NeedsLock));
         }
         let digest = Digest::of_outcome(&result.outcome);
-        Ok((at, PrivateResult::Ran(PrivateStep { result, digest, rows })))
+        Ok((at, PrivateResult::Ran(PrivateStep { result, digest, touched })))
     }
 }
 

@@ -207,8 +207,8 @@ unsafe extern "C" fn file_control(
     argument: *mut c_void,
 ) -> c_int {
     if op == NEW_ROWID {
-        // SAFETY: the patch passes a request with this opcode, and does not use it during the call.
-        return unsafe { inputs::new_rowid(&mut *argument.cast()) };
+        inputs::note_new_rowid();
+        return ffi::SQLITE_OK;
     }
     if op == RANDOM_ROWID {
         // SAFETY: the patch passes an initialized 64-bit integer with this opcode.

@@ -1,4 +1,4 @@
-//! The writer repeats the journal of a workspace with the same time, random bytes and rowids.
+//! The writer repeats the journal of a workspace with the same time and random bytes.
 
 use quorate_core::engine::PrivateResult;
 use quorate_core::sql::ConnectionState;
@@ -40,43 +40,45 @@ fn increments_commute_and_a_changed_result_conflicts_alone() {
 }
 
 #[test]
-fn rows_keep_their_ids_in_any_order_of_commits() {
-    for key in ["k INTEGER PRIMARY KEY", "k INTEGER PRIMARY KEY AUTOINCREMENT", "k"] {
-        let mut copies = Copies::with(&[&format!("CREATE TABLE t({key}, a UNIQUE)")]);
-        let [mut first, mut second] = [(); 2].map(|()| Concurrent::new(&copies));
-        first.run("INSERT INTO t(a) VALUES(1), (2)");
-        second.run("INSERT INTO t(a) VALUES(3)");
-        copies.run(&["INSERT INTO t(a) VALUES(4)"]);
-        first.run("INSERT INTO t(a) SELECT 5");
-        second.commit(&mut copies).unwrap();
-        first.commit(&mut copies).unwrap();
-        let rows = query(&copies.follower, "SELECT count(*) FROM t WHERE rowid = a");
-        assert_eq!(rows, [[int(5)]], "{key}");
-        copies.finish();
+fn id_that_a_client_has_seen_commits_only_if_sqlite_chooses_it_again() {
+    for (key, insert) in [
+        ("k INTEGER PRIMARY KEY", "INSERT INTO t(a) VALUES('mine'), ('mine')"),
+        ("k INTEGER PRIMARY KEY", "REPLACE INTO t VALUES(NULL, 'mine')"),
+        ("k INTEGER PRIMARY KEY AUTOINCREMENT", "INSERT OR IGNORE INTO t(a) VALUES('mine')"),
+        ("k", "INSERT INTO t(a) VALUES('mine')"),
+    ] {
+        // The other row has the same id, or a higher one.
+        for theirs in [1, 5] {
+            let mut copies = Copies::with(&[&format!("CREATE TABLE t({key}, a)")]);
+            let mut txn = Concurrent::new(&copies);
+            txn.run(insert);
+            copies.run(&[&format!("INSERT INTO t(rowid, a) VALUES({theirs}, 'theirs')")]);
+            assert_conflict(txn.commit(&mut copies), insert);
+            let rows = query(&copies.owner, "SELECT rowid, a FROM t");
+            assert_eq!(rows, [[int(theirs), text("theirs")]]);
+            copies.finish();
+        }
     }
 }
 
 #[test]
-fn taken_rowid_is_a_conflict_and_never_overwrites_a_row() {
-    for (key, insert) in [
-        ("k INTEGER PRIMARY KEY", "INSERT INTO t(a) VALUES('mine')"),
-        ("k INTEGER PRIMARY KEY", "REPLACE INTO t VALUES(NULL, 'mine')"),
-        ("k INTEGER PRIMARY KEY AUTOINCREMENT", "INSERT OR IGNORE INTO t(a) VALUES('mine')"),
-        ("k", "INSERT INTO t(a) VALUES('mine')"),
-        ("k", "INSERT INTO v VALUES('mine')"),
-    ] {
-        let mut copies = Copies::with(&[
-            &format!("CREATE TABLE t({key}, a)"),
-            "CREATE VIEW v AS SELECT a FROM t",
-            "CREATE TRIGGER g INSTEAD OF INSERT ON v BEGIN INSERT INTO t(a) VALUES(new.a); END",
-        ]);
-        let mut txn = Concurrent::new(&copies);
-        txn.run(insert);
-        copies.run(&["INSERT INTO t(rowid, a) VALUES(1, 'theirs')"]);
-        assert_conflict(txn.commit(&mut copies), insert);
-        assert_eq!(query(&copies.owner, "SELECT rowid, a FROM t"), [[int(1), text("theirs")]]);
-        copies.finish();
+fn ids_that_no_client_has_seen_follow_the_order_of_commits() {
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(n)",
+        "INSERT INTO t VALUES(0)",
+        "CREATE TABLE h(k INTEGER PRIMARY KEY, n)",
+        "CREATE TRIGGER g AFTER UPDATE ON t BEGIN INSERT INTO h(n) VALUES(new.n); END",
+    ]);
+    let mut txns = [(); 3].map(|()| Concurrent::new(&copies));
+    for (n, txn) in txns.iter_mut().enumerate() {
+        txn.run(&format!("UPDATE t SET n = {n}"));
     }
+    txns[0].run("SELECT k FROM h WHERE n = 0");
+    txns[2].commit(&mut copies).unwrap();
+    txns[1].commit(&mut copies).unwrap();
+    assert_conflict(txns[0].commit(&mut copies), "SELECT k");
+    assert_eq!(query(&copies.follower, "SELECT * FROM h"), [[int(1), int(2)], [int(2), int(1)]]);
+    copies.finish();
 }
 
 #[test]
@@ -99,21 +101,13 @@ fn random_rowids_are_repeated() {
 fn sequence_never_goes_back_and_no_id_is_reused() {
     let mut copies = Copies::with(&["CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT)"]);
     let insert = "INSERT INTO t DEFAULT VALUES RETURNING k";
-    let sequence = |copies: &Copies| query(&copies.follower, "SELECT seq FROM sqlite_sequence");
-    let [mut first, mut second] = [(); 2].map(|()| Concurrent::new(&copies));
-    assert_eq!([first.run(insert), second.run(insert)], [[[int(1)]], [[int(2)]]]);
-    second.commit(&mut copies).unwrap();
-    assert_eq!(sequence(&copies), [[int(2)]]);
+    let mut txn = Concurrent::new(&copies);
+    assert_eq!(txn.run(insert), [[int(1)]]);
+    txn.commit(&mut copies).unwrap();
     copies.run(&["DELETE FROM t"]);
-    first.commit(&mut copies).unwrap();
-    assert_eq!(sequence(&copies), [[int(2)]]);
-
-    // A new owner knows nothing of the reservation, and the row that it gave the id to is gone.
-    assert_eq!(first.run(insert), [[int(3)]]);
-    copies.swap();
-    copies.limits.rowid_epoch.term.0 += 1;
-    assert_eq!(copies.run(&[insert, "DELETE FROM t"])[0].rows, [[int(3)]]);
-    assert_conflict(first.commit(&mut copies), insert);
+    assert_eq!([txn.run(insert), txn.run(insert)], [[[int(2)]], [[int(3)]]]);
+    assert_eq!(copies.run(&[insert, insert, "DELETE FROM t"])[0].rows, [[int(2)]]);
+    assert_conflict(txn.commit(&mut copies), insert);
     assert_eq!(copies.run(&[insert])[0].rows, [[int(4)]]);
     copies.finish();
 }
@@ -170,7 +164,8 @@ fn failed_statements_and_savepoints_repeat() {
     txn.outcome(&["RELEASE b"]).unwrap_err();
     let seen = txn.run(all);
     assert_eq!(Vec::from_iter(seen.iter().map(|row| row[1].clone())), [0, 1, 3, 5].map(int));
-    let others = [100, 101].map(|a| transaction(&[&format!("INSERT INTO t VALUES({a})")]));
+    let others = [100, 101].map(|a| format!("INSERT INTO t(rowid, a) VALUES(-{a}, {a})"));
+    let others = others.map(|sql| transaction(&[&sql]));
     let results = copies.batch(&[others[0].clone(), txn.finish(), others[1].clone()]);
     assert!(results.len() == 3 && results.iter().all(Result::is_ok), "{results:?}");
     assert_eq!(query(&copies.follower, all), seen);
@@ -228,7 +223,7 @@ const INDEXED: [&str; 7] = [
 #[test]
 fn triggers_and_virtual_tables_repeat_after_other_commits() {
     let mut copies = Copies::with(&INDEXED);
-    let mut txns = [(); 3].map(|()| Concurrent::new(&copies));
+    let mut txn = Concurrent::new(&copies);
     let seen_by = |name| {
         format!(
             "SELECT p.k, c.rowid, c.a, ft.rowid, old.rowid, box.k FROM p, c, ft, old, box
@@ -236,22 +231,25 @@ fn triggers_and_virtual_tables_repeat_after_other_commits() {
                AND box.low = p.k ORDER BY p.k"
         )
     };
-    for round in 0..3 {
-        let mut seen = Vec::new();
-        for (number, txn) in txns.iter_mut().enumerate() {
-            // These rows split nodes of the R-tree.
-            let name = format!("r{round}t{number}");
-            txn.run(&format!(
-                "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 60)
-                 INSERT INTO p(name) SELECT '{name} {name}w' || i FROM n"
-            ));
-            let sql = seen_by(name);
-            seen.push((txn.run(&sql), sql));
+    for round in 0..9 {
+        // These rows split nodes of the R-tree.
+        let name = format!("r{round}");
+        txn.run(&format!(
+            "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 60)
+             INSERT INTO p(name) SELECT '{name} {name}w' || i FROM n"
+        ));
+        let sql = seen_by(name);
+        let rows = txn.run(&sql);
+        // This changes the indexes, but not their largest ids.
+        if round > 0 {
+            copies.run(&[
+                &format!("INSERT INTO ft(rowid, name) VALUES(-9 + {round}, 'other')"),
+                &format!("INSERT INTO old(rowid, name) VALUES(-9 + {round}, 'other')"),
+                &format!("INSERT INTO box VALUES(-9 + {round}, -2, -1)"),
+            ]);
         }
-        for (txn, (rows, sql)) in txns.iter_mut().zip(seen).rev() {
-            txn.commit(&mut copies).unwrap();
-            assert_eq!((rows.len(), query(&copies.follower, &sql)), (60, rows));
-        }
+        txn.commit(&mut copies).unwrap();
+        assert_eq!((rows.len(), query(&copies.follower, &sql)), (60, rows));
     }
     copies.finish();
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::engine::{PrivateOptions, PrivateResult, PrivateStep};
+use quorate_core::engine::{Fingerprint, PrivateOptions, PrivateResult, PrivateStep};
 use quorate_core::sql::{ConnectionState, Journal, JournalStep};
 
 use super::*;
@@ -89,7 +89,7 @@ fn workspace_writes_beside_the_writer_and_no_one_sees_it() {
     let [mut first, mut second] = [(); 2].map(|()| Concurrent::new(&copies));
     let uncommitted = copies.execute(&["INSERT INTO t VALUES('writer')"]);
     first.run("INSERT INTO t VALUES('first')");
-    second.run("INSERT INTO t VALUES('second')");
+    second.run("INSERT INTO t(rowid, a) VALUES(9, 'second')");
     copies.replicate(uncommitted.effects);
     assert_eq!(copies.run(&[all, "INSERT INTO t VALUES('x')"])[0].rows, [[text("old,writer")]]);
 
@@ -274,7 +274,7 @@ fn updated_and_deleted_rows_are_reported_by_their_key() {
     ]);
     let mut txn = Concurrent::new(&copies);
     let mut rows = |sql: &str| match txn.try_step(&[sql]) {
-        PrivateResult::Ran(step) => step.rows,
+        PrivateResult::Ran(step) => step.touched.rows,
         other => panic!("{sql}: {other:?}"),
     };
     let [t, w] = ["t", "w"].map(|table| rows(&format!("UPDATE {table} SET a = 1")));
@@ -283,4 +283,41 @@ fn updated_and_deleted_rows_are_reported_by_their_key() {
     assert_eq!(rows("DELETE FROM w WHERE k = 2"), [w[1]]);
     assert_eq!(rows("INSERT INTO t(a) VALUES(1)"), []);
     assert_eq!(rows("INSERT INTO ft VALUES('one')"), []);
+}
+
+#[test]
+fn inserts_are_reported_by_their_key_or_by_the_end_of_their_table() {
+    let copies = Copies::with(&[
+        "CREATE TABLE T(k INTEGER PRIMARY KEY AUTOINCREMENT, a UNIQUE)",
+        "CREATE TABLE w(k PRIMARY KEY, a) WITHOUT ROWID",
+        "CREATE TABLE audit(a)",
+        "CREATE TRIGGER g AFTER DELETE ON w BEGIN INSERT INTO audit VALUES(old.k); END",
+        "CREATE VIRTUAL TABLE ft USING fts5(a)",
+        "CREATE VIRTUAL TABLE old USING fts4(a)",
+        "CREATE VIRTUAL TABLE box USING rtree(k, low, high)",
+    ]);
+    let mut txn = Concurrent::new(&copies);
+    let (mut inserted, mut changed) = (Vec::new(), Vec::new());
+    for (sql, taken, moved) in [
+        ("INSERT INTO t(a) VALUES(1), (2)", Some("t"), Some("t")),
+        ("INSERT INTO t(a) VALUES(1) ON CONFLICT DO NOTHING", None, None),
+        ("INSERT INTO t VALUES(7, 7)", None, Some("t")),
+        ("DELETE FROM t WHERE k = 7", None, Some("t")),
+        ("INSERT INTO w VALUES('key', 0)", None, None),
+        ("DELETE FROM w", None, Some("audit")),
+        ("INSERT INTO ft VALUES('one')", Some("ft"), Some("ft")),
+        ("INSERT INTO ft(rowid, a) VALUES(7, 'one')", None, Some("ft")),
+        ("INSERT INTO old VALUES('one')", Some("old"), Some("old")),
+        ("INSERT INTO old(rowid, a) VALUES(7, 'one')", None, Some("old")),
+        ("INSERT INTO box VALUES(NULL, 1, 2)", Some("box"), Some("box")),
+    ] {
+        let PrivateResult::Ran(PrivateStep { touched, .. }) = txn.try_step(&[sql]) else {
+            panic!()
+        };
+        let ends = [taken, moved].map(|table| Vec::from_iter(table.map(Fingerprint::end_of)));
+        assert_eq!([touched.taken_ends, touched.moved_ends], ends, "{sql}");
+        inserted.extend(touched.inserted);
+        changed.extend(touched.rows);
+    }
+    assert_eq!((inserted.len(), &inserted), (2, &changed));
 }

@@ -27,11 +27,11 @@ fn thousand_idle_transactions_block_no_writer_and_stay_within_memory_and_wal() {
     node.execute("demo", &insert_pages("t (writer, number)", 250)).unwrap();
     let before = peak_mib(node);
     // Together they hold 300 MB of changes.
-    let begin = |_| {
+    let begin = |id| {
         let mut stream = Stream::at(&lab, node, &token);
         stream.run("BEGIN CONCURRENT").unwrap();
-        let id =
-            stream.run("INSERT INTO own VALUES (NULL, zeroblob(300000)) RETURNING id").unwrap();
+        let insert = format!("INSERT INTO own VALUES ({id}, zeroblob(300000)) RETURNING id");
+        let id = stream.run(&insert).unwrap();
         (stream, id)
     };
     let mut open: Vec<_> = (0..1000).map(begin).collect();

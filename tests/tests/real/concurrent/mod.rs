@@ -2,6 +2,7 @@
 //! interleavings that must conflict, and those that must not.
 
 mod bounds;
+mod ids;
 mod serial;
 
 use quorate_tests::{
@@ -43,7 +44,7 @@ fn native_client_commits_overlapping_transactions_and_recognizes_a_conflict() {
         let mut open = Vec::new();
         for writer in 0..3 {
             let mut transaction = client.begin_concurrent().await.unwrap();
-            transaction.execute("INSERT INTO t VALUES (NULL, ?, 0)", (writer,)).await.unwrap();
+            transaction.execute("INSERT INTO t VALUES (?1 + 1, ?1, 0)", (writer,)).await.unwrap();
             open.push(transaction);
         }
         let mut reader = open.remove(0);
@@ -75,7 +76,7 @@ fn shells_run_side_by_side_and_report_a_conflict() {
     let [mut first, mut second] = [1, 2].map(|writer| {
         let mut shell = Piped::start(nodes[0].command(&["shell", "demo"]));
         shell.send("BEGIN CONCURRENT;");
-        shell.send(&format!("INSERT INTO t VALUES (NULL, {writer}, 0);"));
+        shell.send(&format!("INSERT INTO t VALUES ({writer}, {writer}, 0);"));
         shell.send_and_await("SELECT 'rows: ' || count(*) FROM t;", |it| it.contains("rows: 1"));
         shell
     });
@@ -92,17 +93,20 @@ fn proxy_keeps_random_values_times_and_ids_when_the_owner_is_killed() {
     let (mut nodes, token) = with_user(&lab, 3);
     let flags = ["--to", &seed_url(&nodes, ""), "--request-timeout=60"];
     let proxy = Proxy::start(&lab, "proxy", &flags);
-    let insert = "INSERT INTO t VALUES (NULL, random(), datetime('now', 'subsec')) RETURNING *";
-    // The first never commits, so SQLite would give the others different ids.
-    let [_, mut concurrent, mut locked] = ["CONCURRENT", "CONCURRENT", "IMMEDIATE"].map(|mode| {
+    let mut other = Stream::to(&lab, &proxy.address, &token);
+    other.run("CREATE TABLE u (id INTEGER PRIMARY KEY, a, b)").unwrap();
+    let modes = [("CONCURRENT", "t"), ("IMMEDIATE", "u")];
+    let [mut concurrent, mut locked] = modes.map(|(mode, table)| {
+        let values = "NULL, random(), datetime('now', 'subsec')";
+        let insert = format!("INSERT INTO {table} VALUES ({values}) RETURNING *");
         let mut stream = Stream::to(&lab, &proxy.address, &token);
         stream.run(&format!("BEGIN {mode}")).unwrap();
-        let row = stream.run(insert).unwrap();
+        let row = stream.run(&insert).unwrap();
         (stream, row)
     });
     owner(&mut nodes).kill();
     locked.0.run("COMMIT").unwrap();
     concurrent.0.run("COMMIT").unwrap();
-    let stored = concurrent.0.run("SELECT * FROM t").unwrap();
+    let stored = concurrent.0.run("SELECT * FROM t UNION ALL SELECT * FROM u").unwrap();
     assert_eq!(stored, format!("{} {}", concurrent.1, locked.1));
 }

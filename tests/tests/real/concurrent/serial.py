@@ -1,5 +1,6 @@
 """Runs random transactions until standard input closes, then replays the committed ones, one after
-the other, on Python's unmodified SQLite. Every result and the content of every copy must be equal.
+the other, on Python's unmodified SQLite. Every result, every generated id and the content
+of every copy must be equal.
 
 python serial.py TOKEN PROXY NODE...
 """
@@ -16,8 +17,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 TOKEN, PROXY, *NODES = sys.argv[1:]
 SCHEMA = """
-CREATE TABLE clock (now INTEGER);
-INSERT INTO clock VALUES (0);
+CREATE TABLE clock (now INTEGER, name TEXT);
+INSERT INTO clock VALUES (0, NULL);
 CREATE TABLE history (position INTEGER PRIMARY KEY, name TEXT UNIQUE) WITHOUT ROWID;
 CREATE TABLE parent (id INTEGER PRIMARY KEY AUTOINCREMENT, token INTEGER, made TEXT,
     balance INTEGER CHECK (balance >= 0), children INTEGER DEFAULT 0);
@@ -28,6 +29,9 @@ CREATE TABLE total (word TEXT PRIMARY KEY, amount INTEGER) WITHOUT ROWID;
 CREATE TABLE audit (parent INTEGER, old INTEGER, new INTEGER);
 CREATE VIRTUAL TABLE note USING fts5(body);
 CREATE VIRTUAL TABLE search USING fts5(word, content = child, content_rowid = id);
+CREATE TRIGGER stamped AFTER UPDATE ON clock BEGIN
+    INSERT INTO history VALUES (new.now, new.name);
+END;
 CREATE TRIGGER opened AFTER INSERT ON parent BEGIN
     INSERT INTO audit VALUES (new.id, NULL, new.balance);
 END;
@@ -44,15 +48,17 @@ CREATE TRIGGER removed AFTER DELETE ON child BEGIN
     INSERT INTO search (search, rowid, word) VALUES ('delete', old.id, old.word);
 END;
 """
-# The cluster gets NULL for :id, :token and :made. The replay gets the values that the client saw.
-NEW_PARENT = """INSERT INTO parent (id, token, made, balance)
-    VALUES (:id, coalesce(:token, random()), coalesce(:made, strftime('%H:%M:%f')), 5)
+# The cluster gets NULL for :token and :made, and the replay gets the values that the client saw. Both
+# generate their own ids.
+NEW_PARENT = """INSERT INTO parent (token, made, balance)
+    VALUES (coalesce(:token, random()), coalesce(:made, strftime('%H:%M:%f')), 5)
     RETURNING token, made"""
 STATEMENTS = {
     NEW_PARENT: 3,
-    "INSERT INTO child VALUES (:id, :parent, :word)": 6,
-    "INSERT INTO note (rowid, body) VALUES (:id, :word || ' and more')": 2,
-    """INSERT INTO tag VALUES (:id, :word, 1)
+    "INSERT INTO child VALUES (NULL, :parent, :word)": 5,
+    "INSERT INTO child SELECT NULL, max(id), :word FROM parent": 1,
+    "INSERT INTO note (body) VALUES (:word || ' and more'), ('more')": 2,
+    """INSERT INTO tag VALUES (NULL, :word, 1)
         ON CONFLICT (word) DO UPDATE SET uses = uses + 1 RETURNING uses""": 2,
     """INSERT INTO total VALUES (:word, :amount)
         ON CONFLICT DO UPDATE SET amount = amount + excluded.amount""": 2,
@@ -67,13 +73,13 @@ STATEMENTS = {
     "SELECT rowid, body FROM note WHERE note MATCH :word ORDER BY rowid": 1,
     "SAVEPOINT s": 3,
 }
-# These record the order of the commits. Their results do not depend on it, so they never conflict.
-STAMP = ["UPDATE clock SET now = now + 1", "INSERT INTO history SELECT now, :name FROM clock"]
+# This records the order of the commits. Its result does not depend on it, so it never conflicts.
+STAMP = ["UPDATE clock SET now = now + 1, name = :name"]
 CONTENT = [
     *(f"SELECT * FROM {table} ORDER BY 1" for table in "history parent child tag total".split()),
     "SELECT * FROM sqlite_sequence",
-    # No client has seen these rowids.
-    "SELECT * FROM audit ORDER BY 1, 2, 3",
+    # No client has seen these rowids, but they too must be in the order of the commits.
+    "SELECT rowid, * FROM audit ORDER BY 1",
     "SELECT rowid, body FROM note WHERE note MATCH 'more' ORDER BY 1",
     "SELECT rowid, word FROM search WHERE search MATCH 'w*' ORDER BY 1",
 ]
@@ -81,7 +87,7 @@ CONFLICT, LOST, UNKNOWN = "SQLITE_BUSY_SNAPSHOT", "TRANSACTION_LOST", "OUTCOME_U
 UNCERTAIN = {UNKNOWN, "COMMITTED_BELOW_QUORUM"}
 FAULTS = {*UNCERTAIN, LOST, "SQLITE_BUSY", "UNAVAILABLE", "NO_QUORUM", "NO_OWNER", "TIMED_OUT"}
 
-Result = collections.namedtuple("Result", "rows changes error", defaults=([], 0, None))
+Result = collections.namedtuple("Result", "rows changes error rowid", defaults=([], 0, None, None))
 stopped = threading.Event()
 # The latest ids of parents, whether or not they were committed.
 parents = collections.deque([0], maxlen=24)
@@ -93,7 +99,7 @@ class Ended(Exception):
 
 class Stream:
     def __init__(self, address):
-        self.http, self.baton, self.rowid = http.client.HTTPConnection(address, timeout=90), None, None
+        self.http, self.baton = http.client.HTTPConnection(address, timeout=90), None
 
     def send(self, request):
         body = json.dumps({"baton": self.baton, "requests": [request]})
@@ -123,9 +129,15 @@ class Stream:
         if "error" in result:
             return Result(error=result["error"]["message"].removeprefix("SQLite error: "))
         result = result["response"]["result"]
-        self.rowid = int(result["last_insert_rowid"] or 0)
         decode = lambda it: int(it["value"]) if it["type"] == "integer" else it.get("value")
-        return Result([tuple(map(decode, row)) for row in result["rows"]], result["affected_row_count"])
+        rows = [tuple(map(decode, row)) for row in result["rows"]]
+        rowid = int(result["last_insert_rowid"]) if generates_id(sql, rows) else None
+        return Result(rows, result["affected_row_count"], rowid=rowid)
+
+
+def generates_id(sql, rows):
+    is_update = "INTO tag" in sql and rows != [(1,)]
+    return sql.startswith("INSERT") and "INTO total" not in sql and not is_update
 
 
 def transact(stream, name, steps):
@@ -134,16 +146,13 @@ def transact(stream, name, steps):
     for sql in random.choices(list(STATEMENTS), STATEMENTS.values(), k=random.randint(1, 6)) + STAMP:
         if depth and sql not in STAMP and random.random() < 0.4:
             sql = random.choice(["ROLLBACK TO s", "RELEASE s"])
-        args = {"id": None, "token": None, "made": None, "name": name, "parent": random.choice(parents)}
+        args = {"token": None, "made": None, "name": name, "parent": random.choice(parents)}
         args |= {"word": f"w{random.randrange(60)}", "amount": random.randint(-6, 4)}
         result = stream.run(sql, args)
         depth += (sql == "SAVEPOINT s") - (sql == "RELEASE s")
-        is_update = "INTO tag" in sql and result.rows != [(1,)]
-        if not result.error and not is_update:
-            args["id"] = stream.rowid
         if sql == NEW_PARENT:
             ((args["token"], args["made"]),) = result.rows
-            parents.append(stream.rowid)
+            parents.append(result.rowid)
         steps.append((sql, args, result))
 
 
@@ -172,7 +181,9 @@ def work(number, address):
 def replay(sqlite, sql, args):
     try:
         cursor = sqlite.execute(sql, args)
-        return Result(cursor.fetchall(), max(cursor.rowcount, 0))
+        rows = cursor.fetchall()
+        [(rowid,)] = sqlite.execute("SELECT last_insert_rowid()") if generates_id(sql, rows) else [(None,)]
+        return Result(rows, max(cursor.rowcount, 0), rowid=rowid)
     except sqlite3.IntegrityError as error:
         return Result(error=str(error))
 

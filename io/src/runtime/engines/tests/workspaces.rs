@@ -56,7 +56,7 @@ fn overlapping_workspaces_do_not_keep_the_wal_from_restarting() {
     let mut fixture = Fixture::new();
     fixture.run(&["CREATE TABLE t(a)"]);
     let wal = fixture.path().with_file_name("copy.sqlite-wal");
-    let insert = "INSERT INTO t VALUES(zeroblob(200000))";
+    let insert = "INSERT INTO t(rowid, a) VALUES(random(), zeroblob(200000))";
     let mut open = std::collections::VecDeque::new();
     for key in 0..200 {
         let mut txn = Concurrent::new(key, true);
@@ -64,7 +64,7 @@ fn overlapping_workspaces_do_not_keep_the_wal_from_restarting() {
         open.push_back(txn);
         if open.len() > 3 {
             let mut oldest = open.pop_front().unwrap();
-            oldest.run(&mut fixture, "INSERT INTO t VALUES(1)");
+            oldest.run(&mut fixture, "INSERT INTO t(rowid) VALUES(random())");
             oldest.commit(&mut fixture);
             let synced = fixture.call(EngineCallKind::Sync);
             assert!(matches!(synced, EngineResponse::Synced(_)), "{synced:?}");

@@ -11,12 +11,13 @@
 
 mod feed;
 mod row;
+mod touched;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_core::engine::{Fingerprint, SqlLimits};
+use quorate_core::engine::{SqlLimits, Touched};
 use quorate_core::feed::{Definition, Recorder, RecorderMark};
 use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::types::ValueRef;
@@ -30,8 +31,7 @@ use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
 use crate::sqlite::files::temp::data_space_shortage;
 use feed::FeedCapture;
 use row::{
-    encoded, fingerprint, old_value, put_delete, put_insert, put_update, replaces_stale_value,
-    stored_checksum,
+    encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value, stored_checksum,
 };
 
 /// Once effects are being spooled, they are written in blocks of this size.
@@ -109,10 +109,9 @@ pub(crate) struct Capture {
     /// The tables whose `…_data` or `…_segments` table the current transaction wrote. FTS5 and FTS4
     /// store their segments there.
     fts_tables: Vec<String>,
-    /// In a workspace: the rows that the current step has updated or deleted.
-    changed_rows: Option<Vec<Fingerprint>>,
-    /// The names of the virtual tables. All writers change the same rows of their shadow tables,
-    /// and no client sees those.
+    /// In a workspace: what the current step has written.
+    touched: Option<Touched>,
+    /// The names of the virtual tables.
     pub(crate) virtual_tables: Vec<String>,
     pub(crate) feed: FeedCapture,
     scratch: Vec<u8>,
@@ -294,30 +293,6 @@ impl Capture {
         std::mem::take(&mut self.inserted)
     }
 
-    /// Starts to note the rows that are updated or deleted.
-    pub(crate) fn track_changed_rows(&mut self) {
-        self.changed_rows = Some(Vec::new());
-    }
-
-    /// The rows that have been noted since the last call.
-    pub(crate) fn take_changed_rows(&mut self) -> Vec<Fingerprint> {
-        self.changed_rows.as_mut().map(std::mem::take).unwrap_or_default()
-    }
-
-    fn note_changed_row(&mut self, row: &RowChange<'_>, table: &TableInfo) {
-        let is_shadow = || {
-            let owner = row.table.rsplit_once('_').map(|(owner, _)| owner);
-            self.virtual_tables.iter().any(|name| Some(name.as_str()) == owner)
-        };
-        if let Some(rows) = &mut self.changed_rows
-            && row.change != ChangeKind::Insert
-            && rows.len() < Fingerprint::ROWS_MAX
-            && !is_shadow()
-        {
-            rows.extend(fingerprint(row, table).ok());
-        }
-    }
-
     /// Drops cached table information because the schema may have changed.
     pub(crate) fn forget_tables(&mut self) {
         self.tables.clear();
@@ -389,7 +364,7 @@ impl Capture {
             self.record_blob_write(&conn)?;
         }
         let table = self.table(row)?;
-        self.note_changed_row(row, &table);
+        self.note_touched(row, &table);
         if let Some(index) = row.table.strip_suffix("_data").or(row.table.strip_suffix("_segments"))
             && !self.fts_tables.iter().any(|known| known == index)
         {

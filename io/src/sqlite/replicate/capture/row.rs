@@ -1,6 +1,5 @@
 //! Encodes a single row change as an effects segment.
 
-use quorate_core::engine::Fingerprint;
 use rusqlite::types::ValueRef;
 
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
@@ -136,19 +135,6 @@ fn key<'a>(row: &RowChange<'a>, table: &TableInfo) -> Result<RowKey<'a>, ValueUn
     }
     let values = table.key.iter().map(|key| row.old_value(table.columns[key.index].number));
     Ok(RowKey::Columns(values.collect::<Result<_, _>>()?))
-}
-
-/// Identifies the row that is being updated or deleted.
-pub(super) fn fingerprint(
-    row: &RowChange<'_>,
-    table: &TableInfo,
-) -> Result<Fingerprint, ValueUnavailable> {
-    Ok(match key(row, table)? {
-        RowKey::Rowid(rowid) => Fingerprint::of((row.table, rowid)),
-        RowKey::Columns(values) => {
-            Fingerprint::of((row.table, Vec::from_iter(values.into_iter().map(encoded))))
-        }
-    })
 }
 
 pub(super) fn encoded(value: ValueRef<'_>) -> Vec<u8> {

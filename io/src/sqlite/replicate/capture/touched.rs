@@ -1,0 +1,63 @@
+//! Notes what a step in a workspace writes, so that other transactions can wait for it.
+
+use quorate_core::engine::{Fingerprint, Touched};
+
+use super::Capture;
+use super::row::encoded;
+use crate::sqlite::ffi::inputs::take_new_rowid;
+use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange};
+use crate::sqlite::replicate::tables::TableInfo;
+
+/// The suffixes of the shadow tables in which full-text indexes and R-trees generate their rowids.
+const ROWID_SHADOWS: [&str; 3] = ["content", "docsize", "rowid"];
+
+impl Capture {
+    /// Starts to note what is written.
+    pub(crate) fn track_touched(&mut self) {
+        self.touched = Some(Touched::default());
+    }
+
+    /// What has been noted since the last call.
+    pub(crate) fn take_touched(&mut self) -> Touched {
+        self.touched.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    pub(super) fn note_touched(&mut self, row: &RowChange<'_>, table: &TableInfo) {
+        let Some(touched) = &mut self.touched else { return };
+        let is_generated = row.change == ChangeKind::Insert && take_new_rowid();
+        let is_virtual = |name: &str| self.virtual_tables.iter().any(|it| it == name);
+        let shadow = row.table.rsplit_once('_').filter(|(owner, _)| is_virtual(owner));
+        // All writers change the same rows of the other shadow tables, and no client sees those.
+        if shadow.is_some_and(|(_, suffix)| !ROWID_SHADOWS.contains(&suffix)) {
+            return;
+        }
+        let name = shadow.map_or(row.table, |(owner, _)| owner);
+        if row.change != ChangeKind::Update && table.rowid.is_some() {
+            touched.move_end(name);
+        }
+        let key = || fingerprint(row, table).into_iter();
+        match row.change {
+            ChangeKind::Insert if !row.is_direct() => {}
+            ChangeKind::Insert if is_generated => touched.take_end(name),
+            _ if shadow.is_some() => {}
+            ChangeKind::Insert => key().for_each(|key| touched.insert_row(key)),
+            ChangeKind::Update | ChangeKind::Delete => {
+                key().for_each(|key| touched.change_row(key))
+            }
+        }
+    }
+}
+
+/// Identifies the row that is being changed. `None` if memory has run out.
+fn fingerprint(row: &RowChange<'_>, table: &TableInfo) -> Option<Fingerprint> {
+    let is_new = row.change == ChangeKind::Insert;
+    if table.rowid.is_some() {
+        let rowid = if is_new { row.new_rowid } else { row.old_rowid };
+        return Some(Fingerprint::of((row.table, rowid)));
+    }
+    let values = table.key.iter().map(|key| {
+        let column = table.columns[key.index].number;
+        if is_new { row.new_value(column) } else { row.old_value(column) }.ok().map(encoded)
+    });
+    Some(Fingerprint::of((row.table, values.collect::<Option<Vec<_>>>()?)))
+}

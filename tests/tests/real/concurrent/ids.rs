@@ -1,0 +1,109 @@
+//! Generated ids are those of a serial execution.
+
+use std::thread;
+
+use quorate_tests::{Lab, with_database, with_database_on};
+
+use crate::streams::Stream;
+
+#[test]
+fn transactions_that_commit_in_the_opposite_order_equal_a_serial_execution() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let token = nodes[0].admin_token();
+    let stream = || Stream::at(&lab, &nodes[0], &token);
+    let run = |sql: &str| stream().run(sql).unwrap();
+    for sql in [
+        "CREATE TABLE ledger (id INTEGER PRIMARY KEY, amount, balance)",
+        "INSERT INTO ledger VALUES (1, 100, 100)",
+        "CREATE TABLE parent (id INTEGER PRIMARY KEY AUTOINCREMENT, who)",
+        "CREATE TABLE child (parent REFERENCES parent, who)",
+        "CREATE TABLE history (id INTEGER PRIMARY KEY, n)",
+        "CREATE TABLE state AS SELECT 0 AS n, 0 AS audited",
+        "CREATE TRIGGER audit AFTER UPDATE OF audited ON state BEGIN
+           INSERT INTO history (n) VALUES (new.audited);
+         END",
+    ] {
+        run(sql);
+    }
+    let latest = |column| format!("SELECT n = (SELECT {column} FROM state) FROM history");
+    let cases: [(&[&str], String, usize); 4] = [
+        (
+            &[
+                "INSERT INTO ledger SELECT NULL, ?, balance + ? FROM ledger ORDER BY id DESC LIMIT 1",
+            ],
+            "SELECT balance = (SELECT sum(amount) FROM ledger) FROM ledger".to_owned(),
+            1,
+        ),
+        (
+            &[
+                "INSERT INTO parent (who) VALUES (?)",
+                "INSERT INTO child SELECT max(id), ? FROM parent",
+            ],
+            "SELECT min(parent.who = child.who) FROM child JOIN parent ON id = parent".to_owned(),
+            1,
+        ),
+        (&["UPDATE state SET n = ?", "INSERT INTO history (n) VALUES (?)"], latest("n"), 1),
+        // No client sees the ids of a trigger, so they cause no conflict.
+        (&["UPDATE state SET audited = ?"], latest("audited"), 2),
+    ];
+    for (statements, invariant, commits) in cases {
+        let open = ["1", "2"].map(|argument| {
+            let mut stream = stream();
+            stream.run("BEGIN CONCURRENT").unwrap();
+            for sql in statements {
+                stream.run(&sql.replace('?', argument)).unwrap();
+            }
+            stream
+        });
+        let results = Vec::from_iter(open.into_iter().rev().map(|mut it| it.run("COMMIT")));
+        assert_eq!(run(&format!("{invariant} ORDER BY id DESC LIMIT 1")), "1", "{statements:?}");
+        assert_eq!(results.iter().flatten().count(), commits, "{statements:?}: {results:?}");
+    }
+}
+
+#[test]
+fn id_that_was_rolled_back_does_not_move_later_ones() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let token = nodes[0].admin_token();
+    let [mut open, mut other] = [(); 2].map(|()| Stream::at(&lab, &nodes[0], &token));
+    let insert = "INSERT INTO t VALUES (NULL, 0, 0) RETURNING id";
+    for sql in ["BEGIN CONCURRENT", insert] {
+        open.run(sql).unwrap();
+    }
+    for sql in ["BEGIN CONCURRENT", "INSERT INTO t VALUES (1 << 60, 0, 0)", insert, "ROLLBACK"] {
+        other.run(sql).unwrap();
+    }
+    assert_eq!(other.run(insert).as_deref(), Ok("1"));
+}
+
+#[test]
+fn inserts_of_all_kinds_take_turns_and_each_statement_gets_consecutive_ids() {
+    let lab = Lab::loopback();
+    // No claim lapses, however busy the machine is.
+    let nodes = with_database_on(&lab, lab.nodes_with(1, ["--idle-lock-timeout=100"]));
+    let token = nodes[0].admin_token();
+    let stream = || Stream::at(&lab, &nodes[0], &token);
+    let begins = ["CONCURRENT", "CONCURRENT", "CONCURRENT", "CONCURRENT", "IMMEDIATE", ""];
+    thread::scope(|scope| {
+        for (writer, mode) in begins.into_iter().enumerate() {
+            let mut stream = stream();
+            scope.spawn(move || {
+                for number in 0..10 {
+                    let insert = format!(
+                        "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 1500)
+                         INSERT INTO t SELECT NULL, {writer}, {number} FROM n"
+                    );
+                    let all = [&format!("BEGIN {mode}"), &insert, "COMMIT"];
+                    for sql in if mode.is_empty() { &all[1..2] } else { &all } {
+                        stream.run(sql).unwrap();
+                    }
+                }
+            });
+        }
+    });
+    let spans = "SELECT max(id) - min(id) + 1 AS span FROM t GROUP BY writer, number";
+    let consecutive = stream().run(&format!("SELECT count(*) FROM ({spans}) WHERE span = 1500"));
+    assert_eq!(consecutive.as_deref(), Ok("60"));
+}
