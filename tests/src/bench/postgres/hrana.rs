@@ -93,7 +93,11 @@ fn templates(workload: Workload, begin: &str) -> Vec<Template> {
             steps.push(json!({ "condition": not_committed, "stmt": control("ROLLBACK") }));
             vec![ids.map(store).chain([batch(steps), close]).collect()]
         }
-        Workload::Interactive | Workload::Distant | Workload::Returning | Workload::Counter => {
+        Workload::Interactive
+        | Workload::Distant
+        | Workload::Returning
+        | Workload::Children
+        | Workload::Counter => {
             let step = |id| vec![store(id), batch(vec![json!({ "stmt": stored(id) })])];
             let mut pipelines = vec![vec![store(0), batch(vec![begin, after(0, stored(0))])]];
             pipelines.extend(ids.skip(1).map(step));
@@ -155,8 +159,8 @@ impl Template {
         Self { parts: body.to_string().split(MARK).enumerate().map(part).collect(), expected_rows }
     }
 
-    /// Checks that every statement succeeded, and returns the next baton. Keeps the value of the
-    /// counter in `arguments`.
+    /// Checks that every statement succeeded, and returns the next baton. Keeps a single
+    /// returned value in `arguments`.
     fn check(&self, body: &[u8], arguments: &mut Arguments) -> Result<Option<String>, Error> {
         let PipelineResponse { baton, results } = serde_json::from_slice(body)?;
         let mut expected_rows = self.expected_rows.iter();

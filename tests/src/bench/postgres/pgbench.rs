@@ -98,6 +98,11 @@ fn latencies_ms(log: &str, since: SystemTime) -> Samples {
 fn script(workload: Workload, load: Load) -> String {
     let statements = Vec::from_iter(workload.statements().iter().map(with_variables));
     let (first, rest) = (&statements[0], statements[1..].concat());
+    let delay = load.delay_of(workload).map(|it| format!("\\sleep {} us\n", it.as_micros()));
+    let one_by_one = |begin: String| {
+        let trips = [&[begin], &statements[1..], &["COMMIT;\n".to_owned()]].concat();
+        trips.iter().map(|trip| delay.clone().unwrap_or_default() + trip).collect()
+    };
     let body = match workload {
         Workload::Read | Workload::Insert => first.clone(),
         Workload::Batch => {
@@ -105,13 +110,10 @@ fn script(workload: Workload, load: Load) -> String {
         }
         // The libSQL driver also sends `BEGIN` together with the first statement.
         Workload::Interactive | Workload::Distant | Workload::Returning => {
-            let begin = format!("\\startpipeline\nBEGIN;\n{first}\\endpipeline\n");
-            let trips = [&[begin], &statements[1..], &["COMMIT;\n".to_owned()]].concat();
-            let delay =
-                load.delay_of(workload).map(|it| format!("\\sleep {} us\n", it.as_micros()));
-            trips.iter().map(|trip| delay.clone().unwrap_or_default() + trip).collect()
+            one_by_one(format!("\\startpipeline\nBEGIN;\n{first}\\endpipeline\n"))
         }
-        // A pipeline cannot store a result, so `BEGIN` takes a round trip of its own.
+        // A pipeline cannot store a result, so `BEGIN` takes a round trip of its own, without delay.
+        Workload::Children => one_by_one(format!("BEGIN;\n{}", first.replace(';', " \\gset"))),
         Workload::Counter => {
             format!("BEGIN;\n{}{rest}COMMIT;\n", first.replace(';', " FOR UPDATE \\gset"))
         }

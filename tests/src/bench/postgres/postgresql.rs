@@ -100,7 +100,7 @@ impl<'a> Cluster<'a> {
         // Free space in each page allows heap-only updates from the start, as in a long run.
         run("pgbench", primary, &format!("--initialize --fillfactor=95 -s {}", workload::SCALE));
         for sql in [
-            workload::POSTGRES_EVENTS,
+            workload::POSTGRES_TABLES,
             workload::COUNTER_SETUP[0],
             workload::COUNTER_SETUP[1],
             "CREATE EXTENSION pg_prewarm",
@@ -108,7 +108,7 @@ impl<'a> Cluster<'a> {
         ] {
             cluster.psql(primary, sql).expect("prepare the tables");
         }
-        cluster.await_row(workload::COUNT_ROWS, &[0; 3]);
+        cluster.await_row(workload::COUNT_ROWS, &[0; 4]);
         cluster
     }
 

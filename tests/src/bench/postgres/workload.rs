@@ -23,7 +23,7 @@ pub(super) enum Parameter {
     Teller,
     Branch,
     Delta,
-    /// Not random: the value that the operation has read from the counter.
+    /// Not random: the value that the operation has read, the counter or a new id.
     Count,
 }
 
@@ -122,6 +122,21 @@ const COUNTER: [Statement; 2] = [
     Statement { sql: "UPDATE counter SET n = ? + 1 WHERE id = 1", parameters: &[Parameter::Count] },
 ];
 
+const CHILD: Statement = Statement {
+    sql: "INSERT INTO children (parent, delta) VALUES (?, ?)",
+    parameters: &[Parameter::Count, Parameter::Delta],
+};
+
+const FAMILY: [Statement; 4] = [
+    Statement {
+        sql: "INSERT INTO parents (aid) VALUES (?) RETURNING n",
+        parameters: &[Parameter::Account],
+    },
+    CHILD,
+    CHILD,
+    CHILD,
+];
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(super) enum Workload {
     /// Read one account by its primary key
@@ -136,6 +151,8 @@ pub(super) enum Workload {
     Distant,
     /// The same with `RETURNING *` in each update
     Returning,
+    /// Insert a parent and three children with generated ids, with the client delay
+    Children,
     /// Read one counter, and write it back incremented
     Counter,
 }
@@ -149,6 +166,7 @@ impl Workload {
             Self::Interactive => "TPC-B, statement by statement",
             Self::Distant => "The same, distant client",
             Self::Returning => "Distant client, RETURNING *",
+            Self::Children => "Distant, parent and 3 children",
             Self::Counter => "Read and write one counter",
         }
     }
@@ -160,7 +178,7 @@ impl Workload {
 
     /// Whether the client waits before each round trip.
     pub(super) fn is_distant(self) -> bool {
-        matches!(self, Self::Distant | Self::Returning)
+        matches!(self, Self::Distant | Self::Returning | Self::Children)
     }
 
     /// The statements of one operation, without `BEGIN` and `COMMIT`. Each returns or changes
@@ -171,6 +189,7 @@ impl Workload {
             Self::Insert => &[INSERT],
             Self::Batch | Self::Interactive | Self::Distant => &TPCB,
             Self::Returning => &TPCB_RETURNING,
+            Self::Children => &FAMILY,
             Self::Counter => &COUNTER,
         }
     }
@@ -180,9 +199,11 @@ impl Workload {
 pub(super) const COUNTER_SETUP: [&str; 2] =
     ["CREATE TABLE counter (id INTEGER PRIMARY KEY, n INT)", "INSERT INTO counter VALUES (1, 0)"];
 
-/// The other table that PostgreSQL needs in addition to those of `pgbench --initialize`.
-pub(super) const POSTGRES_EVENTS: &str =
-    "CREATE TABLE events (id bigserial PRIMARY KEY, aid int, delta int, mtime timestamp)";
+/// The other tables that PostgreSQL needs in addition to those of `pgbench --initialize`.
+pub(super) const POSTGRES_TABLES: &str = "\
+    CREATE TABLE events (id bigserial PRIMARY KEY, aid int, delta int, mtime timestamp); \
+    CREATE TABLE parents (n bigserial PRIMARY KEY, aid int); \
+    CREATE TABLE children (id bigserial PRIMARY KEY, parent bigint REFERENCES parents, delta int)";
 
 /// Statements that create and fill the same tables in SQLite.
 pub(super) fn sqlite_setup() -> Vec<String> {
@@ -193,6 +214,8 @@ pub(super) fn sqlite_setup() -> Vec<String> {
         "pgbench_accounts (aid INTEGER PRIMARY KEY, bid INT, abalance INT, filler CHAR(84))",
         "pgbench_history (tid INT, bid INT, aid INT, delta INT, mtime TIMESTAMP, filler CHAR(22))",
         "events (id INTEGER PRIMARY KEY, aid INT, delta INT, mtime TIMESTAMP)",
+        "parents (n INTEGER PRIMARY KEY, aid INT)",
+        "children (id INTEGER PRIMARY KEY, parent INT REFERENCES parents, delta INT)",
     ];
     let fill = |table: &str, first: i64, last: i64, columns: &str| {
         format!(
@@ -214,8 +237,10 @@ pub(super) fn sqlite_setup() -> Vec<String> {
 }
 
 /// Returns [`Acknowledged::row_counts`].
-pub(super) const COUNT_ROWS: &str = "SELECT (SELECT count(*) FROM events), (SELECT count(*) FROM pgbench_history), n \
-     FROM counter";
+pub(super) const COUNT_ROWS: &str = "\
+    SELECT (SELECT count(*) FROM events), (SELECT count(*) FROM pgbench_history), n, \
+    (SELECT count(*) FROM (SELECT 1 FROM children GROUP BY parent HAVING count(*) = 3) AS f) \
+    FROM counter";
 
 /// Returns [`BALANCED`] if no account is missing, and the balances of the accounts, the tellers and
 /// the branches each add up to the sum of the history.
@@ -233,6 +258,7 @@ pub(super) struct Acknowledged {
     inserts: u64,
     transactions: u64,
     increments: u64,
+    families: u64,
 }
 
 impl Acknowledged {
@@ -241,11 +267,12 @@ impl Acknowledged {
             Workload::Read => {}
             Workload::Insert => self.inserts += operations,
             Workload::Counter => self.increments += operations,
+            Workload::Children => self.families += operations,
             _ => self.transactions += operations,
         }
     }
 
-    pub(super) fn row_counts(&self) -> [i64; 3] {
-        [self.inserts, self.transactions, self.increments].map(u64::cast_signed)
+    pub(super) fn row_counts(&self) -> [i64; 4] {
+        [self.inserts, self.transactions, self.increments, self.families].map(u64::cast_signed)
     }
 }
