@@ -130,6 +130,8 @@ marks! {
     TentativeWaitEnded = "tentative-wait-ended",
     /// A transaction takes the lock after other writes, and its journal is repeated.
     JournalRepeatedUnderLock = "journal-repeated-under-the-lock",
+    /// The result of a transaction's first read predicts a write, so it takes the lock after all.
+    FirstReadRepeatedUnderLock = "first-read-repeated-under-the-lock",
     /// A deferred transaction cannot write, because data that it has read has changed.
     DeferredWriteConflicted = "deferred-write-conflicted",
     /// A transaction continues on a newer snapshot, on which its journal has the same results.

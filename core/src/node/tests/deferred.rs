@@ -3,7 +3,7 @@
 use super::clients::*;
 use super::*;
 use crate::sql::Reply;
-use crate::sql::TransactionMode::{Deferred, Immediate};
+use crate::sql::TransactionMode::{Concurrent, Deferred, Immediate};
 
 /// Teaches the owner what transactions do that begin with [`select`].
 fn with_history(steps: &[Transaction]) -> Clients {
@@ -168,6 +168,31 @@ fn wrong_prediction_conflicts_once_and_the_retry_takes_the_lock() {
     db.roll_back(txn);
     let retry = db.begin_with(Deferred, &[select(1)]);
     assert_eq!(db.lock_holder(), Some(retry));
+}
+
+#[test]
+fn workers_that_mostly_find_nothing_take_turns_when_they_find_a_job() {
+    reaches!(FirstReadRepeatedUnderLock);
+    for mode in [Deferred, Concurrent] {
+        let mut db = Clients::new();
+        for _ in 0..3 {
+            for _ in 0..8 {
+                let poll = db.begin_with(mode, &[select(9)]);
+                db.commit(poll);
+            }
+            let idle = db.begin_with(mode, &[select(9)]);
+            db.write(insert(9));
+            db.commit(idle);
+            let (first, second) = (db.begin_with(mode, &[select(9)]), db.begin(mode));
+            let poll = db.send_step(second, select(9));
+            assert!(db.waits(poll, MOMENT));
+            assert_eq!(db.step(first, sql("DELETE FROM t WHERE k = ?", &[9])), Ok(None));
+            db.commit(first);
+            assert_eq!(db.answer(poll), Ok(None));
+            db.commit(second);
+        }
+        assert_eq!((db.counters().conflicts, db.workspaces()), (0, 0));
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::history::End;
+use super::private::Private;
 use super::profiles::Prediction;
 use super::snapshots::snapshot_expired;
 use super::table::{Action, Open, Stage, State, TransactionContext, Transactions};
@@ -115,7 +116,7 @@ impl Transactions {
     ) -> Option<Time> {
         let has_waiters = cx.queued > 0 || cx.has_other_waiters;
         let held_since = self.lock.filter(|lock| lock.id == id && has_waiters);
-        let first = open.private()?.first;
+        let &Private { first, has_rows, .. } = open.private()?;
         let since = match open.stage() {
             Some(Stage::QueuedTentatively(since)) => {
                 first.and_then(|first| self.profiles.last_write(first)).unwrap_or(since).max(since)
@@ -124,7 +125,7 @@ impl Transactions {
         };
         Some(
             since
-                + match first.map(|first| self.profiles.predict(first)) {
+                + match first.map(|first| self.profiles.predict(first, has_rows)) {
                     Some(Prediction::Writer) => cx.limits.writer_patience(),
                     _ => cx.limits.reader_patience(),
                 },

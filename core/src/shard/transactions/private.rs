@@ -37,6 +37,10 @@ pub(super) struct Private {
     pub has_written: bool,
     /// The shape of the first step that used data.
     pub first: Option<Fingerprint>,
+    /// Whether that step has returned rows, once it has run.
+    pub has_rows: Option<bool>,
+    /// Whether its result has yet to be accepted.
+    pub is_at_first: bool,
     pub prediction: Prediction,
     /// Whether the profile of `first` has been told if the transaction writes.
     pub is_profiled: bool,
@@ -57,6 +61,8 @@ impl Private {
             at: None,
             workspace: None,
             has_written: false,
+            has_rows: None,
+            is_at_first: false,
             prediction: Prediction::Unknown,
             is_profiled: false,
             rows: Vec::new(),
@@ -126,7 +132,7 @@ impl Transactions {
             return false;
         }
         let shape = *private.first.insert(shape_of(step));
-        private.prediction = self.profiles.predict(shape);
+        (private.prediction, private.is_at_first) = (self.profiles.predict(shape, None), true);
         if private.is_concurrent && self.profiles.keeps_conflicting(shape, cx.now) {
             sometimes!(ConflictingTransactionLocked);
             private.is_concurrent = false;
@@ -136,6 +142,20 @@ impl Transactions {
         let earlier = private.workspace.take();
         self.close_snapshot(earlier);
         true
+    }
+
+    /// Consults the profile again if `step` is the transaction's first, now that it has run. Returns
+    /// whether the transaction should have taken the tentative lock for it.
+    fn revise_prediction(&mut self, id: TransactionId, step: &PrivateStep) -> bool {
+        let Some(private) = self.open.get_mut(&id).and_then(|open| open.private_mut()) else {
+            return false;
+        };
+        let Some(first) = private.first.filter(|_| private.is_at_first) else { return false };
+        let mut results = step.result.outcome.result.iter().flatten();
+        private.has_rows = Some(results.any(|result| !result.rows.is_empty()));
+        let revised = self.profiles.predict(first, private.has_rows);
+        let earlier = std::mem::replace(&mut private.prediction, revised);
+        earlier == Prediction::Reader && revised != Prediction::Reader && !private.is_concurrent
     }
 
     /// Tells the profile of the transaction's first statement whether it writes, once.
@@ -149,6 +169,7 @@ impl Transactions {
             && let Some(first) = private.first
             && !std::mem::replace(&mut private.is_profiled, true)
         {
+            let first = (first, private.has_rows);
             self.profiles.record_outcome(first, writes.then_some(cx.now), cx.limits.profiles_max);
         }
     }
@@ -231,6 +252,12 @@ impl Transactions {
             PrivateResult::Ran(step) => {
                 sometimes!(private.at.is_some_and(|before| before != at), JournalRebased);
                 self.close_snapshot(attempt.as_mut().and_then(|it| it.workspace.take()));
+                if self.revise_prediction(id, &step) && !self.holds_lock(id) {
+                    sometimes!(FirstReadRepeatedUnderLock);
+                    self.close_workspace(id);
+                    let stage = Stage::QueuedTentatively(cx.now);
+                    return self.queue_for_lock(id, Running::new(request, stage));
+                }
                 return self.accept_or_wait(cx, id, (request, attempt), (at, step));
             }
             PrivateResult::NeedsLock => {
@@ -306,6 +333,7 @@ impl Transactions {
             return;
         };
         (private.at, private.has_written) = (Some(at), private.has_written || result.changed);
+        private.is_at_first = false;
         let room = Fingerprint::ROWS_MAX - private.rows.len();
         private.rows.extend(touched.rows.into_iter().take(room));
         private.moved_ends.extend(touched.moved_ends);

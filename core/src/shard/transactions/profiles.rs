@@ -2,6 +2,7 @@
 //!
 //! Applications run a few kinds of transaction again and again, and the first statement usually tells
 //! them apart. Its profile says whether such transactions write, and whether they keep conflicting.
+//! Whether one writes often depends on whether that statement finds rows, as with a job queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hash as _;
@@ -55,24 +56,46 @@ pub(super) enum Prediction {
     Unknown,
 }
 
-/// The bit sets hold one bit per transaction, with the latest in the lowest.
-#[derive(Debug)]
-struct Profile {
+/// Whether the last eight transactions wrote: one bit each, with the latest in the lowest.
+#[derive(Clone, Copy, Debug)]
+struct Outcomes {
     writers: u8,
     readers: u8,
+}
+
+impl Default for Outcomes {
+    fn default() -> Self {
+        // Two readers shift these bits out.
+        Self { writers: 0b1100_0000, readers: 0 }
+    }
+}
+
+impl Outcomes {
+    fn record(&mut self, has_written: bool) {
+        self.writers = self.writers << 1 | u8::from(has_written);
+        self.readers = self.readers << 1 | u8::from(!has_written);
+    }
+
+    fn predict(self) -> Prediction {
+        match self {
+            Self { writers: 0, .. } => Prediction::Reader,
+            Self { readers: 0, writers } if writers & 1 == 1 => Prediction::Writer,
+            _ => Prediction::Unknown,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Profile {
+    all: Outcomes,
+    /// Those of the transactions in which the statement returned no rows, and those of the others.
+    by_result: [Outcomes; 2],
     last_write: Option<Time>,
+    /// One bit per validation, with the latest in the lowest.
     conflicts: u16,
     /// Until when concurrent transactions take the lock, and the length of that period.
     locked: Option<(Time, Duration)>,
     vain_waits: u8,
-}
-
-impl Default for Profile {
-    fn default() -> Self {
-        // Two readers shift these bits out.
-        let writers = 0b1100_0000;
-        Self { writers, readers: 0, last_write: None, conflicts: 0, locked: None, vain_waits: 0 }
-    }
 }
 
 /// The profiles of the most recently introduced shapes.
@@ -98,12 +121,10 @@ impl Profiles {
         self.by_shape.entry(shape).or_default()
     }
 
-    pub(super) fn predict(&self, first: Fingerprint) -> Prediction {
-        match self.by_shape.get(&first) {
-            Some(Profile { writers: 0, .. }) => Prediction::Reader,
-            Some(Profile { readers: 0, last_write: Some(_), .. }) => Prediction::Writer,
-            _ => Prediction::Unknown,
-        }
+    /// `has_rows` says whether the first statement has returned rows, once it has run.
+    pub(super) fn predict(&self, first: Fingerprint, has_rows: Option<bool>) -> Prediction {
+        let Some(profile) = self.by_shape.get(&first) else { return Prediction::Unknown };
+        has_rows.map_or(profile.all, |has_rows| profile.by_result[usize::from(has_rows)]).predict()
     }
 
     /// When a transaction that began with this shape last started to write.
@@ -112,10 +133,17 @@ impl Profiles {
     }
 
     /// Records that a transaction has started to write at this time, or has ended without writing.
-    pub(super) fn record_outcome(&mut self, first: Fingerprint, wrote: Option<Time>, max: usize) {
+    pub(super) fn record_outcome(
+        &mut self,
+        (first, has_rows): (Fingerprint, Option<bool>),
+        wrote: Option<Time>,
+        max: usize,
+    ) {
         let profile = self.profile(first, max);
-        profile.writers = profile.writers << 1 | u8::from(wrote.is_some());
-        profile.readers = profile.readers << 1 | u8::from(wrote.is_none());
+        profile.all.record(wrote.is_some());
+        if let Some(has_rows) = has_rows {
+            profile.by_result[usize::from(has_rows)].record(wrote.is_some());
+        }
         profile.last_write = wrote.or(profile.last_write);
     }
 
@@ -185,8 +213,8 @@ mod tests {
     fn one_writer_outweighs_seven_readers() {
         let (mut profiles, first) = (Profiles::default(), shape("SELECT 1"));
         let mut after = |wrote: bool| {
-            profiles.record_outcome(first, wrote.then_some(Time::ZERO), 1);
-            profiles.predict(first)
+            profiles.record_outcome((first, None), wrote.then_some(Time::ZERO), 1);
+            profiles.predict(first, None)
         };
         assert_eq!([after(false), after(false)], [Prediction::Unknown, Prediction::Reader]);
         assert_eq!(after(true), Prediction::Unknown);

@@ -4,6 +4,7 @@
 mod bounds;
 mod ids;
 mod serial;
+mod turns;
 
 use quorate_tests::{
     CheckOutput as _, Lab, Node, Piped, Proxy, SETTLE_TIMEOUT, await_rows, connect, eventually,
