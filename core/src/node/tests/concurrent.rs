@@ -225,6 +225,20 @@ fn transactions_that_keep_conflicting_take_the_lock_for_a_while() {
 }
 
 #[test]
+fn retry_takes_the_lock_however_late_it_comes() {
+    let mut db = Clients::new();
+    for _ in 0..4 {
+        let txn = db.begin_with(Concurrent, &[bump(1)]);
+        db.write(add(1, 1));
+        assert_conflict(&db.world.commit(db.at, txn, None), "statement 1");
+        db.world.run(SECOND * 60);
+    }
+    let txn = db.begin_with(Concurrent, &[bump(1)]);
+    assert_eq!(db.lock_holder(), Some(txn));
+    db.commit(txn);
+}
+
+#[test]
 fn step_that_a_workspace_cannot_run_takes_the_lock_and_keeps_the_earlier_changes() {
     reaches!(ConcurrentEscalated);
     let cases: [(Limit, _, _); 4] = [

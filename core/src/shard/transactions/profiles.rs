@@ -93,8 +93,9 @@ struct Profile {
     last_write: Option<Time>,
     /// One bit per validation, with the latest in the lowest.
     conflicts: u16,
-    /// Until when concurrent transactions take the lock, and the length of that period.
-    locked: Option<(Time, Duration)>,
+    /// Until when concurrent transactions take the lock, and the length of that period. It begins
+    /// with the next such transaction, because a retry may come after any delay.
+    locked: Option<(Option<Time>, Duration)>,
     vain_waits: u8,
 }
 
@@ -147,9 +148,10 @@ impl Profiles {
         profile.last_write = wrote.or(profile.last_write);
     }
 
-    /// Whether concurrent transactions that begin with this shape should take the lock.
-    pub(super) fn keeps_conflicting(&self, first: Fingerprint, now: Time) -> bool {
-        self.by_shape.get(&first).and_then(|it| it.locked).is_some_and(|(until, _)| now < until)
+    /// Whether a concurrent transaction that begins with this shape now should take the lock.
+    pub(super) fn keeps_conflicting(&mut self, first: Fingerprint, now: Time) -> bool {
+        let locked = self.by_shape.get_mut(&first).and_then(|profile| profile.locked.as_mut());
+        locked.is_some_and(|(until, period)| now < *until.get_or_insert(now + *period))
     }
 
     /// Records whether the journal of a concurrent transaction has repeated.
@@ -170,11 +172,13 @@ impl Profiles {
             return;
         }
         let period = match profile.locked {
-            Some((until, _)) if now < until => return,
-            Some((until, last)) if now.since(until) < last => (last * 2).min(LOCKED_PERIOD_MAX),
+            Some((until, _)) if until.is_none_or(|until| now < until) => return,
+            Some((Some(until), last)) if now.since(until) < last => {
+                (last * 2).min(LOCKED_PERIOD_MAX)
+            }
             _ => LOCKED_PERIOD_MIN,
         };
-        profile.locked = Some((now + period, period));
+        profile.locked = Some((None, period));
     }
 
     /// Records whether waiting for another transaction's commit changes a statement's result.
