@@ -224,43 +224,14 @@ const PATCHES: &[(&str, &str)] = &[
         "assert( pList );\n  assert( pWal->writeLock );",
         "if( pWal->isPrivate ) return SQLITE_READONLY; ",
     ),
-    // No SQL makes SQLite choose a rowid below the largest: see `inputs.rs` in `quorate-io`. SQLite
-    // trusts the result of this opcode, and would overwrite a row that already has it.
-    // Test: `taken_rowid_is_a_conflict_and_never_overwrites_a_row`.
-    // Test: `sequence_never_goes_back_and_no_id_is_reused`.
+    // The preupdate hook cannot tell a generated rowid from an explicit one. This only reports it:
+    // see `inputs.rs` in `quorate-io`.
+    // Test: `inserts_are_reported_by_their_key_or_by_the_end_of_their_table`.
     (
         "#ifndef SQLITE_OMIT_AUTOINCREMENT\n    if( pOp->p3 ){\n      /* Assert that P3",
         "if( pC->iDb==0 && !pC->isEphemeral && !pC->useRandomRowid ){
-           const Op *pInsert = pOp, *pLast = &aOp[p->nOp-1];
-           Mem *pSeq = 0;
-           while( pInsert<pLast && (pInsert->opcode!=OP_Insert || pInsert->p1!=pOp->p1) ) pInsert++;
-           if( pOp->p3 ){
-             for(pFrame=p->pFrame; pFrame && pFrame->pParent; pFrame=pFrame->pParent);
-             pSeq = &(pFrame ? pFrame->aMem : aMem)[pOp->p3];
-             sqlite3VdbeMemIntegerify(pSeq);
-           }
-           if( pInsert<pLast && pInsert->p4type==P4_TABLE && (pSeq==0 || pSeq->u.i<MAX_ROWID)
-            && sqlite3_strnicmp(pInsert->p4.pTab->zName, \"sqlite_\", 7)!=0 ){
-             i64 iNatural = pSeq && pSeq->u.i>=v ? pSeq->u.i+1 : v;
-             struct { const char *zTable; i64 iRowid; int isAutoinc; } request =
-               { pInsert->p4.pTab->zName, iNatural, pSeq!=0 };
-             sqlite3_file *pFile = sqlite3PagerFile(sqlite3BtreePager(db->aDb[0].pBt));
-             rc = sqlite3OsFileControl(pFile, QUORATE_NEW_ROWID, &request);
-             if( rc==SQLITE_NOTFOUND ) rc = SQLITE_OK;
-             if( rc==SQLITE_OK && request.iRowid<iNatural ){
-               rc = sqlite3BtreeTableMoveto(pC->uc.pCursor, request.iRowid, 0, &res);
-               if( rc==SQLITE_OK && res==0 ) rc = SQLITE_BUSY_SNAPSHOT;
-             }
-             if( rc ) goto abort_due_to_error;
-             if( request.iRowid!=iNatural ){
-               if( pSeq && pSeq->u.i<request.iRowid ) pSeq->u.i = request.iRowid;
-               pC->deferredMoveto = 0;
-               pC->cacheStatus = CACHE_STALE;
-               pC->seekResult = 0;
-               pOut->u.i = request.iRowid;
-               break;
-             }
-           }
+           sqlite3OsFileControlHint(
+             sqlite3PagerFile(sqlite3BtreePager(db->aDb[0].pBt)), QUORATE_NEW_ROWID, 0);
          }
         ",
     ),
