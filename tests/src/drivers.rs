@@ -24,7 +24,7 @@ const BROWSER_SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/view")
 pub enum Language {
     /// Uses `@libsql/client` from npm.
     JavaScript,
-    /// Uses `libsql-client` and `libsql` from PyPI.
+    /// Uses `libsql-client`, `libsql` and `turso-serverless` from PyPI.
     Python,
 }
 

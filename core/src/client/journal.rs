@@ -24,6 +24,8 @@ pub(super) struct Tracked {
     /// The application's request that is pending in this transaction.
     pub(super) pending: Option<TicketId>,
     pub(super) last_used: Time,
+    /// Whether the application has requested a commit, or also uses another client for it.
+    pub(super) may_have_committed: bool,
 }
 
 impl Tracked {
@@ -80,11 +82,17 @@ impl Journals {
             self.remove(oldest);
         }
         assert!(self.open.len() < config.limits.journals_max.max(1), "too many journals");
-        let journal = Ok(Journal::default());
-        self.open.insert(
-            id,
-            Tracked { current: id, shard, mode, origin, journal, pending: None, last_used: now },
-        );
+        let tracked = Tracked {
+            current: id,
+            shard,
+            mode,
+            origin,
+            journal: Ok(Journal::default()),
+            pending: None,
+            last_used: now,
+            may_have_committed: false,
+        };
+        self.open.insert(id, tracked);
     }
 
     /// Appends a step, unless that makes the journal too large.

@@ -15,6 +15,7 @@
 //! * A read at the default level reflects this client's earlier reads and writes, on any server.
 //! * A transaction that loses its server or owner is replayed, and continues only if all its
 //!   results are the same. At most one of its incarnations commits.
+//! * A commit reports that its transaction is lost only if no other request can have committed it.
 //! * All state is bounded: requests, connections, journals and unacknowledged sequence numbers.
 //!
 //! This module also contains the server side of a client connection ([`Service`]) and builds the

@@ -13,23 +13,26 @@
 //!   number until its outcome is known. The owner answers such a request with `TransactionLost`
 //!   only if its session table has no result for it and the transaction can no longer commit, and
 //!   only that answer starts a replay.
+//! * That answer covers one sequence number and one incarnation. It reaches the application only
+//!   for the first commit of a transaction that this client has seen from its beginning. Otherwise
+//!   the application may be repeating a commit that succeeded, and the outcome is unknown.
 //! * A transaction is replayed only in the shard and cluster in which it began, and not across a
 //!   restore: see [`Origin`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
 use super::api::{ClientConfig, TicketId};
-use super::journal::Journals;
+use super::journal::{Journals, Tracked};
 use super::pending::{PendingRequest, ShardKey};
 use super::session::SessionKey;
 use crate::marks::sometimes;
 use crate::sql::{
-    Digest, Failover, JournalStep, Loss, Op, Origin, Reply, Request, RequestError, Response,
-    Resume, TransactionId, TransactionKey,
+    Applied, Digest, Failover, JournalStep, Loss, Op, Origin, Reply, Request, RequestError,
+    Response, Resume, TransactionId, TransactionKey,
 };
 use crate::time::Time;
 
@@ -42,6 +45,8 @@ struct Call {
     /// The transaction as the application knows it.
     id: TransactionId,
     replays: u32,
+    /// Whether it is a commit, and the only request that can have committed the transaction.
+    is_only_commit: bool,
     /// While a `Resume` is pending: the application's request, and why its transaction was lost.
     interrupted: Option<(Request, Failover)>,
 }
@@ -51,6 +56,8 @@ struct Call {
 pub(super) struct Replays {
     journals: Journals,
     calls: BTreeMap<TicketId, Call>,
+    /// The latest transactions that have certainly ended without committing, oldest first.
+    uncommitted: VecDeque<TransactionId>,
 }
 
 /// The next step after a pending request completes.
@@ -100,23 +107,45 @@ impl Replays {
     }
 
     /// Directs an application's request to the current incarnation of its transaction, if any.
-    pub(super) fn track(&mut self, ticket: TicketId, request: &mut Request) {
-        let Some(id) = request.op.transaction() else { return };
-        let Some(open) = self.journals.get_mut(id) else { return };
+    ///
+    /// # Errors
+    /// The request commits a transaction that is known to have ended without committing.
+    pub(super) fn track(
+        &mut self,
+        config: &ClientConfig,
+        ticket: TicketId,
+        request: &mut Request,
+    ) -> Result<(), RequestError> {
+        let Some(id) = request.op.transaction() else { return Ok(()) };
+        let is_commit = request.op.may_commit();
+        if is_commit && self.journals.get(id).is_none_or(|open| open.may_have_committed) {
+            if self.uncommitted.contains(&id) {
+                return Err(RequestError::lost(Loss::aborted("an earlier request has ended it")));
+            }
+            let others = self.calls.values_mut().filter(|call| call.id == id);
+            others.for_each(|call| call.is_only_commit = false);
+        }
+        let Some(open) = self.journals.get_mut(id) else { return Ok(()) };
         retarget(&mut request.op, open.current);
         let (Op::Step(_, steps) | Op::Commit(_, steps, _)) = request.op else {
-            self.journals.remove(id);
-            return;
+            self.end(config, id);
+            return Ok(());
         };
         // The journal of a read-only transaction starts with the statements of its `Begin`.
         let steps = steps.saturating_add(id.holder().is_some().into());
-        if open.pending.replace(ticket).is_some() {
+        let overlaps = open.pending.replace(ticket).is_some();
+        let is_shared =
+            !overlaps && open.journal().is_ok_and(|journal| (journal.steps().len() as u64) < steps);
+        let is_only_commit = is_commit && !is_shared && !open.may_have_committed;
+        open.may_have_committed |= is_commit || is_shared;
+        if overlaps {
             // The order in which the server runs them is unknown.
             self.journals.discard_steps(id, OVERLAPPING);
-        } else if open.journal().is_ok_and(|journal| (journal.steps().len() as u64) < steps) {
+        } else if is_shared {
             self.journals.discard_steps(id, INCOMPLETE);
         }
-        self.calls.insert(ticket, Call { id, replays: 0, interrupted: None });
+        self.calls.insert(ticket, Call { id, replays: 0, is_only_commit, interrupted: None });
+        Ok(())
     }
 
     /// Handles a canceled request, which may or may not have run.
@@ -134,12 +163,48 @@ impl Replays {
         done: PendingRequest,
         response: Response,
     ) -> (Continuation, Release) {
-        let Some(mut call) = self.calls.remove(&ticket) else {
-            return self.on_untracked_response(environment, done, response);
+        let (config, call) = (environment.1, self.calls.remove(&ticket));
+        let interrupted = call.as_ref().and_then(|call| call.interrupted.as_ref());
+        let op = &interrupted.map_or(&done.request, |(request, _)| request).op;
+        let is_commit = matches!(op, Op::Commit(..));
+        let committing = call.as_ref().filter(|call| call.is_only_commit).map(|call| call.id);
+        let (mut next, release) = match call {
+            Some(call) => self.on_tracked_response(environment, (ticket, call), done, response),
+            None => self.on_untracked_response(environment, done, response),
         };
-        let (id, deadline) = (call.id, done.deadline);
+        if is_commit
+            && let Continuation::Complete(Response { reply: Reply::Failed(error), .. }) = &mut next
+        {
+            match (committing, &*error) {
+                (Some(id), _) if error.applied() == Applied::No => self.remember(config, id),
+                (None, RequestError::TransactionLost { reason }) if error.conflict().is_none() => {
+                    *error = RequestError::Unconfirmed(format!(
+                        "the transaction is no longer open ({reason}), but an earlier request may \
+                         have committed it"
+                    ));
+                }
+                _ => {}
+            }
+        }
+        (next, release)
+    }
+
+    fn on_tracked_response(
+        &mut self,
+        environment: Environment<'_>,
+        (ticket, mut call): (TicketId, Call),
+        done: PendingRequest,
+        response: Response,
+    ) -> (Continuation, Release) {
+        let (id, deadline, config) = (call.id, done.deadline, environment.1);
         let failover = match response.reply.error() {
             Some(RequestError::TransactionLost { reason: Loss::Failover(cause) }) => Some(*cause),
+            // No session records a commit without changes, so the owner may have forgotten it.
+            Some(RequestError::TransactionLost { reason: Loss::Aborted(_) })
+                if done.in_doubt && self.has_only_read(id) =>
+            {
+                Some(Failover::OwnerSilent)
+            }
             _ => None,
         };
         let (next, release) = match (failover, call.interrupted.take()) {
@@ -159,7 +224,7 @@ impl Replays {
                 (Continuation::Send(PendingRequest::new(request, deadline)), release)
             }
             Err(loss) => {
-                let forgotten = self.forget(id);
+                let forgotten = self.forget(config, id);
                 (Continuation::Complete(RequestError::lost(loss).into()), release.or(forgotten))
             }
         }
@@ -237,7 +302,7 @@ impl Replays {
         match (request.op, response.reply.error()) {
             (Op::Commit(..), None) => _ = self.journals.remove(id),
             (Op::Commit(..), Some(_)) | (_, Some(RequestError::TransactionLost { .. })) => {
-                return self.forget(id);
+                return self.forget(config, id);
             }
             _ => {
                 let open = self.journals.get_mut(id)?;
@@ -259,11 +324,32 @@ impl Replays {
     }
 
     /// Forgets a failed transaction. It is released if the application has no id to do so.
-    fn forget(&mut self, id: TransactionId) -> Release {
-        self.journals
-            .remove(id)
+    fn forget(&mut self, config: &ClientConfig, id: TransactionId) -> Release {
+        self.end(config, id)
             .filter(|open| open.current != id)
             .map(|open| (open.shard, open.current))
+    }
+
+    /// Removes the journal of a transaction that has failed or is being rolled back.
+    fn end(&mut self, config: &ClientConfig, id: TransactionId) -> Option<Tracked> {
+        let open = self.journals.remove(id)?;
+        if !open.may_have_committed && id.holder().is_none() {
+            self.remember(config, id);
+        }
+        Some(open)
+    }
+
+    /// Records that a transaction has not been committed. This client will never commit it.
+    fn remember(&mut self, config: &ClientConfig, id: TransactionId) {
+        if self.uncommitted.len() >= config.limits.journals_max {
+            self.uncommitted.pop_front();
+        }
+        self.uncommitted.push_back(id);
+    }
+
+    fn has_only_read(&self, id: TransactionId) -> bool {
+        let journal = self.journals.get(id).and_then(|open| open.journal().ok());
+        journal.is_some_and(|it| it.steps().iter().all(|step| step.transaction.is_query()))
     }
 
     /// Returns the `Resume` request for a transaction that was lost during `request`.

@@ -93,8 +93,10 @@ impl Client {
         if let (Op::Commit(id, ..), true) = (&request.op, request.op.is_read_only()) {
             request.op = Op::Rollback(*id);
         }
-        self.replays.track(ticket, &mut request);
-        self.enqueue(ticket, PendingRequest::new(request, deadline));
+        match self.replays.track(&self.config, ticket, &mut request) {
+            Ok(()) => self.enqueue(ticket, PendingRequest::new(request, deadline)),
+            Err(error) => self.out.push_back(Output::Completed(ticket, error.into())),
+        }
     }
 
     fn enqueue(&mut self, ticket: TicketId, pending: PendingRequest) {

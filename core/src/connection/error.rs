@@ -42,7 +42,7 @@ pub enum ConnectionError {
     Lost(Loss),
     /// `COMMIT` of a transaction that has been aborted.
     #[error(
-        "{}{}. No changes were made; retry the transaction from BEGIN",
+        "{}{}. No changes were made; send ROLLBACK, then retry the transaction from BEGIN",
         unless_conflict(.0, "cannot commit, the transaction is lost: "), .0
     )]
     LostAtCommit(Loss),
@@ -52,6 +52,12 @@ pub enum ConnectionError {
          a commit, check whether it was applied; otherwise send ROLLBACK"
     )]
     Outdated,
+    /// The transaction has ended, and it is unknown whether it was committed.
+    #[error(
+        "outcome unknown: the transaction has ended, and a COMMIT of it may have been applied. Send \
+         ROLLBACK, and check whether it was applied before retrying"
+    )]
+    InDoubt,
 }
 
 /// A conflict starts with SQLite's own "database is locked".

@@ -6,7 +6,8 @@
 //!
 //! It is plain data. It can be serialized between statements and continued in another process, even
 //! from an outdated copy: the owner refuses a step that does not follow the last one, and a
-//! connection in a transaction never autocommits.
+//! connection in a transaction never autocommits. A transaction that has failed, even at `COMMIT`,
+//! lasts until the client ends it.
 //!
 //! The methods are `async`, but need no runtime. They only await their [`Transport`].
 
@@ -48,6 +49,8 @@ pub struct Connection {
     transaction: TransactionState,
     savepoints: Savepoints,
     sees_autocommit: bool,
+    /// See [`Self::expect_repeated_commit`].
+    may_have_committed: bool,
     /// What the last response reported; see [`crate::sql::StateChange`].
     #[serde(skip)]
     failed_with_changes: bool,
@@ -58,6 +61,25 @@ impl Connection {
     /// writing after a statement has rolled its transaction back.
     pub fn set_sees_autocommit(&mut self, sees_autocommit: bool) {
         self.sees_autocommit = sees_autocommit;
+    }
+
+    /// Whether `sql` would commit the current transaction.
+    #[must_use]
+    pub fn is_commit(&self, sql: &str) -> bool {
+        match StatementKind::of(sql) {
+            StatementKind::Commit => true,
+            StatementKind::Savepoint => {
+                SavepointCommand::parse(sql).is_some_and(|command| self.is_committed_by(&command))
+            }
+            _ => false,
+        }
+    }
+
+    /// Declares that the next statements include a commit, and that another copy of this connection
+    /// may have run them already. Until one of them succeeds, an error then says that the
+    /// transaction was not applied only if its shard confirms that.
+    pub fn expect_repeated_commit(&mut self) {
+        self.may_have_committed = true;
     }
 
     /// Runs `PRAGMA foreign_keys = on`. As in SQLite, it has no effect inside a transaction.

@@ -233,9 +233,76 @@ fn commit_with_an_unknown_outcome_is_reported_as_such() {
         let mut it = Fixture::after(&["BEGIN", sql]);
         let (result, ops) = it.respond(RequestError::OutcomeUnknown).run("COMMIT");
         assert_eq!(result, Err(RequestError::OutcomeUnknown.into()));
-        assert!(it.connection.is_autocommit());
         assert_eq!(ops, [Op::Commit(ID, 1, None), Op::Rollback(ID)]);
+        it.fails("COMMIT", ConnectionError::InDoubt, &[]);
     }
+}
+
+#[test]
+fn failed_commit_keeps_failing_until_the_client_rolls_back() {
+    let errors = [
+        SqlError::conflict(0, "a query").into(),
+        RequestError::lost(Failover::OwnerChanged),
+        failure(SqlErrorKind::Quota),
+        RequestError::Busy,
+        RequestError::OutcomeUnknown,
+        RequestError::OutOfOrder,
+    ];
+    for error in errors {
+        for (begin, commit) in [("BEGIN", "COMMIT"), ("BEGIN", "END"), ("SAVEPOINT a", "RELEASE a")]
+        {
+            let mut it = Fixture::after(&[begin, INSERT]);
+            assert!(it.connection.is_commit(commit));
+            it.respond(error.clone()).run(commit).0.unwrap_err();
+            for sql in [commit, INSERT, SELECT, commit] {
+                assert!(!it.connection.is_autocommit(), "{error}: before {sql}");
+                it.run(sql).0.expect_err(sql);
+            }
+            it.run("ROLLBACK").0.unwrap();
+            it.ok(INSERT, &[Op::Write]);
+        }
+    }
+}
+
+#[test]
+fn commit_below_the_write_quorum_leaves_its_transaction() {
+    let mut it = Fixture::after(&["BEGIN", INSERT]);
+    it.respond(RequestError::CommittedBelowQuorum { at: AT }).run("COMMIT").0.unwrap_err();
+    assert!(it.connection.is_autocommit());
+    it.ok("ROLLBACK", &[]);
+}
+
+#[test]
+fn repeated_commit_is_reported_as_not_applied_only_if_the_shard_confirms_that() {
+    let loss = Loss::from(Failover::OwnerChanged);
+    let lost = RequestError::lost(loss.clone());
+    for (sql, first, failure, confirmed) in [
+        (INSERT, Op::Step(ID, 0), lost.clone(), ConnectionError::Lost(loss)),
+        ("COMMIT", Op::Commit(ID, 0, None), RequestError::Busy, RequestError::Busy.into()),
+    ] {
+        for (outcome, expected) in [
+            (lost.clone(), confirmed),
+            (RequestError::AlreadyDone { at: AT }, ConnectionError::Outdated),
+            (RequestError::OutcomeUnknown, ConnectionError::InDoubt),
+            (RequestError::TimedOut, ConnectionError::InDoubt),
+        ] {
+            let mut it = Fixture::after(&["BEGIN"]);
+            it.connection.expect_repeated_commit();
+            it.respond(failure.clone()).respond(Reply::EMPTY).respond(outcome.clone());
+            it.fails(sql, expected, &[first.clone(), Op::Rollback(ID), Op::outcome_of(ID)]);
+            let is_lost = matches!(it.run("COMMIT").0, Err(ConnectionError::LostAtCommit(_)));
+            assert_eq!(is_lost, outcome == lost, "{sql}: {outcome}");
+        }
+    }
+}
+
+#[test]
+fn step_that_runs_proves_that_its_pipeline_is_not_repeated() {
+    let mut it = Fixture::after(&["BEGIN"]);
+    it.connection.expect_repeated_commit();
+    it.ok(INSERT, &[Op::Step(ID, 0)]);
+    let ops = [Op::Commit(ID, 1, None), Op::Rollback(ID)];
+    it.respond(RequestError::Busy).fails("COMMIT", RequestError::Busy, &ops);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::savepoints::Savepoints;
 use super::{Connection, ConnectionError, Transport};
 use crate::sql::{
-    BeginMode, Loss, Op, Reply, RequestError, Rows, SqlError, SqlErrorKind, Statement,
+    Applied, BeginMode, Loss, Op, Reply, RequestError, Rows, SqlError, SqlErrorKind, Statement,
     StatementKind, StepCount, Transaction, TransactionId, TransactionKey, TransactionMode,
 };
 
@@ -20,8 +20,8 @@ pub(super) enum TransactionState {
     /// No transaction is open.
     #[default]
     Autocommit,
-    /// Outside of any transaction, after a failed `COMMIT` ended the last one. Drivers respond
-    /// with `ROLLBACK`, which must succeed or its error would hide that of the `COMMIT`.
+    /// Outside of any transaction, after a `COMMIT` that returned an error and left nothing to
+    /// commit. Drivers respond with `ROLLBACK`, which must succeed or its error would hide that one.
     CommitFailed,
     /// A statement rolled the transaction back (`OR ROLLBACK`), and the client has no way to ask.
     /// Writes fail until it ends the transaction, because they would otherwise autocommit.
@@ -39,6 +39,8 @@ pub(super) enum TransactionState {
     /// client ends it. It is not rolled back before that, because the request may have been a
     /// duplicate of one that the client has had its response to.
     Outdated(TransactionId),
+    /// The transaction may have been committed. Statements fail until the client ends it.
+    InDoubt,
 }
 
 /// A transaction that is open at the owner.
@@ -56,6 +58,11 @@ fn is_own_failure(error: &SqlError) -> bool {
     error.kind == SqlErrorKind::Constraint || error.code == SqlError::SQLITE_FULL
 }
 
+/// Whether the owner saw the transaction fail, so that no request can have committed it.
+fn is_witnessed(loss: &Loss) -> bool {
+    matches!(loss, Loss::Conflict(_) | Loss::Statement(_))
+}
+
 impl Connection {
     /// Whether a transaction is open and usable.
     #[must_use]
@@ -69,9 +76,8 @@ impl Connection {
         matches!(self.transaction, TransactionState::Open(_))
     }
 
-    /// Whether the next statement would autocommit. False while a transaction is lost: drivers send
-    /// `COMMIT` and `ROLLBACK` only inside a transaction, and the client must either see the error
-    /// or roll back.
+    /// Whether the next statement would autocommit. False while a transaction has failed: outside a
+    /// transaction, drivers report the success of `COMMIT` without sending it.
     #[must_use]
     pub fn is_autocommit(&self) -> bool {
         matches!(self.transaction, TransactionState::Autocommit | TransactionState::CommitFailed)
@@ -90,7 +96,8 @@ impl Connection {
             TransactionState::Lost(_, id) => id.map(Op::Rollback),
             TransactionState::Autocommit
             | TransactionState::CommitFailed
-            | TransactionState::RolledBack => None,
+            | TransactionState::RolledBack
+            | TransactionState::InDoubt => None,
         }
     }
 
@@ -99,6 +106,13 @@ impl Connection {
     pub async fn roll_back(&mut self, transport: &mut impl Transport) {
         if let Some(op) = self.abandon() {
             Box::pin(transport.send(op, Transaction::default())).await;
+        }
+    }
+
+    /// Leaves a transaction whose `COMMIT` has failed, for a client that never repeats one.
+    pub fn leave_failed_commit(&mut self) {
+        if !self.in_transaction() && !self.is_autocommit() {
+            self.transaction = TransactionState::CommitFailed;
         }
     }
 
@@ -111,6 +125,7 @@ impl Connection {
             _ if kind.controls_transaction() => {}
             TransactionState::Lost(loss, _) => return Err(ConnectionError::Lost(loss.clone())),
             TransactionState::Outdated(_) => return Err(ConnectionError::Outdated),
+            TransactionState::InDoubt => return Err(ConnectionError::InDoubt),
             TransactionState::Beginning(_) => {
                 return Err(ConnectionError::Lost(Loss::aborted("its BEGIN was interrupted")));
             }
@@ -160,6 +175,7 @@ impl Connection {
         };
         let key = transport.transaction_key();
         self.transaction = TransactionState::Beginning(key);
+        self.may_have_committed = false;
         self.transaction = match self
             .send(transport, Op::Begin(key, mode), Transaction::default())
             .await
@@ -207,6 +223,7 @@ impl Connection {
         if let TransactionState::Open(open) = &mut self.transaction {
             open.steps += u64::from(reply.completes_step());
         }
+        self.may_have_committed &= !reply.completes_step();
         let loss = match reply.into_rows() {
             Ok(rows) => return Ok(rows),
             // The transaction is intact.
@@ -237,8 +254,38 @@ impl Connection {
             }
             Err(other) => Loss::Aborted(other.to_string()),
         };
+        if self.may_have_committed && !is_witnessed(&loss) {
+            Box::pin(self.end_uncommitted(transport, id)).await?;
+            return Err(self.lose(loss));
+        }
         self.transaction = TransactionState::Lost(loss.clone(), Some(id));
         Err(ConnectionError::Lost(loss))
+    }
+
+    /// Rolls a transaction back after a failure that says nothing about earlier requests.
+    ///
+    /// # Errors
+    /// Another copy of this connection has committed it, or may have.
+    async fn end_uncommitted(
+        &mut self,
+        transport: &mut impl Transport,
+        id: TransactionId,
+    ) -> Result<(), ConnectionError> {
+        transport.send(Op::Rollback(id), Transaction::default()).await;
+        if !self.may_have_committed {
+            return Ok(());
+        }
+        match self.send(transport, Op::outcome_of(id), Transaction::default()).await {
+            Reply::Failed(RequestError::TransactionLost { .. }) => Ok(()),
+            Reply::Done { .. } | Reply::Failed(RequestError::AlreadyDone { .. }) => {
+                self.transaction = TransactionState::Outdated(id);
+                Err(ConnectionError::Outdated)
+            }
+            _ => {
+                self.transaction = TransactionState::InDoubt;
+                Err(ConnectionError::InDoubt)
+            }
+        }
     }
 
     /// Runs an autocommit statement in a transaction of its own, and commits even if it fails. This
@@ -258,55 +305,91 @@ impl Connection {
     /// Runs `COMMIT`. As in SQLite, a deferred foreign key violation leaves the transaction open.
     ///
     /// The owner reports violations with every step, so such a `COMMIT` is never sent to it. A
-    /// commit that is sent always ends the transaction, which makes it safe to deliver twice.
+    /// commit that is sent always ends the transaction there, which makes it safe to deliver twice.
+    /// Unless it was applied, the connection stays in the failed transaction.
     pub(super) async fn commit(
         &mut self,
         transport: &mut impl Transport,
     ) -> Result<(), ConnectionError> {
-        let result = match self.transaction.clone() {
+        match self.transaction.clone() {
             TransactionState::Autocommit | TransactionState::CommitFailed => {
-                return Err(ConnectionError::NothingToCommit);
-            }
-            TransactionState::Open(open) if open.violates_foreign_key => {
-                return Err(ConnectionError::DeferredViolation);
-            }
-            TransactionState::Open(open) => self.commit_at_owner(transport, open).await,
-            TransactionState::ReadOnly(_) => Ok(()),
-            TransactionState::RolledBack | TransactionState::Beginning(_) => {
                 Err(ConnectionError::NothingToCommit)
             }
-            TransactionState::Lost(loss, _) => Err(ConnectionError::LostAtCommit(loss)),
-            TransactionState::Outdated(_) => Err(ConnectionError::Outdated),
-        };
-        self.roll_back(transport).await;
-        if result.is_err() {
-            self.transaction = TransactionState::CommitFailed;
+            TransactionState::Open(open) if open.violates_foreign_key => {
+                Err(ConnectionError::DeferredViolation)
+            }
+            TransactionState::Open(open) => self.commit_at_owner(transport, open).await,
+            TransactionState::ReadOnly(_) => {
+                self.roll_back(transport).await;
+                Ok(())
+            }
+            TransactionState::RolledBack | TransactionState::Beginning(_) => {
+                self.roll_back(transport).await;
+                self.transaction = TransactionState::CommitFailed;
+                Err(ConnectionError::NothingToCommit)
+            }
+            TransactionState::Lost(loss, id) => {
+                self.may_have_committed &= !is_witnessed(&loss);
+                if let Some(id) = id {
+                    self.end_uncommitted(transport, id).await?;
+                }
+                Err(self.lose_at_commit(loss))
+            }
+            TransactionState::Outdated(id) => Err(self.refuse_outdated(transport, id).await),
+            TransactionState::InDoubt => Err(ConnectionError::InDoubt),
         }
-        result
     }
 
-    /// Leaves the transaction open in `self` if it may still be open at the owner.
     async fn commit_at_owner(
         &mut self,
         transport: &mut impl Transport,
-        open: OpenTransaction,
+        OpenTransaction { id, steps, .. }: OpenTransaction,
     ) -> Result<(), ConnectionError> {
-        let commit = Op::Commit(open.id, open.steps, None);
-        let result = match self.send(transport, commit, Transaction::default()).await.into_rows() {
-            Ok(_) => Ok(()),
+        let reply = self.send(transport, Op::Commit(id, steps, None), Transaction::default()).await;
+        let error = match reply.into_rows() {
+            Ok(_) => {
+                self.transaction = TransactionState::Autocommit;
+                return Ok(());
+            }
             Err(RequestError::TransactionLost { reason }) => {
-                Err(ConnectionError::LostAtCommit(reason))
+                return Err(self.lose_at_commit(reason));
             }
             Err(RequestError::Sql(error)) if error.is_conflict() => {
-                Err(ConnectionError::LostAtCommit(Loss::Conflict(error)))
+                return Err(self.lose_at_commit(Loss::Conflict(error)));
             }
             Err(RequestError::OutOfOrder | RequestError::AlreadyDone { .. }) => {
-                return Err(ConnectionError::Outdated);
+                return Err(self.refuse_outdated(transport, id).await);
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => error,
         };
-        self.transaction = TransactionState::Autocommit;
-        result
+        // A client without the right to commit could not ask for the outcome either.
+        let is_refused =
+            matches!(error, RequestError::Denied(_) | RequestError::Unauthenticated(_));
+        self.may_have_committed &=
+            error.applied() == Applied::No && !error.is_final() && !is_refused;
+        self.end_uncommitted(transport, id).await?;
+        self.transaction = match error.applied() {
+            Applied::Yes => TransactionState::CommitFailed,
+            Applied::No => TransactionState::Lost(Loss::aborted("its COMMIT has failed"), None),
+            Applied::Unknown => TransactionState::InDoubt,
+        };
+        Err(error.into())
+    }
+
+    fn lose_at_commit(&mut self, loss: Loss) -> ConnectionError {
+        self.transaction = TransactionState::Lost(loss.clone(), None);
+        ConnectionError::LostAtCommit(loss)
+    }
+
+    /// Handles the `COMMIT` of an outdated copy. The transaction is rolled back if it is still open.
+    async fn refuse_outdated(
+        &mut self,
+        transport: &mut impl Transport,
+        id: TransactionId,
+    ) -> ConnectionError {
+        self.transaction = TransactionState::Outdated(id);
+        transport.send(Op::Rollback(id), Transaction::default()).await;
+        ConnectionError::Outdated
     }
 
     /// Runs `ROLLBACK`.

@@ -59,8 +59,9 @@ pub enum Op {
     Step(TransactionId, StepCount),
     /// Commits an interactive transaction. Takes no statements.
     ///
-    /// With an idempotency key the request is safe to retry. Without one it must be sent only once,
-    /// because the owner may no longer know that the first attempt committed.
+    /// With an idempotency key the request is safe to retry, and its response covers all attempts
+    /// with that key. Without one, the outcome of a repeated commit may be unknown, because the owner
+    /// may no longer know that the first attempt committed.
     Commit(TransactionId, StepCount, Option<IdempotencyKey>),
     /// Rolls back an interactive transaction. Succeeds even if it has already ended.
     Rollback(TransactionId),
@@ -116,6 +117,13 @@ pub enum Origin {
 }
 
 impl Op {
+    /// A commit that only asks what became of a transaction. No transaction has that many steps, so
+    /// an open one refuses it.
+    #[must_use]
+    pub fn outcome_of(id: TransactionId) -> Self {
+        Self::Commit(id, StepCount::MAX, None)
+    }
+
     /// The consistency of the state that the request starts to read, unless it takes the write lock
     /// or continues a transaction.
     #[must_use]

@@ -84,7 +84,12 @@ impl EmbeddedStream {
         statement: Statement,
     ) -> Result<StreamedRows, StreamError> {
         let mut executor = self.executor();
-        let mut head = executor.statement(statement).await?;
+        let result = executor.statement(statement).await;
+        if executor.commit_error.is_some() {
+            // The shell must not claim later that it has rolled the transaction back.
+            executor.connection.leave_failed_commit();
+        }
+        let mut head = result?;
         let Some(handle) = head.spooled.take() else {
             return Ok(StreamedRows { head, spooled: None });
         };

@@ -149,6 +149,7 @@ impl Error {
             | ConnectionError::LostAtCommit(Loss::Conflict(_)) => "SQLITE_BUSY_SNAPSHOT",
             ConnectionError::Lost(_) | ConnectionError::LostAtCommit(_) => "TRANSACTION_LOST",
             ConnectionError::Outdated => "BATON_REUSED",
+            ConnectionError::InDoubt => "OUTCOME_UNKNOWN",
         };
         Self::new(code, error.to_string())
     }

@@ -277,14 +277,33 @@ impl RequestContext {
         }
         let mut stream = self.stream(baton.as_deref())?;
         stream.state.connection.set_sees_autocommit(is_version_3);
+        stream.state.expect_requests(&requests);
         let mut results = Vec::with_capacity(requests.len());
         let is_work = |request: &StreamRequest| {
             !matches!(request, StreamRequest::GetAutocommit | StreamRequest::Close)
         };
         let closes = matches!(requests.last(), Some(StreamRequest::Close));
         let last_before_close = requests.iter().rposition(is_work).filter(|_| closes);
+        // The Rust driver and its bindings end a COMMIT this way, and rely on the answer afterwards.
+        let asks_and_closes =
+            matches!(requests[..], [_, StreamRequest::GetAutocommit, StreamRequest::Close]);
+        let began_in_autocommit = stream.state.connection.is_autocommit();
         let mut executor = StreamExecutor::new(&self.backend, &mut stream);
         for (index, request) in requests.into_iter().enumerate() {
+            if asks_and_closes
+                && let Some(error) = &executor.commit_error
+                && !executor.connection.is_autocommit()
+            {
+                if began_in_autocommit {
+                    // The driver has never seen this transaction, and would not roll it back.
+                    executor.roll_back().await;
+                } else if matches!(request, StreamRequest::Close) {
+                    // It would continue the failed transaction on a new stream, where `ROLLBACK`
+                    // fails and writes autocommit. It keeps a stream that it cannot close.
+                    results.push(Err(error.clone()));
+                    break;
+                }
+            }
             let was_autocommit = executor.connection.is_autocommit();
             let mut result = executor.request(request).await;
             if last_before_close == Some(index)
@@ -306,6 +325,7 @@ impl RequestContext {
         let proto::CursorRequest { baton, batch } = json(&body).await?;
         let mut stream = self.stream(baton.as_deref())?;
         stream.state.connection.set_sees_autocommit(true);
+        stream.state.expect_batch(&batch);
         let mut executor = StreamExecutor::new(&self.backend, &mut stream);
         let steps = batch::run(&mut executor, batch).await;
         let held = executor.finish();

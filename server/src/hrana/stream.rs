@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::batch;
 use super::proto::{
-    DescribedColumn, Description, Error, Parameter, SqlText, Stmt, StmtResult, StreamRequest,
-    StreamResponse,
+    Batch, DescribedColumn, Description, Error, Parameter, SqlText, Stmt, StmtResult,
+    StreamRequest, StreamResponse,
 };
 use super::stored_sql::StoredSql;
 use crate::gateway::Backend;
@@ -37,6 +37,50 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(super) struct StreamState {
     pub(super) connection: Connection,
     pub(super) stored: StoredSql,
+}
+
+impl StreamState {
+    /// Prepares for HTTP requests, which a driver sends again if it misses their response.
+    pub(super) fn expect_requests(&mut self, requests: &[StreamRequest]) {
+        self.expect_commit_if(|state| requests.iter().any(|request| state.commits(request)));
+    }
+
+    /// Like [`Self::expect_requests`], for the batch of a cursor.
+    pub(super) fn expect_batch(&mut self, batch: &Batch) {
+        self.expect_commit_if(|state| state.batch_commits(batch));
+    }
+
+    fn expect_commit_if(&mut self, commits: impl FnOnce(&Self) -> bool) {
+        if !self.connection.is_autocommit() && commits(self) {
+            self.connection.expect_repeated_commit();
+        }
+    }
+
+    fn commits(&self, request: &StreamRequest) -> bool {
+        match request {
+            StreamRequest::Execute { stmt } => self.text_commits(&stmt.text),
+            StreamRequest::Batch { batch } => self.batch_commits(batch),
+            StreamRequest::Sequence(text) => self.text_commits(text),
+            // A later request of the pipeline may run it.
+            StreamRequest::StoreSql { sql, .. } => self.script_commits(sql),
+            StreamRequest::Close
+            | StreamRequest::Describe(_)
+            | StreamRequest::CloseSql { .. }
+            | StreamRequest::GetAutocommit => false,
+        }
+    }
+
+    fn batch_commits(&self, batch: &Batch) -> bool {
+        batch.steps.iter().any(|step| self.text_commits(&step.stmt.text))
+    }
+
+    fn text_commits(&self, text: &SqlText) -> bool {
+        self.stored.resolve(text).is_ok_and(|sql| self.script_commits(sql))
+    }
+
+    fn script_commits(&self, script: &str) -> bool {
+        lexer::statements(script).iter().any(|sql| self.connection.is_commit(sql))
+    }
 }
 
 /// A stream that is in use in this process. Dropping it rolls back its transaction.
@@ -119,6 +163,8 @@ pub(super) struct StreamExecutor<'r> {
     sql_bytes: usize,
     /// The number of statements that the request has run one by one so far.
     pub(super) statement_count: usize,
+    /// The error of the last statement that was run, if that was a commit.
+    pub(super) commit_error: Option<Error>,
 }
 
 impl<'r> StreamExecutor<'r> {
@@ -126,7 +172,8 @@ impl<'r> StreamExecutor<'r> {
         let Stream { database, state: StreamState { connection, stored }, is_closed, .. } = stream;
         let held = HeldResults::default();
         let transport = StreamTransport { backend, database, held, response_bytes: 0 };
-        Self { connection, stored, is_closed, transport, sql_bytes: 0, statement_count: 0 }
+        let (sql_bytes, statement_count, commit_error) = Default::default();
+        Self { connection, stored, is_closed, transport, sql_bytes, statement_count, commit_error }
     }
 
     /// Ends the request, and returns the spools that its results refer to.
@@ -261,8 +308,11 @@ impl<'r> StreamExecutor<'r> {
         {
             return Err(error);
         }
+        let commits = !self.connection.is_autocommit() && self.connection.is_commit(&statement.sql);
         let result = self.connection.execute(&mut self.transport, statement).await;
-        result.map_err(|error| self.error(&error))
+        let result = result.map_err(|error| self.error(&error));
+        self.commit_error = result.as_ref().err().filter(|_| commits).cloned();
+        result
     }
 
     /// See [`Connection::execute_all`].

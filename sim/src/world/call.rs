@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use quorate_core::connection::{Connection, ConnectionError, Transport};
 use quorate_core::sql::{
-    Op, Response, Rows, Statement, Transaction, TransactionKey, TransactionMode,
+    Applied, Op, Response, Rows, Statement, Transaction, TransactionKey, TransactionMode,
 };
 
 use super::workload::append;
@@ -64,6 +64,14 @@ impl Call {
         Self { connection, statements, key, responses: Vec::new() }
     }
 
+    /// The same statements from the start, as a server runs them that gets a request with a commit
+    /// and cannot tell whether another has run it.
+    pub(super) fn repeated(&self) -> Self {
+        let mut call = Self { responses: Vec::new(), ..self.clone() };
+        call.connection.expect_repeated_commit();
+        call
+    }
+
     pub(super) fn statements(&self) -> Vec<Statement> {
         self.statements.clone()
     }
@@ -101,6 +109,27 @@ pub(super) fn draw_mode(rng: &mut SimRng) -> TransactionMode {
 /// The statement that ends a transaction.
 pub(super) fn end(commits: bool) -> Vec<Statement> {
     vec![Statement::new(if commits { "COMMIT" } else { "ROLLBACK" })]
+}
+
+/// Whether an error tells the application that it can safely run its transaction again.
+pub(super) fn denies_commit(error: &ConnectionError) -> bool {
+    match error {
+        ConnectionError::Lost(_) | ConnectionError::LostAtCommit(_) => true,
+        ConnectionError::Request(error) => error.applied() == Applied::No,
+        _ => false,
+    }
+}
+
+/// Checks a connection whose `COMMIT` has failed. Reports `failed-commit-looks-successful` if a
+/// driver would not send a second one, and what [`check_failed_connection`] does.
+pub(super) fn check_failed_commit(connection: &Connection, error: &ConnectionError) -> CheckResult {
+    if matches!(error, ConnectionError::Request(error) if error.applied() == Applied::Yes) {
+        return Ok(());
+    }
+    ensure(!connection.is_autocommit(), "failed-commit-looks-successful", || {
+        format!("{connection:?} is left after {error:?}")
+    })?;
+    check_failed_connection(connection)
 }
 
 /// Checks a connection on which a statement of a transaction has failed. Its client may overlook

@@ -17,7 +17,8 @@
 //!
 //! A third of the transfers have duplicates. Any of their requests may be sent again, at once or
 //! much later. The balancer also loses some responses, and the client then repeats the statement
-//! from its outdated copy of the connection.
+//! from its outdated copy of the connection. It may repeat a commit together with the statement
+//! before it, as if the two had been one pipeline.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -94,6 +95,10 @@ struct Transfer {
     connection: Option<Connection>,
     /// The current step on that connection, once it has sent a request.
     call: Option<Call>,
+    /// The step that has inserted the key.
+    key_call: Option<Call>,
+    /// Whether the client repeats its commit, or the pipeline that ends with it.
+    is_repeating_commit: bool,
     transaction: Option<TransactionId>,
     steps: StepCount,
     accounts: [i64; 2],
@@ -332,6 +337,8 @@ impl World {
             stage: Stage::Begin,
             connection: self.rng.client.one_in(2).then(Connection::default),
             call: None,
+            key_call: None,
+            is_repeating_commit: false,
             transaction: None,
             steps: 0,
             accounts,
@@ -436,13 +443,26 @@ impl World {
         let result = match (&mut transfer.call, response) {
             (Some(call), _) if may_repeat && (response.is_none() || self.rng.client.one_in(12)) => {
                 self.counts.add(Count::InteractiveDuplicates);
-                call.responses.clear();
+                transfer.is_repeating_commit |= transfer.stage == Stage::Commit;
+                if transfer.stage == Stage::Commit
+                    && let Some(earlier) = transfer.key_call.take_if(|_| self.rng.client.one_in(2))
+                {
+                    (transfer.stage, *call) = (Stage::AddKey, earlier);
+                }
+                match transfer.is_repeating_commit {
+                    true => *call = call.repeated(),
+                    false => call.responses.clear(),
+                }
                 return Ok(());
             }
             (Some(call), Some(response)) => {
                 call.responses.push(response.clone());
                 let CallState::Done(connection, result) = call.state() else { return Ok(()) };
-                (transfer.connection, transfer.call) = (Some(connection), None);
+                let call = transfer.call.take();
+                if transfer.stage == Stage::AddKey && result.is_ok() {
+                    transfer.key_call = call;
+                }
+                transfer.connection = Some(connection);
                 result
             }
             (None, Some(response)) => {
@@ -471,6 +491,18 @@ impl World {
         };
         if result == Err(ConnectionError::Outdated) {
             self.counts.add(Count::ConnectionsOutdated);
+        }
+        if let (Some(connection), Err(error)) = (&transfer.connection, &result) {
+            if transfer.stage == Stage::Commit {
+                call::check_failed_commit(connection, error)?;
+            }
+            // A step that has failed without ending the transaction says nothing about it.
+            let speaks_for_all = transfer.is_repeating_commit
+                && transfer.stage != Stage::Rollback
+                && !connection.in_transaction();
+            if speaks_for_all && call::denies_commit(error) {
+                self.checks.record_uncommitted_key(transfer.shard, transfer.key);
+            }
         }
         let is_open = transfer.connection.as_ref().is_none_or(Connection::in_transaction);
         match (transfer.stage, &result) {

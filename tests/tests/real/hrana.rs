@@ -481,6 +481,7 @@ fn losing_the_owner_aborts_the_transaction_and_its_later_statements() {
         execute("INSERT INTO t VALUES (3)"),
         { "type": "get_autocommit" },
         execute("COMMIT"),
+        execute("ROLLBACK"),
         execute("SELECT 1"),
     ]);
     let (_, response) = cluster.pipeline(&cluster.nodes[other], &begun["baton"], requests);
@@ -491,7 +492,7 @@ fn losing_the_owner_aborts_the_transaction_and_its_later_statements() {
     assert_eq!(autocommit, false, "otherwise a driver would skip the COMMIT that reports the loss");
     assert_eq!(error_code(&response, 3), "TRANSACTION_LOST");
     assert_eq!(
-        error_code(&response, 4),
+        error_code(&response, 5),
         "no error",
         "the stream must be usable after the transaction: {response}"
     );

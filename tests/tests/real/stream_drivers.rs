@@ -37,3 +37,12 @@ fn plain_begin_takes_the_lock_for_writers_and_not_for_known_readers() {
     let args = [script.to_str().unwrap(), &cluster.writer, &addresses[2], &addresses[3]];
     cluster.lab.run_program(1, &program, &args).assert(0, &["all done"]);
 }
+
+#[test]
+fn repeating_a_failed_commit_fails_in_the_python_drivers() {
+    let (program, script) = script(Language::Python, "failed_commit.py");
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    let args = [script.to_str().unwrap(), &cluster.writer, &addresses[2], &addresses[3]];
+    cluster.lab.run_program(1, &program, &args).assert(0, &["all done"]);
+}

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use quorate_tests::{
     Lab, Node, Proxy, add_user_with_token, await_copies_online, await_verified, eventually,
-    exchange, with_database,
+    exchange, with_database, with_user,
 };
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use serde_json::{Value, json};
+
+use super::proxy::{owner, seed_url};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const COUNTERS: &str = "SELECT last_insert_rowid(), changes(), total_changes()";
@@ -375,7 +377,10 @@ fn rollback_succeeds_after_commit_reports_a_lost_transaction() {
         stream.run("BEGIN IMMEDIATE").unwrap();
         cluster.stream(address).run("INSERT INTO p VALUES (3)").unwrap();
         stream.assert_fails("COMMIT", "TRANSACTION_LOST");
-        stream.run("INSERT INTO p VALUES (4)").unwrap();
+        for sql in ["INSERT INTO p VALUES (4)", "END"] {
+            stream.assert_fails(sql, "TRANSACTION_LOST");
+        }
+        stream.run("ROLLBACK").unwrap();
         stream.assert_fails("ROLLBACK", "SQLITE_UNKNOWN");
     }
 }
@@ -580,6 +585,11 @@ fn repeated_steps_are_refused_and_never_autocommit() {
         assert!(!repeated.contains("TRANSACTION_LOST"), "{repeated}");
         assert_eq!(rows(), "1 2");
 
+        // A commit without changes can be repeated, as a proxy does when it misses the response.
+        stream.sequence("BEGIN CONCURRENT; SELECT * FROM p").unwrap();
+        stream.clone().run("COMMIT").unwrap();
+        stream.run("COMMIT").unwrap();
+
         // A commit must not include a step whose response the client has not seen.
         stream.sequence("BEGIN; INSERT INTO p VALUES (3)").unwrap();
         stream.clone().run("INSERT INTO p VALUES (4)").unwrap();
@@ -587,6 +597,49 @@ fn repeated_steps_are_refused_and_never_autocommit() {
         stream.run("ROLLBACK").unwrap();
         assert_eq!(rows(), "1 2");
     }
+}
+
+#[test]
+fn repeated_commit_is_never_reported_as_lost_after_it_has_succeeded() {
+    let lab = Lab::loopback();
+    let (mut nodes, token) = with_user(&lab, 3);
+    let to = seed_url(&nodes, "");
+    let proxies = ["first", "second"].map(|name| Proxy::start(&lab, name, &["--to", &to]));
+    let killed = owner(&mut nodes).name.clone();
+    let survivor = nodes.iter().find(|node| node.name != killed).expect("another node");
+    let at_node = Stream::at(&lab, survivor, &token);
+    let at_proxy = Stream::to(&lab, &proxies[0].address, &token);
+    let insert = |id: u32| format!("INSERT INTO t VALUES ({id}, 0, 0)");
+    // Each request with the baton that it was first sent with.
+    let mut repeats = Vec::new();
+    for (first, stream) in [(10, &at_node), (20, &at_proxy)] {
+        for (id, begin, end) in
+            [(first, "BEGIN", "COMMIT"), (first + 1, "SAVEPOINT a", "RELEASE a")]
+        {
+            let (mut stream, sql) = (stream.clone(), format!("{}; {end}", insert(id)));
+            stream.run(begin).unwrap();
+            repeats.push((stream.clone(), sql.clone()));
+            stream.sequence(&sql).unwrap();
+        }
+    }
+    let mut replayed = at_proxy.clone();
+    replayed.sequence(&format!("BEGIN; {}", insert(30))).unwrap();
+    nodes.iter_mut().filter(|node| node.name == killed).for_each(Node::kill);
+    for proxy in &proxies {
+        let stream = Stream { address: proxy.address.clone(), ..replayed.clone() };
+        repeats.push((stream, "COMMIT".to_owned()));
+    }
+    replayed.run("COMMIT").unwrap();
+
+    for (mut stream, sql) in repeats {
+        // A client that overlooks the first error must not be misled by the second.
+        for sql in [&sql, "COMMIT"] {
+            let error = stream.sequence(sql).expect_err(sql);
+            let is_true = error.starts_with("OUTCOME_UNKNOWN") || error.starts_with("BATON_REUSED");
+            assert!(is_true, "{sql} at {}: {error}", stream.address);
+        }
+    }
+    assert_eq!(replayed.run("SELECT id FROM t").unwrap(), "10 11 20 21 30");
 }
 
 #[test]

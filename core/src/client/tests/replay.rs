@@ -6,7 +6,8 @@ use super::world::*;
 use crate::ids::{ClusterId, LogId};
 use crate::marks::reaches;
 use crate::sql::{
-    Consistency, Op, RequestError, Transaction, TransactionId, TransactionKey, TransactionMode,
+    Consistency, Op, RequestError, Statement, Transaction, TransactionId, TransactionKey,
+    TransactionMode,
 };
 
 /// A transaction that has inserted the key 1 and then lost its owner.
@@ -27,6 +28,68 @@ fn assert_lost(world: &mut World, ticket: TicketId, expected: &str) {
     assert!(reason.to_string().contains(expected), "{reason}");
     assert!(world.open.is_none() && world.snapshots.is_empty() && world.keys.is_empty());
     assert_eq!(world.client.usage().journal_bytes, 0);
+}
+
+#[track_caller]
+fn assert_unknown(world: &mut World, ticket: TicketId) {
+    world.deliver_and_run_for(2000);
+    let result = &world.results[&ticket];
+    assert!(matches!(result, Err(RequestError::Unconfirmed(_))), "{result:?}");
+}
+
+#[test]
+fn repeated_commit_of_a_replayed_transaction_is_not_reported_as_lost() {
+    let (mut world, txn) = interrupted();
+    world.request_ok(world.commit(txn), 0);
+    let again = world.request(world.commit(txn), 0, 1000);
+    assert_unknown(&mut world, again);
+    assert_eq!(world.keys, [(1, 1)].into());
+}
+
+#[test]
+fn commit_that_follows_a_pending_or_canceled_one_is_not_reported_as_lost() {
+    for (is_canceled, rolls_back) in [(false, false), (true, false), (true, true)] {
+        let mut world = World::of(3);
+        let txn = begin(&mut world);
+        world.request_ok(world.step(txn), 1);
+        let first = world.request(world.commit(txn), 0, 1000);
+        world.deliver_to_server();
+        world.change_owner();
+        if is_canceled {
+            world.cancel(first);
+        }
+        if rolls_back {
+            world.request_ok(Op::Rollback(txn), 0);
+        }
+        let again = world.request(world.commit(txn), 0, 1000);
+        assert_unknown(&mut world, again);
+        assert_eq!(world.keys, [(1, 1)].into());
+    }
+}
+
+#[test]
+fn commit_after_a_certain_loss_is_reported_as_lost() {
+    for op in [World::step, World::commit] {
+        let (mut world, txn) = interrupted();
+        world.rowid += 1;
+        let first = world.request(op(&world, txn), 2, 1000);
+        assert_lost(&mut world, first, "different results");
+        let again = world.request(Op::outcome_of(txn), 0, 1000);
+        assert_lost(&mut world, again, "has ended it");
+    }
+}
+
+#[test]
+fn commit_without_changes_that_the_owner_has_forgotten_is_replayed() {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    world.submit("demo", world.step(txn), Statement::new("SELECT 1"), 1000);
+    world.run_until_idle();
+    let finish = world.request(world.commit(txn), 0, 5000);
+    world.open = None;
+    world.close_all();
+    world.deliver_and_run_for(1000);
+    assert!(world.succeeded(finish), "{:?}", world.results);
 }
 
 #[test]
@@ -181,8 +244,11 @@ fn transaction_with_a_step_through_another_client_is_not_replayed() {
     world.run_step(&Transaction::new(vec![insert(1)]));
     world.request_ok(Op::Step(txn, 1), 2);
     world.change_owner();
+    let step = world.request(Op::Step(txn, 1), 0, 1000);
+    assert_lost(&mut world, step, "another client");
+    // That client may also have committed it.
     let finish = world.request(Op::Commit(txn, 1, None), 0, 1000);
-    assert_lost(&mut world, finish, "another client");
+    assert_unknown(&mut world, finish);
 
     let (mut world, id) = interrupted_snapshot();
     let read = world.request(Op::Step(id, 2), 0, 1000);

@@ -223,6 +223,20 @@ fn transaction_that_is_immediate_or_has_written_keeps_the_lock() {
 }
 
 #[test]
+fn repeated_commit_of_a_transaction_that_only_read_succeeds_while_its_owner_leads() {
+    let mut db = Clients::new();
+    let key = Some(open_session(&mut db.world, db.at));
+    let txn = db.begin_with(Deferred, &[select(1)]);
+    let Clients { mut world, owner, at, .. } = db;
+    for key in [key, key, None] {
+        assert_done(&world.commit(at, txn, key));
+    }
+    world.partition(&[owner], &[at, 3 - owner - at]);
+    let reply = world.commit(owner, txn, key);
+    assert_matches!(reply, Reply::Failed(_));
+}
+
+#[test]
 fn transaction_without_the_lock_ends_with_its_owner() {
     let mut db = Clients::new();
     let key = open_session(&mut db.world, db.at);

@@ -25,7 +25,7 @@ impl Transactions {
         let written = self.private_mut(id).filter(|private| private.has_written);
         let Some(keys) = written.map(|private| private.written()) else {
             self.learn_outcome(cx, id, false);
-            self.end(cx, id, End::Appended(cx.copy.position()));
+            self.end(cx, id, End::Unchanged(cx.copy.position()));
             return self.actions.push_back(Action::Confirm(request));
         };
         self.close_workspace(id);
@@ -63,6 +63,15 @@ impl Transactions {
         let waiting = std::mem::take(&mut open.waiting);
         self.committing.insert(id, (open, None));
         self.dismiss(cx, id, waiting.into_iter(), false);
+    }
+
+    /// The position at which a transaction of this term has committed without writing, if it has.
+    pub(in crate::shard) fn unchanged_at(
+        &self,
+        raft: &Raft,
+        id: TransactionId,
+    ) -> Option<Position> {
+        self.history.unchanged_at(raft, id)
     }
 
     /// Why a commit from [`Self::submit_commit`] must not run any more, if it must not.

@@ -8,8 +8,11 @@ use crate::sql::{Failover, Home, Loss, Position, RequestError, TransactionId, Tr
 /// The state of a transaction that accepts no more steps.
 #[derive(Clone, Debug)]
 pub(super) enum End {
-    /// Appended at this position but possibly uncommitted, or committed without changes.
+    /// Appended at this position but possibly uncommitted, or committed without an entry.
     Appended(Position),
+    /// Ended at this position by a commit that has nothing to write. That succeeds, however often it
+    /// is sent, once a quorum confirms that the transaction's term is still current.
+    Unchanged(Position),
     /// Rolled back at its client's request, or after a request that was refused.
     RolledBack,
     /// Rolled back for a reason that its client has yet to learn.
@@ -51,6 +54,18 @@ impl History {
         self.used_keys.contains(&key)
     }
 
+    fn end_of(&self, id: TransactionId) -> Option<&End> {
+        self.ends.iter().find(|(known, _)| *known == id).map(|(_, end)| end)
+    }
+
+    /// The position of a transaction of the current term that is [`End::Unchanged`].
+    pub(super) fn unchanged_at(&self, raft: &Raft, id: TransactionId) -> Option<Position> {
+        match self.end_of(id)? {
+            End::Unchanged(at) if id.term() == Some(raft.term()) => Some(*at),
+            _ => None,
+        }
+    }
+
     /// The error for a request to a transaction that is not open. `may_be_repeated` marks a commit
     /// without an idempotency key, of which an earlier attempt may have succeeded.
     pub(super) fn error(
@@ -59,14 +74,17 @@ impl History {
         id: TransactionId,
         may_be_repeated: bool,
     ) -> RequestError {
-        let known = self.ends.iter().find(|(known, _)| *known == id).map(|(_, end)| end);
+        if let Some(at) = self.unchanged_at(raft, id) {
+            return RequestError::AlreadyDone { at };
+        }
         let committed_term = |index| raft.term_at(index).filter(|_| index <= raft.commit());
-        RequestError::lost(match (known, id.home) {
+        RequestError::lost(match (self.end_of(id), id.home) {
             (Some(End::Appended(at)), _) => match committed_term(at.index) {
                 Some(term) if term == at.term => return RequestError::AlreadyDone { at: *at },
                 Some(_) => Failover::OwnerChangedAtCommit.into(),
                 None => return RequestError::OutcomeUnknown,
             },
+            (Some(End::Unchanged(_)), _) => Failover::OwnerChangedAtCommit.into(),
             (Some(End::RolledBack), _) => Loss::aborted("an earlier request rolled it back"),
             (Some(End::Lost(loss)), _) => loss.clone(),
             (None, Home::Holder(_)) => Failover::SnapshotUnknown.into(),

@@ -1,10 +1,10 @@
 //! The writer's part in interactive transactions: their place in the queue, and their engine calls.
 //! The [transaction table](crate::shard::transactions) holds their state.
 
-use super::{Writer, WriterContext};
+use super::{Writer, WriterAction, WriterContext};
 use crate::engine::StepResult;
-use crate::shard::api::{EngineCallKind, RequestId, ShardRequest};
-use crate::shard::batch::WriteLock;
+use crate::shard::api::{EngineCallKind, RequestId, ShardRequest, WriteOutcome};
+use crate::shard::batch::{WriteBatch, WriteLock};
 use crate::shard::copy::PendingEngineCall;
 use crate::shard::environment::{not_owner, write_quorum_error};
 use crate::shard::handover::Handover;
@@ -207,8 +207,16 @@ impl Writer {
         id: TransactionId,
         time: u64,
     ) {
-        if self.is_new_request(cx, request, time) {
-            self.fail(request.id, cx.transactions.ended_error(cx.raft, id, &request.op));
+        if !self.is_new_request(cx, request, time) {
+            return;
+        }
+        match cx.transactions.unchanged_at(cx.raft, id) {
+            Some(at) => {
+                let outcome = WriteOutcome::Executed(Ok(Vec::new()).into());
+                let batch = WriteBatch::single(at, request, outcome);
+                self.actions.push_back(WriterAction::Confirm(batch));
+            }
+            None => self.fail(request.id, cx.transactions.ended_error(cx.raft, id, &request.op)),
         }
     }
 

@@ -360,7 +360,10 @@ impl World {
         let before = pending.before.get(&(cluster, log)).copied().unwrap_or_default();
         let record = RequestRecord { cluster, log, operation: pending.op.clone(), before };
         self.checks.check_reply(&record, &reply)?;
-        if let Operation::Abandon(_) = pending.op {
+        // A repeated commit may report the position of the first.
+        if let (Operation::Abandon(_), _) | (Operation::RepeatedFinish(_), Reply::Failed(_)) =
+            (&pending.op, &reply)
+        {
             return Ok(());
         }
         let Some(at) = reply.applied_at() else { return Ok(()) };

@@ -3,7 +3,8 @@
 //! A transfer reads two accounts, writes the new balances, inserts a unique key, and then commits
 //! or rolls back. A lack of isolation would change the total balance. The key shows whether the
 //! transaction was committed. Half of the transfers also use a random number and a generated id, which
-//! a replay must reproduce.
+//! a replay must reproduce. In runs with client faults, some applications miss the response to their
+//! commit and repeat it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,6 +38,7 @@ enum Stage {
     Write,
     AddKey,
     Commit,
+    RepeatedCommit,
     Rollback,
 }
 
@@ -98,9 +100,14 @@ impl World {
         let key = transfer.key_inserted.then_some(transfer.key);
         let op = match kind {
             Op::Begin(..) | Op::Step(..) => Operation::Step,
+            Op::Commit(..) if transfer.stage == Stage::RepeatedCommit => {
+                Operation::RepeatedFinish(key)
+            }
             Op::Commit(..) => Operation::Finish { key, late: false },
             // A connection also rolls back after a commit whose outcome is unknown.
-            Op::Rollback(_) => Operation::Abandon(key.filter(|_| transfer.stage != Stage::Commit)),
+            Op::Rollback(_) => Operation::Abandon(
+                key.filter(|_| !matches!(transfer.stage, Stage::Commit | Stage::RepeatedCommit)),
+            ),
             _ => {
                 let detail = format!("{transfer:?} sends {kind:?}");
                 return Err(Violation::new("autocommit-in-transaction", detail));
@@ -163,7 +170,7 @@ impl World {
             Reply::Failed(RequestError::TransactionLost { .. }) => {
                 self.counts.add(Count::ClientTransactionsLost);
             }
-            Reply::Failed(RequestError::OutOfOrder) => {
+            Reply::Failed(RequestError::OutOfOrder) if transfer.stage != Stage::RepeatedCommit => {
                 let detail = format!("client {app_index} has seen every response: {transfer:?}");
                 return Err(Violation::new("step-count-mismatch", detail));
             }
@@ -186,7 +193,22 @@ impl World {
         if let (Stage::Read | Stage::Write | Stage::AddKey, Ok(rows)) = (transfer.stage, result) {
             transfer.transcript.record(transfer.call.statements(), rows);
         }
+        if let (Stage::Commit | Stage::RepeatedCommit, Err(error)) = (transfer.stage, result) {
+            call::check_failed_commit(&connection, error)?;
+        }
+        if transfer.stage == Stage::Commit
+            && failover.plan.fault_every_ms > 0
+            && !result.as_ref().is_err_and(call::denies_commit)
+            && failover.rng.one_in(3)
+        {
+            failover.repeated_commits.extend(transfer.transaction);
+            (transfer.stage, transfer.call) = (Stage::RepeatedCommit, transfer.call.repeated());
+            return self.continue_app_transfer(app_index, transfer);
+        }
         let (stage, statements) = match (transfer.stage, result) {
+            (Stage::RepeatedCommit, Err(error)) if call::denies_commit(error) => {
+                return self.record_failed_transfer(app_index, &transfer, error);
+            }
             (Stage::Begin, Ok(_)) => (Stage::Read, read_balances(transfer.accounts)),
             (Stage::Read, Ok(_)) if balances.len() == transfer.accounts.len() => {
                 let mut writes = write_balances(transfer.accounts, &balances, transfer.amount);
@@ -210,7 +232,8 @@ impl World {
             | (Stage::Commit, Err(error @ ConnectionError::LostAtCommit(_))) => {
                 return self.record_failed_transfer(app_index, &transfer, error);
             }
-            (Stage::Commit | Stage::Rollback, _) | (Stage::AddKey, Ok(_)) => return Ok(()),
+            (Stage::Commit | Stage::RepeatedCommit | Stage::Rollback, _)
+            | (Stage::AddKey, Ok(_)) => return Ok(()),
             (Stage::Read | Stage::Write | Stage::AddKey, Err(error)) => {
                 let vanishes = failover.rng.one_in(2);
                 call::check_failed_connection(&connection)?;

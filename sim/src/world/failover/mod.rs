@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::client::{
     Client, ClientConfig, ConnectionId, Event, Input, Output, TicketId, ToClient, ToServer,
 };
-use quorate_core::sql::{Op, Request, SessionId, ShardId};
+use quorate_core::sql::{Op, Request, SessionId, ShardId, TransactionId};
 use quorate_core::{ClusterId, LogId};
 
 use connections::Connection;
@@ -143,6 +143,8 @@ pub(crate) struct FailoverClients {
     pub(super) histories: RegisterHistories,
     /// Keys whose insertion definitely failed.
     rejected_keys: BTreeSet<i64>,
+    /// The transactions whose application has sent a second commit.
+    repeated_commits: BTreeSet<TransactionId>,
     /// The shard that sent the reply currently being delivered to a client.
     replying_shard: Option<ShardId>,
 }
@@ -195,6 +197,7 @@ impl FailoverClients {
             registers: BTreeMap::new(),
             histories: RegisterHistories::default(),
             rejected_keys: BTreeSet::new(),
+            repeated_commits: BTreeSet::new(),
             replying_shard: None,
         })
     }

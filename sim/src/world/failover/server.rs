@@ -241,7 +241,12 @@ impl World {
         }
         let Some(idempotency) = pending.op.idempotency_key() else { return };
         let request_key = (idempotency.session.key(), idempotency.sequence);
-        if reply.is_final() && (idempotency.cluster, idempotency.log) == shard_key {
+        // The application's second commit has its own sequence number, and learns of the first.
+        let is_repeated = |id| self.failover.iter().any(|it| it.repeated_commits.contains(&id));
+        let reports_other = matches!(reply, Reply::Failed(RequestError::AlreadyDone { .. }))
+            && pending.op.transaction().is_some_and(is_repeated);
+        if reply.is_final() && !reports_other && (idempotency.cluster, idempotency.log) == shard_key
+        {
             self.defer(DeferredCheck::SessionReply(shard_key, request_key, reply.clone()));
         }
         if *reply == Reply::Failed(RequestError::SessionExpired) {
