@@ -226,6 +226,8 @@ marks! {
     TransactionReplayed = "transaction-replayed",
     /// A client replays a transaction whose commit provably failed, and commits it again.
     CommitReplayed = "commit-replayed",
+    /// A request is not run again, because two servers have crashed while they had it.
+    CrashedTwice = "request-crashed-twice",
     /// A replayed statement gives a different result.
     ReplayMismatch = "replay-mismatch",
     /// A client abandons a transaction whose id it has not received.

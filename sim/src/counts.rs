@@ -198,6 +198,8 @@ counts! {
     ClientDone = "client-done",
     /// A failover client's request ended with an unknown outcome.
     ClientUnknown = "client-unknown",
+    /// A fatal request crashed a second process.
+    FatalRequestsRepeated = "fatal-requests-repeated",
     /// A failover client's request timed out without being applied.
     ClientTimedOut = "client-timed-out",
     /// A failover client rejected a request because too many were in flight.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_sim::outcome::Report;
-use quorate_sim::plan::{Action, AppWorkload, Plan, ScheduledAction};
+use quorate_sim::plan::{Action, AppWorkload, FatalRequest, Plan, ScheduledAction};
 use quorate_sim::{Options, run_plan};
 
 fn at(ms: u64, action: Action) -> ScheduledAction {
@@ -119,4 +119,26 @@ fn default_reads_are_fresh_while_followers_apply_slowly() {
         redirected += reached("read-sent-to-owner");
     }
     assert!(redirected > 0);
+}
+
+#[test]
+fn fatal_request_crashes_at_most_two_processes() {
+    use AppWorkload::{Appends, Bank, Registers};
+    for (seed, workload) in (0..).zip([Appends, Bank, Bank, Registers]) {
+        let mut plan = Plan::fault_free(seed, 3, 80_000).with_database().with_failover();
+        let failover = plan.failover.as_mut().expect("the plan has failover clients");
+        failover.apps.truncate(3);
+        for app in &mut failover.apps {
+            (app.workload, app.every_ms) = (workload, 200);
+        }
+        let fatal = |turn: u64| {
+            let (is_failover, down) = (turn != 0, 100_000_000 << (turn % 4));
+            let fault = FatalRequest { is_failover, down, is_only_fault: true };
+            at(8_000 + turn * 12_000, Action::FatalRequest(fault))
+        };
+        let script = (0..6).map(fatal).collect();
+        let (report, _) = run_plan(Plan { script, ..plan }, Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+        assert!(report.counts["fatal-requests-repeated"] > 0, "seed {seed}: {:?}", report.counts);
+    }
 }

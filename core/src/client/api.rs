@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::limits::ClientLimits;
 use crate::ids::{LogId, NodeId};
 use crate::layout::Layout;
-use crate::sql::{Request, Response};
+use crate::sql::{Request, Response, ServerProcess};
 use crate::transfer::CopyReport;
 
 /// Identifies a connection to a server. Assigned by the client and never reused.
@@ -113,8 +113,8 @@ pub enum ToServer {
 pub enum ToClient {
     /// The first message on an accepted connection.
     Welcome {
-        /// The server's node ID.
-        node: NodeId,
+        /// The server's node ID and incarnation.
+        server: ServerProcess,
     },
     /// The only message on a rejected connection.
     Refused {

@@ -15,6 +15,8 @@ pub(super) struct Connection {
     pub(super) address: SocketAddr,
     /// The server's ID, once its welcome has arrived.
     pub(super) node: Option<NodeId>,
+    /// The server's incarnation, from its welcome.
+    pub(super) incarnation: u64,
     pub(super) dialed_at: Time,
     pub(super) last_heard: Time,
     pub(super) next_ping: Time,

@@ -13,7 +13,7 @@ use super::pending::{InFlight, InFlightKind};
 use crate::engine::SqlLimits;
 use crate::marks::sometimes;
 use crate::shard::PROGRESS_GRACE;
-use crate::sql::{Failover, Op, Request};
+use crate::sql::{Failover, Op, Request, ServerProcess};
 use crate::time::Time;
 
 impl Client {
@@ -90,21 +90,30 @@ impl Client {
         let moves =
             |_: &u64, sent: &mut InFlight| sent.connection == connection && !stays(&sent.kind);
         let unanswered: Vec<_> = self.requests.in_flight.extract_if(.., moves).collect();
-        self.retry_unanswered(unanswered);
+        self.retry_unanswered(unanswered, None);
     }
 
     /// Handles a closed connection. Requests that were in flight on it may have been applied.
-    pub(super) fn requests_lost(&mut self, connection: ConnectionId) {
+    /// `suspect` is its server, unless the client has closed it for no fault.
+    pub(super) fn requests_lost(
+        &mut self,
+        connection: ConnectionId,
+        suspect: Option<ServerProcess>,
+    ) {
         let unanswered =
             self.requests.in_flight.extract_if(.., |_, sent| sent.connection == connection);
         let unanswered = unanswered.collect();
-        self.retry_unanswered(unanswered);
+        self.retry_unanswered(unanswered, suspect);
     }
 
-    fn retry_unanswered(&mut self, unanswered: Vec<(u64, InFlight)>) {
+    fn retry_unanswered(
+        &mut self,
+        unanswered: Vec<(u64, InFlight)>,
+        suspect: Option<ServerProcess>,
+    ) {
         for (_, InFlight { kind, .. }) in unanswered {
             match kind {
-                InFlightKind::Request(ticket) => self.request_lost(ticket),
+                InFlightKind::Request(ticket) => self.request_lost(ticket, suspect),
                 InFlightKind::Session(shard) => {
                     if let Some(session) = self.requests.sessions.get_mut(&shard) {
                         session.opening = false;
@@ -115,9 +124,13 @@ impl Client {
         }
     }
 
-    fn request_lost(&mut self, ticket: TicketId) {
+    /// Handles an attempt that will get no response.
+    pub(super) fn request_lost(&mut self, ticket: TicketId, suspect: Option<ServerProcess>) {
         let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
         pending.sent_on = None;
+        if let Some(suspect) = suspect {
+            pending.suspects.add(suspect);
+        }
         if matches!(pending.request.op, Op::Step(..)) && !pending.request.op.is_repeatable() {
             sometimes!(TransactionLost);
             self.lose_transaction(ticket, Failover::ServerDisconnected.into());

@@ -16,6 +16,8 @@
 //! * A transaction that loses its server or owner is replayed, and continues only if all its
 //!   results are the same. At most one of its incarnations commits.
 //! * A commit reports that its transaction is lost only if no other request can have committed it.
+//! * A request carries the [`Suspects`](crate::sql::Suspects) of all its attempts and replays, so
+//!   that servers stop running one that crashes them.
 //! * All state is bounded: requests, connections, journals and unacknowledged sequence numbers.
 //!
 //! This module also contains the server side of a client connection ([`Service`]) and builds the
@@ -175,7 +177,7 @@ impl Client {
             return;
         }
         match message {
-            ToClient::Welcome { node } => self.on_welcome(id, node),
+            ToClient::Welcome { server } => self.on_welcome(id, server),
             ToClient::Refused { reason, permanent } => self.on_refused(id, reason, permanent),
             ToClient::Layout(layout) => self.on_layout(id, layout),
             ToClient::Copies(copies) => self.on_copy_reports(id, copies),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::api::{ConnectionId, TicketId};
 use super::session::{SeenPosition, Session, SessionKey};
 use crate::ids::NodeId;
-use crate::sql::{Op, Request, RequestError, Transaction};
+use crate::sql::{Op, Request, RequestError, Suspects, Transaction};
 use crate::time::Time;
 
 /// How long a lost quorum is retried before it is reported. A cluster needs about six seconds to
@@ -43,6 +43,8 @@ pub(super) struct PendingRequest {
     pub(super) may_have_begun: bool,
     /// Whether an earlier attempt may have been applied.
     pub(super) in_doubt: bool,
+    /// The servers that have left an earlier attempt unanswered.
+    pub(super) suspects: Suspects,
     /// Consecutive failed attempts.
     pub(super) failures: u32,
     pub(super) last_error: Option<RequestError>,
@@ -67,6 +69,7 @@ impl PendingRequest {
             begun_in: None,
             may_have_begun: false,
             in_doubt: false,
+            suspects: Suspects::default(),
             failures: 0,
             last_error: None,
             retry_at: None,

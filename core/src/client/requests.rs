@@ -68,6 +68,7 @@ fn retry_decision(error: &RequestError, is_quorum_lost: bool, behind: bool) -> R
         | RequestError::Unavailable(_)
         | RequestError::CopyUnusable(_)
         | RequestError::OutcomeUnknown
+        | RequestError::Interrupted(_)
         | RequestError::TimedOut => RetryDecision::RetryElsewhere,
         RequestError::Busy | RequestError::SessionExpired => RetryDecision::RetryLater,
     }
@@ -195,7 +196,8 @@ impl Client {
             "a write must be safe to retry"
         );
         let begins = op.begins().is_some() && !op.is_read_only();
-        let request = Request { op, timeout, ..pending.request.clone() };
+        let mut request = Request { op, timeout, ..pending.request.clone() };
+        request.transaction.suspects = Some(pending.suspects.clone());
         let wire_id = self.transmit(connection, InFlightKind::Request(ticket), request);
         if let Some(pending) = self.requests.pending.get_mut(&ticket) {
             pending.may_have_begun = begins;
@@ -465,6 +467,7 @@ impl Client {
         };
         let token_at = op.consistency().and_then(Consistency::at_least);
         match (&op, &error) {
+            (_, RequestError::Interrupted(by)) => return self.request_lost(ticket, Some(*by)),
             (Op::Step(..), RequestError::OutcomeUnknown) => {
                 return self.lose_transaction(ticket, Failover::OwnerSilent.into());
             }
@@ -485,7 +488,9 @@ impl Client {
             return;
         }
         pending.failures = pending.failures.saturating_add(1);
-        let is_final = !pending.in_doubt || error.is_final();
+        // A server reports `Unconfirmed` once it will not run the request again.
+        let is_final =
+            !pending.in_doubt || error.is_final() || matches!(error, RequestError::Unconfirmed(_));
         let is_last_attempt = self.now + pending.reply_margin() * 2 >= pending.deadline;
         let decision = match error {
             RequestError::Busy if is_last_attempt => RetryDecision::Fail,
@@ -619,8 +624,9 @@ impl Client {
 
     /// Returns a response to the application, unless a replay continues under its ticket.
     fn complete(&mut self, ticket: TicketId, response: Response) {
-        let Some(done) = self.remove_request(ticket) else { return };
+        let Some(mut done) = self.remove_request(ticket) else { return };
         self.abandon(&done);
+        let suspects = std::mem::take(&mut done.suspects);
         let (next, release) = self.replays.on_response(
             (self.now, &self.config, &mut self.rng),
             ticket,
@@ -634,7 +640,7 @@ impl Client {
             Continuation::Complete(response) => {
                 self.out.push_back(Output::Completed(ticket, response))
             }
-            Continuation::Send(next) => self.enqueue(ticket, next),
+            Continuation::Send(next) => self.enqueue(ticket, PendingRequest { suspects, ..next }),
         }
     }
 

@@ -16,8 +16,7 @@ use thiserror::Error;
 use super::api::{ToClient, ToServer};
 use super::limits::ServiceLimits;
 use crate::budget::TINY_BYTES_MAX;
-use crate::ids::NodeId;
-use crate::sql::{Request, RequestError, Response};
+use crate::sql::{Request, RequestError, Response, ServerProcess};
 
 /// Upper bound on the timeout that a client can request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -45,8 +44,8 @@ pub struct DuplicateRequestId(pub u64);
 
 /// The first message on an accepted connection.
 #[must_use]
-pub fn greeting(node: NodeId) -> ToClient {
-    ToClient::Welcome { node }
+pub fn greeting(server: ServerProcess) -> ToClient {
+    ToClient::Welcome { server }
 }
 
 /// The server's state for one client connection. See the module documentation.

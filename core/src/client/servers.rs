@@ -10,7 +10,7 @@ use super::{Client, backoff};
 use crate::ids::{LogId, NodeId};
 use crate::layout::Layout;
 use crate::marks::sometimes;
-use crate::sql::ShardId;
+use crate::sql::{ServerProcess, ShardId};
 use crate::time::Time;
 use crate::transfer::CopyReport;
 
@@ -159,6 +159,7 @@ impl Client {
         let connection = Connection {
             address,
             node: None,
+            incarnation: 0,
             dialed_at: now,
             last_heard: now,
             next_ping: now + self.config.ping_interval,
@@ -241,9 +242,9 @@ impl Client {
     }
 
     /// Handles a server's welcome message.
-    pub(super) fn on_welcome(&mut self, id: ConnectionId, node: NodeId) {
+    pub(super) fn on_welcome(&mut self, id: ConnectionId, server: ServerProcess) {
         let Some(connection) = self.servers.connections.get_mut(&id) else { return };
-        connection.node = Some(node);
+        (connection.node, connection.incarnation) = (Some(server.node), server.incarnation);
         (self.servers.ever_admitted, self.servers.refused_since, self.refused) = (true, None, None);
         let target = self.servers.targets.entry(connection.address).or_default();
         (target.failures, target.rejection) = (0, None);
@@ -336,7 +337,7 @@ impl Client {
             if !self.has_in_flight(id) {
                 self.out.push_back(Output::Close(id));
                 self.servers.connections.remove(&id);
-                self.requests_lost(id);
+                self.requests_lost(id, None);
             }
         }
     }
@@ -418,7 +419,8 @@ impl Client {
         let wait = backoff(retry, target.failures, &mut self.rng);
         target.not_before = self.now + wait;
         self.servers.next_dial = self.now;
-        self.requests_lost(id);
+        let incarnation = connection.incarnation;
+        self.requests_lost(id, connection.node.map(|node| ServerProcess { node, incarnation }));
         self.select_current();
     }
 

@@ -5,6 +5,7 @@ use std::ops::Deref;
 use super::NodeConfig;
 use crate::history::History;
 use crate::ids::{ClusterId, Incarnation};
+use crate::sql::ServerProcess;
 use crate::storage::{Identity, StorageOp};
 
 /// The stored [`Identity`] and the current run of the process. Dereferences to the former.
@@ -47,6 +48,10 @@ impl LocalIdentity {
     /// The history of the directory, whose durable write count is `writes`.
     pub(super) fn history(&self, writes: u64) -> History<'_> {
         History { incarnations: &self.identity.incarnations, writes }
+    }
+
+    pub(super) fn process(&self) -> ServerProcess {
+        ServerProcess { node: self.identity.node, incarnation: self.incarnation.number }
     }
 
     pub(super) fn incarnation_durable(&self) -> bool {

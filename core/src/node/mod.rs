@@ -246,6 +246,12 @@ impl Node {
         self.identity.node
     }
 
+    /// This run of the node.
+    #[must_use]
+    pub fn process(&self) -> crate::sql::ServerProcess {
+        self.identity.process()
+    }
+
     /// The lifecycle state.
     #[must_use]
     pub fn state(&self) -> State {

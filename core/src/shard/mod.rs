@@ -289,7 +289,7 @@ impl Shard {
                 let read = Read { id, transaction, consistency, snapshot: None, deadline };
                 self.with_reads(|reads, cx| reads.queue_read(cx, read));
             }
-            Op::Write | Op::IdempotentWrite(_) | Op::OpenSession => {
+            Op::Write | Op::IdempotentWrite(_) | Op::Lookup(_) | Op::OpenSession => {
                 self.with_writer(|writer, cx| writer.enqueue_write(cx, request))
             }
             Op::Step(id, _) | Op::Commit(id, ..) | Op::Rollback(id) => {

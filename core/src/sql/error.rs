@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::ids::Position;
+use super::suspects::ServerProcess;
 use crate::ids::NodeId;
 
 /// The category of a [`SqlError`].
@@ -207,6 +208,10 @@ pub enum RequestError {
          request timed out)"
     )]
     OutcomeUnknown,
+    /// The process to which the request was forwarded has disconnected or lost the shard without
+    /// responding. Only for a client that keeps [`Suspects`](super::Suspects).
+    #[error("outcome unknown: the server that was running the request did not respond")]
+    Interrupted(ServerProcess),
     /// Not run: another transaction held the write lock until the deadline, or a queue is full.
     #[error("database is locked: another transaction is writing, or too many requests are queued")]
     Busy,
@@ -292,7 +297,7 @@ pub enum RequestError {
     /// A failover client has stopped retrying, and no attempt was applied. Holds the last failure.
     #[error("request timed out and was not applied: {0}")]
     GaveUp(String),
-    /// A failover client has stopped retrying, and no server could report whether an attempt was
+    /// The request is not retried any more, and no server could report whether an attempt was
     /// applied. Holds the last failure.
     #[error("outcome unknown: {0}. Check whether the request was applied before retrying")]
     Unconfirmed(String),
@@ -309,6 +314,18 @@ impl RequestError {
     /// The error for a request to a transaction that has ended for `reason`.
     pub fn lost(reason: impl Into<Loss>) -> Self {
         Self::TransactionLost { reason: reason.into() }
+    }
+
+    /// The error for a request that is not run again, because of its [`Suspects`](super::Suspects).
+    /// `resumes` marks one that would only have continued a lost transaction.
+    pub(crate) fn crashed_twice(resumes: bool) -> Self {
+        let reason = "two servers have crashed while the request was in flight, so it is not run \
+            again in case it is the cause";
+        if resumes {
+            Self::lost(Loss::aborted(reason))
+        } else {
+            Self::Unconfirmed(reason.to_owned())
+        }
     }
 
     /// The error for a database that does not exist, or that its client may not know of.
@@ -330,6 +347,7 @@ impl RequestError {
             Self::CommittedBelowQuorum { .. } | Self::AlreadyDone { .. } => Applied::Yes,
             // The session no longer says what became of an earlier attempt.
             Self::OutcomeUnknown
+            | Self::Interrupted(_)
             | Self::Unconfirmed(_)
             | Self::SessionExpired
             | Self::Superseded => Applied::Unknown,

@@ -13,6 +13,7 @@ mod request;
 mod response;
 mod spool;
 mod state;
+mod suspects;
 mod value;
 
 pub(crate) use classify::resized_table;
@@ -29,4 +30,5 @@ pub use request::{Consistency, Op, Origin, Request, Resume, StepCount, Transacti
 pub use response::{Outcome, Reply, Response};
 pub use spool::{SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
 pub use state::{ConnectionState, StateChange};
+pub use suspects::{ServerProcess, Suspects};
 pub use value::{Column, Description, Rows, Statement, Transaction, Value};

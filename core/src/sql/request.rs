@@ -48,6 +48,9 @@ pub enum Op {
     Write,
     /// Runs a transaction that may write, exactly once even if the request is retried.
     IdempotentWrite(IdempotencyKey),
+    /// Returns the response that an [`Op::IdempotentWrite`] with this key has left in its session,
+    /// or else [`Unconfirmed`](super::RequestError::Unconfirmed). Takes no statements.
+    Lookup(IdempotencyKey),
     /// Opens a session. Takes no statements.
     OpenSession,
     /// Begins an interactive transaction. Only a read-only one takes statements.
@@ -189,7 +192,7 @@ impl Op {
     /// Whether the request may commit a change, so that its outcome can be unknown.
     #[must_use]
     pub fn may_commit(&self) -> bool {
-        matches!(self, Self::Write | Self::IdempotentWrite(_) | Self::Commit(..))
+        matches!(self, Self::Write | Self::IdempotentWrite(_) | Self::Lookup(_) | Self::Commit(..))
             && !self.is_read_only()
     }
 
@@ -198,6 +201,25 @@ impl Op {
     pub fn is_repeatable(&self) -> bool {
         !matches!(self, Self::Write | Self::Step(..) | Self::Commit(_, _, None))
             || self.is_read_only()
+    }
+
+    /// Whether the request runs statements, its own or those of its transaction.
+    #[must_use]
+    pub fn runs_statements(&self) -> bool {
+        match self {
+            Self::Read(_)
+            | Self::Write
+            | Self::IdempotentWrite(_)
+            | Self::Resume(_)
+            | Self::Step(..)
+            | Self::Commit(..) => true,
+            Self::Begin(_, mode) => matches!(mode, TransactionMode::ReadOnly(_)),
+            Self::Lookup(_)
+            | Self::OpenSession
+            | Self::Rollback(_)
+            | Self::Abandon(_)
+            | Self::Spool(_) => false,
+        }
     }
 
     /// Whether the request continues or ends an open transaction, or uses a spooled result.
@@ -211,7 +233,9 @@ impl Op {
     #[must_use]
     pub fn idempotency_key(&self) -> Option<&IdempotencyKey> {
         match self {
-            Self::IdempotentWrite(key) | Self::Commit(_, _, Some(key)) => Some(key),
+            Self::IdempotentWrite(key) | Self::Lookup(key) | Self::Commit(_, _, Some(key)) => {
+                Some(key)
+            }
             _ => None,
         }
     }

@@ -8,6 +8,7 @@ use super::classify::StatementKind;
 use super::journal::Journal;
 use super::spool::SpooledRows;
 use super::state::ConnectionState;
+use super::suspects::Suspects;
 use crate::configuration::Caller;
 use crate::feed::FeedOrder;
 
@@ -98,6 +99,9 @@ pub struct Transaction {
     /// The most bytes of rows that the response may contain; the engine's own limit applies too.
     /// Further rows are [spooled](crate::spool). With `None` they are an error.
     pub inline_bytes: Option<u32>,
+    /// Present if the client resends the request itself and keeps its suspects. A node then reports
+    /// [`Interrupted`](super::RequestError::Interrupted) instead of resending it.
+    pub suspects: Option<Suspects>,
     /// Who sent the request, unless it has a node's admin token. The node that authorizes the
     /// request sets this; a client cannot send it.
     #[serde(skip)]
@@ -115,8 +119,8 @@ impl Transaction {
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
         let statements = Arc::new(statements);
-        let (state, inline_bytes, caller, journal, feed_order) = Default::default();
-        Self { statements, state, inline_bytes, caller, journal, feed_order }
+        let (state, inline_bytes, suspects, caller, journal, feed_order) = Default::default();
+        Self { statements, state, inline_bytes, suspects, caller, journal, feed_order }
     }
 
     /// A transaction without statements that makes the change feed [follow](crate::feed::FeedWriter::follow) `order`.

@@ -31,7 +31,9 @@ pub(crate) fn classify(error: &RequestError) -> (StatusCode, &'static str) {
         E::Unavailable(_) | E::CopyUnusable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         E::TimedOut | E::GaveUp(_) => (StatusCode::SERVICE_UNAVAILABLE, "timed-out"),
         E::CommittedBelowQuorum { .. } => (StatusCode::GATEWAY_TIMEOUT, "committed-below-quorum"),
-        E::OutcomeUnknown | E::Unconfirmed(_) => (StatusCode::GATEWAY_TIMEOUT, "outcome-unknown"),
+        E::OutcomeUnknown | E::Interrupted(_) | E::Unconfirmed(_) => {
+            (StatusCode::GATEWAY_TIMEOUT, "outcome-unknown")
+        }
         E::SessionExpired => (StatusCode::GONE, "session-expired"),
         E::AlreadyDone { .. } => (StatusCode::CONFLICT, "already-done"),
         E::Superseded => (StatusCode::CONFLICT, "superseded"),

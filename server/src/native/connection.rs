@@ -114,9 +114,14 @@ pub(super) async fn serve(
     let bytes_max = if may_query { REQUEST_BYTES_MAX } else { SMALL_BYTES_MAX };
     let incoming = incoming.switch_to::<ToServer>(bytes_max);
     let mut connection = ClientConnection::new(app.clone(), principal, layouts);
-    wire::frame(&client::greeting(status.node), &mut connection.out);
+    wire::frame(&client::greeting(status.process), &mut connection.out);
     let _client_guard = app.client_metrics.track_connection();
     connection.run(incoming, writer, stop_rx).await
+}
+
+/// Whether the node, which has dropped a request, reports why it has stopped. It does not after a panic.
+async fn has_stopped_cleanly(app: &App) -> bool {
+    matches!(tokio::time::timeout(DRAIN_TIMEOUT, app.handle.stopped()).await, Ok(Some(_)))
 }
 
 async fn refuse(
@@ -233,7 +238,14 @@ impl ClientConnection {
                 mut completed = in_flight.next(), if !in_flight.is_empty() => {
                     // The responses of a batch are ready together, and share one write.
                     while let Some((id, result)) = completed {
-                        let Ok(response) = result else { return Ok(()) };
+                        let response = match result {
+                            Ok(response) => response,
+                            // Without a response, the client suspects that its request was fatal.
+                            Err(_) if has_stopped_cleanly(&self.app).await => {
+                                RequestError::OutcomeUnknown.into()
+                            }
+                            Err(_) => return Ok(()),
+                        };
                         self.queue_response(id, response)?;
                         // A client must not count as slow before it has been offered any of them.
                         if !self.accepts_requests() {

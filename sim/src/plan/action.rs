@@ -251,6 +251,8 @@ pub enum Action {
     /// The next write to `db0/main` after the end of the host's log commits but fails on every
     /// copy. Only scripts use this, because the shard stays down until an operator restores it.
     PoisonEntry { host: usize },
+    /// Makes a client's next request crash every process that executes it.
+    FatalRequest(FatalRequest),
     /// Corrupts the file of a copy, provided that a quorum of other copies is intact.
     #[serde(rename = "Rot")]
     CorruptCopy { host: usize, which: usize },
@@ -286,6 +288,18 @@ pub enum Action {
     /// Sends an operator request to a host.
     #[serde(rename = "Order")]
     Request { host: usize, order: OperatorRequest },
+}
+
+/// The parameters of [`Action::FatalRequest`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FatalRequest {
+    /// Whether it comes from a failover client or from a direct one.
+    pub is_failover: bool,
+    /// How long a crashed process stays down, in nanoseconds.
+    pub down: u64,
+    /// Whether no other fault hides a crash from whoever resends the request. Only then is the
+    /// number of crashes checked.
+    pub is_only_fault: bool,
 }
 
 impl Action {
@@ -332,6 +346,7 @@ impl Action {
             | Self::CorruptLog { host, .. } => Some(*host),
             Self::Partition { .. }
             | Self::Crash { .. }
+            | Self::FatalRequest(_)
             | Self::IsolateLeader { .. }
             | Self::Trigger { .. } => None,
         }

@@ -19,7 +19,8 @@ mod sessions;
 mod targeted;
 
 pub use action::{
-    Action, CrashPoint, DatabaseRequest, OperatorRequest, RestoreSource, SwapStep, TriggeredAction,
+    Action, CrashPoint, DatabaseRequest, FatalRequest, OperatorRequest, RestoreSource, SwapStep,
+    TriggeredAction,
 };
 pub use backup::{BackupPlan, KeyPlan, WrongClockPlan};
 pub use case::{Case, RANDOM_FAULTS, RandomFault};

@@ -49,6 +49,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     generator.reseed(0x5a9e, RngStream::Faults).shapes();
     generator.reseed(0x7077, RngStream::Faults).log_corruptions();
     generator.reseed(0xa3b5, RngStream::Faults).triggers();
+    generator.reseed(0xfa7a, RngStream::Faults).fatal_requests();
     generator.reseed(0x3159, RngStream::Faults).misplacements();
     generator.reseed(0x01dd, RngStream::Faults).directory_snapshots();
     generator.reseed(0x5bac, RngStream::Space).space_takers();

@@ -1,12 +1,12 @@
-//! Generates targeted faults: corrupt log entries, misplaced copies, and actions triggered by rare
-//! node states.
+//! Generates targeted faults: corrupt log entries, misplaced copies, fatal requests, and actions
+//! triggered by rare node states.
 
 use std::collections::BTreeSet;
 
 use quorate_core::marks::Mark;
 
 use super::schedule::ActionGenerator;
-use super::{Action, TriggeredAction};
+use super::{Action, FatalRequest, TriggeredAction};
 use crate::network::MS;
 
 /// The kinds of cluster-level operator requests that a trigger can send.
@@ -59,6 +59,16 @@ impl ActionGenerator<'_> {
                 this.push(at, Action::BackUp { host });
                 this.push(start, Action::StartSnapshot { host, id, side, lasts });
             }
+        });
+    }
+
+    /// Schedules fatal requests in runs with triggers, which are the other aimed crashes.
+    pub(super) fn fatal_requests(&mut self) {
+        self.repeat(self.plan.trigger_every_ms * 8, |this, at| {
+            let is_failover = this.plan.failover.is_some() && !this.rng.one_in(3);
+            let down = this.rng.between(1, 2_000) * MS;
+            let fault = FatalRequest { is_failover, down, is_only_fault: false };
+            this.push(at, Action::FatalRequest(fault));
         });
     }
 

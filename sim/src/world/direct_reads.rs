@@ -8,6 +8,7 @@ use quorate_core::node::DirectRead;
 use quorate_core::sql::Request;
 use quorate_core::{CommandId, Input, Output};
 
+use super::failover::is_failover_request;
 use super::{ProcessId, SimEvent, World};
 use crate::counts::Count;
 use crate::outcome::CheckResult;
@@ -29,8 +30,11 @@ impl World {
         &mut self,
         host: usize,
         id: CommandId,
-        request: Request,
+        mut request: Request,
     ) -> CheckResult {
+        if !is_failover_request(id) && self.fatal.is_armed(false) {
+            self.fatal.mark(false, request.transaction.statements_mut());
+        }
         let state = &self.hosts[host];
         let admitted = state.permits.admit(&request).filter(|_| !state.paused);
         // The driver may always decline, for example if it has no open connection.
@@ -48,6 +52,9 @@ impl World {
         ProcessId { host, .. }: ProcessId,
         PendingDirectRead { id, request, read }: PendingDirectRead,
     ) -> CheckResult {
+        if self.crash_if_fatal(host, std::slice::from_ref(&request.transaction))? {
+            return Ok(());
+        }
         let (state, log) = (&self.hosts[host], read.log());
         let dir = state.dir.filter(|_| !state.paused && state.engines_hang_until <= self.now);
         let open = self.open_generation(host, log);

@@ -10,6 +10,7 @@ use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineRespon
 use quorate_core::sql::{Outcome, Position, SqlError};
 use quorate_core::{Generation, Index, Input, LogId, Term};
 
+use super::fatal_requests::executed_by;
 use super::outputs::DeferredCheck;
 use super::workspaces::Workspaces;
 use super::{ProcessId, SimEvent, World};
@@ -141,7 +142,7 @@ impl World {
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let failed_at = self.hosts[host].engines.get(&log).map_or(0, |engine| engine.failed_epoch);
-        if failed_at == call.epoch {
+        if failed_at == call.epoch || self.crash_if_fatal(host, executed_by(&call.kind))? {
             return Ok(());
         }
         let answer = match self.execute_engine_call((host, dir), log, &call.kind, call_term)? {
@@ -416,6 +417,9 @@ impl World {
         let Some(dir) = self.hosts[process.host].dir else {
             return Ok(());
         };
+        if self.crash_if_fatal(process.host, executed_by(&call.kind))? {
+            return Ok(());
+        }
         let open = self.open_generation(process.host, log);
         let answer = match call.kind {
             EngineCallKind::Query(id, transaction, _) => {

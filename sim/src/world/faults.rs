@@ -82,6 +82,7 @@ impl World {
                 self.hosts[host].engines_hang_until = until;
             }
             Action::PoisonEntry { host } => self.poison_entry(host),
+            Action::FatalRequest(fault) => self.fatal.arm(fault),
             Action::CorruptCopy { host, which } => self.corrupt_copy(host, which),
             Action::DamageCopy { host, which, row } => self.damage_copy(host, which, row),
             Action::MisplaceCopy { host, which, other, down } => {

@@ -17,6 +17,7 @@ mod direct_reads;
 mod engines;
 mod event;
 mod failover;
+mod fatal_requests;
 mod faults;
 mod feed;
 mod files;
@@ -117,6 +118,7 @@ pub(crate) struct World {
     /// The store for continuous backup.
     store: backups::BackupStore,
     poison: Option<poison::Poison>,
+    fatal: fatal_requests::FatalRequests,
     /// The probe writes of the fault-free phase.
     probes: Probes,
     refusals: refusals::Refusals,
@@ -183,6 +185,7 @@ impl World {
             backups: Vec::new(),
             store: backups::BackupStore::new(seed),
             poison: None,
+            fatal: fatal_requests::FatalRequests::default(),
             probes: Probes::default(),
             refusals: refusals::Refusals::default(),
             fault_free: None,

@@ -8,5 +8,6 @@ mod regressions;
 mod replay;
 mod serve;
 mod sessions;
+mod suspects;
 mod transactions;
 mod world;

@@ -10,9 +10,9 @@ use crate::configuration::CopyStatus;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
 use crate::sql::{
     Applied, Consistency, Digest, Failover, Home, IdempotencyKey, Loss, Op, Origin, Outcome,
-    Position, Reply, Request, RequestError, Response, Resume, Rows, SessionId, ShardId, SqlError,
-    SqlErrorKind, Statement, StepCount, Transaction, TransactionId, TransactionKey,
-    TransactionMode, Value,
+    Position, Reply, Request, RequestError, Response, Resume, Rows, ServerProcess, SessionId,
+    ShardId, SqlError, SqlErrorKind, Statement, StepCount, Transaction, TransactionId,
+    TransactionKey, TransactionMode, Value,
 };
 
 pub(super) const LOG: LogId = LogId(7);
@@ -213,7 +213,7 @@ impl World {
                         }
                         Some(server) if server.behavior != Behavior::Frozen => {
                             let node = server.node;
-                            self.to_client.push_back((id, ToClient::Welcome { node }));
+                            self.to_client.push_back((id, greeting(process(node))));
                             self.to_client.push_back((id, ToClient::Layout(self.layout.clone())));
                         }
                         Some(_) => {}
@@ -489,7 +489,9 @@ impl World {
                 }
                 Reply::Done { at: at(server.applied), rows: Vec::new() }
             }
-            Op::Write | Op::Commit(_, _, None) | Op::Spool(_) => panic!("unexpected {op:?}"),
+            Op::Write | Op::Lookup(_) | Op::Commit(_, _, None) | Op::Spool(_) => {
+                panic!("unexpected {op:?}")
+            }
         }
     }
 
@@ -642,7 +644,7 @@ impl World {
             assert!(due > self.now, "the next timeout must be in the future");
             self.now = due;
             for (_, id, node) in self.welcomes.extract_if(.., |(at, ..)| *at <= due) {
-                self.to_client.push_back((id, ToClient::Welcome { node }));
+                self.to_client.push_back((id, greeting(process(node))));
             }
             self.handle(Input::Timer);
             self.run_until_idle();
@@ -669,6 +671,10 @@ impl World {
             Event::Layout(_) | Event::Copies(_) | Event::Refused { .. } => None,
         })?
     }
+}
+
+pub(super) fn process(node: NodeId) -> ServerProcess {
+    ServerProcess { node, incarnation: 1 }
 }
 
 pub(super) fn insert(key: i64) -> Statement {

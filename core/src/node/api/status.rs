@@ -12,6 +12,7 @@ use crate::ids::{ClusterId, Incarnation, LogId, NodeId, Term};
 use crate::node::{
     BootstrapBlocker, Condition, LocalCopyStatus, RecoveryAdvice, SeedSource, StuckShard,
 };
+use crate::sql::ServerProcess;
 use crate::transfer::CopyReport;
 
 /// Describes the voters that the configuration log lacks for a quorum.
@@ -83,6 +84,8 @@ impl core::fmt::Display for State {
 pub struct Status {
     /// The node id.
     pub node: NodeId,
+    /// This run of the node.
+    pub process: ServerProcess,
     /// The server name.
     pub name: String,
     /// The lifecycle state.

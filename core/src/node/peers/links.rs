@@ -13,6 +13,7 @@ use crate::marks::sometimes;
 use crate::node::context::{context, view};
 use crate::node::shards::sql_router::sql_context;
 use crate::node::{Event, Node, Output, StopReason};
+use crate::sql::ServerProcess;
 use crate::time::Time;
 use crate::wire;
 use crate::wire::fragments::Reassembly;
@@ -63,6 +64,19 @@ impl Link {
     /// The latest state of its directory that the peer has reported on this link.
     pub(crate) fn mark(&self) -> Option<WriteMark> {
         Some(WriteMark { incarnation: self.hello.as_ref()?.incarnation, writes: self.writes })
+    }
+
+    /// The process at the other end, once it has introduced itself.
+    pub(crate) fn process(&self) -> Option<ServerProcess> {
+        Some(ServerProcess {
+            node: self.peer,
+            incarnation: self.hello.as_ref()?.incarnation.number,
+        })
+    }
+
+    /// That process, unless it is stopping on purpose. It may have crashed if it does not respond.
+    pub(crate) fn suspect(&self) -> Option<ServerProcess> {
+        self.process().filter(|_| !self.info.as_ref().is_some_and(|info| info.leaving))
     }
 }
 
@@ -211,7 +225,7 @@ impl Node {
         self.lifecycle.link_down(self.now, link);
         self.requests.link_down(self.now, link);
         self.verifications.link_down(context!(self), link);
-        self.sql.link_down(sql_context!(self), link);
+        self.sql.link_down(sql_context!(self), link, closed.suspect());
         self.stats.link_down(link);
         self.on_disk_link_down(closed.peer);
         self.schedule.dial_at(self.now);

@@ -49,6 +49,10 @@ impl ReadPermits {
     #[must_use]
     pub fn admit(&self, request: &Request) -> Option<DirectRead> {
         let Op::Read(consistency) = request.op else { return None };
+        // Only the router knows which suspects are alive.
+        if request.transaction.suspects.as_ref().is_some_and(|it| !it.permit_running(|_| false)) {
+            return None;
+        }
         let name = request.shard.as_deref().unwrap_or(MAIN);
         let shard = self.configuration.as_ref()?.shard(&request.database, name)?;
         let permit = self.copies.get(&shard.shard.log)?;

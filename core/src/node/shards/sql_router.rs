@@ -2,6 +2,7 @@
 //! that is safe.
 
 mod activity;
+mod crashes;
 mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand_core::Rng as _;
 
+use self::crashes::Suspicion;
 use super::registry::ShardRegistry;
 use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
@@ -23,8 +25,8 @@ use crate::node::sync::Copies;
 use crate::node::{Output, State};
 use crate::shard::{RequestId, ShardRequest, too_many_snapshots};
 use crate::sql::{
-    Applied, Consistency, Failover, Loss, Op, Reply, Request, RequestError, Response, ShardId,
-    Transaction,
+    Applied, Consistency, Failover, Loss, Op, Reply, Request, RequestError, Response,
+    ServerProcess, ShardId, Transaction,
 };
 use crate::time::Time;
 use crate::transfer::CopyState;
@@ -62,6 +64,7 @@ struct PendingSql {
     unusable: BTreeSet<NodeId>,
     /// Whether an earlier attempt of this exactly-once write had an unknown outcome.
     maybe_applied: bool,
+    suspicion: Suspicion,
     /// Since when the shard's quorum has been unreachable.
     quorum_lost_since: Option<Time>,
     /// The error for a write that is being cancelled, unless it is applied after all.
@@ -164,7 +167,7 @@ impl SqlRouter {
     }
 
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
-        let (log, op, transaction, timeout) = request;
+        let (log, op, mut transaction, timeout) = request;
         let bytes = op.bytes_with(&transaction);
         let Some(memory) = self.admit(cx, requester, log, (bytes, op.is_essential())) else {
             return send_response(cx, requester, RequestError::Busy.into());
@@ -175,6 +178,7 @@ impl SqlRouter {
             requester,
             log,
             op,
+            suspicion: Suspicion::take(cx.now, &mut transaction),
             transaction,
             arrived: cx.now,
             deadline,
@@ -224,6 +228,9 @@ impl SqlRouter {
 
     /// Runs a request locally, forwards it, or schedules a retry.
     fn dispatch(&mut self, cx: &mut SqlContext, id: RequestId) {
+        if !self.screen(cx, id) {
+            return;
+        }
         let Some(pending) = self.pending.get(&id) else { return };
         let (log, op) = (pending.log, &pending.op);
         let forwarded = matches!(pending.requester, SqlRequester::Peer { .. });
@@ -483,7 +490,9 @@ impl SqlRouter {
     fn finish(&mut self, cx: &mut Context, id: RequestId, response: Response) {
         let Some(pending) = self.pending.remove(&id) else { return };
         // The failure of this attempt says nothing about an earlier one with an unknown outcome.
-        let unknown = pending.maybe_applied && !response.reply.is_final();
+        let unknown = pending.maybe_applied
+            && !response.reply.is_final()
+            && !matches!(response.reply.error(), Some(RequestError::Interrupted(_)));
         let response = if unknown { RequestError::OutcomeUnknown.into() } else { response };
         self.waiting.remove(&(pending.deadline, id));
         self.waiting.remove(&(pending.next, id));
@@ -567,8 +576,15 @@ impl SqlRouter {
             // The retry of such a step reports that its transaction is lost.
             let is_lost = matches!(op, Op::Step(transaction, _)
                 if cx.shards.shard(log).is_some_and(|shard| shard.is_term_over(transaction)));
-            if let Some(pending) =
-                self.pending.get_mut(&id).filter(|_| is_lost || op.is_repeatable())
+            let suspect = match self.pending.get(&id).and_then(|pending| pending.location) {
+                Some(SqlLocation::Remote(link)) => {
+                    cx.links.all.get(&link).and_then(|it| it.suspect())
+                }
+                _ => None,
+            };
+            if (is_lost || op.is_repeatable())
+                && self.on_unanswered(cx, id, suspect)
+                && let Some(pending) = self.pending.get_mut(&id)
             {
                 pending.owner_hint = Some(owner).filter(|_| !op.can_use_any_copy());
                 self.repeat(cx.now, id);
@@ -577,8 +593,16 @@ impl SqlRouter {
     }
 
     /// Retries or fails the requests that were forwarded on a closed link. They may have run.
-    pub(crate) fn link_down(&mut self, cx: &mut SqlContext, link: LinkId) {
+    pub(crate) fn link_down(
+        &mut self,
+        cx: &mut SqlContext,
+        link: LinkId,
+        suspect: Option<ServerProcess>,
+    ) {
         for (id, op) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
+            if !self.on_unanswered(cx, id, suspect) {
+                continue;
+            }
             if op.is_repeatable() {
                 self.repeat(cx.now, id);
             } else if op.may_commit() {
@@ -837,7 +861,7 @@ mod tests {
         sql.set_location(RequestId(1), SqlLocation::Remote(LinkId(5)));
         assert!(node.outputs().is_empty());
 
-        sql.link_down(&mut SqlContext { cx: &mut node.context(), copies }, LinkId(5));
+        sql.link_down(&mut SqlContext { cx: &mut node.context(), copies }, LinkId(5), None);
         let unknown = Reply::Failed(RequestError::OutcomeUnknown);
         assert!(
             matches!(&node.outputs()[..], [Output::SqlReply { response, .. }] if response.reply == unknown)

@@ -184,6 +184,7 @@ impl Inspector<'_> {
         let age_ms = |at: &Time| u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
         let shards = config.into_iter().flat_map(|config| config.shards());
         Status {
+            process: self.identity.process(),
             node: self.id(),
             name: self.name(),
             state: self.state,

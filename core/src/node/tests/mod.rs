@@ -56,6 +56,7 @@ mod spools;
 mod sqlite_versions;
 mod stats;
 mod stuck;
+mod suspects;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};

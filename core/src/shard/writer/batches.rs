@@ -160,6 +160,11 @@ impl Writer {
             match write.op {
                 _ if gate.holds(cx.transactions, cx.env, &write) => deferred.push_back(write),
                 Op::Write => picked.push(write),
+                Op::Lookup(_) => {
+                    if self.is_new_request(cx, &write, time) {
+                        self.fail(write.id, RequestError::crashed_twice(false));
+                    }
+                }
                 Op::OpenSession if opens > usize::from(u8::MAX) => deferred.push_back(write),
                 Op::OpenSession => {
                     opens += 1;

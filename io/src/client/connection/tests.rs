@@ -49,7 +49,10 @@ async fn serve(stream: TcpStream) {
     let Some(Ok(_)) = incoming.next().await else { return };
     let mut incoming = incoming.switch_to::<ToServer>(REQUEST_BYTES_MAX);
     let mut out = BytesMut::new();
-    wire::frame(&greeting(NodeId(1)), &mut out);
+    wire::frame(
+        &greeting(quorate_core::sql::ServerProcess { node: NodeId(1), incarnation: 1 }),
+        &mut out,
+    );
     while writer.write_all_buf(&mut out).await.is_ok() {
         let Some(Ok(message)) = incoming.next().await else { return };
         wire::frame(&respond(message), &mut out);

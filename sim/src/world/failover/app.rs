@@ -158,6 +158,7 @@ impl World {
             // engine ignores it.
             first.args.push(Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)));
         }
+        self.fatal.mark(true, &mut statements);
         let ticket = TicketId(failover.next());
         let timeout_ms = failover.rng.pick(&failover.apps[app_index].plan.timeouts_ms);
         let timeout_ms = if is_final_write { FINAL_WRITE_TIMEOUT_MS } else { timeout_ms };

@@ -95,8 +95,9 @@ impl World {
         app_index: usize,
         transfer: Transfer,
         kind: Op,
-        statements: Transaction,
+        mut statements: Transaction,
     ) -> CheckResult {
+        self.fatal.mark(true, statements.statements_mut());
         let key = transfer.key_inserted.then_some(transfer.key);
         let op = match kind {
             Op::Begin(..) | Op::Step(..) => Operation::Step,

@@ -88,7 +88,7 @@ impl World {
             self.send_to_client(conn, ToClient::Refused { reason, permanent: true });
             return;
         }
-        let (welcome, layout) = (greeting(node.id()), node.layout());
+        let (welcome, layout) = (greeting(node.process()), node.layout());
         let limits = self.plan.failover.as_ref().map(|plan| plan.service_limits);
         if let Some(state) = self.host_connections(host) {
             state.services.insert(conn, Service::new(limits.unwrap_or_default()));
