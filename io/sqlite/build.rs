@@ -52,6 +52,10 @@ const PATCHES: &[(&str, &str)] = &[
         "if( pCsr->isAgg ) goto statNextRestart;",
         "if( sqlite3_is_interrupted(pTab->db) ) return SQLITE_INTERRUPT; ",
     ),
+    // The C library chooses its math functions by the processor, and their last bits differ. The
+    // definitions also reach FTS5's `bm25`. `sqrt`, `fmod` and rounding have only one valid result.
+    // Test: `math_functions_give_the_same_bits_on_every_platform`.
+    ("static double xCeil(double x){", include_str!("src/math.h")),
     // Page checksums: see `checksum_vfs.rs` in `quorate-io`. This announces an event to the VFS of a
     // database file. Other VFSs do not know the opcodes, and nothing changes for them.
     // Test: `plain_sqlite_reads_checkpoints_and_edits_a_copy`.
@@ -262,6 +266,9 @@ fn main() -> std::io::Result<()> {
         .file(patched)
         .flags(OPTIONS.iter().map(|option| format!("-D{option}")))
         .flags(cfg!(feature = "debug").then_some("-DSQLITE_DEBUG"))
+        // Compilers for ARM would otherwise fuse multiplications with additions, which rounds
+        // differently, and make `char` unsigned.
+        .flags(["-ffp-contract=off", "-fsigned-char"])
         .warnings(false)
         .link_lib_modifier("+whole-archive")
         .compile("quorate_sqlite");

@@ -5,5 +5,7 @@
 //! archive is linked whole and precedes that of `libsqlite3-sys`, so the linker takes no symbol
 //! from the latter. The wrong build cannot be linked unnoticed: it lacks the preupdate hook.
 
+mod math;
+
 // Orders this crate before `libsqlite3-sys` on the linker's command line.
 use libsqlite3_sys as _;

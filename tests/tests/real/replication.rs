@@ -2,6 +2,7 @@
 
 use quorate_tests::{
     Lab, Node, SETTLE_TIMEOUT, await_rows, await_verified, eventually, with_database,
+    with_database_on,
 };
 use serde_json::{Value, json};
 
@@ -59,6 +60,32 @@ fn generated_columns_and_expression_indexes_are_equal_on_all_nodes() {
     await_verified(&nodes[0], "demo");
     expect_everywhere(&nodes, "SELECT s FROM g", &json!([r#"{"k":"[1]"}"#]));
     expect_everywhere(&nodes, "PRAGMA integrity_check", &json!(["ok"]));
+}
+
+/// glibc chooses its math functions by the processor. The setting imitates one without FMA.
+#[test]
+fn copies_agree_although_one_processor_lacks_fma() {
+    let lab = Lab::loopback();
+    let mut nodes = lab.nodes(3);
+    nodes[2].launcher =
+        ["env", "GLIBC_TUNABLES=glibc.cpu.hwcaps=-FMA,-AVX2"].map(Into::into).into();
+    let nodes = with_database_on(&lab, nodes);
+    let run = |statements: &[&str]| {
+        let (code, body) = execute(&nodes[0], statements);
+        assert_eq!(code, 200, "{body}");
+    };
+    run(&[
+        "CREATE TABLE m(name, lat REAL, c AS (cos(radians(lat))) STORED)",
+        "CREATE INDEX i ON m(cos(radians(lat)))",
+        "WITH RECURSIVE s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 20000)
+         INSERT INTO m(lat) SELECT i / 251.0 FROM s",
+    ]);
+    run(&["UPDATE m SET name = 'x'"]);
+    await_verified(&nodes[0], "demo");
+    // The values in `c` come from the owner, and each copy has computed its own index.
+    let found = "SELECT count(*) FROM m AS a WHERE name = 'x' AND EXISTS (SELECT 1 FROM m AS b
+        INDEXED BY i WHERE cos(radians(b.lat)) = a.c AND b.rowid + 0 = a.rowid)";
+    expect_everywhere(&nodes, found, &json!([20_000]));
 }
 
 #[test]

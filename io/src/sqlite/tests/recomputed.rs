@@ -204,6 +204,75 @@ fn math_functions_give_the_same_values() {
     copies.finish();
 }
 
+/// Existing indexes hold these results. If an update of `libm` changes one, the format has changed.
+#[test]
+fn math_functions_give_the_same_bits_on_every_platform() {
+    type Reference = fn(f64) -> f64;
+    let functions: [(&str, Reference); 21] = [
+        ("acos(x / 9)", |x| (x / 9.0).acos()),
+        ("acosh(x + 1)", |x| (x + 1.0).acosh()),
+        ("asin(x / 9)", |x| (x / 9.0).asin()),
+        ("asinh(x)", f64::asinh),
+        ("atan(x)", f64::atan),
+        ("atan2(x, 3)", |x| x.atan2(3.0)),
+        ("atanh(x / 9)", |x| (x / 9.0).atanh()),
+        ("cos(radians(x))", |x| x.to_radians().cos()),
+        ("cosh(x)", f64::cosh),
+        ("exp(x)", f64::exp),
+        ("ln(x)", f64::ln),
+        ("log(3, x)", |x| x.log(3.0)),
+        ("log10(x)", f64::log10),
+        ("log2(x)", f64::log2),
+        ("mod(x, 0.3)", |x| x % 0.3),
+        ("pow(x, 0.3)", |x| x.powf(0.3)),
+        ("sin(x)", f64::sin),
+        ("sinh(x)", f64::sinh),
+        ("sqrt(x)", f64::sqrt),
+        ("tan(x)", f64::tan),
+        ("tanh(x)", f64::tanh),
+    ];
+    let copies = Copies::with(&[
+        "CREATE TABLE t AS WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n LIMIT 2000)
+         SELECT i / 251.0 AS x FROM n",
+        "CREATE VIRTUAL TABLE f USING fts5(a)",
+        "INSERT INTO f SELECT (rowid % 7) || ' ' || (rowid % 61) FROM t",
+    ]);
+    let mut hasher = blake3::Hasher::new();
+    let mut reals = |sql: &str| -> Vec<f64> {
+        let real = |value| if let Value::Real(real) = value { real } else { panic!("{sql}") };
+        let reals = Vec::from_iter(query(&copies.follower, sql).into_iter().flatten().map(real));
+        reals.iter().for_each(|real| _ = hasher.update(&real.to_le_bytes()));
+        reals
+    };
+    let arguments = reals("SELECT x FROM t");
+    for (call, reference) in functions {
+        for (x, result) in arguments.iter().zip(reals(&format!("SELECT {call} FROM t"))) {
+            let expected = reference(*x);
+            assert!((result - expected).abs() <= expected.abs() * 1e-12, "{call} of {x}: {result}");
+        }
+    }
+    reals("SELECT bm25(f) FROM f('3 OR 17 OR 40')");
+    assert_eq!(hasher.finalize().to_hex()[..16], *"c4a3651115cf5fbc");
+    let exact = "SELECT pow(10, 15) = 1e15 AND pow(2, -3) = 0.125 AND log10(1000) = 3 \
+        AND log2(1024) = 10 AND exp(0) = 1 AND ln(1) = 0 AND cos(pi()) = -1";
+    assert_eq!(query(&copies.follower, exact), [[int(1)]]);
+}
+
+#[test]
+fn restore_rebuilds_indexes_that_another_math_library_computed() {
+    for index in ["(cos(x))", "(x) WHERE cos(x) <= 1"] {
+        let other = index.replace("cos(x)", "cos(x) * 1.0000000000000002");
+        let mut copies = Copies::restored(&format!(
+            "CREATE TABLE t(x); INSERT INTO t VALUES(0), (0.5); CREATE INDEX i ON t{other};
+             PRAGMA writable_schema = ON;
+             UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON t{index}' WHERE name = 'i'"
+        ));
+        let lookup = "SELECT x FROM t INDEXED BY i WHERE cos(x) <= 1 AND cos(x) = 1";
+        assert_eq!(query(&copies.follower, lookup), [[int(0)]], "{index}");
+        copies.run(&["DELETE FROM t"]);
+    }
+}
+
 #[test]
 fn normalization_does_not_commit_a_foreign_key_violation() {
     let mut copies = Copies::with(&[
