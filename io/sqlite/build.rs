@@ -56,6 +56,51 @@ const PATCHES: &[(&str, &str)] = &[
     // definitions also reach FTS5's `bm25`. `sqrt`, `fmod` and rounding have only one valid result.
     // Test: `math_functions_give_the_same_bits_on_every_platform`.
     ("static double xCeil(double x){", include_str!("src/math.h")),
+    // A connection can assign STORED columns: they are ordinary ones while it compiles an INSERT or
+    // an UPDATE. Statements that edit the schema still see their expressions.
+    // Test: `followers_take_stored_values_from_the_owner`.
+    (
+        "static int exprColumnFlagUnion(Walker *pWalker, Expr *pExpr){",
+        "enum { QUORATE_WAS_STORED = 0x8000 };
+         static void quorateRestoreStored(sqlite3 *db, void *p){
+           Table *pTab = p;
+           int i;
+           pTab->tabFlags |= TF_HasStored;
+           for(i=0; i<pTab->nCol; i++){
+             u16 *pFlags = &pTab->aCol[i].colFlags;
+             if( *pFlags & QUORATE_WAS_STORED ) *pFlags ^= QUORATE_WAS_STORED|COLFLAG_STORED;
+           }
+           sqlite3DeleteTable(db, pTab);
+         }
+         static void quorateAssignStored(Parse *pParse, Table *pTab){
+           int i;
+           if( (pTab->tabFlags & TF_HasStored)==0 ) return;
+           if( sqlite3_get_clientdata(pParse->db, \"quorate.stored\")==0 ) return;
+           pTab->tabFlags &= ~TF_HasStored;
+           for(i=0; i<pTab->nCol; i++){
+             u16 *pFlags = &pTab->aCol[i].colFlags;
+             if( *pFlags & COLFLAG_STORED ) *pFlags ^= QUORATE_WAS_STORED|COLFLAG_STORED;
+           }
+           pTab->nTabRef++;
+           sqlite3ParserAddCleanup(pParse, quorateRestoreStored, pTab);
+         }
+        ",
+    ),
+    ("bIdListInOrder = (pTab->tabFlags & (TF_OOOHidden|", "quorateAssignStored(pParse, pTab); "),
+    ("chngRowid = chngPk = 0;", "quorateAssignStored(pParse, pTab); "),
+    // Generated columns use the built-in `like`, which a client's `case_sensitive_like` replaces.
+    // Test: `case_sensitive_like_does_not_reach_stored_values_or_indexes`.
+    (
+        "#ifdef SQLITE_ENABLE_UNKNOWN_SQL_FUNCTION\n      if( pDef==0 && pParse->explain ){\n        \
+         pDef = sqlite3FindFunction(db, \"unknown\", nFarg,",
+        "if( (pExpr->op2 & NC_GenCol)!=0 && sqlite3StrICmp(zId, \"like\")==0 ){
+           u32 savedFlags = db->mDbFlags;
+           db->mDbFlags |= DBFLAG_PreferBuiltin;
+           pDef = sqlite3FindFunction(db, zId, nFarg, enc, 0);
+           db->mDbFlags = savedFlags;
+         }
+        ",
+    ),
     // Page checksums: see `checksum_vfs.rs` in `quorate-io`. This announces an event to the VFS of a
     // database file. Other VFSs do not know the opcodes, and nothing changes for them.
     // Test: `plain_sqlite_reads_checkpoints_and_edits_a_copy`.

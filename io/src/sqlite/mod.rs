@@ -214,7 +214,7 @@ impl SqliteEngine {
         Ok(Self {
             path: path.to_owned(),
             executor: Executor::open(path, ConnectionRole::Executor, meta.foreign_keys)?,
-            applier: Applier::new(conn),
+            applier: Applier::new(conn).map_err(fault)?,
             viewer: files::open::connect(path, ConnectionRole::Reader)?,
             syncer: Syncer::open(path)?,
             meta,

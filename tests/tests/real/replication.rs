@@ -49,16 +49,16 @@ fn generated_columns_and_expression_indexes_are_equal_on_all_nodes() {
     let (code, body) = execute(
         &nodes[0],
         &[
-            "CREATE TABLE g(a TEXT, s AS (json_object('k', a)) STORED UNIQUE)",
+            "CREATE TABLE g(a TEXT, s AS (json_object('k', a)) STORED, v AS (json_quote(a)) UNIQUE)",
             "CREATE INDEX i ON g(json_array(a))",
             "INSERT INTO g VALUES(json('[1]'))",
         ],
     );
     assert_eq!(code, 200, "{body}");
     let (_, body) = execute(&nodes[1], &["INSERT INTO g VALUES(json('[2]')), ('[2]')"]);
-    assert!(body.to_string().contains("UNIQUE constraint failed: g.s"), "{body}");
+    assert!(body.to_string().contains("UNIQUE constraint failed: g.v"), "{body}");
     await_verified(&nodes[0], "demo");
-    expect_everywhere(&nodes, "SELECT s FROM g", &json!([r#"{"k":"[1]"}"#]));
+    expect_everywhere(&nodes, "SELECT s FROM g", &json!([r#"{"k":[1]}"#]));
     expect_everywhere(&nodes, "PRAGMA integrity_check", &json!(["ok"]));
 }
 

@@ -484,7 +484,7 @@ fn row_normalization_is_not_counted_as_a_change() {
     let cluster = Cluster::start();
     let address = &cluster.addresses()[0];
     let (sqlite, mut stream) = (reset_tables(&cluster, address), cluster.stream(address));
-    stream.compare(&sqlite, "CREATE TABLE j (a TEXT, s AS (json_array(a)) STORED UNIQUE)");
+    stream.compare(&sqlite, "CREATE TABLE j (a TEXT, s AS (json_array(a)) UNIQUE)");
     stream.compare(&sqlite, "INSERT INTO j VALUES ('[1]'), (json('[2]'))");
     // This row is a duplicate only after normalization.
     stream.run("INSERT INTO j VALUES (json('[1]'))").unwrap_err();

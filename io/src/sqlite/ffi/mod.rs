@@ -61,6 +61,15 @@ pub fn is_keyword(word: &str) -> bool {
     unsafe { ffi::sqlite3_keyword_check(word.as_ptr().cast(), length) != 0 }
 }
 
+/// Whether the `INSERT` and `UPDATE` statements that `conn` compiles from now on treat STORED
+/// generated columns as ordinary ones, instead of computing them.
+pub(super) fn assign_stored_columns(conn: &Connection, assign: bool) -> rusqlite::Result<()> {
+    let value = if assign { std::ptr::dangling_mut() } else { std::ptr::null_mut() };
+    let key = c"quorate.stored".as_ptr();
+    // SAFETY: the handle is open while `conn` is borrowed. The value is only compared with null.
+    check(unsafe { ffi::sqlite3_set_clientdata(conn.handle(), key, value, None) })
+}
+
 /// Whether the open transaction has unresolved deferred foreign key violations.
 pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
     let (mut current, mut highest): (c_int, c_int) = (0, 0);

@@ -1,8 +1,8 @@
 //! Applies effects: repeats the owner's row changes, in the same order.
 //!
 //! Triggers, foreign keys and CHECK constraints are disabled, because the owner has already
-//! evaluated them. A row that is missing, already exists or has unexpected values means that the
-//! copies have diverged, and stops the copy.
+//! evaluated them. STORED generated columns get the owner's values. A row that is missing, already
+//! exists or has unexpected values means that the copies have diverged, and stops the copy.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::sqlite::auto_vacuum::AutoVacuum;
 use crate::sqlite::errors::{ExecError, apply_fault, exec_error, fault, refusal};
 use crate::sqlite::execute::authorizer::STATISTICS;
 use crate::sqlite::execute::watch::STEPS;
-use crate::sqlite::ffi::memory;
+use crate::sqlite::ffi::{assign_stored_columns, memory};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, COMMIT, Meta, ROLLBACK, run, write_meta, write_records,
 };
@@ -49,46 +49,6 @@ pub(crate) struct Applier {
     statistics_changed: bool,
 }
 
-/// How the checksums of STORED generated values are handled while one entry is applied.
-enum StoredChecksums {
-    /// The entry has had none so far.
-    Absent,
-    /// The owner's checksum for the next row.
-    Next(u32),
-    /// This copy is the owner and corrects the captured checksums.
-    Correcting {
-        /// The offset and value of the next row's checksum.
-        next: Option<(u64, u32)>,
-        /// The offsets and new values of those that differ.
-        corrections: Vec<(u64, u32)>,
-    },
-}
-
-impl StoredChecksums {
-    /// Takes the next row's checksum. Returns false if it differs from the owner's.
-    fn accept(&mut self, checksum: u32) -> bool {
-        match self {
-            Self::Absent => true,
-            Self::Next(expected) => *expected == checksum,
-            Self::Correcting { next, corrections } => {
-                let stale = next.take().filter(|(_, captured)| *captured != checksum);
-                corrections.extend(stale.map(|(offset, _)| (offset, checksum)));
-                true
-            }
-        }
-    }
-
-    /// Takes the captured checksum of the next row, whose segment ends at offset `end`.
-    fn announce(&mut self, checksum: u32, end: u64) {
-        match self {
-            Self::Correcting { next, .. } => {
-                *next = Some((end - size_of::<u32>() as u64, checksum))
-            }
-            _ => *self = Self::Next(checksum),
-        }
-    }
-}
-
 /// The progress of applying one batch's effects, which may arrive in parts.
 pub(crate) struct ApplyStream {
     /// The copy's settings after the segments so far.
@@ -97,9 +57,6 @@ pub(crate) struct ApplyStream {
     /// `None` before the version byte.
     decoder: Option<DecoderState>,
     targets: Vec<Arc<TargetTable>>,
-    stored: StoredChecksums,
-    /// The number of bytes that have been applied.
-    offset: u64,
     /// The start of a segment whose end has not arrived yet.
     partial: Vec<u8>,
 }
@@ -111,8 +68,6 @@ impl ApplyStream {
             applied: ApplySummary::default(),
             decoder: None,
             targets: Vec::new(),
-            stored: StoredChecksums::Absent,
-            offset: 0,
             partial: Vec::new(),
         }
     }
@@ -163,13 +118,14 @@ pub(crate) struct ApplySummary {
 }
 
 impl Applier {
-    pub(crate) fn new(conn: Connection) -> Self {
-        Self {
+    pub(crate) fn new(conn: Connection) -> rusqlite::Result<Self> {
+        assign_stored_columns(&conn, true)?;
+        Ok(Self {
             conn,
             tables: HashMap::new(),
             children_of_generated_keys: None,
             statistics_changed: false,
-        }
+        })
     }
 
     /// Interrupts and rolls back any apply once `closing` is set. The entries remain in the log.
@@ -222,17 +178,16 @@ impl Applier {
         result.map(|()| applied)
     }
 
-    /// Applies the owner's own effects and corrects the checksums of stored values in them. The
-    /// transaction stays open, even after an error, until [`Self::commit`] or [`Self::rollback`].
+    /// Applies the owner's own effects. The transaction stays open, even after an error, until
+    /// [`Self::commit`] or [`Self::rollback`].
     pub(crate) fn stage(
         &mut self,
-        effects: &mut Spool,
+        effects: &Spool,
         meta: Meta,
         ignore_checks: bool,
     ) -> Result<ApplyStream, ExecError> {
         run(&self.conn, BEGIN_IMMEDIATE).map_err(fault)?;
         let mut stream = ApplyStream::new(meta);
-        stream.stored = StoredChecksums::Correcting { next: None, corrections: Vec::new() };
         // Generated values may differ from the ones that the executor checked.
         let violations =
             self.generated_key_violations(&meta).map_err(|error| exec_error(&error))?;
@@ -250,11 +205,7 @@ impl Applier {
         Ok(stream)
     }
 
-    fn stage_blocks(
-        &mut self,
-        effects: &mut Spool,
-        stream: &mut ApplyStream,
-    ) -> Result<(), ExecError> {
+    fn stage_blocks(&mut self, effects: &Spool, stream: &mut ApplyStream) -> Result<(), ExecError> {
         let spool_fault = |error| Fault::Io(format!("cannot access the spooled effects: {error}"));
         for offset in (0..effects.len()).step_by(BLOCK_BYTES) {
             let block = effects.read(offset, BLOCK_BYTES).map_err(spool_fault)?;
@@ -265,11 +216,6 @@ impl Applier {
                     refusal(SqlErrorKind::Engine, reason)
                 }
             })?;
-            if let StoredChecksums::Correcting { corrections, .. } = &mut stream.stored {
-                for (offset, checksum) in corrections.drain(..) {
-                    effects.overwrite(offset, &checksum.to_le_bytes()).map_err(spool_fault)?;
-                }
-            }
         }
         Ok(())
     }
@@ -365,7 +311,7 @@ impl Applier {
         bytes: &[u8],
         stream: &mut ApplyStream,
     ) -> Result<usize, ApplyError> {
-        let ApplyStream { meta, applied, decoder: state, targets, stored, offset, .. } = stream;
+        let ApplyStream { meta, applied, decoder: state, targets, .. } = stream;
         let mut decoder = match state.take() {
             Some(state) => Decoder::resume(bytes, state),
             None => Decoder::new(bytes)?,
@@ -389,7 +335,7 @@ impl Applier {
                 }
                 Segment::Delete { table, key, checksum } => {
                     let target = target(targets, table)?;
-                    self.verify_row(target, &key, checksum, stored)?;
+                    self.verify_row(target, &key, checksum)?;
                     require_one_row(
                         self.write_row(&target.delete, None, [], Some(&key))?,
                         target,
@@ -398,7 +344,7 @@ impl Applier {
                 }
                 Segment::Update { table, key, checksum, rowid, values } => {
                     let target = target(targets, table)?;
-                    self.verify_row(target, &key, checksum, stored)?;
+                    self.verify_row(target, &key, checksum)?;
                     let sql = target.update(rowid.is_some(), &values);
                     let values = values.iter().map(|(_, value)| *value);
                     require_one_row(
@@ -410,13 +356,10 @@ impl Applier {
                 Segment::Script(sql) => {
                     targets.clear();
                     self.forget_schema();
-                    self.conn.execute_batch(sql)?;
+                    self.run_script(sql)?;
                     applied.schema_changed = true;
                 }
                 Segment::Sequences { all, names } => sequences::apply(&self.conn, all, &names)?,
-                Segment::StoredChecksum(checksum) => {
-                    stored.announce(checksum, *offset + used as u64)
-                }
                 Segment::ForeignKeys(on) => meta.foreign_keys = on,
                 Segment::Vacuum(mode) => {
                     if let Some(path) = self.conn.path() {
@@ -432,8 +375,14 @@ impl Applier {
             }
         }
         *state = Some(decoder.into_state());
-        *offset += used as u64;
         Ok(used)
+    }
+
+    /// A script that rewrites rows computes their STORED columns, as it did on the owner.
+    fn run_script(&self, sql: &str) -> rusqlite::Result<()> {
+        assign_stored_columns(&self.conn, false)?;
+        let result = self.conn.execute_batch(sql);
+        assign_stored_columns(&self.conn, true).and(result)
     }
 
     fn target(
@@ -487,7 +436,6 @@ impl Applier {
         target: &TargetTable,
         key: &RowKey<'_>,
         expected: u32,
-        stored: &mut StoredChecksums,
     ) -> Result<(), ApplyError> {
         let mut statement = self.conn.prepare_cached(&target.select)?;
         bind_key(&mut statement, 1, key)?;
@@ -495,17 +443,10 @@ impl Applier {
         let Some(row) = rows.next()? else { return Err(missing_row(target, key)) };
         let first = usize::from(target.table.rowid.is_some());
         let mut bytes = Vec::with_capacity(64);
-        let mut checksum = |first: usize, count: usize| -> rusqlite::Result<u32> {
-            bytes.clear();
-            for column in first..first + count {
-                effects::put_checksum_value(&mut bytes, row.get_ref(column)?);
-            }
-            Ok(crc32c::crc32c(&bytes))
-        };
-        let (replicated, generated) = (target.table.columns.len(), target.table.stored.len());
-        if checksum(first, replicated)? == expected
-            && (generated == 0 || stored.accept(checksum(first + replicated, generated)?))
-        {
+        for column in first..first + target.table.columns.len() {
+            effects::put_checksum_value(&mut bytes, row.get_ref(column)?);
+        }
+        if crc32c::crc32c(&bytes) == expected {
             return Ok(());
         }
         let (name, key) = (&target.table.name, describe_key(key));

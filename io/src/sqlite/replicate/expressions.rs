@@ -20,13 +20,19 @@ const SUBTYPE_READERS: [&str; 14] = [
 pub(crate) struct Expressions {
     /// For each column, the numbers of the columns that it is generated from, transitively.
     inputs: Vec<BTreeSet<usize>>,
-    /// Whether a generated column or an index may depend on the subtype of a written value.
+    /// Whether a VIRTUAL column or an index may depend on the subtype of a written value.
     pub(crate) reads_subtypes: bool,
 }
 
 impl Expressions {
-    /// `columns` holds the name of every column of `table`, in order.
-    pub(crate) fn load(conn: &Connection, table: &str, columns: &[&str]) -> rusqlite::Result<Self> {
+    /// `columns` holds the name of every column of `table`, in order. `is_stored` tells whether
+    /// the column with a number is a STORED one, which followers do not compute.
+    pub(crate) fn load(
+        conn: &Connection,
+        table: &str,
+        columns: &[&str],
+        is_stored: impl Fn(usize) -> bool,
+    ) -> rusqlite::Result<Self> {
         let mut statement = conn.prepare(
             "SELECT type = 'table', CAST(sql AS BLOB) FROM sqlite_schema
              WHERE tbl_name = ?1 COLLATE NOCASE AND type IN ('table', 'index') AND sql IS NOT NULL",
@@ -46,7 +52,8 @@ impl Expressions {
         let direct: Vec<Vec<usize>> =
             generated.iter().map(|names| names.iter().filter_map(number).collect()).collect();
         let inputs: Vec<_> = (0..direct.len()).map(|column| reachable(&direct, column)).collect();
-        let mut names = generated.iter().flatten().chain(&indexed);
+        let recomputed = generated.iter().enumerate().filter(|(column, _)| !is_stored(*column));
+        let mut names = recomputed.flat_map(|(_, names)| names).chain(&indexed);
         let reads_subtypes = names.any(|name| SUBTYPE_READERS.contains(&name.as_str()));
         Ok(Self { inputs, reads_subtypes })
     }

@@ -81,7 +81,7 @@ fn table(conn: &Connection, table: &TableInfo, sink: &mut Sink) -> rusqlite::Res
         Some(rowid) => rowid.clone(),
         None => table.key.iter().map(|key| key.term.as_str()).collect::<Vec<_>>().join(", "),
     };
-    let width = table.columns.len() + table.stored.len() + usize::from(table.rowid.is_some());
+    let width = table.columns.len() + usize::from(table.rowid.is_some());
     let mut statement = conn.prepare(&format!("{} ORDER BY {order}", table.select()))?;
     let mut rows = statement.query([])?;
     let mut count: i64 = 0;

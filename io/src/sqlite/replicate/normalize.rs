@@ -1,7 +1,7 @@
 //! Row normalization: the owner stores exactly the rows that its followers will store.
 //!
-//! Followers compute generated columns and index entries from a row's ordinary values. Executing
-//! a statement can give another result: `json_array(a)` is `[[1]]` while `json('[1]')` is being
+//! Followers compute VIRTUAL columns and index entries from a row's stored values. Executing a
+//! statement can give another result: `json_array(a)` is `[[1]]` while `json('[1]')` is being
 //! inserted into `a`, but `["[1]"]` once `a` is plain text. When capture detects that this is
 //! possible, the owner rolls the transaction back and applies its effects as a follower would,
 //! before proposing them. If that fails, the client gets the error and nothing reaches the log.
@@ -30,7 +30,7 @@ impl SqliteEngine {
         self.refresh_applier()?;
         let staged = self
             .applier
-            .stage(&mut batch.effects.spool, self.meta, self.executor.ignored_checks)
+            .stage(&batch.effects.spool, self.meta, self.executor.ignored_checks)
             .map_err(|failure| match failure {
                 ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
                     index_mismatch()
@@ -62,10 +62,9 @@ impl SqliteEngine {
 }
 
 impl Executor {
-    /// An index that depends on subtypes may lack a row's entry: before the row is normalized, or
-    /// permanently if the subtype comes from a STORED column. SQLite reports corruption when such a
-    /// row is changed. The file is intact and every copy is the same, so this fails the transaction
-    /// instead of the copy. Other errors are returned unchanged.
+    /// Until a row is normalized, an index may lack its entry. SQLite reports corruption when such a
+    /// row is changed. The file is intact, so this fails the transaction instead of the copy, as does
+    /// any missing entry if the schema depends on subtypes. Other errors are returned unchanged.
     pub(crate) fn abort_on_index_mismatch(&mut self, failure: ExecError) -> ExecError {
         let ExecError::Fault(Fault::Corrupt(cause)) = &failure else { return failure };
         let before_normalization = self.capture().needs_normalizing();

@@ -72,16 +72,6 @@ impl Spool {
         Ok(out)
     }
 
-    /// Replaces bytes that were appended together, and so are all in the file or all in memory.
-    pub(crate) fn overwrite(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if let Some(file) = self.file.as_ref().filter(|_| offset < self.spilled) {
-            return file.write_all_at(bytes, offset);
-        }
-        let start = self.tail_offset(offset);
-        self.tail[start..start + bytes.len()].copy_from_slice(bytes);
-        Ok(())
-    }
-
     /// Loads all bytes into memory.
     pub(crate) fn into_vec(self) -> io::Result<Vec<u8>> {
         if self.spilled == 0 { Ok(self.tail) } else { self.read(0, usize::MAX) }

@@ -17,6 +17,8 @@ pub(crate) struct Column {
     pub(crate) number: usize,
     /// Whether it has REAL affinity.
     pub(crate) is_real: bool,
+    /// Whether it is a STORED generated column.
+    pub(crate) is_generated: bool,
 }
 
 /// A primary key column of a WITHOUT ROWID table.
@@ -36,10 +38,8 @@ pub(crate) struct TableInfo {
     pub(crate) name: String,
     /// The SQL identifier for the rowid. `None` for a WITHOUT ROWID table.
     pub(crate) rowid: Option<String>,
-    /// The columns whose values are replicated.
+    /// The columns whose values are replicated: the ordinary ones, then the STORED generated ones.
     pub(crate) columns: Vec<Column>,
-    /// STORED generated columns. Each copy computes them, and checksums cover them.
-    pub(crate) stored: Vec<Column>,
     /// Filled in by [`Self::load_for_capture`] only.
     pub(crate) expressions: Expressions,
     /// The primary key of a WITHOUT ROWID table; otherwise empty.
@@ -95,12 +95,13 @@ impl TableInfo {
                     name: quoted(&column.name),
                     number,
                     is_real: is_real(&column.decltype),
+                    is_generated: hidden == STORED,
                 })
                 .collect()
         };
-        let (columns, stored) = (of_kind(0), of_kind(STORED));
+        let columns = [of_kind(0), of_kind(STORED)].concat();
         let key = if without_rowid { primary_key(conn, &name, &columns)? } else { Vec::new() };
-        Ok(Self { name, rowid, columns, stored, expressions: Expressions::default(), key })
+        Ok(Self { name, rowid, columns, expressions: Expressions::default(), key })
     }
 
     /// Loads a table for change capture, with additional checks. The applier skips them, because
@@ -112,7 +113,8 @@ impl TableInfo {
         let mut table = Self::load(conn, name)?;
         let raw = raw_columns(conn, name)?;
         let names: Vec<&str> = raw.iter().map(|column| column.name.as_str()).collect();
-        table.expressions = Expressions::load(conn, name, &names)?;
+        let is_stored = |number: usize| raw.get(number).is_some_and(|it| it.hidden == STORED);
+        table.expressions = Expressions::load(conn, name, &names, is_stored)?;
         let name = &table.name;
         if table.rowid.is_none() && stored_columns(conn, name)? > raw.len() + 1 {
             // Rows are stored key first. SQLite's preupdate hook reads only the table's column
@@ -125,11 +127,11 @@ impl TableInfo {
         Ok(table)
     }
 
-    /// A `SELECT` of the rowid if there is one, the replicated columns and the STORED columns.
+    /// A `SELECT` of the rowid if there is one, and the replicated columns.
     pub(crate) fn select(&self) -> String {
         let mut names: Vec<&str> = Vec::with_capacity(self.columns.len() + 1);
         names.extend(self.rowid.as_deref());
-        names.extend(self.columns.iter().chain(&self.stored).map(|column| column.name.as_str()));
+        names.extend(self.columns.iter().map(|column| column.name.as_str()));
         format!("SELECT {} FROM main.{}", names.join(", "), quoted(&self.name))
     }
 

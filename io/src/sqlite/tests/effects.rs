@@ -47,11 +47,10 @@ fn sample_contains_every_kind_of_segment_that_changes_content() {
             Segment::Sequences { .. } => 6,
             Segment::ForeignKeys(_) => 7,
             Segment::Statistics(_) => 8,
-            Segment::StoredChecksum(_) => 9,
             Segment::Vacuum(_) | Segment::ReleasePages(_) => panic!("unexpected {segment:?}"),
         });
     }
-    assert_eq!(kinds.len(), 9);
+    assert_eq!(kinds.len(), 8);
 }
 
 #[test]

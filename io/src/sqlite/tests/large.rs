@@ -122,7 +122,7 @@ fn savepoints_truncate_the_spool() {
 #[test]
 fn spooled_transaction_is_normalized() {
     let mut copies = spooling(&["CREATE TABLE t(a TEXT, n, s AS (json_object('k', a)) STORED)"]);
-    // The update replaces stored values that differ once the inserts have been normalized.
+    // The update replaces the stored values, which depended on the subtype of the inserted ones.
     copies.run_large(&[&fill("t(a, n)", "json('[1]'), i", 3_000), "UPDATE t SET n = -n"]);
     copies.run_large(&["DELETE FROM t WHERE n < -10"]);
     assert_eq!(query(&copies.owner, "SELECT DISTINCT s FROM t"), [[text(r#"{"k":"[1]"}"#)]]);

@@ -19,27 +19,64 @@ fn write_with_expression(copy: &SqliteEngine, from: &str, to: &str, sql: &str) {
     conn.execute_batch(&format!("{} {sql}; {}", edit(from, to), edit(to, from))).unwrap();
 }
 
+/// The follower's expressions give other results, as those of another build might.
 #[test]
-fn stored_columns_do_not_depend_on_the_json_subtype() {
+fn followers_take_stored_values_from_the_owner() {
     for options in ["", "WITHOUT ROWID", "STRICT"] {
         let mut copies = Copies::with(&[
+            &format!(
+                "CREATE TABLE t(s REAL AS (a + 1) STORED UNIQUE NOT NULL, v INT AS (s * 2) UNIQUE,
+                   k INTEGER PRIMARY KEY, a INT, u TEXT AS (v || k) STORED, note TEXT) {options}"
+            ),
+            "CREATE INDEX i ON t(s / 2) WHERE u NOT NULL",
+        ]);
+        let edit = "PRAGMA writable_schema = ON;
+            UPDATE sqlite_schema SET sql = replace(sql, 'a + 1', 'a + 2'); PRAGMA writable_schema = RESET";
+        open_sealing(copies.follower.path()).execute_batch(edit).unwrap();
+        reopen(&mut copies.follower);
+        for write in [
+            "INSERT INTO t(k, a) VALUES(1, 10), (2, 20), (3, 30)",
+            "UPDATE t SET note = 'x'",
+            "CREATE INDEX j ON t(u)",
+            "UPDATE t SET a = a + 5 WHERE k > 1",
+            "UPDATE t SET k = 7 WHERE k = 1",
+            "REPLACE INTO t(k, a) VALUES(4, 25)",
+            "DELETE FROM t WHERE k = 3",
+        ] {
+            copies.outcome(&[write]).unwrap();
+            let all = "SELECT * FROM t ORDER BY k";
+            assert_eq!(query(&copies.follower, all), query(&copies.owner, all), "{write}");
+            assert_eq!(query(&copies.follower, "PRAGMA integrity_check"), [[text("ok")]]);
+        }
+        copies.rejects(&["UPDATE t SET s = 1"], SqlErrorKind::Statement, "generated column");
+    }
+}
+
+#[test]
+fn stored_values_that_depend_on_the_json_subtype_are_those_of_sqlite() {
+    for options in ["", "WITHOUT ROWID", "STRICT"] {
+        let schema = [
             &format!(
                 "CREATE TABLE t(k INT PRIMARY KEY DEFAULT (random()), a TEXT DEFAULT (json('[1]')),
                    v TEXT AS (\"JSON_object\"('k', a)), s TEXT AS (v) STORED) {options}"
             ),
             "CREATE TABLE source(a)",
             &format!("CREATE TRIGGER copy AFTER INSERT ON source BEGIN {INSERT_JSON}; END"),
-        ]);
+        ];
+        let (mut copies, plain) = (Copies::with(&schema), open_plain(":memory:"));
+        plain.execute_batch(&schema.join(";")).unwrap();
         for write in [
             &[INSERT_JSON][..],
             &["INSERT INTO t DEFAULT VALUES"],
             &["INSERT INTO source VALUES(1)"],
+            &["UPDATE t SET k = -k"],
             &["UPDATE t SET a = json(a)"],
             &[INSERT_JSON, "DELETE FROM t", INSERT_JSON, "ALTER TABLE t ADD z INT"],
         ] {
             copies.run(write);
-            let stored = query(&copies.owner, "SELECT DISTINCT s FROM t");
-            assert_eq!(stored, [[text(r#"{"k":"[1]"}"#)]]);
+            plain.execute_batch(&write.join(";")).unwrap();
+            let stored = "SELECT s FROM t ORDER BY s";
+            assert_eq!(query(&copies.follower, stored), plain_rows(&plain, stored).rows);
         }
         copies.finish();
     }
@@ -56,7 +93,13 @@ fn every_json_function_gives_the_same_stored_value_on_all_copies() {
         let Value::Text(name) = &row[0] else { panic!("{row:?}") };
         for arguments in ["a", "'[0]', a", "'[0]', '$[0]', a, '$[#]', a"] {
             let create = format!("CREATE TABLE t(a, s AS ({name}({arguments})) STORED)");
-            if copies.outcome(&["DROP TABLE IF EXISTS t", &create, INSERT_JSON]).is_ok() {
+            let index = format!("CREATE INDEX i ON t({name}({arguments}))");
+            if copies.outcome(&["DROP TABLE IF EXISTS t", &create, &index, INSERT_JSON]).is_ok() {
+                assert_eq!(
+                    query(&copies.owner, "PRAGMA integrity_check"),
+                    [[text("ok")]],
+                    "{index}"
+                );
                 assert_eq!(dump(&copies.owner), dump(&copies.follower), "{create}");
                 tested += 1;
             }
@@ -70,7 +113,7 @@ fn a_constraint_that_normalized_rows_violate_fails_only_that_transaction() {
     for constraint in ["UNIQUE", "CHECK (id = 1 OR s NOT LIKE '%[1]\"%')"] {
         let mut copies = Copies::with(&[
             &format!(
-                "CREATE TABLE t(id INTEGER PRIMARY KEY, a, s AS (json_array(a)) STORED {constraint})"
+                "CREATE TABLE t(id INTEGER PRIMARY KEY, a, s AS (json_array(a)) {constraint})"
             ),
             "CREATE TABLE other(a)",
             "INSERT INTO t(a) VALUES('[1]')",
@@ -276,12 +319,22 @@ fn restore_rebuilds_indexes_that_another_math_library_computed() {
 #[test]
 fn normalization_does_not_commit_a_foreign_key_violation() {
     let mut copies = Copies::with(&[
-        "CREATE TABLE t(a TEXT, s AS (json_array(a)) STORED UNIQUE)",
+        "CREATE TABLE t(a TEXT, s AS (json_array(a)) UNIQUE)",
         "CREATE TABLE child(x REFERENCES t(S))",
     ]);
-    let insert_child = "INSERT INTO child SELECT s FROM t";
+    let insert_child = "INSERT INTO child VALUES('[[1]]')";
     copies.rejects(&[INSERT_JSON, insert_child], Constraint, "FOREIGN KEY");
-    copies.run(&["INSERT INTO t VALUES('plain')", insert_child]);
+    copies.run(&["INSERT INTO t VALUES('plain')", "INSERT INTO child SELECT s FROM t"]);
+
+    // The update changes the parent key, although it assigns none of its inputs.
+    copies.run(&[
+        "DROP TABLE child",
+        "DROP TABLE t",
+        "CREATE TABLE t(a TEXT, z, s AS (json_array(a)) STORED UNIQUE)",
+        "CREATE TABLE child(x REFERENCES t(S))",
+    ]);
+    copies.run(&[INSERT_JSON, insert_child]);
+    copies.rejects(&["UPDATE t SET z = 1"], Constraint, "FOREIGN KEY");
     copies.finish();
 }
 
@@ -292,6 +345,10 @@ fn a_committed_index_mismatch_fails_the_statement_and_reindex_repairs_it() {
         "CREATE INDEX i ON t(a) WHERE json_array(s) <> '[[1]]'",
         INSERT_JSON,
     ]);
+    assert_eq!(query(&copies.owner, "PRAGMA integrity_check"), [[text("ok")]]);
+    for copy in [&copies.owner, &copies.follower] {
+        write_with_expression(copy, "json_array(s)", "json_array(json(s))", "REINDEX i");
+    }
     for write in ["DELETE FROM t", "UPDATE t SET a = '[2]'"] {
         copies.rejects(&[write], Unsupported, "REINDEX");
     }

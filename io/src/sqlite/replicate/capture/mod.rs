@@ -30,9 +30,7 @@ use crate::sqlite::execute::watch::StatementWatch;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
 use crate::sqlite::files::temp::data_space_shortage;
 use feed::FeedCapture;
-use row::{
-    encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value, stored_checksum,
-};
+use row::{encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value};
 
 /// Once effects are being spooled, they are written in blocks of this size.
 const SPILL_BYTES: usize = 256 * 1024;
@@ -166,8 +164,7 @@ impl Capture {
     }
 
     /// Whether applying the batch's effects may give other generated values or index entries than
-    /// executing it did. If so, [`super::normalize`] replays the batch from its effects and
-    /// computes the checksums of stored values.
+    /// executing it did. If so, [`super::normalize`] replays the batch from its effects.
     pub(crate) fn needs_normalizing(&self) -> bool {
         self.needs_normalizing
     }
@@ -445,19 +442,14 @@ impl Capture {
         let stale = row.change == ChangeKind::Update && replaces_stale_value(row, table)?;
         self.needs_normalizing |=
             stale || (row.change != ChangeKind::Delete && table.expressions.reads_subtypes);
-        let checksum = stored_checksum(row, table)?;
         let (before, declared) = (self.effects.tail.len(), self.declared.len());
         let number = self.table_number(table);
         let out = &mut self.effects.tail;
-        if let Some(checksum) = checksum {
-            effects::put_stored_checksum(out, checksum);
-        }
         let start = out.len();
         let result = match row.change {
             ChangeKind::Insert => put_insert(out, number, row, table),
             ChangeKind::Delete => put_delete(out, &mut self.scratch, number, row, table),
-            // SQLite updates an index on a generated column only if one of its inputs is assigned.
-            ChangeKind::Update => put_update(out, number, row, table, stale),
+            ChangeKind::Update => put_update(out, number, row, table),
         };
         if result.is_err() || out.len() == start {
             // No change was recorded, so drop the table declaration too.

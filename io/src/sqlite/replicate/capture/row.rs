@@ -2,7 +2,7 @@
 
 use rusqlite::types::ValueRef;
 
-use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
+use crate::sqlite::ffi::preupdate::{RowChange, ValueUnavailable};
 use crate::sqlite::replicate::effects::{self, RowKey};
 use crate::sqlite::replicate::tables::{Column, TableInfo};
 
@@ -40,18 +40,17 @@ pub(super) fn put_update(
     number: usize,
     row: &RowChange<'_>,
     table: &TableInfo,
-    all_columns: bool,
 ) -> Result<(), ValueUnavailable> {
     let mut old_row = Vec::with_capacity(64);
     let mut changed = Vec::new();
     for (index, column) in table.columns.iter().enumerate() {
         let (old, new) = (old_value(row, column)?, row.new_value(column.number)?);
         effects::put_checksum_value(&mut old_row, old);
-        if all_columns || !same(old, new) {
+        if !same(old, new) {
             changed.push((index, new));
         }
     }
-    let sets_rowid = all_columns || row.old_rowid != row.new_rowid;
+    let sets_rowid = row.old_rowid != row.new_rowid;
     let rowid = (table.rowid.is_some() && sets_rowid).then_some(row.new_rowid);
     if changed.is_empty() && rowid.is_none() {
         return Ok(());
@@ -65,33 +64,18 @@ pub(super) fn put_update(
     Ok(())
 }
 
-/// The checksum of the row's STORED generated values before the change. `None` for an insert, or
-/// if the table has no such columns.
-pub(super) fn stored_checksum(
-    row: &RowChange<'_>,
-    table: &TableInfo,
-) -> Result<Option<u32>, ValueUnavailable> {
-    if row.change == ChangeKind::Insert || table.stored.is_empty() {
-        return Ok(None);
-    }
-    let mut bytes = Vec::new();
-    for column in &table.stored {
-        effects::put_checksum_value(&mut bytes, old_value(row, column)?);
-    }
-    Ok(Some(crc32c::crc32c(&bytes)))
-}
-
 /// Whether an update changes a STORED generated value although none of its inputs change. This
-/// happens when the old value was computed elsewhere, for example by another version of SQLite.
+/// happens when the old value depended on a subtype, or came with a restored file. SQLite then
+/// leaves the indexes on that value unchanged.
 pub(super) fn replaces_stale_value(
     row: &RowChange<'_>,
     table: &TableInfo,
 ) -> Result<bool, ValueUnavailable> {
     let changes =
         |column: &Column| Ok(!same(old_value(row, column)?, row.new_value(column.number)?));
-    for stored in &table.stored {
+    for stored in table.columns.iter().rev().take_while(|column| column.is_generated) {
         let mut stale = changes(stored)?;
-        for input in &table.columns {
+        for input in table.columns.iter().filter(|column| !column.is_generated) {
             if stale && table.expressions.depends_on(stored.number, input.number) {
                 stale = !changes(input)?;
             }

@@ -4,7 +4,7 @@ use rusqlite::types::ValueRef;
 
 use super::{
     COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, RELEASE_PAGES, RowKey, SCRIPT, SEQUENCES,
-    STATISTICS, STORED_CHECKSUM, Segment, Statistics, TABLE, UPDATE, VACUUM, VERSION,
+    STATISTICS, Segment, Statistics, TABLE, UPDATE, VACUUM, VERSION,
 };
 use crate::sqlite::auto_vacuum::AutoVacuum;
 
@@ -84,7 +84,6 @@ impl<'a> Decoder<'a> {
             SEQUENCES => self.sequences()?,
             FOREIGN_KEYS => Segment::ForeignKeys(self.flag()?),
             STATISTICS => self.statistics()?,
-            STORED_CHECKSUM => Segment::StoredChecksum(self.checksum()?),
             VACUUM => {
                 let mode = AutoVacuum::from_number(self.byte()?);
                 Segment::Vacuum(mode.ok_or(DecodeError("a vacuum has an unknown mode"))?)

@@ -30,7 +30,6 @@ const SCRIPT: u8 = 5;
 const SEQUENCES: u8 = 6;
 const FOREIGN_KEYS: u8 = 7;
 const STATISTICS: u8 = 8;
-const STORED_CHECKSUM: u8 = 9;
 const VACUUM: u8 = 10;
 const RELEASE_PAGES: u8 = 11;
 
@@ -68,9 +67,6 @@ pub(crate) enum Segment<'a> {
     ForeignKeys(bool),
     /// The full content of the statistics tables after ANALYZE.
     Statistics(Vec<Statistics<'a>>),
-    /// The checksum of the old STORED generated values of the next row. It precedes each update and
-    /// delete in a table that has such columns.
-    StoredChecksum(u32),
     /// Rebuilds the file with this mode, after the commit.
     Vacuum(AutoVacuum),
     /// Releases at most this many free pages, or all of them if it is 0.
@@ -194,12 +190,6 @@ fn put_key(out: &mut Vec<u8>, key: &RowKey<'_>) {
 pub(crate) fn put_script(out: &mut Vec<u8>, sql: &str) {
     out.push(SCRIPT);
     put_bytes(out, sql.as_bytes());
-}
-
-/// Encodes a [`Segment::StoredChecksum`]. The checksum is its last four bytes.
-pub(crate) fn put_stored_checksum(out: &mut Vec<u8>, checksum: u32) {
-    out.push(STORED_CHECKSUM);
-    out.extend_from_slice(&checksum.to_le_bytes());
 }
 
 pub(crate) fn put_foreign_keys(out: &mut Vec<u8>, on: bool) {
