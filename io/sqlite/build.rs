@@ -101,6 +101,28 @@ const PATCHES: &[(&str, &str)] = &[
          }
         ",
     ),
+    // Our callbacks are never refused memory: see `memory.rs` in `quorate-io`. A `zeroblob` takes
+    // none until it is read, so expand it beforehand, where the budget can refuse it. A statement
+    // that has already been refused memory does not enter the preupdate hook.
+    // Test: `zeroblob_is_refused_before_a_callback_reads_it`.
+    (
+        "sqlite3VdbePreUpdateHook(p,pC,SQLITE_INSERT,",
+        "if( db->mallocFailed || ExpandBlob(pData) ) goto no_mem; ",
+    ),
+    (
+        "sqlite3VdbePreUpdateHook(p, pC,\n        (opflags & OPFLAG_ISUPDATE)",
+        "int iNew = (opflags & OPFLAG_ISUPDATE) ? pTab->nNVCol : 0;
+         for(; iNew>0; iNew--) if( ExpandBlob(&aMem[pOp->p3+iNew]) ) goto no_mem;
+         if( db->mallocFailed ) goto no_mem;
+        ",
+    ),
+    (
+        "MemSetTypeFlag(pOut, MEM_Null);\n  assert( pCtx->isError==0 );\n  (*pCtx->pFunc->xSFunc)",
+        "if( (pCtx->pFunc->funcFlags & SQLITE_FUNC_BUILTIN)==0 ){
+           for(i=0; i<pCtx->argc; i++) if( ExpandBlob(pCtx->argv[i]) ) goto no_mem;
+         }
+        ",
+    ),
     // Page checksums: see `checksum_vfs.rs` in `quorate-io`. This announces an event to the VFS of a
     // database file. Other VFSs do not know the opcodes, and nothing changes for them.
     // Test: `plain_sqlite_reads_checkpoints_and_edits_a_copy`.

@@ -491,7 +491,8 @@ impl Executor {
         match capture.capture_error() {
             Some(CaptureError::Memory) => {
                 let message = "out of memory while capturing the statement's changes";
-                Err(refusal(SqlErrorKind::Memory, message))
+                let of_node = crate::tenant::take_refusal().map(ExecError::Sql);
+                Err(of_node.unwrap_or_else(|| refusal(SqlErrorKind::Memory, message)))
             }
             Some(CaptureError::Table(message)) => Err(refusal(SqlErrorKind::Unsupported, message)),
             Some(CaptureError::Overflow(error)) => Err(ExecError::Sql(error.clone())),

@@ -5,6 +5,12 @@
 //! its net allocation. [`limited`] sets the thread's budget. An allocation beyond it fails, and
 //! SQLite fails the statement with `SQLITE_NOMEM`. Each engine call runs on one thread, so this
 //! limits the call. The wrapper also reports to the node's [budget](crate::tenant).
+//!
+//! Neither budget refuses an allocation inside a [`callback`]. The preupdate hook cannot report a
+//! failure, so SQLite would continue the statement in a state that it does not expect, and rusqlite
+//! panics if it cannot read a value. The callback's owner fails the statement afterwards. The
+//! replacements for built-in functions need no such protection: like the originals, they handle a
+//! refusal, and a client chooses the size of their results.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -24,6 +30,34 @@ thread_local! {
     static REMAINING: Cell<i64> = const { Cell::new(UNLIMITED) };
     /// Whether an allocation has exceeded the budget since the last [`take_refusal`].
     static REFUSED: Cell<bool> = const { Cell::new(false) };
+    static CALLBACK: Cell<Callback> = const { Cell::new(Callback::None) };
+}
+
+/// Whether a thread is inside a [`callback`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Callback {
+    None,
+    WithinBudget,
+    /// It has been granted an allocation that a budget would have refused.
+    Overdrawn,
+}
+
+/// Runs code that SQLite has called, and grants all its allocations. `work` must check
+/// [`is_overdrawn`] and then fail the statement, and should stop allocating by then.
+pub(crate) fn callback<T>(work: impl FnOnce() -> T) -> T {
+    struct Restore(Callback);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            CALLBACK.set(self.0);
+        }
+    }
+    let _restore = Restore(CALLBACK.replace(Callback::WithinBudget));
+    work()
+}
+
+/// Whether the running [`callback`] has exceeded a budget.
+pub(crate) fn is_overdrawn() -> bool {
+    CALLBACK.get() == Callback::Overdrawn
 }
 
 /// Whether an allocation of this thread has exceeded its budget since the last call. Some functions
@@ -167,9 +201,31 @@ fn wrap() -> bool {
     unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const wrapped) == ffi::SQLITE_OK }
 }
 
-unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
-    let (Some(inner), true) = (INNER.get(), i64::from(bytes) <= REMAINING.get()) else {
+/// Whether an allocation that exceeds a budget is granted nevertheless.
+#[cold]
+fn overdraw() -> bool {
+    let is_in_callback = CALLBACK.get() != Callback::None;
+    if is_in_callback {
+        CALLBACK.set(Callback::Overdrawn);
+    }
+    is_in_callback
+}
+
+/// Whether this thread's budget admits `bytes` more.
+fn thread_admits(bytes: i64) -> bool {
+    bytes <= REMAINING.get() || {
         REFUSED.set(true);
+        overdraw()
+    }
+}
+
+/// Counts `bytes` more towards the node's budget, if that admits them.
+fn node_admits(bytes: i64) -> bool {
+    account_memory(bytes, is_client_statement()) || overdraw() && account_memory(bytes, false)
+}
+
+unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
+    let (Some(inner), true) = (INNER.get(), thread_admits(bytes.into())) else {
         return std::ptr::null_mut();
     };
     // SAFETY: forwards SQLite's arguments to its original allocator.
@@ -179,7 +235,7 @@ unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
     }
     // SAFETY: `memory` was just returned by that allocator.
     let size = i64::from(unsafe { (inner.size)(memory) });
-    if !account_memory(size, is_client_statement()) {
+    if !node_admits(size) {
         // SAFETY: as above, and the pointer is not used again.
         unsafe { (inner.free)(memory) };
         return std::ptr::null_mut();
@@ -204,11 +260,7 @@ unsafe extern "C" fn counted_realloc(memory: *mut c_void, bytes: c_int) -> *mut 
     // SAFETY: SQLite reallocates only pointers that the wrappers got from the original allocator.
     let before = i64::from(unsafe { (inner.size)(memory) });
     let growth = i64::from(bytes) - before;
-    if growth > REMAINING.get() {
-        REFUSED.set(true);
-        return std::ptr::null_mut();
-    }
-    if !account_memory(growth, is_client_statement()) {
+    if !thread_admits(growth) || !node_admits(growth) {
         return std::ptr::null_mut();
     }
     // SAFETY: as above.

@@ -7,6 +7,8 @@ use std::ops::Deref;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
+use super::memory;
+
 /// The callback for each row change.
 type Observer = Box<dyn FnMut(&RowChange<'_>) + Send>;
 
@@ -23,7 +25,7 @@ unsafe impl Send for ObservedConnection {}
 
 impl ObservedConnection {
     /// Calls `observer` for each row that `conn` is about to change. The observer must not write
-    /// through the connection.
+    /// through the connection. It runs as a [`memory::callback`].
     pub(crate) fn new(
         conn: Connection,
         observer: impl FnMut(&RowChange<'_>) + Send + 'static,
@@ -78,7 +80,7 @@ pub(crate) struct RowChange<'a> {
     _valid: PhantomData<&'a ()>,
 }
 
-/// A column value could not be read because memory ran out.
+/// A column value could not be read because memory ran out, or a budget is exceeded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ValueUnavailable;
 
@@ -118,6 +120,9 @@ impl<'a> RowChange<'a> {
         column: usize,
         read: unsafe extern "C" fn(*mut ffi::sqlite3, c_int, *mut *mut ffi::sqlite3_value) -> c_int,
     ) -> Result<ValueRef<'a>, ValueUnavailable> {
+        if memory::is_overdrawn() {
+            return Err(ValueUnavailable);
+        }
         let column = c_int::try_from(column).map_err(|_| ValueUnavailable)?;
         let mut value = std::ptr::null_mut();
         // SAFETY: the hook is running, and SQLite range-checks `column`. When out of memory it may
@@ -153,5 +158,6 @@ unsafe extern "C" fn preupdate_callback(
     // SAFETY: this is the pointer given to `sqlite3_preupdate_hook`, valid until the hook is
     // removed. The observer changes no rows, so it is never re-entered.
     let observer = unsafe { &mut *observer.cast::<Observer>() };
-    observer(&RowChange { db, change, table, is_temp, old_rowid, new_rowid, _valid: PhantomData });
+    let row = RowChange { db, change, table, is_temp, old_rowid, new_rowid, _valid: PhantomData };
+    memory::callback(|| observer(&row));
 }

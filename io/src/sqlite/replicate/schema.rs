@@ -20,6 +20,7 @@ use crate::sqlite::execute::pragmas::parse_bool;
 use crate::sqlite::execute::settings::Setting;
 use crate::sqlite::execute::statement::{ResultBudget, bind};
 use crate::sqlite::execute::transaction::TransactionFlags;
+use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{COLUMNS_MAX, META, RECORDS};
 
 /// The name prefix of SQLite's table-valued pragma functions.
@@ -164,7 +165,8 @@ impl Executor {
             let rowid = table.rowid.as_ref().map(|_| row.get(0)).transpose()?;
             let first = usize::from(rowid.is_some());
             let values = (0..table.columns.len()).map(|column| row.get_ref(first + column));
-            let values = values.collect::<Result<Vec<_>, _>>()?;
+            // rusqlite panics if SQLite cannot allocate a text that it reads.
+            let values = memory::unlimited(|| values.collect::<Result<Vec<_>, _>>())?;
             self.capture().existing_row(table, rowid, &values);
             if self.watch.is_too_large() {
                 break;

@@ -21,6 +21,7 @@ mod large;
 mod lexer;
 mod limits;
 mod lost_writes;
+mod memory_guard;
 mod pinned;
 mod pragmas;
 mod quota;

@@ -7,11 +7,11 @@ mod regexp;
 mod vector;
 pub(crate) mod vector_index;
 
-use rusqlite::Connection;
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::Value;
+use rusqlite::{Connection, ffi};
 
-use crate::sqlite::ffi::query_table;
+use crate::sqlite::ffi::{memory, query_table};
 
 type Function = fn(&Context<'_>) -> rusqlite::Result<Value>;
 
@@ -38,7 +38,18 @@ pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
         | FunctionFlags::SQLITE_DETERMINISTIC
         | FunctionFlags::SQLITE_INNOCUOUS;
     FUNCTIONS.into_iter().try_for_each(|(name, arguments, function)| {
-        conn.create_scalar_function(name, arguments, flags, function)
+        conn.create_scalar_function(name, arguments, flags, move |context| call(function, context))
+    })
+}
+
+/// Runs a function, and then fails it if reading its arguments has exceeded a memory budget.
+fn call(function: Function, context: &Context<'_>) -> rusqlite::Result<Value> {
+    memory::callback(|| {
+        let result = function(context);
+        if memory::is_overdrawn() {
+            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_NOMEM), None));
+        }
+        result
     })
 }
 

@@ -27,6 +27,7 @@ use super::effects::{self, RowKey};
 use super::spool::{CapturedEffects, Spool};
 use super::tables::{TableError, TableInfo, quoted};
 use crate::sqlite::execute::watch::StatementWatch;
+use crate::sqlite::ffi::memory;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
 use crate::sqlite::files::temp::data_space_shortage;
 use feed::FeedCapture;
@@ -63,7 +64,7 @@ pub(crate) struct CaptureMark {
 /// Why the captured effects are invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum CaptureError {
-    /// SQLite ran out of memory while reading a value.
+    /// Reading the row has exceeded a memory budget.
     Memory,
     /// The table cannot be replicated, or its schema cannot be read.
     Table(String),
@@ -353,6 +354,9 @@ impl Capture {
         {
             self.capture_error = Some(error);
         }
+        if memory::is_overdrawn() {
+            self.capture_error.get_or_insert(CaptureError::Memory);
+        }
     }
 
     fn record_change(&mut self, row: &RowChange<'_>) -> Result<(), CaptureError> {
@@ -397,7 +401,9 @@ impl Capture {
         };
         let sql = format!("{} WHERE {}", table.select(), table.row_condition(1));
         let read = |row: &rusqlite::Row<'_>| {
-            (1..=table.columns.len()).map(|column| row.get_ref(column).map(encoded)).collect()
+            // rusqlite panics if SQLite cannot allocate a text that it reads.
+            let value = |column| memory::unlimited(|| row.get_ref(column)).map(encoded);
+            (1..=table.columns.len()).map(value).collect()
         };
         let (name, new) = (&table.name, conn.query_row(&sql, [rowid], read).optional());
         let new: Vec<Vec<u8>> =
