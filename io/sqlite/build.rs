@@ -123,6 +123,24 @@ const PATCHES: &[(&str, &str)] = &[
          }
         ",
     ),
+    // The function of a vector index gets the declared type of its column as one more option.
+    // Test: `vector_must_fit_the_type_of_its_indexed_column`.
+    (
+        "pIndex->aiColumn[i] = XN_EXPR;",
+        "if( pCExpr->op==TK_FUNCTION && pCExpr->x.pList
+          && sqlite3StrICmp(pCExpr->u.zToken, \"libsql_vector_idx\")==0 ){
+           Expr *pVector = pCExpr->x.pList->a[0].pExpr;
+           if( pVector->op==TK_COLUMN && pVector->iColumn>=0 ){
+             char *zOption = sqlite3MPrintf(
+               db, \"column_type=%s\", sqlite3ColumnType(&pTab->aCol[pVector->iColumn], \"\"));
+             Expr *pOption = zOption ? sqlite3Expr(db, TK_STRING, zOption) : 0;
+             sqlite3DbFree(db, zOption);
+             if( pOption ) pCExpr->x.pList = sqlite3ExprListAppend(pParse, pCExpr->x.pList, pOption);
+             if( db->mallocFailed ) goto exit_create_index;
+           }
+         }
+        ",
+    ),
     // Page checksums: see `checksum_vfs.rs` in `quorate-io`. This announces an event to the VFS of a
     // database file. Other VFSs do not know the opcodes, and nothing changes for them.
     // Test: `plain_sqlite_reads_checkpoints_and_edits_a_copy`.

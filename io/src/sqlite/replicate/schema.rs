@@ -16,6 +16,7 @@ use super::tables::{TableError, TableInfo, quoted};
 use crate::sqlite::errors::{ExecError, refusal};
 use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementInfo, is_reserved};
 use crate::sqlite::execute::executor::Executor;
+use crate::sqlite::execute::extensions::vector_index::find_untyped_column;
 use crate::sqlite::execute::pragmas::parse_bool;
 use crate::sqlite::execute::settings::Setting;
 use crate::sqlite::execute::statement::{ResultBudget, bind};
@@ -105,6 +106,10 @@ impl Executor {
         // treat it as part of a name.
         let sql = statement.sql.trim();
         if info.reindexes {
+            // `CREATE INDEX` counts as one too.
+            if let Some(reason) = self.try_sql(|executor| find_untyped_column(&executor.conn))? {
+                return Err(refusal(SqlErrorKind::Unsupported, reason));
+            }
             self.capture().script(sql);
         } else if changed {
             match &info.created {
@@ -298,9 +303,14 @@ impl Executor {
     }
 }
 
-/// The error message for the first schema object with a forbidden name, if any.
+/// The error message for the first schema object with a forbidden name or definition, if any.
 pub(crate) fn find_forbidden_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
-    for find in [find_reserved_name, find_internal_foreign_key, find_shadow_table_clash] {
+    for find in [
+        find_reserved_name,
+        find_internal_foreign_key,
+        find_shadow_table_clash,
+        find_untyped_column,
+    ] {
         if let Some(reason) = find(conn)? {
             return Ok(Some(reason));
         }

@@ -76,7 +76,11 @@ fn invalid_vectors_options_and_arguments_are_errors() {
         ("INSERT INTO t(e) VALUES ('text')", "vector: must start with '['"),
         ("CREATE INDEX j ON t(libsql_vector_idx(e, 'metric=dot'))", "invalid option 'metric=dot'"),
         ("SELECT * FROM vector_top_k('plain', '[1,0]', 1)", "no such vector index: plain"),
-        ("SELECT * FROM vector_top_k('i', '[1,0,0]', 1)", "must have the same length: 2 != 3"),
+        (
+            "SELECT * FROM vector_top_k('i', '[1,0,0]', 1)",
+            "(search): dimensions are different: 3 != 2",
+        ),
+        ("SELECT * FROM vector_top_k('i', vector64('[1,0]'), 1)", "(search): vector type differs"),
         ("SELECT * FROM vector_top_k('i', '[1,0]', -1)", "non-negative integer"),
         ("SELECT * FROM vector_top_k('i', '[1,0]')", "takes the name of an index"),
         ("SELECT * FROM vector_top_k", "takes the name of an index"),
@@ -93,4 +97,79 @@ fn empty_index_of_a_libsql_file_is_filled_by_a_restore() {
     ));
     copies.run(&["DELETE FROM t WHERE name = 'far'"]);
     finds(&mut copies, "'i', '[1,0]', 1", "2");
+}
+
+/// The messages are libSQL's.
+#[test]
+fn vector_must_fit_the_type_of_its_indexed_column() {
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, [e e] float32 ( 3 ), wide F64_BLOB(2))",
+        r#"CREATE INDEX i ON t("LIBSQL_vector_idx"([e e], 'column_type=F32_BLOB(2)'))"#,
+        "CREATE INDEX w ON t(libsql_vector_idx(wide, 'metric=l2'))",
+        "CREATE TABLE source(a, e F32_BLOB(2) AS (vector32(a)))",
+        "CREATE INDEX s ON source(libsql_vector_idx(e))",
+        "CREATE TRIGGER c AFTER INSERT ON source BEGIN INSERT INTO t VALUES(9, new.a, NULL); END",
+        "INSERT INTO t VALUES(1, '[1,2,3]', vector64('[1,2]')), (2, NULL, NULL)",
+    ]);
+    let (short, narrow) =
+        ("dimensions are different: 2 != 3", "vector type differs from column type");
+    for (sql, message) in [
+        ("INSERT INTO t VALUES(3, vector32('[1,2]'), NULL)", short),
+        ("INSERT OR IGNORE INTO t VALUES(3, '[1,2]', NULL)", short),
+        ("REPLACE INTO t VALUES(1, vector64('[1,2]'), NULL)", short),
+        ("UPDATE t SET [e e] = zeroblob(8) WHERE id = 2", short),
+        ("INSERT INTO t(id) VALUES(1) ON CONFLICT DO UPDATE SET [e e] = '[1,2]'", short),
+        ("INSERT INTO source VALUES('[1,2]')", short),
+        ("INSERT INTO source VALUES('[1,2,3]')", "dimensions are different: 3 != 2"),
+        ("UPDATE t SET [e e] = x''", "dimensions are different: 0 != 3"),
+        ("UPDATE t SET [e e] = vector64('[1,2,3]')", &format!("{narrow}: 2 != 1")),
+        ("UPDATE t SET wide = '[1,2]'", &format!("{narrow}: 1 != 2")),
+        ("ALTER TABLE t ALTER COLUMN wide TO wide F64_BLOB(3)", short),
+    ] {
+        copies.rejects(
+            &[sql],
+            SqlErrorKind::Statement,
+            &format!("vector index(insert): {message}"),
+        );
+        copies.swap();
+    }
+    copies.run(&["INSERT INTO t VALUES(1, '[1,2]', NULL) ON CONFLICT DO NOTHING"]);
+    copies.run(&["VACUUM"]);
+    finds(&mut copies, "'i', '[1,0,0]', 9", "1");
+    copies.finish();
+}
+
+#[test]
+fn index_is_not_created_over_vectors_that_do_not_fit() {
+    let (create, short) = ("CREATE INDEX i ON t(libsql_vector_idx(e))", "are different: 1 != 2");
+    let mut copies = Copies::with(&[TABLE, ROWS, "INSERT INTO t VALUES('short', '[1]')"]);
+    copies.rejects(&[create], SqlErrorKind::Statement, short);
+    copies.run(&[&format!("{create} WHERE name <> 'short'")]);
+    copies.rejects(&["UPDATE t SET name = 'long'"], SqlErrorKind::Statement, short);
+    finds(&mut copies, "'i', '[1,0]', 1", "1");
+    copies.finish();
+
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("file.db");
+    let script = format!(
+        "{TABLE}; INSERT INTO t VALUES('short', '[1]'); CREATE INDEX i ON t(name);
+         PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = '{create}' WHERE name = 'i'"
+    );
+    open_plain(&path).execute_batch(&script).unwrap();
+    let refusal = crate::sqlite::adopt(&path, true).unwrap_err().to_string();
+    assert!(refusal.contains(short) && refusal.contains("drop the index"), "{refusal}");
+}
+
+#[test]
+fn indexed_column_must_have_a_vector_type() {
+    let (mut copies, create) = (Copies::new(), "CREATE INDEX i ON t(libsql_vector_idx(e))");
+    let message = "unexpected vector column type";
+    for decltype in ["", "BLOB", "F32_BLOB", "F32_BLOB(0)", "F32_BLOB(3, 2)", "F32_BLOB(70000)"] {
+        copies.rejects(&[&format!("CREATE TABLE t(e {decltype})"), create], Unsupported, message);
+    }
+    copies.run(&[TABLE, create]);
+    copies.rejects(&["ALTER TABLE t ALTER COLUMN e TO e BLOB"], Unsupported, message);
+    copies
+        .run(&["ALTER TABLE t ALTER COLUMN e TO e F32_BLOB(1)", "INSERT INTO t(e) VALUES('[1]')"]);
+    copies.finish();
 }

@@ -11,6 +11,16 @@ use super::function_error;
 
 const DIMENSIONS_MAX: usize = 65_536;
 const NUMBER_BYTES_MAX: usize = 1024;
+/// The names of libSQL's column types, in the order of their type bytes. Only the first two have
+/// vectors here, so an indexed column of another type can hold only NULL.
+const COLUMN_TYPES: [[&str; 2]; 6] = [
+    ["F32_BLOB", "FLOAT32"],
+    ["F64_BLOB", "FLOAT64"],
+    ["F1BIT_BLOB", "FLOAT1BIT"],
+    ["F8_BLOB", "FLOAT8"],
+    ["F16_BLOB", "FLOAT16"],
+    ["FB16_BLOB", "FLOATB16"],
+];
 
 /// The type of a vector's elements. The discriminant is the type byte.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -117,10 +127,58 @@ impl Vector {
     }
 }
 
-/// The number of elements of a vector. Fails if `value` is not one.
-pub(super) fn dimensions(value: ValueRef<'_>) -> Result<u32> {
-    let count = Vector::read(value, ElementType::F32)?.elements.len();
-    Ok(u32::try_from(count).unwrap_or(u32::MAX))
+/// The type and the length of a vector, or of those that a column is declared to hold.
+#[derive(Clone, Copy)]
+pub(super) struct Shape {
+    type_byte: u8,
+    pub(super) dimensions: u32,
+}
+
+impl Shape {
+    /// Fails if `value` is not a vector.
+    pub(super) fn of(value: ValueRef<'_>) -> Result<Self> {
+        let Vector { element_type, elements } = Vector::read(value, ElementType::F32)?;
+        let dimensions = u32::try_from(elements.len()).unwrap_or(u32::MAX);
+        Ok(Self { type_byte: element_type as u8, dimensions })
+    }
+
+    /// Parses a column's type, such as `F32_BLOB(3)`. The error is a message for the user.
+    pub(super) fn declared(decltype: &str) -> Result<Self, String> {
+        let parse = || {
+            let (name, rest) = decltype.split_once('(')?;
+            let is_name = |known: &&str| known.eq_ignore_ascii_case(name.trim());
+            let (_, type_byte) =
+                COLUMN_TYPES.iter().zip(1..).find(|(names, _)| names.iter().any(is_name))?;
+            let dimensions: u32 = rest.strip_suffix(')')?.trim().parse().ok()?;
+            let is_valid = (1..=DIMENSIONS_MAX).contains(&(dimensions as usize));
+            is_valid.then_some(Self { type_byte, dimensions })
+        };
+        parse().ok_or_else(|| {
+            format!(
+                "vector index: unexpected vector column type: '{decltype}'; declare the column as \
+                 F32_BLOB(n) or F64_BLOB(n), with 1 to {DIMENSIONS_MAX} dimensions"
+            )
+        })
+    }
+
+    /// Fails unless the vector fits a column with the declared type. `action` names the operation.
+    pub(super) fn check(self, decltype: &str, action: &str) -> Result<()> {
+        let column = Self::declared(decltype).map_err(function_error)?;
+        for (problem, found, expected) in [
+            ("dimensions are different", self.dimensions, column.dimensions),
+            (
+                "vector type differs from column type",
+                self.type_byte.into(),
+                column.type_byte.into(),
+            ),
+        ] {
+            if found != expected {
+                let message = format!("vector index({action}): {problem}: {found} != {expected}");
+                return Err(function_error(message));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// `vector32(v)` and its alias `vector(v)`.
