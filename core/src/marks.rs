@@ -84,6 +84,10 @@ marks! {
     RetentionGaveWay = "retention-gave-way",
     /// An owner evicts a session from a full table.
     SessionEvicted = "session-evicted",
+    /// A request is refused because its session belongs to another user.
+    ForeignSessionRefused = "foreign-session-refused",
+    /// A request is refused because its transaction belongs to another user.
+    ForeignTransactionRefused = "foreign-transaction-refused",
     /// A forwarded request does not fit in the node's memory budget.
     ForwardedRequestRefused = "forwarded-request-refused",
     /// A retry arrives after the client has acknowledged the result.

@@ -176,6 +176,8 @@ counts! {
     SessionOutcomesUnknown = "session-outcomes-unknown",
     /// A full sync transferred a copy that contained sessions.
     SessionsCopied = "sessions-copied",
+    /// A user presented the transaction or the session of another.
+    Intrusions = "intrusions",
     /// An interactive transaction began.
     InteractiveBegun = "interactive-begun",
     /// An interactive transaction committed.

@@ -8,13 +8,15 @@ use super::*;
 use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 use crate::sql::{
     BeginMode, Failover, Home, Loss, Position, ShardId, SqlError, StateChange, TransactionId,
+    UserId,
 };
 
 const SHARD: ShardId = ShardId { cluster: ClusterId(1), database: DatabaseId(2), log: LogId(3) };
 const AT: Position = Position { index: Index(7), term: Term(1) };
 const TOKEN: ConsistencyToken =
     ConsistencyToken { database: SHARD.database, log: SHARD.log, at: AT };
-const ID: TransactionId = TransactionId { shard: SHARD, home: Home::Owner(AT), number: 1 };
+const ID: TransactionId =
+    TransactionId { shard: SHARD, home: Home::Owner(AT), number: 1, user: UserId::ADMIN_TOKEN };
 const SNAPSHOT: TransactionId = TransactionId { home: Home::Holder(NodeId(1)), ..ID };
 const INSERT: &str = "INSERT INTO t VALUES (1)";
 const SELECT: &str = "SELECT 1";

@@ -177,13 +177,15 @@ pub fn restored_stage(data: &Bytes) -> Option<StageId> {
 mod tests {
     use super::*;
     use crate::ids::Term;
+    use crate::sql::UserId;
     use crate::time::WallTime;
 
     #[test]
     fn entries_round_trip_and_unknown_formats_decode_to_none() {
         let bytes = Bytes::from_static(b"changes");
         let none = SessionRecords::default();
-        let some = SessionRecords { time: 5, opened: vec![7, 8], ..none.clone() };
+        let opened = vec![(UserId::ADMIN_TOKEN, 7), (UserId::named(Some("ada")), 8)];
+        let some = SessionRecords { time: 5, opened, ..none.clone() };
         let evicting = SessionRecords { evicted: vec![256, 513], ..some.clone() };
         for (records, effects) in
             [(&none, &bytes), (&some, &bytes), (&some, &Bytes::new()), (&evicting, &bytes)]

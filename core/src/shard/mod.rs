@@ -97,7 +97,7 @@ pub use progress::PROGRESS_GRACE;
 pub use read_permit::ReadPermit;
 pub use session::{CachedResponse, Session};
 pub use transactions::TransactionCounters;
-pub(crate) use transactions::{OpenTransaction, too_many_snapshots};
+pub(crate) use transactions::{OpenTransaction, SnapshotShares, too_many_snapshots};
 pub use types::{
     Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
     SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep,
@@ -312,7 +312,8 @@ impl Shard {
         (shard, number): (ShardId, u64),
     ) {
         self.env.now = now;
-        let id = TransactionId { shard, home: Home::Holder(self.raft.node()), number };
+        let (home, user) = (Home::Holder(self.raft.node()), request.transaction.user());
+        let id = TransactionId { shard, home, number, user };
         self.with_transactions(|table, cx| table.begin_read_only(cx, id, request));
         self.drive();
     }

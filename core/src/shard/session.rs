@@ -6,6 +6,8 @@
 //!
 //! * While a session exists, no owner runs a sequence number twice. A retry gets the cached
 //!   response.
+//! * A session belongs to the user who opened it. No other can run a request in it, read its
+//!   responses or acknowledge them.
 //! * No request runs in an unknown session. A session expires after its time to live, measured in
 //!   *log time*. Log time is carried by entries and advances with the leader's monotonic clock, so
 //!   wall clocks are never used.
@@ -15,7 +17,8 @@
 //! * The table is bounded in sessions, in responses and bytes per session, and in total bytes. For
 //!   a response that does not fit, only success or failure is cached.
 //! * Opening a session in a full table evicts the least recently used one, which is then unknown
-//!   like an expired one. The entry names it, so copies need not agree on the table's size.
+//!   like an expired one. A user that holds more than half of the table loses its own first. The
+//!   entry names the session, so copies need not agree on the table's size.
 //!
 //! Log ids and positions are unique only within a cluster, so a session is also tied to its cluster
 //! id. A manual recovery changes that id and so invalidates all sessions, whose responses might
@@ -38,7 +41,7 @@ use crate::ids::Term;
 use crate::marks::sometimes;
 use crate::sql::Op;
 use crate::sql::{
-    IdempotencyKey, Outcome, Position, RequestError, SessionId, SqlError, SqlErrorKind,
+    IdempotencyKey, Outcome, Position, RequestError, SessionId, SqlError, SqlErrorKind, UserId,
 };
 
 /// The format version of a session's metadata record.
@@ -58,6 +61,8 @@ pub struct CachedResponse {
 pub struct Session {
     /// The term of the entry that opened it.
     pub term: Term,
+    /// The user who opened it.
+    pub user: UserId,
     /// How long it lives without being used, in milliseconds.
     pub time_to_live: u64,
     /// When it was last used, in milliseconds of log time.
@@ -121,6 +126,8 @@ pub(super) struct SessionTable {
     by_key: BTreeMap<u64, Session>,
     /// Pairs of expiry time and session key.
     expiries: BTreeSet<(u64, u64)>,
+    /// The number of sessions of each user that has any.
+    per_user: BTreeMap<UserId, usize>,
     /// The total bytes of cached responses.
     bytes: usize,
 }
@@ -133,9 +140,7 @@ impl SessionTable {
         {
             let session = Session::decode(value)?;
             sessions.time = sessions.time.max(session.last_used);
-            sessions.bytes += session.bytes();
-            sessions.expiries.insert((session.expires_at(), *key));
-            sessions.by_key.insert(*key, session);
+            sessions.insert(*key, session);
         }
         Some(sessions)
     }
@@ -152,30 +157,39 @@ impl SessionTable {
             return Vec::new();
         }
         let used: BTreeSet<u64> = records.executed.iter().map(|request| request.key).collect();
-        let oldest = self.expiries.iter().filter(|(_, key)| !used.contains(key)).take(excess);
+        let unused = self.expiries.iter().filter(|(_, key)| !used.contains(key));
         // The entry removes expired sessions anyway.
-        oldest.filter(|(end, _)| *end > records.time).map(|(_, key)| *key).collect()
+        let expired = unused.clone().take_while(|(end, _)| *end <= records.time).count();
+        let live = unused.skip(expired).map(|(_, key)| *key);
+        let largest = self.per_user.iter().find(|(_, held)| **held > sessions_max / 2);
+        let goes_first = |key: &u64| largest.is_none_or(|(user, _)| self.by_key[key].user == *user);
+        let in_order = live.clone().filter(goes_first).chain(live.filter(|key| !goes_first(key)));
+        in_order.take(excess.saturating_sub(expired)).collect()
     }
 
     fn get(&self, id: SessionId, time: u64) -> Option<&Session> {
         self.by_key.get(&id.key()).filter(|s| s.term == id.at.term && time < s.expires_at())
     }
 
-    /// Whether the session exists at log time `time`.
-    pub(super) fn contains(&self, id: SessionId, time: u64) -> bool {
-        self.get(id, time).is_some()
+    /// Whether `user` has the session at log time `time`.
+    pub(super) fn contains(&self, (id, user): (SessionId, UserId), time: u64) -> bool {
+        self.get(id, time).is_some_and(|session| session.user == user)
     }
 
-    /// Looks up a request at log time `time`.
+    /// Looks up a request of `user` at log time `time`.
     pub(super) fn deduplicate(
         &self,
-        key: &IdempotencyKey,
+        (key, user): (&IdempotencyKey, UserId),
         time: u64,
         limits: &ShardLimits,
     ) -> DedupResult {
         let Some(session) = self.get(key.session, time) else {
             return DedupResult::Expired;
         };
+        if session.user != user {
+            sometimes!(ForeignSessionRefused);
+            return DedupResult::Refused(RequestError::of_another_user("session"));
+        }
         if let Some(cached) = session.responses.get(&key.sequence) {
             return DedupResult::Duplicate(cached.at, cached_outcome(cached));
         }
@@ -206,7 +220,9 @@ impl SessionTable {
         let (mut per_session, mut entry_bytes) = (BTreeMap::<u64, usize>::new(), 0);
         for (write, outcome) in executed {
             match write.op {
-                Op::OpenSession if outcome.result.is_ok() => records.opened.push(time_to_live),
+                Op::OpenSession if outcome.result.is_ok() => {
+                    records.opened.push((write.transaction.user(), time_to_live));
+                }
                 // A caretaker rejected it. Do not cache that, because the owner may still run it.
                 Op::IdempotentWrite(_) if is_owner_only_error(outcome) => {}
                 Op::IdempotentWrite(request) | Op::Commit(_, _, Some(request)) => {
@@ -254,17 +270,17 @@ impl SessionTable {
             self.remove(*key);
             metadata.insert(*key, Bytes::new());
         }
-        for (number, time_to_live) in (0..=u8::MAX).zip(&records.opened) {
+        for (number, (user, time_to_live)) in (0..=u8::MAX).zip(&records.opened) {
             let key = key(at.index, number);
             let session = Session {
                 term: at.term,
+                user: *user,
                 time_to_live: *time_to_live,
                 last_used: records.time,
                 acknowledged: 0,
                 responses: BTreeMap::new(),
             };
-            self.expiries.insert((session.expires_at(), key));
-            self.by_key.insert(key, session);
+            self.insert(key, session);
             touched.insert(key);
         }
         for executed in &records.executed {
@@ -293,10 +309,20 @@ impl SessionTable {
         true
     }
 
+    fn insert(&mut self, key: u64, session: Session) {
+        self.bytes += session.bytes();
+        *self.per_user.entry(session.user).or_default() += 1;
+        self.expiries.insert((session.expires_at(), key));
+        self.by_key.insert(key, session);
+    }
+
     fn remove(&mut self, key: u64) {
         if let Some(session) = self.by_key.remove(&key) {
             self.expiries.remove(&(session.expires_at(), key));
             self.bytes -= session.bytes();
+            if let Some(held @ 2..) = self.per_user.remove(&session.user) {
+                self.per_user.insert(session.user, held - 1);
+            }
         }
     }
 }
@@ -338,6 +364,22 @@ fn cached_outcome(cached: &CachedResponse) -> WriteOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn user_that_fills_the_table_evicts_only_its_own_sessions() {
+        let [ada, bob] = ["ada", "bob"].map(|name| UserId::named(Some(name)));
+        let (mut table, mut ids) = (SessionTable::default(), Vec::new());
+        for (time, user) in (1..).zip([ada, bob, bob, bob, bob, bob, ada]) {
+            let opened = vec![(user, 1_000)];
+            let mut records = SessionRecords { time, opened, ..SessionRecords::default() };
+            records.evicted = table.evictions(&records, 4);
+            let at = Position { index: crate::ids::Index(time), term: Term(1) };
+            table.apply(at, &records, &mut BTreeMap::new());
+            ids.push((SessionId { at, number: 0 }, user));
+        }
+        let kept = Vec::from_iter(ids.iter().map(|id| table.contains(*id, 10)));
+        assert_eq!(kept, [true, false, false, false, true, true, true]);
+    }
 
     #[test]
     fn only_a_truncated_success_is_reported_as_already_done() {

@@ -9,7 +9,7 @@ use thiserror::Error;
 use crate::configuration::ShardRef;
 use crate::engine::{ContentHash, Pace};
 use crate::ids::{Index, NodeId, Term};
-use crate::sql::{Outcome, SessionId, ShardId};
+use crate::sql::{Outcome, SessionId, ShardId, UserId};
 
 impl ShardId {
     /// The id of a configured shard.
@@ -205,8 +205,8 @@ impl ExecutedRequest {
 pub struct SessionRecords {
     /// The log time in milliseconds.
     pub time: u64,
-    /// The time to live, in milliseconds, of each session that the entry opens.
-    pub opened: Vec<u64>,
+    /// The user and the time to live, in milliseconds, of each session that the entry opens.
+    pub opened: Vec<(UserId, u64)>,
     /// The session requests executed in the entry's batch.
     pub executed: Vec<ExecutedRequest>,
     /// The keys of the sessions that the entry removes to make room for those that it opens.

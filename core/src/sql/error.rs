@@ -340,6 +340,12 @@ impl RequestError {
         Self::Denied("permission denied: access was revoked".to_owned())
     }
 
+    /// The error for a request that names another user's `handle`, such as a session.
+    #[must_use]
+    pub(crate) fn of_another_user(handle: &str) -> Self {
+        Self::Denied(format!("permission denied: the {handle} belongs to another user"))
+    }
+
     /// Whether the request has changed the database despite this error.
     #[must_use]
     pub fn applied(&self) -> Applied {

@@ -33,6 +33,26 @@ pub struct ShardId {
     pub log: LogId,
 }
 
+/// Identifies the user to whom a transaction, a session or a spool belongs. All tokens and the
+/// password of a user have the same id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct UserId(u64);
+
+impl UserId {
+    /// The holders of the nodes' admin tokens, who count as one user.
+    pub const ADMIN_TOKEN: Self = Self(0);
+
+    /// The id for a [caller's name](crate::configuration::Caller::name); `None` for an admin token.
+    #[must_use]
+    pub fn named(name: Option<&str>) -> Self {
+        name.map_or(Self::ADMIN_TOKEN, |name| Self(short_hash(name.as_bytes())))
+    }
+}
+
+fn short_hash(bytes: &[u8]) -> u64 {
+    u64::from_le_bytes(blake3::hash(bytes).as_bytes().as_chunks().0[0])
+}
+
 /// Identifies an interactive transaction across all clusters. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct TransactionId {
@@ -43,6 +63,9 @@ pub struct TransactionId {
     pub home: Home,
     /// Unique within its home.
     pub number: u64,
+    /// Who began it. A node accepts the id only from that user, and with another user the id names
+    /// no transaction.
+    pub user: UserId,
 }
 
 /// The server on which a transaction is open.
@@ -89,6 +112,15 @@ impl fmt::Display for TransactionId {
 /// `Begin` safe to repeat, and lets the client roll back one whose response it never saw.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct TransactionKey(pub u64);
+
+impl TransactionKey {
+    /// The key that stands for this one within the cluster. No other user can choose a key with the
+    /// same result.
+    #[must_use]
+    pub(crate) fn of_user(self, user: UserId) -> Self {
+        Self(short_hash([user.0, self.0].map(u64::to_le_bytes).as_flattened()))
+    }
+}
 
 /// The log position that a client has observed. The client sends it with its next read to get
 /// `readYourWrites` consistency.

@@ -21,7 +21,7 @@ pub use classify::{BeginMode, SavepointCommand, StatementKind};
 pub use error::{Applied, Failover, Loss, RequestError, SqlError, SqlErrorKind};
 pub use ids::{
     ConsistencyToken, Home, IdempotencyKey, Position, SessionId, ShardId, TransactionId,
-    TransactionKey,
+    TransactionKey, UserId,
 };
 pub use inputs::Inputs;
 pub(crate) use inputs::random_stream;

@@ -9,7 +9,7 @@ use crate::ids::NodeId;
 pub struct SpoolId {
     /// The server that holds it.
     pub holder: NodeId,
-    /// A random secret that only the requester learns. Knowing it grants access to the rows.
+    /// A random secret that only the requester learns. It is valid only for that user and shard.
     pub key: u128,
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::classify::StatementKind;
+use super::ids::UserId;
 use super::journal::Journal;
 use super::spool::SpooledRows;
 use super::state::ConnectionState;
@@ -146,6 +147,12 @@ impl Transaction {
     #[must_use]
     pub fn journal(&self) -> Option<&Journal> {
         self.journal.as_deref()
+    }
+
+    /// The user of [`Self::caller`].
+    #[must_use]
+    pub fn user(&self) -> UserId {
+        UserId::named(self.caller.as_deref().map(Caller::name))
     }
 
     /// Whether a statement writes, judging by its keywords.

@@ -455,10 +455,11 @@ impl Driver {
                         self.transfers.wait_for_engine(log, engine);
                     }
                 }
-                Output::Spool { id, request } => {
-                    let (spooler, replies) = (self.spooler.clone(), self.spool_reply_tx.clone());
+                Output::Spool { id, request, log, user } => {
+                    let (spooler, replies) =
+                        (self.spooler.for_shard(log), self.spool_reply_tx.clone());
                     // The receiver is gone if the node has stopped.
-                    let serve = move || _ = replies.send((id, spooler.serve(request)));
+                    let serve = move || _ = replies.send((id, spooler.serve(request, user)));
                     self.runtime.spawn_blocking(serve);
                 }
                 Output::Backup(call) => {

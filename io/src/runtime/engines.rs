@@ -288,6 +288,7 @@ impl Drop for Engines {
 impl CopyEntry {
     fn new(log: LogId, shared: &Arc<Shared>, files: &CopyFiles, spooler: &Spooler) -> Self {
         let (closing, worker) = (Arc::<AtomicBool>::default(), Arc::<Mutex<_>>::default());
+        let spooler = spooler.for_shard(log);
         let writer = Writer::new(
             log,
             files.clone(),
@@ -304,7 +305,7 @@ impl CopyEntry {
             queue: Mutex::default(),
             writer: Mutex::new(writer),
             worker,
-            readers: Readers::new(shared.budget.clone(), spooler.clone(), Arc::clone(&closing)),
+            readers: Readers::new(shared.budget.clone(), spooler, Arc::clone(&closing)),
             direct_reads: Backoff::default(),
             closing,
             last_used: Mutex::new(Instant::now()),

@@ -15,11 +15,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quorate_core::NodeId;
 use quorate_core::spool::{Cell, IDLE_TIMEOUT, PAGE_BYTES};
 use quorate_core::sql::{
-    Reply, RequestError, SpoolId, SpoolOperation, SpoolRequest, SpooledRows, SqlError, SqlErrorKind,
+    Reply, RequestError, SpoolId, SpoolOperation, SpoolRequest, SpooledRows, SqlError,
+    SqlErrorKind, UserId,
 };
+use quorate_core::{LogId, NodeId};
 use rusqlite::ffi::{SQLITE_BUSY, SQLITE_FULL, SQLITE_IOERR};
 
 use crate::lock;
@@ -45,6 +46,8 @@ pub(crate) struct Spooler {
     shared: Arc<Shared>,
     /// How long a spool created through this clone waits for its first request.
     claim_timeout: Duration,
+    /// The shard whose spools this clone creates and serves.
+    shard: Option<LogId>,
 }
 
 #[derive(Debug)]
@@ -66,6 +69,9 @@ struct SpoolFile {
     total_bytes: Arc<AtomicU64>,
     /// The user against whose share it counts.
     tenant: Arc<Tenant>,
+    /// The shard and the user for which it can be read. Access is granted by database, so a user
+    /// who has lost one must not reach its rows by naming another.
+    owner: (Option<LogId>, UserId),
 }
 
 impl Drop for SpoolFile {
@@ -81,7 +87,12 @@ impl Spooler {
     pub(crate) fn new(holder: NodeId, dir: &Path, result_bytes_max: u64) -> Self {
         let (dir, total_bytes, spools) = (dir.to_owned(), Arc::default(), Mutex::default());
         let shared = Arc::new(Shared { holder, dir, result_bytes_max, total_bytes, spools });
-        Self { shared, claim_timeout: IDLE_TIMEOUT }
+        Self { shared, claim_timeout: IDLE_TIMEOUT, shard: None }
+    }
+
+    /// The clone for the results of one shard.
+    pub(crate) fn for_shard(&self, log: LogId) -> Self {
+        Self { shard: Some(log), ..self.clone() }
     }
 
     /// The clone for connections that execute writes.
@@ -102,45 +113,52 @@ impl Spooler {
         let file = tempfile::tempfile_in(dir).map_err(|error| io_error(&error))?;
         let (bytes, total_bytes) = (AtomicU64::new(0), Arc::clone(total_bytes));
         tenant.spools.fetch_add(1, Ordering::Relaxed);
+        let owner = (self.shard, tenant.id());
         Ok(SpoolWriter {
             spooler: self.clone(),
             id: SpoolId { holder: *holder, key: u128::from_le_bytes(key) },
-            file: Arc::new(SpoolFile { file, bytes, total_bytes, tenant }),
+            file: Arc::new(SpoolFile { file, bytes, total_bytes, tenant, owner }),
             block: Vec::new(),
             start: 0,
             hasher: Box::default(),
         })
     }
 
-    /// Serves a request. Blocks on the disk.
-    pub(crate) fn serve(&self, request: SpoolRequest) -> Reply {
-        match self.page(request) {
+    /// Serves a request of `user`. Blocks on the disk.
+    pub(crate) fn serve(&self, request: SpoolRequest, user: UserId) -> Reply {
+        match self.page(request, user) {
             Ok(page) => Reply::Page(page),
             Err(error) => Reply::Failed(RequestError::Sql(error)),
         }
     }
 
-    fn page(&self, SpoolRequest { id, operation }: SpoolRequest) -> Result<Vec<u8>, SqlError> {
+    fn page(
+        &self,
+        SpoolRequest { id, operation }: SpoolRequest,
+        user: UserId,
+    ) -> Result<Vec<u8>, SqlError> {
         match operation {
             SpoolOperation::Read { start, end } => {
                 let length = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-                let (spool, mut page) = (self.renew(id)?, vec![0; length.min(PAGE_BYTES)]);
+                let (spool, mut page) = (self.renew(id, user)?, vec![0; length.min(PAGE_BYTES)]);
                 spool.file.read_exact_at(&mut page, start).map_err(|error| io_error(&error))?;
                 Ok(page)
             }
-            SpoolOperation::Renew => self.renew(id).map(|_| Vec::new()),
+            SpoolOperation::Renew => self.renew(id, user).map(|_| Vec::new()),
             SpoolOperation::Release => {
                 // Closing a large file is slow, so do it without the lock.
-                let released = lock(&self.shared.spools).remove(&id.key);
-                drop(released);
+                if let Ok(_last) = self.renew(id, user) {
+                    lock(&self.shared.spools).remove(&id.key);
+                }
                 Ok(Vec::new())
             }
         }
     }
 
-    fn renew(&self, id: SpoolId) -> Result<Arc<SpoolFile>, SqlError> {
+    fn renew(&self, id: SpoolId, user: UserId) -> Result<Arc<SpoolFile>, SqlError> {
         let mut spools = lock(&self.shared.spools);
-        let Some((file, expiry)) = spools.get_mut(&id.key) else {
+        let spool = spools.get_mut(&id.key).filter(|(file, _)| file.owner == (self.shard, user));
+        let Some((file, expiry)) = spool else {
             let message = "the result no longer exists: it expired or its server restarted";
             return Err(error(SqlErrorKind::Engine, 0, message.to_owned()));
         };

@@ -54,7 +54,7 @@ impl Fixture {
     }
 
     fn send(&self, id: SpoolId, operation: SpoolOperation) -> Result<Vec<u8>, SqlError> {
-        self.spooler.page(SpoolRequest { id, operation })
+        self.spooler.page(SpoolRequest { id, operation }, UserId::ADMIN_TOKEN)
     }
 
     /// Replaces a handle with its rows.
@@ -149,4 +149,18 @@ fn spool_needs_its_key_and_expires_when_idle() {
     fixture.spooler.sweep(Instant::now() + IDLE_TIMEOUT);
     assert!(fixture.send(id, read).unwrap_err().message.contains("expired"));
     assert_eq!(fixture.total_bytes(), 0);
+}
+
+#[test]
+fn spool_serves_only_its_user_and_its_shard() {
+    let fixture = Fixture::new();
+    let (id, read) = (fixture.spool(ALL).unwrap().id, SpoolOperation::Read { start: 0, end: 1 });
+    for (spooler, user) in [
+        (fixture.spooler.clone(), UserId::named(Some("bob"))),
+        (fixture.spooler.for_shard(LogId(9)), UserId::ADMIN_TOKEN),
+    ] {
+        assert!(spooler.page(SpoolRequest { id, operation: read }, user).is_err());
+        spooler.page(SpoolRequest { id, operation: SpoolOperation::Release }, user).unwrap();
+        fixture.send(id, read).unwrap();
+    }
 }

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use quorate_core::budget::is_within_share;
 use quorate_core::configuration::Caller;
-use quorate_core::sql::{SqlError, SqlErrorKind};
+use quorate_core::sql::{SqlError, SqlErrorKind, UserId};
 use rusqlite::ffi::{SQLITE_BUSY, SQLITE_INTERRUPT};
 
 pub(crate) use self::memory::account_memory;
@@ -68,6 +68,10 @@ impl Tenant {
     /// The user of this thread's call. Outside a call, that of the admin token.
     pub(crate) fn current() -> Arc<Self> {
         with_call(|call| Arc::clone(call.tenant())).unwrap_or_else(|| Self::of(None))
+    }
+
+    pub(crate) fn id(&self) -> UserId {
+        UserId::named(self.name.as_deref())
     }
 
     /// Whether it may hold `held` of a resource, of which `used` out of `limit` are then in use.

@@ -177,10 +177,19 @@ impl Claims {
         if issued > now + CLOCK_SKEW_MAX {
             return Err("it was issued in the future (claim \"iat\"); check the clocks".to_owned());
         }
-        let subject = self.sub.as_deref().unwrap_or(first).chars().filter(|c| !c.is_control());
-        let name = "jwt:".chars().chain(subject.take(64)).collect();
+        let name = caller_name(self.sub.as_deref().unwrap_or(first));
         Ok(Caller::Signed { name, key, grants, issued, expires })
     }
+}
+
+/// The name of a token's user. It is short and printable, and differs for different subjects.
+fn caller_name(subject: &str) -> String {
+    let shown: String = subject.chars().filter(|c| !c.is_control()).take(64).collect();
+    if shown == subject {
+        return format!("jwt:{shown}");
+    }
+    // The hash alone is as long as the longest subject that is shown whole.
+    format!("jwt:{shown}~{}", blake3::hash(subject.as_bytes()))
 }
 
 /// Rounds a time down. One that is out of range counts as long ago.
@@ -207,5 +216,20 @@ impl signature::Verifier<Vec<u8>> for Ed25519 {
 impl JwtVerifier for Ed25519 {
     fn algorithm(&self) -> Algorithm {
         Algorithm::EdDSA
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::caller_name;
+
+    #[test]
+    fn different_subjects_are_different_users() {
+        let long = "x".repeat(64);
+        let subjects = ["ab", "a\nb", &long, &format!("{long}1"), &format!("{long}2")];
+        assert_eq!(BTreeSet::from(subjects.map(caller_name)).len(), subjects.len());
+        assert_eq!(caller_name("ab"), "jwt:ab");
     }
 }

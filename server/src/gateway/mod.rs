@@ -32,7 +32,7 @@ impl Backend {
     }
 
     /// Runs an SQL request. Returns within its timeout unless the request is making progress.
-    pub(crate) async fn sql(&self, request: Request) -> Response {
+    pub(crate) async fn sql(&self, mut request: Request) -> Response {
         let may_commit = request.op.may_commit();
         let response = match self {
             // Boxed, like other large futures on this path, because each request copies its future.
@@ -42,6 +42,7 @@ impl Backend {
                 if matches!(request.op, Op::Rollback(_) | Op::Abandon(_))
                     && app.check(principal, Need::Identity).is_err() =>
             {
+                request.transaction.caller = principal.caller().cloned();
                 Box::pin(app.handle.sql(request)).await
             }
             Self::Node(app, principal) => app.sql(principal, request, || true).await,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_core::shard::{CachedResponse, ExecutedRequest, Session, SessionRecords};
 use quorate_core::sql::{
-    Outcome, Position, Reply, RequestError, Rows, SessionId, SqlError, SqlErrorKind, Value,
+    Outcome, Position, Reply, RequestError, Rows, SessionId, SqlError, SqlErrorKind, UserId, Value,
 };
 use quorate_core::{Index, Term};
 
@@ -41,7 +41,11 @@ fn intent(operation: u64) -> OperationIntent {
 /// A model with one session that lives for a second, in which requests 1 to 3 have been sent.
 fn opened() -> SessionModel {
     let mut sessions = SessionModel::default();
-    let records = SessionRecords { time: 0, opened: vec![1_000], ..SessionRecords::default() };
+    let records = SessionRecords {
+        time: 0,
+        opened: vec![(UserId::ADMIN_TOKEN, 1_000)],
+        ..SessionRecords::default()
+    };
     sessions.apply_records(OPENED, &records).expect("opens a session");
     (1..=3)
         .for_each(|sequence| sessions.record_send((ID.key(), sequence), intent(100 + sequence), 0));
@@ -122,6 +126,7 @@ fn detects_copy_with_wrong_session_records() {
     let answer: Bytes = postcard::to_allocvec(&Outcome::from(outcome)).expect("encodes").into();
     let session = |sequences: &[u64], last_used, acknowledged| Session {
         term: Term(2),
+        user: UserId::ADMIN_TOKEN,
         time_to_live: 1_000,
         last_used,
         acknowledged,

@@ -93,10 +93,11 @@ impl SessionModel {
             sum = sum.wrapping_sub(self.session_checksum(key));
             self.live.remove(&key);
         }
-        for (number, time_to_live) in (0..=u8::MAX).zip(&records.opened) {
+        for (number, (user, time_to_live)) in (0..=u8::MAX).zip(&records.opened) {
             let key = SessionId { at, number }.key();
             let session = Session {
                 term: at.term,
+                user: *user,
                 time_to_live: *time_to_live,
                 last_used: records.time,
                 acknowledged: 0,

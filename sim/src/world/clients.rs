@@ -9,6 +9,7 @@ use quorate_core::{Command, CommandId, LinkId, LogId};
 
 use super::fresh_reads::FreshRead;
 use super::interactive::Transfers;
+use super::intruder::{Intrusions, caller_of};
 use super::outputs::DeferredCheck;
 use super::sessions::{Attempt, ClientSessions};
 use super::snapshot_reads::SnapshotReads;
@@ -78,6 +79,7 @@ pub(crate) struct DirectClients {
     /// The fragments of the message that is being sent, by the sender's link id.
     pub(super) fragments: BTreeMap<LinkId, Vec<u8>>,
     pub(super) snapshots: SnapshotReads,
+    pub(super) intrusions: Intrusions,
     /// Sessions and their exactly-once operations.
     pub(super) sessions: ClientSessions,
     /// Open interactive transactions.
@@ -316,9 +318,11 @@ impl World {
         &mut self,
         host: usize,
         pending: PendingRequest,
-        request: Request,
+        mut request: Request,
     ) -> Result<u64, Violation> {
+        request.transaction.caller = pending.client.and_then(caller_of);
         let id = self.record_request(host, pending);
+        self.intrude(host, &request)?;
         self.deliver_sql(host, CommandId(id), request)?;
         Ok(id)
     }
@@ -353,6 +357,9 @@ impl World {
     ) -> CheckResult {
         let reply = &response.reply;
         if let Some(verdict) = self.snapshot_replied(id, reply) {
+            return verdict;
+        }
+        if let Some(verdict) = self.clients.intrusions.check_reply(id, reply) {
             return verdict;
         }
         if self.consumer_replied(id, reply) {

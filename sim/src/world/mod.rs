@@ -24,6 +24,7 @@ mod files;
 mod fresh_reads;
 mod host;
 mod interactive;
+mod intruder;
 mod leadership;
 mod operator;
 mod outputs;

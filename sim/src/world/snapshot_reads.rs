@@ -11,6 +11,7 @@ use quorate_core::{CommandId, Input};
 
 use super::World;
 use super::fresh_reads::FreshRead;
+use super::intruder::caller_of;
 use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation};
 
@@ -56,6 +57,8 @@ impl World {
             }
         };
         self.clients.snapshots.in_flight.insert(id, (client, expected));
+        request.transaction.caller = caller_of(client);
+        self.intrude(host, &request)?;
         self.deliver(host, Input::Sql { id, request }, false)
     }
 

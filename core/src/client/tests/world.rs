@@ -12,7 +12,7 @@ use crate::sql::{
     Applied, Consistency, Digest, Failover, Home, IdempotencyKey, Loss, Op, Origin, Outcome,
     Position, Reply, Request, RequestError, Response, Resume, Rows, ServerProcess, SessionId,
     ShardId, SqlError, SqlErrorKind, Statement, StepCount, Transaction, TransactionId,
-    TransactionKey, TransactionMode, Value,
+    TransactionKey, TransactionMode, UserId, Value,
 };
 
 pub(super) const LOG: LogId = LogId(7);
@@ -540,7 +540,7 @@ impl World {
 
     fn new_id(&mut self, home: Home) -> TransactionId {
         self.begun += 1;
-        TransactionId { shard: self.shard(), home, number: self.begun }
+        TransactionId { shard: self.shard(), home, number: self.begun, user: UserId::ADMIN_TOKEN }
     }
 
     /// Runs a step of the open transaction.

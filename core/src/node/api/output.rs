@@ -14,7 +14,7 @@ use crate::ids::{
 use crate::node::{Event, MergeError, NoQuorum, PermitUpdate, State};
 use crate::raft::LogRead;
 use crate::shard::{CopyHash, EngineCall, RequestId};
-use crate::sql::{Position, RequestError, Response, SpoolRequest};
+use crate::sql::{Position, RequestError, Response, SpoolRequest, UserId};
 use crate::stats::{NodeStats, StatsUnavailable};
 use crate::storage::StorageOp;
 use crate::transfer::CopyCall;
@@ -242,6 +242,10 @@ pub enum Output {
         id: RequestId,
         /// The request.
         request: SpoolRequest,
+        /// The shard that the request names. A result of any other must count as missing.
+        log: LogId,
+        /// The request's user. A result of any other must count as missing too.
+        user: UserId,
     },
     /// Run an operation on the backup store, then always send
     /// [`Input::Backup`](super::Input::Backup). Calls may complete in any order.

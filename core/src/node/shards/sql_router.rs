@@ -7,6 +7,7 @@ mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -135,7 +136,10 @@ impl SqlRouter {
         // A node that is shutting down lets open transactions finish.
         let is_draining = cx.state == State::Leaving && op.is_essential();
         let target = shard_named(cx, &database, shard.as_deref(), is_draining);
-        let target = target.and_then(|target| resolve(cx, target, &mut op));
+        let target = target.and_then(|target| {
+            confine_to_user(&mut op, &transaction)?;
+            resolve(cx, target, &mut op)
+        });
         match target {
             Ok(shard) => {
                 let requester = SqlRequester::Local { id, shard };
@@ -614,6 +618,28 @@ impl SqlRouter {
     }
 }
 
+/// Keeps `op` from reaching the transaction of any user but the sender of `request`, whether by its
+/// id or by its key. Both are easy to guess.
+fn confine_to_user(op: &mut Op, request: &Transaction) -> Result<(), RequestError> {
+    let named = match op {
+        Op::Begin(key, _) | Op::Abandon(key) => {
+            *key = key.of_user(request.user());
+            None
+        }
+        Op::Resume(resume) => {
+            let resume = Arc::make_mut(resume);
+            resume.key = resume.key.of_user(request.user());
+            Some(resume.replaces)
+        }
+        _ => op.transaction(),
+    };
+    if named.is_some_and(|id| id.user != request.user()) {
+        sometimes!(ForeignTransactionRefused);
+        return Err(RequestError::of_another_user("transaction"));
+    }
+    Ok(())
+}
+
 /// Resolves the consistency level of `op`, and validates its token, session and transaction against
 /// the shard. Returns the shard's id.
 fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, RequestError> {
@@ -664,7 +690,8 @@ pub(super) fn resolve_consistency(
 /// Passes a request to the local copy, or to the driver if it concerns a spool.
 fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<(), RequestError> {
     if let Op::Spool(spool) = request.op {
-        cx.out.push_back(Output::Spool { id: request.id, request: spool });
+        let user = request.transaction.user();
+        cx.out.push_back(Output::Spool { id: request.id, request: spool, log, user });
         return Ok(());
     }
     let missing = match request.op.holder() {
@@ -678,7 +705,7 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
     }
     let snapshots_max = cx.config.node_limits.snapshots_max;
     if cx.shards.all.values().map(|shard| shard.snapshot_count()).sum::<usize>() >= snapshots_max
-        && !activity::reclaim_snapshot(cx, request.transaction.caller.as_deref())
+        && !activity::reclaim_snapshot(cx, request.transaction.user())
     {
         return Err(too_many_snapshots(snapshots_max, "node"));
     }

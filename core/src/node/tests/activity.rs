@@ -4,7 +4,7 @@ use super::*;
 use crate::activity::{Activity, ActivityState};
 
 /// Adds a user with a role on `demo` and one token.
-fn add_user(world: &mut World, name: &str, role: UserRole) -> Arc<Caller> {
+pub(super) fn add_user(world: &mut World, name: &str, role: UserRole) -> Arc<Caller> {
     let (user, hash) = (name.to_owned(), TokenHash([1; 32]));
     let token = AccessToken { hash, created: 0, expires: None, limit: None };
     let pattern = if role == UserRole::Admin { "*" } else { "demo" };
@@ -20,12 +20,12 @@ fn change_user(world: &mut World, name: &str, requested: UserChange) {
     world.run(SECOND / 5);
 }
 
-fn by(caller: &Arc<Caller>, mut transaction: Transaction) -> Transaction {
+pub(super) fn by(caller: &Arc<Caller>, mut transaction: Transaction) -> Transaction {
     transaction.caller = Some(Arc::clone(caller));
     transaction
 }
 
-fn try_begin(
+pub(super) fn try_begin(
     world: &mut World,
     at: usize,
     caller: &Arc<Caller>,
@@ -34,6 +34,15 @@ fn try_begin(
     let op = world.begin_op(mode);
     let statements = if op.is_read_only() { select_all() } else { Transaction::default() };
     world.query(at, "demo", op, by(caller, statements))
+}
+
+pub(super) fn commit_as(
+    world: &mut World,
+    at: usize,
+    caller: &Arc<Caller>,
+    id: TransactionId,
+) -> SqlReply {
+    world.query(at, "demo", world.commit_op(id, None), by(caller, Transaction::default()))
 }
 
 /// The activity of the cluster, as the node `at` collects it.
@@ -57,7 +66,7 @@ fn lock_holder_and_blocked_write_are_listed_and_cancelled_through_another_node()
     let ada = add_user(&mut world, "ada", UserRole::Admin);
     let bob = add_user(&mut world, "bob", UserRole::Writer);
     let holder = began(&try_begin(&mut world, other, &ada, TransactionMode::Exclusive));
-    world.run_step(other, holder, insert(1));
+    world.run_step(other, holder, by(&ada, insert(1)));
     let blocked = world.sql(other, "demo", Op::Write, by(&bob, insert(2)));
     world.run(SECOND / 10);
 
@@ -76,7 +85,7 @@ fn lock_holder_and_blocked_write_are_listed_and_cancelled_through_another_node()
     assert_eq!(await_reply(&mut world, other, blocked), SqlReply::Failed(RequestError::Cancelled));
     cancel(&mut world, other, &listed[0]);
     assert_eq!(list(&mut world, other), []);
-    assert_lost(&world.commit(other, holder, None), "cancelled");
+    assert_lost(&commit_as(&mut world, other, &ada, holder), "cancelled");
     assert_done(&write(&mut world, other, insert(3)));
     world.run(SECOND);
     assert_eq!(keys(&world, owner, log), [3]);
@@ -99,21 +108,33 @@ fn revocation_ends_only_the_work_that_is_no_longer_allowed() {
         await_reply(&mut world, other, blocked),
         SqlReply::Failed(RequestError::Denied(_))
     );
-    assert_lost(&world.run_step(other, concurrent, insert(3)), "revoked");
-    assert_matches!(world.run_step(other, snapshot, select_all()), SqlReply::Stepped { .. });
+    assert_lost(&world.run_step(other, concurrent, by(&bob, insert(3))), "revoked");
+    assert_matches!(
+        world.run_step(other, snapshot, by(&bob, select_all())),
+        SqlReply::Stepped { .. }
+    );
 
     change_user(&mut world, "bob", UserChange::DropToken { name: "t".to_owned() });
-    assert_lost(&world.run_step(other, snapshot, select_all()), "revoked");
-    world.run_step(other, holder, insert(1));
-    assert_done(&world.commit(other, holder, None));
+    assert_lost(&world.run_step(other, snapshot, by(&bob, select_all())), "revoked");
+    world.run_step(other, holder, by(&ada, insert(1)));
+    assert_done(&commit_as(&mut world, other, &ada, holder));
     world.run(SECOND);
     assert_eq!(keys(&world, owner, log), [1]);
 }
 
 #[test]
 fn snapshots_of_a_full_node_are_shared_evenly_between_users() {
+    assert_snapshots_are_shared(|config| config.node_limits.snapshots_max = 4);
+}
+
+#[test]
+fn snapshots_of_a_full_copy_are_shared_evenly_between_users() {
+    assert_snapshots_are_shared(|config| config.shards.as_mut().unwrap().snapshots_max = 4);
+}
+
+fn assert_snapshots_are_shared(limit_to_four: impl Fn(&mut NodeConfig)) {
     let (mut world, _) = demo(1);
-    world[0].config.node_limits.snapshots_max = 4;
+    limit_to_four(&mut world[0].config);
     world.restart(0);
     world.run(SECOND * 3);
     let ada = add_user(&mut world, "ada", UserRole::Admin);
@@ -125,8 +146,39 @@ fn snapshots_of_a_full_node_are_shared_evenly_between_users() {
     };
     let (first, second) = (begin_five(&bob), begin_five(&ada));
     assert_eq!((first.len(), second.len()), (4, 2));
-    let mut replies = Vec::from_iter(first.iter().map(|id| world.run_step(0, *id, select_all())));
+    let mut replies =
+        Vec::from_iter(first.iter().map(|id| world.run_step(0, *id, by(&bob, select_all()))));
     replies.retain(|reply| reply.error().is_some());
     assert_eq!(replies.len(), 2);
     assert_lost(&replies[0], "its share");
+}
+
+#[test]
+fn user_with_most_snapshots_cannot_evict_the_idle_one_of_another() {
+    let (mut world, _) = demo(1);
+    world[0].config.shards.as_mut().unwrap().snapshots_max = 3;
+    world.restart(0);
+    world.run(SECOND * 3);
+    let ada = add_user(&mut world, "ada", UserRole::Admin);
+    let bob = add_user(&mut world, "bob", UserRole::Reader);
+    let mode = TransactionMode::ReadOnly(Consistency::Local);
+    let idle = began(&try_begin(&mut world, 0, &ada, mode));
+    world.run(SECOND * 16);
+    let opened = [(); 3].map(|()| try_begin(&mut world, 0, &bob, mode).error().is_none());
+    assert_eq!(opened, [true, true, false]);
+    assert_matches!(world.run_step(0, idle, by(&ada, select_all())), SqlReply::Stepped { .. });
+}
+
+#[test]
+fn user_leaves_room_for_the_transactions_of_others() {
+    let (mut world, _) = demo(1);
+    world[0].config.shards.as_mut().unwrap().transactions_max = 8;
+    world.restart(0);
+    world.run(SECOND * 3);
+    let ada = add_user(&mut world, "ada", UserRole::Admin);
+    let bob = add_user(&mut world, "bob", UserRole::Writer);
+    let mut begins =
+        |user| try_begin(&mut world, 0, user, TransactionMode::Deferred).error().is_none();
+    assert_eq!((0..8).filter(|_| begins(&bob)).count(), 6);
+    assert!(begins(&ada));
 }

@@ -42,6 +42,7 @@ mod lifecycle;
 mod local_peers;
 mod merge;
 mod outdated;
+mod ownership;
 mod progress;
 mod readiness;
 mod rejoin;

@@ -104,12 +104,13 @@ impl Transactions {
         };
         let needs_lock = mode == TransactionMode::Exclusive
             || journal.steps().iter().any(|step| step.transaction.writes());
-        if !needs_lock && self.open.len() >= cx.limits.transactions_max {
+        let user = request.transaction.user();
+        if !needs_lock && !self.has_room_for(user, cx.limits.transactions_max) {
             return self.respond(request.id, RequestError::Busy);
         }
         self.count += 1;
         let last = Position { index: cx.raft.last_index(), term: cx.raft.term() };
-        let id = TransactionId { shard, home: Home::Owner(last), number: self.count };
+        let id = TransactionId { shard, home: Home::Owner(last), number: self.count, user };
         let steps = journal.steps().len() as u64;
         self.journal_bytes += journal.bytes();
         let private = Private::new(mode == TransactionMode::Concurrent, journal);

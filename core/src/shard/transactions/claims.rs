@@ -178,11 +178,16 @@ mod tests {
     use super::Purpose::{Commit, Observe};
     use super::*;
     use crate::ids::{ClusterId, DatabaseId, LogId};
-    use crate::sql::{Home, Position, ShardId};
+    use crate::sql::{Home, Position, ShardId, UserId};
 
     fn id(number: u64) -> TransactionId {
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
-        TransactionId { shard, home: Home::Owner(Position::ZERO), number }
+        TransactionId {
+            shard,
+            home: Home::Owner(Position::ZERO),
+            number,
+            user: UserId::ADMIN_TOKEN,
+        }
     }
 
     fn acquire(

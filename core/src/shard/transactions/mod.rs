@@ -44,12 +44,14 @@ mod history;
 mod locked;
 mod private;
 mod profiles;
+mod shares;
 mod snapshots;
 mod table;
 mod waits;
 
 pub(crate) use activity::OpenTransaction;
 pub(super) use ends::EndGate;
+pub(crate) use shares::SnapshotShares;
 pub(crate) use snapshots::too_many_snapshots;
 pub use table::TransactionCounters;
 pub(super) use table::{Action, TransactionContext, Transactions};

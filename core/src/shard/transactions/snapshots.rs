@@ -7,17 +7,19 @@ use std::time::Duration;
 
 use super::history::End;
 use super::locked::different_results;
+use super::shares::SnapshotShares;
 use super::table::{Action, Open, Running, Stage, State, TransactionContext, Transactions};
 use crate::engine::SnapshotKey;
 use crate::shard::api::{RequestId, ShardRequest};
 use crate::shard::reads::{QueryEnd, Read, SnapshotAccess};
 use crate::sql::{
     Consistency, Digest, Loss, Op, Position, Reply, RequestError, Response, SqlError, SqlErrorKind,
-    Transaction, TransactionId,
+    Transaction, TransactionId, UserId,
 };
 use crate::time::Time;
 
-/// When the limit is reached, a snapshot that has been idle for this long makes room for a new one.
+/// When the limit is reached, a snapshot that has been idle for this long makes room for a new one,
+/// unless that is for a user who already has more.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(15);
 const SQLITE_BUSY: i32 = 5;
 
@@ -54,7 +56,7 @@ impl Transactions {
         id: TransactionId,
         request: ShardRequest,
     ) {
-        let Some(key) = self.allocate_snapshot(cx) else {
+        let Some(key) = self.allocate_snapshot(cx, id.user) else {
             return self.respond(request.id, too_many_snapshots(cx.limits.snapshots_max, "copy"));
         };
         let first = match &request.op {
@@ -73,14 +75,22 @@ impl Transactions {
         assert!(previous.is_none(), "transaction ids are not reused");
     }
 
-    /// Returns the key for another snapshot, if there is room or an idle one can be evicted.
-    fn allocate_snapshot(&mut self, cx: &TransactionContext) -> Option<SnapshotKey> {
+    /// Returns the key for another snapshot of `user`, if there is room or one can be evicted.
+    fn allocate_snapshot(&mut self, cx: &TransactionContext, user: UserId) -> Option<SnapshotKey> {
         if self.snapshot_count() >= cx.limits.snapshots_max {
-            let idle =
-                self.open.iter().filter(|(id, open)| id.holder().is_some() && open.is_idle());
-            let oldest = idle.map(|(id, open)| (open.idle_since, *id)).min();
-            let (_, id) = oldest.filter(|(since, _)| cx.now.since(*since) >= EVICTABLE_AFTER)?;
-            self.end(cx, id, End::Lost(snapshot_expired("idle", EVICTABLE_AFTER)));
+            let all = self.open.iter().map(|(id, open)| (open.idle_since, *id));
+            let shares = SnapshotShares::new(all);
+            let idle = self.open.iter().filter(|(id, open)| {
+                id.holder().is_some()
+                    && open.is_idle()
+                    && cx.now.since(open.idle_since) >= EVICTABLE_AFTER
+                    && shares.held_by(id.user) >= shares.held_by(user)
+            });
+            let (id, loss) = match idle.map(|(id, open)| (open.idle_since, *id)).min() {
+                Some((_, id)) => (id, snapshot_expired("idle", EVICTABLE_AFTER)),
+                None => (shares.excess_for(user)?, Loss::aborted(SnapshotShares::EXCEEDED)),
+            };
+            self.end(cx, id, End::Lost(loss));
         }
         self.count += 1;
         Some(SnapshotKey(self.count))

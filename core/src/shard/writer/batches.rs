@@ -210,7 +210,8 @@ impl Writer {
         time: u64,
     ) -> bool {
         let Some(key) = write.op.idempotency_key() else { return true };
-        match cx.copy.sessions().deduplicate(key, time, &cx.env.limits) {
+        match cx.copy.sessions().deduplicate((key, write.transaction.user()), time, &cx.env.limits)
+        {
             DedupResult::New => return true,
             DedupResult::Duplicate(at, outcome) => {
                 sometimes!(SessionReplayed);

@@ -23,7 +23,7 @@ pub(super) fn is_held_back(handover: &Handover, request: &ShardRequest) -> bool 
 /// Why `op` cannot resume its transaction at log time `time`, if it is such a request.
 fn resume_refusal(cx: &WriterContext, op: &Op, time: u64) -> Option<String> {
     let Op::Resume(resume) = op else { return None };
-    if !matches!(resume.origin, Origin::Session(session) if cx.copy.sessions().contains(session, time))
+    if !matches!(resume.origin, Origin::Session(session) if cx.copy.sessions().contains((session, resume.replaces.user), time))
     {
         return Some("its database was restored or dropped, or its session expired".to_owned());
     }

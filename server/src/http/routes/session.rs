@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use quorate_core::sql::Response as SqlResponse;
 use quorate_core::sql::{
     IdempotencyKey, Op, Position, Reply, Request, RequestError, SessionId, Transaction,
@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::sql::{ShardParam, shard_error_response};
 use crate::api::sql::OnceBody;
+use crate::auth::Principal;
 use crate::http::App;
 use crate::http::body::JsonBodyOrDefault;
 
@@ -63,6 +64,7 @@ pub(crate) struct SessionBody {}
 
 pub(crate) async fn open(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
     _: JsonBodyOrDefault<SessionBody>,
@@ -74,7 +76,7 @@ pub(crate) async fn open(
         op: Op::OpenSession,
         timeout: TIMEOUT,
     };
-    match app.handle.sql(request).await {
+    match app.sql(&principal, request, || true).await {
         Ok(SqlResponse { reply: Reply::Session { session }, shard: Some(shard), .. }) => {
             Json(json!({ "session": format_session((shard.cluster, shard.log), session) }))
                 .into_response()

@@ -12,8 +12,8 @@ use crate::feed::FeedQuery;
 use crate::ids::LogId;
 use crate::node::context::Context;
 use crate::node::shards::registry::ShardRegistry;
-use crate::shard::{OpenTransaction, RequestId};
-use crate::sql::{Op, RequestError, Transaction, TransactionId};
+use crate::shard::{OpenTransaction, RequestId, SnapshotShares};
+use crate::sql::{Op, RequestError, Transaction, TransactionId, UserId};
 use crate::time::Time;
 
 impl SqlRouter {
@@ -82,7 +82,12 @@ impl SqlRouter {
             role(before) >= Some(needed) && role(after) < Some(needed)
         };
         let transactions: Vec<TransactionId> = open_transactions(cx.shards)
-            .filter(|(log, open)| is_revoked(open.caller, *log, open.id.holder().is_some()))
+            .filter(|(log, open)| {
+                // A step may come with another token of the same user.
+                let of_step = open.request.and_then(|it| it.transaction.caller.as_deref());
+                let is_read_only = open.id.holder().is_some();
+                [open.caller, of_step].into_iter().any(|it| is_revoked(it, *log, is_read_only))
+            })
             .map(|(_, open)| open.id)
             .collect();
         abort(cx, transactions, "its access was revoked");
@@ -132,17 +137,12 @@ impl SqlRouter {
     }
 }
 
-/// Makes room for a snapshot of `caller` on a node that is at its limit, by ending the least recently
-/// used one of the user that has the most. Returns false if that would not even out their shares.
-pub(super) fn reclaim_snapshot(cx: &mut Context, caller: Option<&Caller>) -> bool {
-    let mut by_user: BTreeMap<Option<&str>, Vec<(Time, TransactionId)>> = BTreeMap::new();
-    for (_, open) in open_transactions(cx.shards).filter(|(_, open)| open.id.holder().is_some()) {
-        by_user.entry(open.caller.map(Caller::name)).or_default().push((open.idle_since, open.id));
-    }
-    let own = by_user.get(&caller.map(Caller::name)).map_or(0, Vec::len);
-    let largest = by_user.into_values().max_by_key(Vec::len).filter(|share| share.len() > own + 1);
-    let victim = largest.and_then(|share| share.into_iter().min()).map(|(_, id)| id);
-    abort(cx, victim, "its user had more than its share of the server's read snapshots");
+/// Makes room for a snapshot of `user` on a node that is at its limit. Returns false if no other user
+/// has more than its share.
+pub(super) fn reclaim_snapshot(cx: &mut Context, user: UserId) -> bool {
+    let open = open_transactions(cx.shards).map(|(_, open)| (open.idle_since, open.id));
+    let victim = SnapshotShares::new(open).excess_for(user);
+    abort(cx, victim, SnapshotShares::EXCEEDED);
     victim.is_some()
 }
 
