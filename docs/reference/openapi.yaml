@@ -62,7 +62,7 @@ paths:
     get:
       summary: The node's view of itself and the cluster
       description: Each parameter makes the node ask all servers, for up to 2 s.
-      x-role: reader
+      x-role: monitor
       parameters:
         - { name: db, in: query, description: "Adds `shards` for this database, or for all if empty.", schema: { type: string }, example: demo }
         - { name: latency, in: query, schema: { type: boolean }, example: true }
@@ -73,14 +73,14 @@ paths:
   /overview:
     get:
       summary: The status, problems, redundancy, lag and recent events
-      x-role: reader
+      x-role: monitor
       responses:
         "200": { description: The overview., content: { application/json: { schema: { $ref: "#/components/schemas/Overview" } } } }
         default: { $ref: "#/components/responses/Error" }
   /layout:
     get:
       summary: Servers, shards and owners, for clients
-      x-role: reader
+      x-role: monitor
       x-scope: visible
       responses:
         "200": { description: The layout., content: { application/json: { schema: { $ref: "#/components/schemas/Layout" } } } }
@@ -88,7 +88,7 @@ paths:
   /events:
     get:
       summary: The layout and each change of it
-      x-role: reader
+      x-role: monitor
       x-scope: visible
       responses:
         "200": { description: "Server-sent `layout` events, whose data is as for `/layout`. If `Accept` names `text/event-stream`, a `wait` event replaces an error that may pass.", content: { text/event-stream: {} } }
@@ -96,14 +96,14 @@ paths:
   /metrics:
     get:
       summary: Prometheus metrics
-      x-role: reader
+      x-role: monitor
       responses:
         "200": { description: The Prometheus text format., content: { text/plain: {} } }
         default: { $ref: "#/components/responses/Error" }
   /db:
     get:
       summary: List the databases
-      x-role: reader
+      x-role: monitor
       x-scope: visible
       responses:
         "200":
@@ -113,7 +113,7 @@ paths:
   /db/{db}:
     get:
       summary: One database, with its configuration
-      x-role: reader
+      x-role: monitor
       x-scope: database
       parameters: [$ref: "#/components/parameters/db"]
       responses:
@@ -122,7 +122,7 @@ paths:
   /db/{db}/copies:
     get:
       summary: The state of each copy
-      x-role: reader
+      x-role: monitor
       x-scope: database
       parameters: [$ref: "#/components/parameters/db"]
       responses:
@@ -689,7 +689,7 @@ components:
   schemas:
     Strings: { type: array, items: { type: string } }
     OptionalString: { type: [string, "null"] }
-    Role: { enum: [reader, writer, admin] }
+    Role: { enum: [monitor, reader, writer, admin] }
     Grants:
       type: object
       description: Roles by database name or by a prefix followed by `*`. `*` alone is the whole cluster.
@@ -813,7 +813,7 @@ components:
       required: [user, role, grants, password, tokens]
       properties:
         user: { type: string }
-        role: { enum: [reader, writer, admin, null], description: The role on the whole cluster. }
+        role: { enum: [monitor, reader, writer, admin, null], description: The role on the whole cluster. }
         grants: { $ref: "#/components/schemas/Grants" }
         password: { type: boolean }
         tokens:
@@ -903,7 +903,7 @@ components:
       required: [user, role, status, problems, shards, timeline]
       properties:
         user: { type: string }
-        role: { enum: [reader, writer, admin, null] }
+        role: { enum: [monitor, reader, writer, admin, null] }
         status: { $ref: "#/components/schemas/Status" }
         problems: { $ref: "#/components/schemas/Strings" }
         shards:

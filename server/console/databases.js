@@ -13,7 +13,7 @@ const remoteSizes = new Map();
 function sizeOf(row, role) {
   if (row.bytes !== null) return formatBytes(row.bytes);
   const known = remoteSizes.get(shardName(row)) ?? { text: "–", at: 0 };
-  if (role !== null && row.survives !== null && Date.now() - known.at > REMOTE_SIZE_TTL_MS) {
+  if (![null, "monitor"].includes(role) && row.survives !== null && Date.now() - known.at > REMOTE_SIZE_TTL_MS) {
     remoteSizes.set(shardName(row), Object.assign(known, { at: Date.now() }));
     query(row, "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
       .then(([[bytes]]) => (known.text = formatBytes(bytes)), () => (known.text = "–"));

@@ -19,6 +19,7 @@ const VIEWS = {
   activity: renderActivity, users: renderUsers, backups: renderBackups,
 };
 const ADMIN_VIEWS = ["activity", "users"];
+const DATA_VIEWS = ["sql", "changes"];
 
 /** The latest response of `/overview`; null while signed out. */
 let overview = null;
@@ -34,7 +35,8 @@ function adoptTokenFromLink() {
 
 function render() {
   const [, name, argument] = location.hash.split("/");
-  const isAllowed = (view) => overview?.role === "admin" || !ADMIN_VIEWS.includes(view);
+  const isAllowed = (view) =>
+    ADMIN_VIEWS.includes(view) ? overview?.role === "admin" : overview?.role !== "monitor" || !DATA_VIEWS.includes(view);
   const current = Object.hasOwn(VIEWS, name) && isAllowed(name) ? name : "cluster";
   const isShown = overview !== null && !needsLogin;
   byId("login").hidden = !needsLogin;

@@ -14,7 +14,9 @@ use super::grants::Grants;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UserRole {
-    /// May view the cluster and read databases.
+    /// May see the status, the placement and the metrics, but neither rows nor SQL.
+    Monitor,
+    /// May also read databases.
     Reader,
     /// May also write to databases.
     Writer,
@@ -25,6 +27,7 @@ pub enum UserRole {
 impl fmt::Display for UserRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::Monitor => "monitor",
             Self::Reader => "reader",
             Self::Writer => "writer",
             Self::Admin => "admin",

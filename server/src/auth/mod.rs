@@ -440,10 +440,15 @@ impl AppState {
             Denial::Anonymous => RequestError::Denied(
                 "this request requires a user or the node's admin token".into(),
             ),
-            Denial::Role => RequestError::Denied(format!(
-                "permission denied: this statement requires the writer role, but '{}' is a reader",
-                principal.name()
-            )),
+            Denial::Role => {
+                let may_read = self.check(principal, Need::Database(database, UserRole::Reader));
+                let held = if may_read.is_ok() { UserRole::Reader } else { UserRole::Monitor };
+                RequestError::Denied(format!(
+                    "permission denied: this statement requires the {role} role, but '{}' is a \
+                     {held}",
+                    principal.name()
+                ))
+            }
         })
     }
 

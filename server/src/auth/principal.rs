@@ -34,7 +34,7 @@ impl<'a> Need<'a> {
 
     pub(super) fn role(self) -> UserRole {
         match self {
-            Self::Identity | Self::Monitor | Self::Inspect(_) => UserRole::Reader,
+            Self::Identity | Self::Monitor | Self::Inspect(_) => UserRole::Monitor,
             Self::Database(_, role) => role,
             Self::Admin => UserRole::Admin,
         }
@@ -134,7 +134,7 @@ impl Principal {
             (Identity::PeerAdminToken(_), _) => Some(UserRole::Writer),
             (Identity::Local, _) if has_users(config) => return Err(Denial::Revoked),
             (Identity::Local, Need::Database(..) | Need::Admin) => return Err(Denial::Anonymous),
-            (Identity::Local, _) => Some(UserRole::Reader),
+            (Identity::Local, _) => Some(UserRole::Monitor),
             (Identity::Caller(_), _) => {
                 let rights = self.rights(config).ok_or(Denial::Revoked)?;
                 match need.database() {

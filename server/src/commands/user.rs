@@ -16,8 +16,8 @@ use crate::output::{print, print_json, table};
 /// Subcommands of `quorate user`.
 #[derive(Subcommand, Debug)]
 #[command(
-    after_help = "Roles: a reader can view the cluster and query databases, a writer can also write, and an \
-     admin can do everything. A role can be limited to some databases, and its holder then \
+    after_help = "Roles: a monitor can view the status and the metrics, a reader can also query databases, \
+     a writer can also write, and an admin can do everything. A role can be limited to some databases, and its holder then \
      learns nothing about the others. Until a user exists, each node accepts only local connections: they \
      can view the status, but SQL and changes need the node's admin token, which commands read \
      from --data. The first user must be an admin; after that, every request needs a token or \
@@ -30,6 +30,7 @@ pub(crate) enum User {
 Examples:
   quorate user add ada --role admin
   quorate user add app --role writer            then run: quorate user token add app
+  quorate user add prometheus --role monitor
   quorate user add shop --role writer --db shop --db 'tenant_*'
   quorate user add bob --role reader --password-stdin < password.txt")]
     Add {
@@ -170,7 +171,9 @@ Examples:
 /// A user's role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum UserRole {
-    /// Can view the cluster and query databases.
+    /// Can view the status and the metrics, but no data.
+    Monitor,
+    /// Can also query databases.
     Reader,
     /// Can also write to databases.
     Writer,
@@ -312,6 +315,7 @@ fn send_change(target: &Target, request: &UserRequest) -> Result<u64, Failure> {
 
 fn role_of(role: UserRole) -> Role {
     match role {
+        UserRole::Monitor => Role::Monitor,
         UserRole::Reader => Role::Reader,
         UserRole::Writer => Role::Writer,
         UserRole::Admin => Role::Admin,

@@ -212,7 +212,10 @@ impl RequestContext {
                 if found.is_err() && app.is_configuration_frozen().await {
                     return Err(HranaRejection::unavailable(crate::http::CONFIGURATION_FROZEN));
                 }
-                found?
+                let found = found?;
+                // A monitor sees databases that it may not read.
+                authorize(&found)?;
+                found
             }
         };
         Ok(Self { backend: Backend::Node(app.clone(), principal), database })

@@ -6,14 +6,14 @@
 //! | `/openapi.yaml` | GET | none | the description of these routes |
 //! | `/healthz` | GET | none | 200 while the node is running |
 //! | `/readyz` | GET | none | 200, or 503 and the reason; `?mode=read`, `?db=NAME` |
-//! | `/status` | GET | reader | [`StatusView`]; `?db=&latency=true&messages=true` |
-//! | `/overview` | GET | reader | the status, problems, lag and recent events |
-//! | `/layout` | GET | reader | [`LayoutView`], or 503 before the node has joined |
-//! | `/events` | GET | reader | the layout and its changes, as server-sent events |
-//! | `/metrics` | GET | reader | Prometheus metrics |
-//! | `/db` | GET | reader | all databases, with shards and copies |
-//! | `/db/{db}` | GET | reader | one database, with its configuration |
-//! | `/db/{db}/copies` | GET | reader | the status of each copy |
+//! | `/status` | GET | monitor | [`StatusView`]; `?db=&latency=true&messages=true` |
+//! | `/overview` | GET | monitor | the status, problems, lag and recent events |
+//! | `/layout` | GET | monitor | [`LayoutView`], or 503 before the node has joined |
+//! | `/events` | GET | monitor | the layout and its changes, as server-sent events |
+//! | `/metrics` | GET | monitor | Prometheus metrics |
+//! | `/db` | GET | monitor | all databases, with shards and copies |
+//! | `/db/{db}` | GET | monitor | one database, with its configuration |
+//! | `/db/{db}/copies` | GET | monitor | the status of each copy |
 //! | `/db/{db}/query` | POST | reader | run a read-only transaction; `?shard=` |
 //! | `/db/{db}/changes` | GET | reader | the change feed; see [`crate::changes`] |
 //! | `/db/{db}/execute` | POST | writer | run a transaction; `?shard=` |
@@ -39,7 +39,7 @@
 //! | `/users` | GET | admin | list users |
 //! | `/users` | POST | admin | change a user or create a token |
 //!
-//! While there are no users, only local connections are accepted. They can use the reader's GET
+//! While there are no users, only local connections are accepted. They can use the monitor's
 //! routes; everything else requires the node's admin token (see [`crate::auth`]).
 //!
 //! Limits:

@@ -14,7 +14,7 @@ import openapi_spec_validator
 import yaml
 
 url, *tokens = sys.argv[1:]
-ROLES = ["none", "reader", "writer", "admin"]
+ROLES = ["none", "monitor", "reader", "writer", "admin"]
 TOKENS = [None, *tokens]
 opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -52,7 +52,7 @@ def check(operation, response):
 
 description = yaml.safe_load(send("GET", "/openapi.yaml", None))
 openapi_spec_validator.validate(description)
-sqlite_file = send("GET", "/db/demo/backup", TOKENS[3]).read()
+sqlite_file = send("GET", "/db/demo/backup", TOKENS[-1]).read()
 for path, operations in resolve(description["paths"]).items():
     for method, operation in operations.items():
         method = method.upper()
@@ -64,7 +64,7 @@ for path, operations in resolve(description["paths"]).items():
         if examples["query"]:
             target += "?" + urllib.parse.urlencode(examples["query"])
         print(method, target, flush=True)
-        allowed = set(send("PATCH", target, TOKENS[3]).headers["allow"].lower().split(","))
+        allowed = set(send("PATCH", target, TOKENS[-1]).headers["allow"].lower().split(","))
         assert allowed - {"head"} == set(operations), allowed
 
         media_type, body = None, None

@@ -14,9 +14,10 @@ fn every_described_operation_works_as_described() {
     let writer = add_writer(&nodes);
     let admin = add_token(&nodes[0], "root", "openapi");
     let reader = add_user_with_token(&nodes[0], "viewer", "reader");
+    let monitor = add_user_with_token(&nodes[0], "prometheus", "monitor");
     await_copies_online(&nodes);
     let script = lab.file("openapi.py", include_str!("openapi.py"));
     let url = format!("http://{}", nodes[0].http().unwrap());
-    lab.run_program(1, &tool_path("python"), &[&script, &url, &reader, &writer, &admin])
+    lab.run_program(1, &tool_path("python"), &[&script, &url, &monitor, &reader, &writer, &admin])
         .assert(0, &["all done"]);
 }

@@ -39,7 +39,7 @@ fn prometheus_scrapes_three_nodes_and_raises_alerts() {
     let lab = Lab::loopback();
     let mut nodes = with_database_on(&lab, lab.nodes(3));
     add_writer(&nodes);
-    let token = add_user_with_token(&nodes[0], "prometheus", "reader");
+    let token = add_user_with_token(&nodes[0], "prometheus", "monitor");
     let rules = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/prometheus/alerts.yml");
     let targets = Vec::from_iter(nodes.iter().map(|node| node.http().unwrap()));
     // JSON is valid YAML.

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 scenario, binary, data, node, proxy, client_url = sys.argv[1:]
-ROLES = [None, "reader", "writer", "admin"]
+ROLES = [None, "monitor", "reader", "writer", "admin"]
 # The two names have the same length, so that the responses for them can be equal.
 OTHER, MISSING = "other_tenant", "missing_name"
 ENDLESS = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT max(x) FROM c"
@@ -139,7 +139,7 @@ def routes():
         quorate("db", "config", database, "--change-feed", "on", "--yes")
     key = add_key("app")
     scoped, invalid = tenants(key), invalid_tokens(key)
-    whole = [(add_user(role, role), role) for role in ["reader", "writer"]]
+    whole = [(add_user(role, role), role) for role in ["monitor", "reader", "writer"]]
     description = yaml.safe_load(send("GET", f"{node}/openapi.yaml", None)[1])
     sqlite_file = send("GET", f"{node}/db/demo/backup", scoped[2][0])[1].encode("latin-1")
     operations = [(path, *item) for path, items in description["paths"].items() for item in items.items()]
@@ -197,6 +197,17 @@ def interfaces():
             for path in ["layout", "events"]:
                 assert json.loads(send("GET", f"{url}/{path}", token)[1].removeprefix("data:"))["databases"] == ["demo"]
         assert OTHER not in run("shell", "--url", f"{client_url}/{MISSING}", token=token, stdin="SELECT 1;")[1]
+    monitor, read = add_user("prometheus", "monitor"), "SELECT 'the ' || 'rows'"
+    for url in [node, proxy]:
+        for sql in [read, f"BEGIN; {read}"]:
+            for text in [
+                pipeline(f"{url}/db/demo", monitor, sql)[1],
+                over_websocket(f"{url}/db/demo", monitor, sql),
+                send("POST", f"{url}/db/demo/query", monitor, {"sql": read})[1],
+                send("GET", f"{url}/db/demo/changes", monitor)[1],
+                run("shell", "--url", f"{client_url}/demo", token=monitor, stdin=sql + ";")[1],
+            ]:
+                assert "permission denied" in text and "monitor" in text and "the rows" not in text, text
     for token in invalid_tokens(key):
         assert pipeline(f"{node}/db/demo", token, write)[0] in (401, 429)
         assert "hello_error" in over_websocket(f"{node}/db/demo", token, write)

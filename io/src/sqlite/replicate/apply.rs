@@ -555,27 +555,11 @@ fn missing_row(target: &TargetTable, key: &RowKey<'_>) -> ApplyError {
     ApplyError::Conflict(format!("table {name} has no row with {key}"))
 }
 
-/// Formats a key for an error message, truncated to 100 characters.
+/// Names a key in a fault. The status shows faults to users who may read no data, so the values of
+/// a primary key are left out.
 fn describe_key(key: &RowKey<'_>) -> String {
-    let text = match key {
-        RowKey::Rowid(rowid) => return format!("rowid {rowid}"),
-        RowKey::Columns(values) => {
-            let values: Vec<String> = values.iter().map(describe_value).collect();
-            format!("key ({})", values.join(", "))
-        }
-    };
-    match text.char_indices().nth(100) {
-        Some((at, _)) => format!("{}…", &text[..at]),
-        None => text,
-    }
-}
-
-fn describe_value(value: &ValueRef<'_>) -> String {
-    match value {
-        ValueRef::Null => "NULL".into(),
-        ValueRef::Integer(integer) => integer.to_string(),
-        ValueRef::Real(real) => real.to_string(),
-        ValueRef::Text(text) => format!("{:?}", String::from_utf8_lossy(text)),
-        ValueRef::Blob(blob) => format!("a BLOB of {} bytes", blob.len()),
+    match key {
+        RowKey::Rowid(rowid) => format!("rowid {rowid}"),
+        RowKey::Columns(_) => "the entry's key".to_owned(),
     }
 }

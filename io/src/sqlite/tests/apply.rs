@@ -31,7 +31,7 @@ fn diverged_copy_stops_with_a_conflict_and_changes_nothing() {
         ("DELETE FROM t WHERE id = 2", "UPDATE t SET v = 'c' WHERE id = 2", "no row"),
         ("INSERT INTO t VALUES(3, 'x')", "INSERT INTO t VALUES(3, 'c')", "t.id"),
         ("INSERT INTO t VALUES(9, 'c')", "INSERT INTO t VALUES(3, 'c')", "t.v"),
-        ("DELETE FROM w", "UPDATE w SET v = 2", "key (\"k\")"),
+        ("DELETE FROM w", "UPDATE w SET v = 2", "table w has no row with the entry's key"),
         ("ALTER TABLE t ADD COLUMN x", "INSERT INTO t VALUES(3, 'c')", "columns"),
         ("DROP TABLE t", "INSERT INTO t VALUES(3, 'c')", "table t does not exist"),
         ("CREATE TABLE n(a)", "CREATE TABLE n(b)", "already exists"),
