@@ -31,7 +31,7 @@ use std::time::Instant;
 
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use quorate_core::configuration::{Caller, Configuration, PasswordHash, UserRole};
@@ -492,9 +492,17 @@ pub(crate) async fn guard(
         }
         (Err(rejection), _) => return rejection.into_response(),
     }
+    // The long responses for other roles check for themselves, so that they can report why they end.
+    let is_download = need.role() == UserRole::Admin && method == Method::GET;
     request.extensions_mut().insert(principal.clone());
     let is_allowed = move || app.check(&principal, route(&database)).is_ok();
-    next.run(request.map(|body| ReauthorizingBody::wrap(body, is_allowed))).await
+    let request = request.map(|body| ReauthorizingBody::wrap(body, is_allowed.clone()));
+    let response = next.run(request).await;
+    if is_download {
+        response.map(|body| ReauthorizingBody::wrap(body, is_allowed))
+    } else {
+        response
+    }
 }
 
 /// Authenticates an HTTP request.

@@ -1,6 +1,6 @@
-//! Repeats the authorization check when a request body has been fully received.
+//! Repeats the authorization check for each part of a body, and at its end.
 //!
-//! An upload can take hours, and the sender's access may be revoked in the meantime.
+//! An upload or a download can take hours, and the client's access may be revoked in the meantime.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,7 +9,7 @@ use axum::BoxError;
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 
-/// A request body that fails at its end if the sender is no longer authorized.
+/// A body that fails as soon as its client is no longer authorized.
 pub(super) struct ReauthorizingBody<F> {
     body: Body,
     is_authorized: F,
@@ -31,9 +31,8 @@ impl<F: Fn() -> bool + Unpin> HttpBody for ReauthorizingBody<F> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if frame.is_none() && !(self.is_authorized)() {
-            let error =
-                "permission denied: access was revoked while the request was being received";
+        if !(self.is_authorized)() {
+            let error = "permission denied: access was revoked during the transfer";
             return Poll::Ready(Some(Err(error.into())));
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))

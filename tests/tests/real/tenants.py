@@ -6,6 +6,7 @@ The cluster has an admin `root` and the database `demo` with the table `t`.
 """
 
 import base64
+import http.client
 import json
 import os
 import subprocess
@@ -274,6 +275,29 @@ def activity():
     assert listed() == []
     eventually(lambda: run("sql", "demo", "INSERT INTO t (id) VALUES (7)", "--data", data)[0] == 0)
     assert "rows 1" in quorate("sql", "demo", "SELECT 'rows ' || count(*) FROM t")
+
+
+def ownership():
+    """Uses another's session, and goes on with a download after its user has been dropped."""
+    ada, bob = add_user("ada", "admin", "--db", "demo"), add_user("bob", "writer", "--db", "demo")
+    once = json.loads(send("POST", f"{node}/db/demo/session", ada, {})[1]) | {"sequence": 1}
+
+    def insert(token, row):
+        return send("POST", f"{node}/db/demo/execute", token, {"sql": f"INSERT INTO t (id) VALUES ({row})", "once": once})
+
+    assert (refused := insert(bob, 1))[0] == 403 and "another user" in refused[1], refused
+    assert insert(ada, 2)[0] == insert(quorate("user", "token", "add", "ada"), 2)[0] == 200
+    assert "rows 2" in quorate("sql", "demo", "SELECT 'rows ' || group_concat(id) FROM t")
+
+    quorate("sql", "demo", "CREATE TABLE large AS SELECT zeroblob(20000000)")
+    request = urllib.request.Request(f"{node}/db/demo/backup", headers={"authorization": f"Bearer {ada}"})
+    download = opener.open(request, timeout=120)
+    download.read(1000)
+    quorate("user", "drop", "ada")
+    try:
+        assert False, f"{len(download.read())} more bytes arrived"
+    except (http.client.IncompleteRead, ConnectionResetError):
+        pass
 
 
 def resources():

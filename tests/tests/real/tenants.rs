@@ -72,6 +72,11 @@ fn running_work_is_listed_and_ended_by_cancel_or_revocation() {
 }
 
 #[test]
+fn sessions_and_downloads_belong_to_their_user() {
+    run("ownership", 1);
+}
+
+#[test]
 fn one_user_cannot_take_all_readers_memory_or_spools() {
     run("resources", 1);
 }
