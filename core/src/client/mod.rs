@@ -162,6 +162,12 @@ impl Client {
         &self.copies
     }
 
+    /// Whether a transaction that began through this client has not been seen to end.
+    #[must_use]
+    pub fn has_open_transaction(&self) -> bool {
+        !self.replays.is_empty()
+    }
+
     /// The id on the servers of the transaction that the application knows as `id`. They differ
     /// once it has been replayed.
     #[must_use]

@@ -84,6 +84,11 @@ fn retarget(op: &mut Op, current: TransactionId) {
 }
 
 impl Replays {
+    /// Whether no transaction is open.
+    pub(super) fn is_empty(&self) -> bool {
+        self.journals.iter().next().is_none()
+    }
+
     /// The total size of all journals.
     pub(super) fn bytes(&self) -> usize {
         self.journals.bytes()

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_core::client::{
@@ -155,6 +156,8 @@ pub(super) struct Driver {
     pending: BTreeMap<TicketId, oneshot::Sender<Response>>,
     last_ticket: u64,
     view: watch::Sender<ClusterView>,
+    /// Not part of the view, whose watchers would wake for every transaction.
+    pub(super) has_transaction: Arc<AtomicBool>,
 }
 
 impl Driver {
@@ -178,6 +181,7 @@ impl Driver {
             pending: BTreeMap::new(),
             last_ticket: 0,
             view,
+            has_transaction: Arc::default(),
         }
     }
 
@@ -216,6 +220,7 @@ impl Driver {
 
     fn handle(&mut self, input: Input) {
         self.machine.handle(self.now(), input);
+        self.has_transaction.store(self.machine.has_open_transaction(), Ordering::Release);
     }
 
     fn on_request(&mut self, request: DriverRequest) {

@@ -131,6 +131,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_core::client::{Client as Machine, ClientConfig};
@@ -401,6 +402,7 @@ impl WriteResult {
 pub struct Client {
     requests: mpsc::Sender<DriverRequest>,
     view: watch::Receiver<ClusterView>,
+    has_transaction: Arc<AtomicBool>,
     database: Arc<str>,
     shard: Option<Arc<str>>,
     read_consistency: ReadConsistency,
@@ -489,15 +491,30 @@ impl Client {
         let (requests, inbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let (view_sender, view) = watch::channel(ClusterView::default());
         let machine = Machine::new(config, seed, quorate_core::Time::ZERO);
-        tokio::spawn(Driver::new(machine, settings, resolver, inbox, view_sender).run());
+        let driver = Driver::new(machine, settings, resolver, inbox, view_sender);
+        let has_transaction = Arc::clone(&driver.has_transaction);
+        tokio::spawn(driver.run());
         Ok(Self {
             requests,
             view,
+            has_transaction,
             database: database.into(),
             shard: shard.map(Into::into),
             read_consistency: options.read_consistency,
             timeout: options.timeout,
         })
+    }
+
+    /// Whether another handle uses the same connections.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.requests.strong_count() > 1
+    }
+
+    /// Whether a transaction that began through any of these handles has not been seen to end.
+    #[must_use]
+    pub fn has_open_transaction(&self) -> bool {
+        self.has_transaction.load(Ordering::Acquire)
     }
 
     /// Waits until the client is connected to a server.

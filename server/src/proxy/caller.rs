@@ -17,7 +17,7 @@ use super::{Proxy, ProxyState};
 use crate::auth::AuthRejection;
 use crate::timeouts::ClientTimeouts;
 
-/// Delay between attempts to resolve the servers' host names.
+/// Delay between attempts to get a client, which may have to resolve the servers' host names.
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for checking whether a database that is missing from the layout exists.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +98,8 @@ impl ProxyCaller {
         loop {
             let client = self.proxy.pool.client(self.token_key, self.token.as_deref());
             match timeout_at(deadline, client).await {
-                Ok(Ok(client)) => return Ok(client),
+                Ok(Ok(Some(client))) => return Ok(client),
+                Ok(Ok(None)) => last_error = "too many tokens are in use at this proxy".to_owned(),
                 Ok(Err(error)) => last_error = error.to_string(),
                 Err(_) => return Err(RequestError::GaveUp(last_error)),
             }

@@ -14,10 +14,13 @@ use tokio::sync::OnceCell;
 use super::Proxy;
 use crate::auth::admin_token::has_admin_format;
 
-/// Maximum number of pooled clients. At the limit, an unauthenticated client is evicted, or else
-/// the least recently used. The evicted token's reads may then go back in time.
-pub(super) const CLIENTS_MAX: usize = 256;
-/// Unused clients are dropped after this long.
+/// Maximum number of clients. One with a request or an open transaction is never evicted, because
+/// the commit needs its session. If all have one, a new token must wait.
+pub(super) const CLIENTS_MAX: usize = 4096;
+/// Maximum number of clients that have neither. At the limit, an unauthenticated one is evicted, or
+/// else the least recently used. The evicted token's reads may then go back in time.
+const UNUSED_MAX: usize = 256;
+/// A client is dropped after this long without a request, even if a transaction was left open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a rejection by the cluster is cached.
 const REJECTION_TTL: Duration = Duration::from_secs(2);
@@ -77,7 +80,8 @@ impl ClientPool {
         self.options.read_consistency
     }
 
-    /// Returns the client for a token, creating it if needed. It may not be connected yet.
+    /// Returns the client for a token, creating it if needed. It may not be connected yet. `None`
+    /// if the pool is full.
     ///
     /// # Errors
     /// No server's host name resolves, or TLS cannot be set up.
@@ -85,10 +89,10 @@ impl ClientPool {
         &self,
         key: TokenKey,
         token: Option<&str>,
-    ) -> Result<Client, ConnectError> {
-        let cell = self.cell(key, Instant::now());
+    ) -> Result<Option<Client>, ConnectError> {
+        let Some(cell) = self.cell(key, Instant::now()) else { return Ok(None) };
         if let Some(client) = cell.get() {
-            return Ok(client.clone());
+            return Ok(Some(client.clone()));
         }
         let options = Options {
             token: token.map(str::to_owned),
@@ -100,12 +104,12 @@ impl ClientPool {
         // Spawn, so that a slow DNS lookup survives a cancelled request and the next one can use
         // its result.
         let task = tokio::spawn(async move { cell.get_or_try_init(connect).await.cloned() });
-        task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+        task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())).map(Some)
     }
 
     /// Adds an existing client, unless its token already has one.
     pub(super) fn insert(&self, key: TokenKey, client: Client) {
-        let _ = self.cell(key, Instant::now()).set(client);
+        let _ = self.cell(key, Instant::now()).map(|cell| cell.set(client));
     }
 
     /// Returns the client for a token if it already exists.
@@ -113,27 +117,29 @@ impl ClientPool {
         self.slots().get(&key).and_then(|slot| slot.client.get().cloned())
     }
 
-    fn cell(&self, key: TokenKey, now: Instant) -> Arc<OnceCell<Client>> {
+    /// Returns `None` if the pool is full.
+    fn cell(&self, key: TokenKey, now: Instant) -> Option<Arc<OnceCell<Client>>> {
         let mut slots = self.slots();
         if let Some(slot) = slots.get_mut(&key)
             && !slot.rejection_expired(now)
         {
             slot.last_used = now;
-            return Arc::clone(&slot.client);
+            return Some(Arc::clone(&slot.client));
         }
-        let mut evicted = slots.remove(&key);
-        if slots.len() >= CLIENTS_MAX {
-            let victim =
-                slots.iter().min_by_key(|(_, slot)| (slot.is_authenticated(), slot.last_used));
-            let victim = victim.map(|(key, _)| *key);
-            evicted = victim.and_then(|victim| slots.remove(&victim));
-        }
+        let mut evicted = Vec::from_iter(slots.remove(&key));
+        let unused = slots.iter().filter(|(_, slot)| slot.is_unused());
+        let ranked = unused.map(|(key, slot)| (slot.is_authenticated(), slot.last_used, *key));
+        let mut victims = Vec::from_iter(ranked);
+        let room = CLIENTS_MAX.checked_sub(slots.len() - victims.len() + 1)?;
+        victims.sort_unstable();
+        victims.truncate(victims.len().saturating_sub(room.min(UNUSED_MAX - 1)));
+        evicted.extend(victims.iter().filter_map(|(.., key)| slots.remove(key)));
         let slot = Slot { client: Arc::default(), last_used: now, rejected_at: None };
         let cell = Arc::clone(&slot.client);
         slots.insert(key, slot);
         drop(slots);
         drop(evicted);
-        cell
+        Some(cell)
     }
 
     /// Records and returns the newest layout that any client has received.
@@ -152,7 +158,12 @@ impl ClientPool {
     /// Drops idle clients.
     fn sweep(&self, now: Instant) {
         self.remember_layout();
-        let idle = |slot: &Slot| now.saturating_duration_since(slot.last_used) >= IDLE_TIMEOUT;
+        let idle = |slot: &mut Slot| {
+            if slot.is_borrowed() {
+                slot.last_used = now;
+            }
+            now.saturating_duration_since(slot.last_used) >= IDLE_TIMEOUT
+        };
         let evicted: Vec<(TokenKey, Slot)> =
             self.slots().extract_if(.., |_, slot| idle(slot)).collect();
         drop(evicted);
@@ -164,6 +175,16 @@ impl ClientPool {
 }
 
 impl Slot {
+    /// Whether a request or a subscriber has the client, or is about to get it.
+    fn is_borrowed(&self) -> bool {
+        Arc::strong_count(&self.client) > 1 || self.client.get().is_some_and(Client::is_shared)
+    }
+
+    fn is_unused(&self) -> bool {
+        // In this order, because a transaction is recorded before its request returns the client.
+        !self.is_borrowed() && !self.client.get().is_some_and(Client::has_open_transaction)
+    }
+
     fn rejection_expired(&mut self, now: Instant) -> bool {
         let refused = |client: &Client| client.watch().borrow().rejection_reason.is_some();
         if !self.client.get().is_some_and(refused) {
@@ -202,10 +223,11 @@ mod tests {
     fn each_token_has_its_own_client() {
         let (pool, now) = (pool(), Instant::now());
         let [one, two] = ["one", "two"].map(|token| TokenKey::of(Some(token)));
-        let first = pool.cell(one, now);
-        assert!(Arc::ptr_eq(&first, &pool.cell(one, now)));
-        assert!(!Arc::ptr_eq(&first, &pool.cell(two, now)));
-        assert!(!Arc::ptr_eq(&first, &pool.cell(TokenKey::of(None), now)));
+        let cell = |key| pool.cell(key, now).unwrap();
+        let first = cell(one);
+        assert!(Arc::ptr_eq(&first, &cell(one)));
+        assert!(!Arc::ptr_eq(&first, &cell(two)));
+        assert!(!Arc::ptr_eq(&first, &cell(TokenKey::of(None))));
         assert_ne!(
             TokenKey::of(None),
             TokenKey::of(Some("")),
@@ -218,13 +240,26 @@ mod tests {
         let (pool, now) = (pool(), Instant::now());
         let key = |number: usize| TokenKey::of(Some(&number.to_string()));
         let at = |number: usize| now + Duration::from_millis(number as u64);
-        let cells: Vec<_> = (0..CLIENTS_MAX).map(|n| pool.cell(key(n), at(n))).collect();
+        (0..UNUSED_MAX).for_each(|n| drop(pool.cell(key(n), at(n))));
         // Touch the first client, so that the second is the least recently used.
-        assert!(Arc::ptr_eq(&cells[0], &pool.cell(key(0), at(CLIENTS_MAX))));
-        pool.cell(key(CLIENTS_MAX), at(CLIENTS_MAX + 1));
-        assert_eq!(pool.slots().len(), CLIENTS_MAX);
+        pool.cell(key(0), at(UNUSED_MAX));
+        pool.cell(key(UNUSED_MAX), at(UNUSED_MAX + 1));
+        assert_eq!(pool.slots().len(), UNUSED_MAX);
         assert!(pool.slots().contains_key(&key(0)) && !pool.slots().contains_key(&key(1)));
-        pool.sweep(at(CLIENTS_MAX) + IDLE_TIMEOUT);
+        pool.sweep(at(UNUSED_MAX) + IDLE_TIMEOUT);
         assert_eq!(pool.slots().len(), 1, "all other clients have expired");
+    }
+
+    #[test]
+    fn client_in_use_is_never_evicted() {
+        let (pool, now) = (pool(), Instant::now());
+        let key = |number: usize| TokenKey::of(Some(&number.to_string()));
+        let mut held = Vec::from_iter((0..CLIENTS_MAX).map(|n| pool.cell(key(n), now).unwrap()));
+        pool.sweep(now + IDLE_TIMEOUT);
+        assert!(pool.cell(key(CLIENTS_MAX), now).is_none());
+        held.pop();
+        assert!(pool.cell(key(CLIENTS_MAX), now).is_some());
+        assert!(Arc::ptr_eq(&held[0], &pool.cell(key(0), now).unwrap()));
+        assert_eq!(pool.slots().len(), CLIENTS_MAX);
     }
 }

@@ -300,6 +300,20 @@ def ownership():
         pass
 
 
+def crowd():
+    """Commits through a proxy that has seen more tokens since the `BEGIN` than it keeps."""
+    quorate("db", "create", OTHER)
+    key, token = add_key("app"), add_user("app", "writer", "--db", "demo")
+    begun = json.loads(pipeline(f"{proxy}/db/demo", token, "BEGIN IMMEDIATE; INSERT INTO t (id) VALUES (1)")[1])
+
+    def visit(number):
+        return send("POST", f"{proxy}/db/{OTHER}/query", sign(key, id=OTHER, sub=str(number)), {"sql": "SELECT 1"})[0]
+
+    assert set(ThreadPoolExecutor(4).map(visit, range(270))) == {200}
+    assert '"error"' not in (text := pipeline(f"{proxy}/db/demo", token, "COMMIT", begun["baton"])[1]), text
+    assert "rows 1" in quorate("sql", "demo", "SELECT 'rows ' || count(*) FROM t")
+
+
 def resources():
     """One user runs more long queries than a node admits, and takes all the memory and spools it can."""
     noisy, quiet = add_user("noisy", "reader"), add_user("quiet", "writer")

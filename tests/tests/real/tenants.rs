@@ -77,6 +77,11 @@ fn sessions_and_downloads_belong_to_their_user() {
 }
 
 #[test]
+fn other_tokens_do_not_end_a_transaction_at_the_proxy() {
+    run("crowd", 1);
+}
+
+#[test]
 fn one_user_cannot_take_all_readers_memory_or_spools() {
     run("resources", 1);
 }
