@@ -41,6 +41,8 @@ pub enum ActivityState {
     Waiting,
     /// Its changes are being replicated. It can no longer be cancelled.
     Committing,
+    /// It has failed or been cancelled, but SQLite is still executing it.
+    Stopping,
 }
 
 impl fmt::Display for ActivityState {
@@ -51,6 +53,7 @@ impl fmt::Display for ActivityState {
             Self::Blocked => "blocked",
             Self::Waiting => "waiting",
             Self::Committing => "committing",
+            Self::Stopping => "stopping",
         })
     }
 }

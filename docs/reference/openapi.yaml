@@ -483,7 +483,7 @@ paths:
                         shard: { type: string }
                         transaction: { type: boolean, description: Whether it is an interactive transaction. }
                         age_ms: { type: integer }
-                        state: { enum: [running, idle, blocked, waiting, committing] }
+                        state: { enum: [running, idle, blocked, waiting, committing, stopping] }
                         holds_lock: { type: boolean }
                         sql: { type: string, description: The first 500 bytes of its current statements. }
         default: { $ref: "#/components/responses/Error" }

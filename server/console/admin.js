@@ -48,7 +48,7 @@ const ACTIONS = {
   cancel: ({ id, user }) => [`Cancel ${id} of ${user}?`, "Its changes are rolled back, and its client gets an error.",
     async () => {
       const { outcome } = await (await request("admin/cancel", { body: { id } })).json();
-      if (outcome === "still-running") throw new Error(`${id} is committing, or its server does not respond.`);
+      if (outcome === "still-running") throw new Error(`${id} is committing or still stopping, or its server does not respond.`);
       return outcome === "ended" ? `Ended ${id}.` : `${id} had already ended.`;
     }],
   addUser: ({ user, role, databases }) => [`Add user ${user}?`,

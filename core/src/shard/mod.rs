@@ -335,6 +335,7 @@ impl Shard {
         } else {
             self.with_writer(|writer, cx| writer.cancel(cx, id));
         }
+        self.interrupt_abandoned_call();
         self.drive();
     }
 
@@ -346,8 +347,33 @@ impl Shard {
     /// Rolls back a transaction, if it is open. Its client receives the `reason`.
     pub(crate) fn abort_transaction(&mut self, now: Time, id: TransactionId, reason: &str) {
         self.env.now = now;
+        let query = self.transactions.query_of(id).filter(|query| self.is_executing(*query));
+        if let Some(query) = query {
+            self.copy.call(EngineCallKind::Supervise(Supervision::InterruptQuery(query)));
+        }
         self.with_transactions(|table, cx| table.abort(cx, id, reason));
+        self.interrupt_abandoned_call();
         self.drive();
+    }
+
+    /// Interrupts the engine's writer without waiting for the next probe, if no one needs its result.
+    fn interrupt_abandoned_call(&mut self) {
+        if self.writer.is_running_abandoned_call(&self.copy, &self.transactions) {
+            self.copy.call(EngineCallKind::Supervise(Supervision::InterruptWriter));
+        }
+    }
+
+    /// Whether the engine still has a query, a step or a failed write with this id.
+    pub(crate) fn is_executing(&self, id: RequestId) -> bool {
+        let is_step = |call: &PendingEngineCall| matches!(call, PendingEngineCall::Step(_, step) if *step == id);
+        self.reads.running().any(|query| query == id)
+            || self.copy.pending_calls().iter().any(is_step)
+            || self.writer.is_executing_failed(id)
+    }
+
+    /// The [`OpenTransaction::number`] of the transaction for which a reader has this request.
+    pub(crate) fn transaction_number(&self, id: RequestId) -> Option<u64> {
+        self.transactions.number_of_query(id)
     }
 
     /// The requests that a reader or the writer has, each with its state and whether it holds the

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::thread::{self, Thread};
 
 use crate::sqlite::StatementWatch;
 
@@ -17,6 +18,7 @@ thread_local! {
 
 /// A thread and the SQLite connection on which it runs statements.
 pub(super) struct Worker {
+    thread: Thread,
     stat_path: Option<Arc<Path>>,
     watch: Option<Arc<StatementWatch>>,
     /// The CPU time at the last check, in clock ticks.
@@ -26,7 +28,7 @@ pub(super) struct Worker {
 impl Worker {
     /// Describes the calling thread.
     pub(super) fn current(watch: Option<Arc<StatementWatch>>) -> Self {
-        Self { stat_path: STAT_PATH.with(Clone::clone), watch, ticks: 0 }
+        Self { thread: thread::current(), stat_path: STAT_PATH.with(Clone::clone), watch, ticks: 0 }
     }
 
     /// Whether the thread has used CPU time since the last call, or waits for its turn. Without
@@ -44,6 +46,8 @@ impl Worker {
     /// Makes the running statement, if any, time out.
     pub(super) fn interrupt(&self) {
         self.watch.iter().for_each(|watch| watch.expire());
+        // It may be waiting for its turn.
+        self.thread.unpark();
     }
 }
 

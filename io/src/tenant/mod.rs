@@ -138,6 +138,18 @@ pub(crate) fn run_for<T>(
     work()
 }
 
+/// Called before each statement, which waits while too many queries of its user are computing.
+///
+/// # Errors
+/// It must not run: it was interrupted meanwhile, or too many of them are waiting.
+pub(crate) fn await_start() -> Result<(), SqlError> {
+    let may_run = with_call(|call| match (&call.caller, &mut call.query) {
+        (Some(caller), Some(query)) => query.try_start(caller) || call.pace(true),
+        _ => true,
+    });
+    if may_run == Some(false) { take_refusal().map_or(Ok(()), Err) } else { Ok(()) }
+}
+
 /// Called regularly by a running statement, which may have to wait. Returns false if it must stop.
 pub(crate) fn pace() -> bool {
     with_call(|call| call.pace(false)).unwrap_or(true)

@@ -1,8 +1,15 @@
 //! The budgets belong to the process, so the tests that exhaust them use real nodes.
 
+use std::sync::Barrier;
+use std::thread;
+use std::time::{Duration, Instant};
+
 use quorate_core::configuration::PasswordHash;
+use quorate_core::engine::{Engine as _, Reader as _, SqlLimits};
 
 use super::*;
+use crate::sqlite::SqliteEngine;
+use crate::test_util::transaction;
 
 fn user(name: &str) -> Option<Arc<Caller>> {
     Some(Arc::new(Caller::Password { user: name.to_owned(), hash: PasswordHash(String::new()) }))
@@ -33,4 +40,57 @@ fn memory_beyond_the_share_is_refused_and_the_rest_is_returned_after_the_call() 
     });
     assert_eq!(tenant.memory.load(Ordering::Relaxed), 0);
     account_memory(-some, false);
+}
+
+#[test]
+fn queries_that_ignore_their_interrupt_hold_up_only_their_own_user() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let engine = SqliteEngine::create(&dir.path().join("copy.db")).unwrap();
+    // Returns the watch of a query, and a function that runs it and then `rest` in the same call.
+    let query = |name: &'static str| {
+        let mut reader = engine.reader().unwrap();
+        let watch = reader.watch();
+        (reader.watch(), move |rest: &dyn Fn()| {
+            run_for(user(name), Some(watch), || {
+                let read = reader.query(&transaction(&["SELECT 1"]), &SqlLimits::default());
+                rest();
+                read.unwrap().1.result.map(drop).map_err(|error| error.kind)
+            })
+        })
+    };
+    let await_waiting = |watch: &StatementWatch| {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !watch.is_waiting() {
+            assert!(Instant::now() < deadline, "the query did not wait");
+            thread::sleep(Duration::from_millis(1));
+        }
+    };
+    // Like a long function call, a blocked thread reaches no progress handler.
+    let (started, blocker) = (Barrier::new(2), Mutex::new(()));
+    thread::scope(|scope| {
+        let blocked = lock(&blocker);
+        for _ in 0..turns::computing_max() {
+            let (watch, run) = query("stuck");
+            scope.spawn(|| {
+                run(&|| {
+                    started.wait();
+                    drop(lock(&blocker));
+                })
+            });
+            started.wait();
+            watch.expire();
+        }
+        let [cancelled, patient] = [(); 2].map(|()| {
+            let (watch, run) = query("stuck");
+            let thread = scope.spawn(|| run(&|| ()));
+            await_waiting(&watch);
+            (watch, thread)
+        });
+        assert_eq!(query("other").1(&|| ()), Ok(()));
+        cancelled.0.expire();
+        assert_eq!(cancelled.1.join().unwrap(), Err(SqlErrorKind::Timeout));
+        assert!(!patient.1.is_finished());
+        drop(blocked);
+        assert_eq!(patient.1.join().unwrap(), Ok(()));
+    });
 }

@@ -5,6 +5,10 @@
 //! queries then have to wait, each turn ends with a rest, which limits them to a third of the cores.
 //! Turns go round among the users, and among the queries of each.
 //!
+//! A query cannot give up its turn, or become long, within one call of an SQL function. So a user's
+//! queries also [compute](computing_max) on a limited number of threads, whether or not they have
+//! been cancelled. A further query is long from its start, and gets no turn until one of them stops.
+//!
 //! Thread priorities would be simpler, but a query would then also yield to every other process,
 //! and an unprivileged thread cannot get its priority back.
 
@@ -35,8 +39,12 @@ const ACTIVE_FOR: Duration = Duration::from_millis(500);
 /// Each long query takes a thread and a connection.
 pub(super) const LONG_QUERIES_MAX: u64 = 256;
 
-static SCHEDULE: Mutex<Schedule> =
-    Mutex::new(Schedule { queries: BTreeMap::new(), last_number: 0, shared_until: None });
+static SCHEDULE: Mutex<Schedule> = Mutex::new(Schedule {
+    queries: BTreeMap::new(),
+    short: Vec::new(),
+    last_number: 0,
+    shared_until: None,
+});
 static LONG_QUERIES: AtomicU64 = AtomicU64::new(0);
 /// A hash of the user that was last active.
 static LAST_USER: AtomicU64 = AtomicU64::new(0);
@@ -47,6 +55,12 @@ static HAS_OTHER_USER: AtomicBool = AtomicBool::new(false);
 #[must_use]
 pub fn long_queries() -> u64 {
     LONG_QUERIES.load(Ordering::Relaxed)
+}
+
+/// How many queries of one user may run at once, without those that wait for a turn. This exceeds
+/// the number of turns, so that long queries which take theirs never hold up short ones.
+pub(super) fn computing_max() -> usize {
+    2 * crate::cores().max(2)
 }
 
 /// Records that a user is running a statement.
@@ -76,6 +90,8 @@ fn has_room(tenant: &Tenant) -> bool {
 /// The long queries, by number.
 struct Schedule {
     queries: BTreeMap<u64, LongQuery>,
+    /// The caller of each running query that is not long, unless it has an admin token.
+    short: Vec<Arc<Caller>>,
     /// Numbers both queries and turns.
     last_number: u64,
     /// Until when several users count as active.
@@ -92,6 +108,28 @@ struct LongQuery {
 }
 
 impl Schedule {
+    /// The user of each query that is running, and not waiting.
+    fn computing(&self) -> impl Iterator<Item = &str> {
+        let with_turn = self.queries.values().filter(|query| query.turn.is_some());
+        let long = with_turn.filter_map(|query| query.tenant.name.as_deref());
+        long.chain(self.short.iter().map(|caller| caller.name()))
+    }
+
+    fn may_compute(&self, user: &str) -> bool {
+        self.computing().filter(|name| *name == user).count() < computing_max()
+    }
+
+    /// Forgets a short query that has ended or become long.
+    fn remove_short(&mut self, caller: &Arc<Caller>) {
+        let was_at_limit = !self.queries.is_empty() && !self.may_compute(caller.name());
+        if let Some(index) = self.short.iter().position(|other| Arc::ptr_eq(other, caller)) {
+            self.short.swap_remove(index);
+        }
+        if was_at_limit {
+            self.assign_turns();
+        }
+    }
+
     fn is_shared(&self, now: Instant) -> bool {
         self.shared_until.is_some_and(|until| now < until)
     }
@@ -112,10 +150,15 @@ impl Schedule {
         let turns = if self.is_shared(now) { crate::cores().div_ceil(2) } else { crate::cores() };
         let began = self.queries.values().filter_map(|query| query.turn);
         for _ in began.filter(|began| now - *began < OVERDUE_AFTER).count()..turns {
-            let waiting = self.queries.values_mut().filter(|query| query.turn.is_none());
+            let at_limit = Vec::from_iter(self.computing().filter(|user| !self.may_compute(user)));
+            let waiting = self.queries.iter().filter(|(_, query)| {
+                query.turn.is_none()
+                    && query.tenant.name.as_deref().is_none_or(|user| !at_limit.contains(&user))
+            });
             let next = waiting
-                .min_by_key(|it| (it.tenant.last_turn.load(Ordering::Relaxed), it.last_turn));
-            let Some(next) = next else { return };
+                .min_by_key(|(_, it)| (it.tenant.last_turn.load(Ordering::Relaxed), it.last_turn));
+            let next = next.map(|(number, _)| *number);
+            let Some(next) = next.and_then(|number| self.queries.get_mut(&number)) else { return };
             self.last_number += 1;
             (next.turn, next.last_turn) = (Some(now), self.last_number);
             next.tenant.last_turn.store(self.last_number, Ordering::Relaxed);
@@ -134,11 +177,33 @@ pub(super) struct Query {
     cpu_time: Option<Duration>,
     /// Its number in the schedule, once it is long.
     number: Option<u64>,
+    /// Its entry among the short queries, while it has one.
+    short: Option<Arc<Caller>>,
 }
 
 impl Query {
     pub(super) fn new(watch: Arc<StatementWatch>) -> Self {
-        Self { watch, next_check: Instant::now() + MEASURED_AFTER, cpu_time: None, number: None }
+        let next_check = Instant::now() + MEASURED_AFTER;
+        Self { watch, next_check, cpu_time: None, number: None, short: None }
+    }
+
+    /// Counts the query against the threads of `caller`. Returns false if it must wait for a turn.
+    pub(super) fn try_start(&mut self, caller: &Arc<Caller>) -> bool {
+        if self.short.is_some() || self.number.is_some() {
+            return true;
+        }
+        let mut schedule = lock(&SCHEDULE);
+        if schedule.may_compute(caller.name()) {
+            schedule.short.push(Arc::clone(caller));
+            self.short = Some(Arc::clone(caller));
+        }
+        self.short.is_some()
+    }
+
+    fn leave_short(&mut self) {
+        if let Some(caller) = self.short.take() {
+            lock(&SCHEDULE).remove_short(&caller);
+        }
     }
 
     /// Waits for the query's turn, if it needs one.
@@ -162,6 +227,7 @@ impl Query {
         }
         let too_many = "too many long queries are running on this server or for this user";
         let number = self.number.ok_or(Refusal::Busy(too_many))?;
+        self.leave_short();
         self.watch.set_waiting(true);
         self.wait_for_turn(number);
         self.watch.set_waiting(false);
@@ -201,6 +267,7 @@ fn register(tenant: Arc<Tenant>) -> Option<u64> {
 
 impl Drop for Query {
     fn drop(&mut self) {
+        self.leave_short();
         let Some(number) = self.number else { return };
         let mut schedule = lock(&SCHEDULE);
         if let Some(query) = schedule.queries.remove(&number) {

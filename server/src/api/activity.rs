@@ -45,6 +45,6 @@ pub(crate) enum CancelResponse {
     Ended,
     /// Nothing had that id.
     NotFound,
-    /// It is committing, or its server has stopped responding.
+    /// It is committing or still stopping, or its server has stopped responding.
     StillRunning,
 }

@@ -73,7 +73,8 @@ pub(crate) fn cancel(Cancel { id, target }: &Cancel) -> Result<(), Failure> {
             "nothing has the ID '{id}'; it may have ended already. `quorate ps` lists the IDs"
         ))),
         CancelResponse::StillRunning => Err(Failure::OutcomeUnknown(format!(
-            "{id} has not ended: it is committing, or its server does not respond"
+            "{id} has not ended: it is committing or still stopping, or its server does not \
+             respond. `quorate ps` shows which"
         ))),
     }
 }

@@ -272,7 +272,8 @@ def activity():
     eventually(lambda: [it["state"] for it in listed()] == ["running"] * 3)
     quorate("user", "drop", "app")
     assert all("revoked" in reply.result()[1] for reply in replies), [reply.result() for reply in replies]
-    assert listed() == []
+    assert {it["state"] for it in listed()} <= {"stopping"}
+    eventually(lambda: listed() == [])
     eventually(lambda: run("sql", "demo", "INSERT INTO t (id) VALUES (7)", "--data", data)[0] == 0)
     assert "rows 1" in quorate("sql", "demo", "SELECT 'rows ' || count(*) FROM t")
 

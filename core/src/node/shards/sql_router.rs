@@ -85,6 +85,7 @@ pub(crate) struct SqlRouter {
     pending: BTreeMap<RequestId, PendingSql>,
     /// Retry times and deadlines, in order.
     waiting: BTreeSet<(Time, RequestId)>,
+    stopping: activity::Stopping,
 }
 
 /// A request's shard, operation, statements and timeout.
@@ -493,6 +494,9 @@ impl SqlRouter {
 
     fn finish(&mut self, cx: &mut Context, id: RequestId, response: Response) {
         let Some(pending) = self.pending.remove(&id) else { return };
+        if response.reply.error().is_some() {
+            self.stopping.observe_failure(cx.shards, id, &pending);
+        }
         // The failure of this attempt says nothing about an earlier one with an unknown outcome.
         let unknown = pending.maybe_applied
             && !response.reply.is_final()

@@ -182,3 +182,39 @@ fn user_leaves_room_for_the_transactions_of_others() {
     assert_eq!((0..8).filter(|_| begins(&bob)).count(), 6);
     assert!(begins(&ada));
 }
+
+#[test]
+fn cancelled_work_is_listed_until_the_engine_has_stopped_it() {
+    let (mut world, _) = demo(1);
+    let ada = add_user(&mut world, "ada", UserRole::Admin);
+    let read_only = TransactionMode::ReadOnly(Consistency::Local);
+    for (mode, statements) in [
+        (None, select_all()),
+        (None, insert(1)),
+        (Some(read_only), select_all()),
+        (Some(TransactionMode::Concurrent), insert(1)),
+        (Some(TransactionMode::Exclusive), insert(1)),
+    ] {
+        let op = match mode {
+            Some(mode) => Op::Step(began(&try_begin(&mut world, 0, &ada, mode)), 0),
+            None if statements.writes() => Op::Write,
+            None => Op::Read(Consistency::Local),
+        };
+        let latency = std::mem::replace(&mut world[0].engine, SECOND * 3);
+        world[0].workspace_latency = SECOND * 3;
+        let request = world.sql(0, "demo", op, by(&ada, statements));
+        world.run(SECOND / 10);
+        world[0].engine = latency;
+        world[0].supervision.clear();
+
+        let [running] = &list(&mut world, 0)[..] else { panic!("{mode:?}") };
+        cancel(&mut world, 0, running);
+        assert!(world[0].sql_replies[&request].error().is_some(), "{mode:?}");
+        assert!(!world[0].supervision.is_empty(), "{mode:?} is interrupted at once");
+        let [(_, stopping)] = &list(&mut world, 0)[..] else { panic!("{mode:?}") };
+        let state = ActivityState::Stopping;
+        assert_eq!(*stopping, Activity { state, age: stopping.age, ..running.1.clone() });
+        world.run(SECOND * 4);
+        assert_eq!(list(&mut world, 0), []);
+    }
+}

@@ -4,7 +4,7 @@ use super::history::End;
 use super::table::{Stage, State, TransactionContext, Transactions};
 use crate::activity::ActivityState;
 use crate::configuration::Caller;
-use crate::shard::api::ShardRequest;
+use crate::shard::api::{RequestId, ShardRequest};
 use crate::sql::{Loss, TransactionId};
 use crate::time::Time;
 
@@ -44,6 +44,17 @@ impl Transactions {
             holds_lock: self.holds_lock(*id),
             request: open.running.as_ref().map(|it| &it.request).or(open.waiting.front()),
         })
+    }
+
+    /// The unanswered query of a transaction, if it has one.
+    pub(in crate::shard) fn query_of(&self, id: TransactionId) -> Option<RequestId> {
+        self.queries.iter().find(|(_, (owner, _))| *owner == id).map(|(query, _)| *query)
+    }
+
+    /// The [`OpenTransaction::number`] of a query's transaction, even if that has ended.
+    pub(in crate::shard) fn number_of_query(&self, query: RequestId) -> Option<u64> {
+        let (id, key) = self.queries.get(&query)?;
+        Some(if id.holder().is_some() { key.0 } else { id.number })
     }
 
     /// Rolls back a transaction, if it is open. Its client receives the `reason`.

@@ -57,7 +57,8 @@ impl Writer {
         call: EngineCallKind,
     ) {
         assert!(!self.is_executing() && !self.is_replicating(), "one batch runs at a time");
-        self.executing = Some(ExecutingBatch { writes, term: cx.raft.term(), time });
+        self.executing =
+            Some(ExecutingBatch { writes, failed: Vec::new(), term: cx.raft.term(), time });
         cx.copy.submit(PendingEngineCall::Execute, call);
     }
 
@@ -235,7 +236,7 @@ impl Writer {
         executed: ExecuteResult,
     ) {
         cx.copy.complete(PendingEngineCall::Execute);
-        let Some(ExecutingBatch { mut writes, term, time }) = self.executing.take() else {
+        let Some(ExecutingBatch { mut writes, term, time, .. }) = self.executing.take() else {
             unreachable!("an execute call belongs to a batch");
         };
         let cancelled = writes.is_empty();

@@ -61,6 +61,8 @@ pub(super) enum WriterAction {
 struct ExecutingBatch {
     /// Emptied if the requests have been failed in the meantime.
     writes: Vec<ShardRequest>,
+    /// The requests that have been failed.
+    failed: Vec<RequestId>,
     term: Term,
     /// The log time at which it runs.
     time: u64,
@@ -249,6 +251,11 @@ impl Writer {
         }
     }
 
+    /// Whether the engine is still executing a write that has been failed.
+    pub(super) fn is_executing_failed(&self, id: RequestId) -> bool {
+        self.executing.as_ref().is_some_and(|batch| batch.failed.contains(&id))
+    }
+
     /// Whether the engine is running statements whose result will be discarded. No further
     /// statements are submitted until it has finished, so an interrupt cannot hit another request.
     pub(super) fn is_running_abandoned_call(
@@ -329,6 +336,7 @@ impl Writer {
         cx.copy.rollback_if(aborted.is_some());
         let mut running = aborted.unwrap_or_default();
         if let Some(executing) = &mut self.executing {
+            executing.failed.extend(executing.writes.iter().map(|write| write.id));
             running.append(&mut executing.writes);
         }
         for write in running {

@@ -170,6 +170,7 @@ impl StatementCache {
         statement: &mut CachedStatement<'_>,
         budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {
+        crate::tenant::await_start().map_err(ExecError::Sql)?;
         // Read the columns after the first step, which recompiles the statement if the schema
         // changed.
         let mut header = None;

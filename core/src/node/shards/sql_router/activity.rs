@@ -2,7 +2,8 @@
 //! caller loses access, or when its caller has more than its share of the snapshots.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::progress::cancel_locally;
 use super::{PendingSql, SqlLocation, SqlRouter};
@@ -15,6 +16,48 @@ use crate::node::shards::registry::ShardRegistry;
 use crate::shard::{OpenTransaction, RequestId, SnapshotShares};
 use crate::sql::{Op, RequestError, Transaction, TransactionId, UserId};
 use crate::time::Time;
+
+/// The requests that were answered while the engine was executing them, each with the time at which
+/// it arrived. SQLite cannot be interrupted within a function, so they may go on for a long time.
+#[derive(Default, Debug)]
+pub(super) struct Stopping(BTreeMap<RequestId, (Time, Activity)>);
+
+fn is_executing(shards: &ShardRegistry, log: LogId, id: RequestId) -> bool {
+    shards.shard(log).is_some_and(|shard| shard.is_executing(id))
+}
+
+impl Stopping {
+    /// Keeps a request that has failed, if the engine still has it.
+    pub(super) fn observe_failure(
+        &mut self,
+        shards: &ShardRegistry,
+        id: RequestId,
+        pending: &PendingSql,
+    ) {
+        let PendingSql { log, op, transaction, arrived, .. } = pending;
+        let Some(shard) = shards.shard(*log).filter(|shard| shard.is_executing(id)) else { return };
+        // Only at these sizes, so that many failures at once take little time.
+        if self.0.len().is_power_of_two() {
+            self.0.retain(|id, (_, activity)| is_executing(shards, activity.log, *id));
+        }
+        let number = shard.transaction_number(id).or(op.transaction().map(|it| it.number));
+        let activity = Activity {
+            id: number.map_or(ActivityId::Request(id.0), |it| ActivityId::Transaction(*log, it)),
+            log: *log,
+            user: transaction.caller.as_deref().map(|caller| caller.name().to_owned()),
+            age: Duration::ZERO,
+            state: ActivityState::Stopping,
+            holds_lock: !op.is_read_only() && shard.transaction_number(id).is_none(),
+            sql: summary(op, transaction),
+        };
+        self.0.insert(id, (*arrived, activity));
+    }
+
+    fn list(&self, now: Time, shards: &ShardRegistry) -> impl Iterator<Item = Activity> {
+        let current = self.0.iter().filter(|(id, (_, it))| is_executing(shards, it.log, **id));
+        current.map(move |(_, (arrived, it))| Activity { age: now.since(*arrived), ..it.clone() })
+    }
+}
 
 impl SqlRouter {
     /// The requests and transactions of this node: lock holders first, and then the oldest.
@@ -51,6 +94,9 @@ impl SqlRouter {
                 sql: summary(&pending.op, &pending.transaction),
             });
         }
+        // A transaction can outlive a step that has timed out.
+        let mut listed = BTreeSet::from_iter(all.iter().map(|activity| activity.id));
+        all.extend(self.stopping.list(now, shards).filter(|it| listed.insert(it.id)));
         all.sort_by_key(|activity| (Reverse((activity.holds_lock, activity.age)), activity.id));
         all.truncate(Activity::COUNT_MAX);
         all
