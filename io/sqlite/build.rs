@@ -141,6 +141,9 @@ const PATCHES: &[(&str, &str)] = &[
          }
         ",
     ),
+    // `database_list`, as a pragma or as a table, would tell clients the server's paths.
+    // Test: `database_list_names_no_file`.
+    ("sqlite3BtreeGetFilename(db->aDb[i].pBt));", "1 ? \"\" : "),
     // Page checksums: see `checksum_vfs.rs` in `quorate-io`. This announces an event to the VFS of a
     // database file. Other VFSs do not know the opcodes, and nothing changes for them.
     // Test: `plain_sqlite_reads_checkpoints_and_edits_a_copy`.

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::lock;
 use crate::log_store::utc_timestamp;
-use crate::sqlite::{checkpoint_all, io_fault};
+use crate::sqlite::{checkpoint_all, fault_path, io_fault};
 
 /// The extension of an archive that is still being copied from another file system.
 const UNFINISHED: &str = "unfinished";
@@ -62,7 +62,7 @@ pub fn archive_copy(
     // Checkpoint, so that the database file is usable on its own. A broken copy is archived as it
     // is.
     if matches!(checkpoint_all(&dir.join(FILE)), Ok(false)) {
-        return Err(Fault::Io(format!("{} is still being read", dir.display())));
+        return Err(Fault::Io(format!("{} is still being read", fault_path(dir))));
     }
     let (database, shard) = name;
     let backup = data.join("backup");
@@ -141,7 +141,7 @@ fn copy_files(
         copy(&path, &target)?;
         sync(&target)?;
         if hash(&path)? != hash(&target)? {
-            let path = path.display();
+            let path = fault_path(&path);
             let message = format!("the archived copy of {path} does not match the original");
             return Err(Fault::Io(message));
         }

@@ -15,6 +15,7 @@ use quorate_core::space::DiskSpace;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::retry_on_intr;
 
+use crate::sqlite::fault_path;
 use crate::sqlite::io_fault;
 
 /// How long to wait for the space of deleted files to become free.
@@ -62,7 +63,7 @@ pub(crate) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
     Err(Fault::Full(format!(
         "{}: No space left for the copy: it needs {} MB, and {} MB are free, of which {} MB are \
          reserved for the logs; free {missing} MB",
-        dir.display(),
+        fault_path(dir),
         bytes.div_ceil(1_000_000),
         free / 1_000_000,
         reserve.div_ceil(1_000_000),

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::lock;
 use crate::log_store::{self, OfflineView, Reader, StoreError};
-use crate::sqlite::{check_recoverable, snapshot_to, write_position};
+use crate::sqlite::{check_recoverable, fault_path, snapshot_to, write_position};
 
 /// The live copy of one of the previous node's logs.
 #[derive(Clone, Copy, Debug)]
@@ -58,8 +58,7 @@ impl PreviousNodeCache {
 fn read_previous_node(data: &Path, node: NodeId) -> Result<PreviousNode, Fault> {
     let to_fault = |error: StoreError| Fault::Io(error.to_string());
     let path = log_store::find_archive(data, node).map_err(to_fault)?.ok_or_else(|| {
-        let clusters = data.join("backup/clusters");
-        Fault::Missing(format!("the files of previous node {node} under {}", clusters.display()))
+        Fault::Missing(format!("the files of previous node {node} under backup/clusters"))
     })?;
     // Only one index per log is needed, and it is usually the last entry.
     let window = Window { entries_max: 1, bytes_max: 0 };
@@ -120,11 +119,11 @@ impl CopyFiles {
         let old_files = CopyFiles::new(&path);
         let Some(live) = live else {
             let dir = old_files.shard(origin.log);
-            return Err(Fault::Missing(format!("a copy in {}", dir.display())));
+            return Err(Fault::Missing(format!("a copy in {}", fault_path(&dir))));
         };
         let from = old_files.copy(origin.log, live.generation);
         if !from.exists() {
-            return Err(Fault::Missing(from.display().to_string()));
+            return Err(Fault::Missing(fault_path(&from).to_string()));
         }
         check_recoverable(&from)?;
         let shard = self.shard(log);
@@ -139,7 +138,7 @@ impl CopyFiles {
             .map_err(|fault| disk_space::check(&temp_dir, 0).err().unwrap_or(fault));
         let position = remove_on_error(&temp_dir, copied)?;
         if position.index < live.last {
-            let (path, last) = (from.display(), live.last);
+            let (path, last) = (fault_path(&from), live.last);
             return Err(Fault::Corrupt(format!(
                 "{path} is incomplete: it ends at entry {}, but its log ends at entry {last}",
                 position.index

@@ -218,7 +218,7 @@ impl IncomingFile {
             let read = self.file.read_exact_at(&mut chunk, *offset);
             read.map_err(|error| io_fault(&self.path, &error))?;
             if blake3::hash(&chunk).as_bytes() != hash {
-                let path = self.path.display();
+                let path = crate::sqlite::fault_path(&self.path);
                 return Err(Fault::Io(format!("{path}: the write at byte {offset} was lost")));
             }
         }

@@ -46,7 +46,7 @@ pub use permanent_archive::Archive;
 pub use source::{EvictionPolicy, SnapshotSource};
 pub use staged::{UPLOAD_BYTES_MAX, UploadFile};
 
-use crate::sqlite::{SqliteEngine, io_fault};
+use crate::sqlite::{SqliteEngine, fault_path, io_fault};
 
 /// The name of the database file in a copy's directory.
 const FILE: &str = "copy.sqlite";
@@ -126,7 +126,7 @@ impl CopyFiles {
         generation: Generation,
     ) -> Result<PathBuf, Fault> {
         let path = self.copy(log, generation);
-        if exists(&path)? { Ok(path) } else { Err(Fault::Missing(path.display().to_string())) }
+        if exists(&path)? { Ok(path) } else { Err(Fault::Missing(fault_path(&path).to_string())) }
     }
 
     /// Removes the temporary files of a previous run, such as outgoing snapshots and uploads.

@@ -16,7 +16,7 @@ use super::{
     CopyFiles, FILE, disk_space, exists, fresh_dir, list, name_of, remove_dir, remove_on_error,
     rename, sync,
 };
-use crate::sqlite::{AdoptError, adopt, check_adopted, io_fault, write_position};
+use crate::sqlite::{AdoptError, adopt, check_adopted, fault_path, io_fault, write_position};
 
 /// The prefix of an uploaded file's directory. Removed on startup.
 pub(super) const UPLOAD: &str = "upload-";
@@ -188,7 +188,7 @@ impl CopyFiles {
     ) -> Result<(), Fault> {
         let path = self.staged(log, stage).join(FILE);
         if !exists(&path)? {
-            return Err(Fault::Missing(format!("{} was never staged", path.display())));
+            return Err(Fault::Missing(format!("{} was never staged", fault_path(&path))));
         }
         write_position(&path, at, records)?;
         let shard = self.shard(log);

@@ -110,7 +110,8 @@ impl Spooler {
         }
         let mut key = [0; 16];
         getrandom::fill(&mut key).map_err(|error| io_error(&error))?;
-        let file = tempfile::tempfile_in(dir).map_err(|error| io_error(&error))?;
+        // The whole error may contain the path.
+        let file = tempfile::tempfile_in(dir).map_err(|error| io_error(&error.kind()))?;
         let (bytes, total_bytes) = (AtomicU64::new(0), Arc::clone(total_bytes));
         tenant.spools.fetch_add(1, Ordering::Relaxed);
         let owner = (self.shard, tenant.id());
@@ -242,13 +243,10 @@ impl SpoolWriter {
         if !self.file.tenant.may_hold(held, total, total_max) {
             return Err(busy(&format!("{total_max} bytes")));
         }
-        if !has_spare_space(dir, length).map_err(|fault| io_error(&fault))? {
-            let message = format!(
-                "not enough disk space for a large result; select fewer rows or columns, or free \
-                 up space in {}",
-                dir.display()
-            );
-            return Err(error(SqlErrorKind::Engine, SQLITE_FULL, message));
+        if !has_spare_space(dir, length).map_err(|_| io_error(&"its disk cannot be measured"))? {
+            let message = "not enough disk space for a large result; select fewer rows or columns, \
+                           or free up space in the server's data directory";
+            return Err(error(SqlErrorKind::Engine, SQLITE_FULL, message.to_owned()));
         }
         (&self.file.file).write_all(&self.block).map_err(|error| io_error(&error))?;
         self.hasher.update(&self.block);

@@ -1,6 +1,7 @@
 //! Maps SQLite errors to the engine's `SqlError` and `Fault`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{self, Path};
 
 use quorate_core::engine::Fault;
 use quorate_core::sql::{Position, SqlError, SqlErrorKind};
@@ -42,6 +43,14 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 /// Runs `work` and turns a panic into a fault.
 pub(crate) fn panic_to_fault<T>(work: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
     catch_panic(work).unwrap_or_else(|message| Err(Fault::Io(message)))
+}
+
+/// How a fault names a file. Faults reach clients, which must not learn where the data directory is,
+/// so the path of a shard's file starts at `shards`.
+pub(crate) fn fault_path(path: &Path) -> path::Display<'_> {
+    let shards = path.ancestors().find(|dir| dir.ends_with("shards"));
+    let relative = shards.and_then(Path::parent).and_then(|data| path.strip_prefix(data).ok());
+    relative.unwrap_or(path).display()
 }
 
 /// A transaction error raised by Quorate rather than by SQLite.
@@ -120,6 +129,13 @@ pub(super) fn is_missing_index_entry(text: &str) -> bool {
 }
 
 fn fault_from_code(code: i32, message: String) -> Fault {
+    let message = match message.split_once(": ") {
+        // rusqlite appends the path.
+        Some((cause, file)) if code & 0xff == ffi::SQLITE_CANTOPEN => {
+            format!("{cause}: {}", fault_path(Path::new(file)))
+        }
+        _ => message,
+    };
     let text = format!("{message} (SQLite's code {code})");
     match code & 0xff {
         ffi::SQLITE_IOERR if code == ffi::SQLITE_IOERR_DATA => damage::latest(),
@@ -140,5 +156,21 @@ pub(super) fn apply_fault(error: &Error, at: Position) -> Fault {
         | ffi::SQLITE_SCHEMA
         | ffi::SQLITE_RANGE => Fault::Conflict { at, reason: message },
         _ => fault_from_code(code, message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sqlite::{SqliteReader, io_fault};
+
+    #[test]
+    fn faults_do_not_reveal_the_data_directory() {
+        let path = Path::new("/no/shards/such place/shards/2/1/copy.sqlite");
+        let unopened = SqliteReader::open(path).map(drop).unwrap_err();
+        for fault in [unopened, io_fault(path, &std::io::ErrorKind::NotFound.into())] {
+            let text = fault.to_string();
+            assert!(text.contains(" shards/2/1/copy.sqlite") && !text.contains("place"), "{text}");
+        }
     }
 }

@@ -103,6 +103,7 @@ use vacuum::PendingVacuum;
 
 pub(crate) use checksum::damage::DamageWatch;
 pub(crate) use checksum::{PageSize, verify_file};
+pub(crate) use errors::fault_path;
 pub(crate) use errors::{catch_panic, panic_to_fault};
 pub use execute::query::is_query;
 pub use execute::reader::SqliteReader;
@@ -238,7 +239,7 @@ impl SqliteEngine {
             return Err(Fault::Io(format!(
                 "{}: checkpointed pages may not have reached the disk; the copy will be reopened \
                  once all readers have closed it",
-                path.display()
+                fault_path(path)
             )));
         }
         Self::open(path)

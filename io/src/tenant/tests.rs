@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_core::configuration::PasswordHash;
-use quorate_core::engine::{Engine as _, Reader as _, SqlLimits};
+use quorate_core::engine::{Reader as _, SqlLimits};
 
 use super::*;
 use crate::sqlite::SqliteEngine;

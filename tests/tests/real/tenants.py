@@ -193,6 +193,8 @@ def interfaces():
                 assert hidden == missing and "'NAME'" in hidden and OTHER not in missing, (hidden, missing)
             own, hidden, missing = (send("GET", f"{url}/db/{db}/changes", token) for db in ["demo", OTHER, MISSING])
             assert own[0] == 200 and hidden == (404, missing[1].replace(MISSING, OTHER)), (own, hidden, missing)
+            listed = send("POST", f"{url}/db/demo/query", token, {"sql": "PRAGMA database_list"})[1]
+            assert "main" in listed and data not in listed, listed
             # The only database that a token sees is its default.
             assert '"ok"' in pipeline(url, token, "SELECT * FROM t")[1]
             for path in ["layout", "events"]:

@@ -342,7 +342,7 @@ fn damaged_page_never_becomes_an_error_for_the_client() {
         else {
             panic!("{responses:?}")
         };
-        assert!(text.contains("page 4 in") && text.contains("copy.sqlite"), "{text}");
+        assert!(text.contains("page 4 in shards/") && text.contains("copy.sqlite"), "{text}");
     }
 }
 

@@ -22,6 +22,7 @@ use quorate_core::engine::Fault;
 
 use self::table::ChecksumTable;
 use super::files::open::io_fault;
+use crate::sqlite::fault_path;
 
 /// The bytes that each page reserves for its checksum.
 pub(crate) const RESERVED_BYTES: u8 = 4;
@@ -66,7 +67,7 @@ pub(crate) fn describe_damage(path: &Path, number: u32, page: &[u8]) -> String {
         _ if is_intact(number, page) => ": it is not the version that was written last",
         _ => "",
     };
-    format!("page {number} in {} fails its checksum{detail}", path.display())
+    format!("page {number} in {} fails its checksum{detail}", fault_path(path))
 }
 
 /// The size of a file's pages: a power of two from 512 to 65,536.
@@ -180,7 +181,7 @@ fn for_each_chunk(
     let size = PageSize::of(file, path)?;
     let length = file.metadata().map_err(|error| io_fault(path, &error))?.len();
     if !length.is_multiple_of(size.bytes()) {
-        return Err(Fault::Corrupt(format!("{} ends in the middle of a page", path.display())));
+        return Err(Fault::Corrupt(format!("{} ends in the middle of a page", fault_path(path))));
     }
     let mut buffer = vec![0; CHUNK_BYTES];
     (0..length).step_by(CHUNK_BYTES).try_for_each(|offset| {

@@ -20,6 +20,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::sqlite::errors::fault;
 use crate::sqlite::execute::extensions;
+use crate::sqlite::fault_path;
 use crate::sqlite::ffi::{checksum_vfs, functions};
 
 /// The internal table whose single row holds the copy's format, log position and settings.
@@ -112,7 +113,7 @@ pub(crate) fn create(path: &Path) -> Result<(), Fault> {
     // SQLite would attach a leftover WAL to the new file.
     for path in [with_suffix(path, "-wal"), with_suffix(path, "-shm"), path.to_owned()] {
         match path.symlink_metadata() {
-            Ok(_) => return Err(Fault::Io(format!("{} already exists", path.display()))),
+            Ok(_) => return Err(Fault::Io(format!("{} already exists", fault_path(&path)))),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(io_fault(&path, &error)),
         }
@@ -367,7 +368,7 @@ pub(crate) fn sync_directory(path: &Path) -> Result<(), Fault> {
 
 /// Converts a file system error into a fault that names the file.
 pub(crate) fn io_fault(path: &Path, error: &std::io::Error) -> Fault {
-    let text = format!("{}: {error}", path.display());
+    let text = format!("{}: {error}", fault_path(path));
     match error.kind() {
         ErrorKind::StorageFull => Fault::Full(text),
         _ if crate::open_files::is_exhaustion(error) => Fault::FileLimit(text),

@@ -23,6 +23,7 @@ use rusqlite::Connection;
 use super::open::{self, ConnectionRole, io_fault, with_suffix};
 use crate::sqlite::checksum::wal_mark::WalMark;
 use crate::sqlite::errors::fault;
+use crate::sqlite::fault_path;
 use crate::sqlite::ffi::file;
 
 const HEADER_BYTES: usize = 32;
@@ -83,7 +84,7 @@ pub(crate) fn check_recoverable(path: &Path) -> Result<(), Fault> {
         Ok(None) => Ok(()),
         Ok(Some(part)) => Err(Fault::Corrupt(format!(
             "{part} in {} is damaged, and the database file depends on it",
-            wal.display()
+            fault_path(&wal)
         ))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(io_fault(&wal, &error)),

@@ -40,7 +40,8 @@ impl Spool {
     pub(crate) fn spill(&mut self, dir: &Path) -> io::Result<()> {
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(tempfile::tempfile_in(dir)?),
+            // The whole error may contain the path, and reaches a client.
+            none => none.insert(tempfile::tempfile_in(dir).map_err(|error| error.kind())?),
         };
         file.write_all_at(&self.tail, self.spilled)?;
         self.spilled += self.tail.len() as u64;

@@ -65,3 +65,15 @@ fn tuning_pragmas_leave_the_connections_unchanged() {
     assert_eq!(read[0].rows, [[text("wal")]]);
     assert_eq!(written[0].rows, [[text("wal")]]);
 }
+
+#[test]
+fn database_list_names_no_file() {
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
+    for sql in ["PRAGMA database_list", "SELECT * FROM pragma_database_list"] {
+        for result in copies.run(&[sql]).into_iter().chain(read(&copies.follower, &[sql]).unwrap())
+        {
+            assert_eq!(result.rows[0], [Value::Integer(0), text("main"), text("")], "{sql}");
+            assert!(result.rows.iter().all(|row| row[2] == text("")), "{sql}");
+        }
+    }
+}

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use quorate_core::backup::SnapshotFailure;
 use quorate_core::configuration::MAIN;
 use quorate_core::{Command, CommandError, Reply};
@@ -13,6 +13,7 @@ use quorate_io::backup::format_time;
 
 use super::sql::ShardParam;
 use crate::api::backup::{SnapshotBody, SnapshotView};
+use crate::auth::{Need, Principal};
 use crate::http::body::JsonBodyOrDefault;
 use crate::http::{App, error_response, unavailable};
 
@@ -22,6 +23,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) async fn snapshot(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(database): Path<String>,
     Query(ShardParam { shard }): Query<ShardParam>,
     JsonBodyOrDefault(body): JsonBodyOrDefault<SnapshotBody>,
@@ -39,6 +41,14 @@ pub(crate) async fn snapshot(
         }
         Ok(Reply::Failed(error @ CommandError::BackupSnapshot(SnapshotFailure::Disabled))) => {
             error_response(StatusCode::CONFLICT, &error.to_string())
+        }
+        // The cause may name the backup store.
+        Ok(Reply::Failed(CommandError::BackupSnapshot(SnapshotFailure::Failed(_))))
+            if app.check(&principal, Need::Monitor).is_err() =>
+        {
+            unavailable(
+                "the snapshot was not stored; the cause requires a role on the whole cluster",
+            )
         }
         Ok(Reply::Failed(error)) => unavailable(error),
         _ => unavailable(CommandError::Stopping),
