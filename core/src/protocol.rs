@@ -21,7 +21,7 @@ pub struct Protocol(pub u16);
 
 impl Protocol {
     /// The version of this build.
-    pub const CURRENT: Self = Self(10);
+    pub const CURRENT: Self = Self(11);
 }
 
 impl fmt::Display for Protocol {
