@@ -234,15 +234,22 @@ fn copy_with_an_open_transaction_is_not_closed() {
     assert!(fixture.suspend());
 }
 
-#[test]
-fn file_that_changed_while_closed_is_reported() {
+/// A closed copy whose file and checksum table have both gone back by one entry.
+fn outdated_fixture() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.run(&["CREATE TABLE t(a)"]);
     assert!(fixture.suspend());
-    let older = std::fs::read(fixture.path()).unwrap();
+    let paths = [fixture.path(), fixture.path().with_file_name("copy.sqlite-checksums")];
+    let older = paths.map(|path| (std::fs::read(&path).unwrap(), path));
     fixture.run(&["INSERT INTO t VALUES(1)"]);
     assert!(fixture.suspend());
-    std::fs::write(fixture.path(), older).unwrap();
+    older.into_iter().for_each(|(bytes, path)| std::fs::write(path, bytes).unwrap());
+    fixture
+}
+
+#[test]
+fn file_that_changed_while_closed_is_reported() {
+    let mut fixture = outdated_fixture();
     let response = fixture.call(EngineCallKind::Begin(SqlLimits::default()));
     let is_change = |text: &str| text.contains("closed at entry 2");
     assert!(
@@ -290,14 +297,7 @@ fn outdated_file_of_a_closed_copy_is_reported_after_a_read_or_a_hash() {
     let mark = quorate_core::shard::VerifyMark::default();
     let hash = EngineCallKind::Hash(mark, quorate_core::engine::Pace::Urgent);
     for call in [query(1, "SELECT a FROM t"), hash] {
-        let mut fixture = Fixture::new();
-        fixture.run(&["CREATE TABLE t(a)"]);
-        assert!(fixture.suspend());
-        let paths = [fixture.path(), fixture.path().with_file_name("copy.sqlite-checksums")];
-        let older = paths.map(|path| (std::fs::read(&path).unwrap(), path));
-        fixture.run(&["INSERT INTO t VALUES(1)"]);
-        assert!(fixture.suspend());
-        older.into_iter().for_each(|(bytes, path)| std::fs::write(path, bytes).unwrap());
+        let mut fixture = outdated_fixture();
         let responses = [fixture.call(call), fixture.responses.blocking_recv().unwrap().2];
         let is_failure = |it: &EngineResponse| matches!(it, EngineResponse::Failed(Fault::Io(_)));
         assert!(responses.iter().any(is_failure), "{responses:?}");
