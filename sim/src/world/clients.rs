@@ -158,7 +158,9 @@ impl AckKind {
     pub(super) fn of(op: &Op) -> Self {
         match op {
             Op::Write | Op::OpenSession | Op::Commit(_, _, None) => Self::Write,
-            Op::IdempotentWrite(_) | Op::Commit(_, _, Some(_)) => Self::SessionWrite,
+            Op::IdempotentWrite(_) | Op::Lookup(_) | Op::Commit(_, _, Some(_)) => {
+                Self::SessionWrite
+            }
             Op::Read(_)
             | Op::Begin(..)
             | Op::Resume(_)
