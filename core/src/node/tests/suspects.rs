@@ -38,7 +38,6 @@ fn write_across_two_owners(end: impl Fn(&mut World, usize)) -> (Reply, Vec<i64>)
         end(&mut world, owner);
         world.start(owner);
     }
-    (0..3).for_each(|at| world[at].engine = Duration::ZERO);
     world.wait(SECOND * 30, |world| world[3].sql_replies.contains_key(&id));
     world.run(SECOND * 10);
     (world[3].sql_replies[&id].clone(), keys(&world, 0, log))
