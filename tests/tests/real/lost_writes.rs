@@ -19,6 +19,7 @@ fn start(lab: &Lab) -> Vec<Node> {
     let mut nodes = lab.nodes(3);
     for node in &mut nodes {
         node.launcher.extend([
+            "env".to_owned(),
             format!("LD_PRELOAD={library}"),
             format!("LOSE_WRITE={}", lab.path_string(&format!("{}.lose", node.name))),
             format!("DISK_TRACE={}", lab.path_string("trace")),
