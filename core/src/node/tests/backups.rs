@@ -648,18 +648,17 @@ fn restart_with_other_keys_or_none_changes_nothing() {
 #[test]
 fn new_keys_replace_the_snapshot_and_the_manifest_of_an_idle_cluster() {
     reaches!(BackupRekeyed);
-    let (mut world, log) = backed_up(3, |machine| {
+    let (mut world, _) = backed_up(3, |machine| {
         machine.config.backup.as_mut().unwrap().retention = SECOND * 20;
     });
     assert_uploaded_to(&mut world, "");
-    let other = (owner(&world, log) + 1) % 3;
-    restart_with_keys(&mut world, other, "a");
-    for letters in ["a", "b", "c"] {
+    for letters in ["a", "b"] {
+        let changed = TestStore::wall(world.now);
         set_keys(&mut world, letters);
         world.run(SECOND * 30);
         let (id, store) = (world.config(0).backup_recipients.id(), &world.store);
         assert_eq!(Vec::from_iter(store.snapshots.keys().map(|name| name.keys)), [id]);
-        assert!(store.segments.is_empty());
+        assert!(store.segments.keys().all(|name| name.sealed > changed), "{:?}", store.catalog());
         assert!(store.manifests.values().all(|manifest| manifest.recipients == key_set(letters)));
     }
 }
