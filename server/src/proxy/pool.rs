@@ -254,7 +254,10 @@ mod tests {
     fn client_in_use_is_never_evicted() {
         let (pool, now) = (pool(), Instant::now());
         let key = |number: usize| TokenKey::of(Some(&number.to_string()));
-        let mut held = Vec::from_iter((0..CLIENTS_MAX).map(|n| pool.cell(key(n), now).unwrap()));
+        let mut held = Vec::from_iter((0..CLIENTS_MAX).map(|_| Arc::new(OnceCell::new())));
+        for (number, client) in held.iter().map(Arc::clone).enumerate() {
+            pool.slots().insert(key(number), Slot { client, last_used: now, rejected_at: None });
+        }
         pool.sweep(now + IDLE_TIMEOUT);
         assert!(pool.cell(key(CLIENTS_MAX), now).is_none());
         held.pop();

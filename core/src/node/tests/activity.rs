@@ -200,11 +200,10 @@ fn cancelled_work_is_listed_until_the_engine_has_stopped_it() {
             None if statements.writes() => Op::Write,
             None => Op::Read(Consistency::Local),
         };
-        let latency = std::mem::replace(&mut world[0].engine, SECOND * 3);
-        world[0].workspace_latency = SECOND * 3;
+        let latency = std::mem::replace(&mut world[0].engine, SECOND * 2);
+        world[0].workspace_latency = SECOND * 2;
         let request = world.sql(0, "demo", op, by(&ada, statements));
         world.run(SECOND / 10);
-        world[0].engine = latency;
         world[0].supervision.clear();
 
         let [running] = &list(&mut world, 0)[..] else { panic!("{mode:?}") };
@@ -214,7 +213,9 @@ fn cancelled_work_is_listed_until_the_engine_has_stopped_it() {
         let [(_, stopping)] = &list(&mut world, 0)[..] else { panic!("{mode:?}") };
         let state = ActivityState::Stopping;
         assert_eq!(*stopping, Activity { state, age: stopping.age, ..running.1.clone() });
-        world.run(SECOND * 4);
+        world.run(SECOND * 5);
         assert_eq!(list(&mut world, 0), []);
+        // Not earlier, or a rollback would overtake the statement.
+        world[0].engine = latency;
     }
 }
