@@ -42,6 +42,7 @@ fn plain_begin_takes_the_lock_for_writers_and_not_for_known_readers() {
 fn repeating_a_failed_commit_fails_in_the_python_drivers() {
     let (program, script) = script(Language::Python, "failed_commit.py");
     let cluster = Cluster::start();
+    cluster.nodes[0].run_ok(&["db", "config", "demo", "--concurrent-transactions", "on", "--yes"]);
     let addresses = cluster.addresses();
     let args = [script.to_str().unwrap(), &cluster.writer, &addresses[2], &addresses[3]];
     cluster.lab.run_program(1, &program, &args).assert(0, &["all done"]);

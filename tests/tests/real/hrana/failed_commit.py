@@ -1,6 +1,8 @@
 """Checks that a failed commit() keeps failing until rollback(), in `libsql` and `turso-serverless`.
 
 python failed_commit.py TOKEN ADDRESS...
+
+The database must have `concurrentTransactions` on.
 """
 
 import sys
@@ -29,14 +31,14 @@ for address in addresses:
             "DROP TABLE IF EXISTS p",
             "CREATE TABLE p (id INTEGER PRIMARY KEY)",
             "CREATE TABLE c (p REFERENCES p DEFERRABLE INITIALLY DEFERRED)",
+            "INSERT INTO p VALUES (1), (9)",
         ):
             other.execute(sql)
         ids = lambda: [id for (id,) in other.execute("SELECT id FROM p").fetchall()]
 
         connection = driver.connect(url, auth_token=token)
-        connection.execute("BEGIN CONCURRENT")
-        connection.execute("INSERT INTO p VALUES (1)")
-        other.execute("INSERT INTO p VALUES (1)")
+        connection.execute("DELETE FROM p WHERE id = 9")
+        other.execute("DELETE FROM p WHERE id = 9")
         for _ in range(3):
             assert_fails(connection.commit, "database is locked")
             assert connection.in_transaction
@@ -45,6 +47,7 @@ for address in addresses:
         assert not connection.in_transaction and ids() == [1], ids()
 
         # As in SQLite, the commit succeeds once the violation has been fixed.
+        connection.execute("BEGIN EXCLUSIVE")
         connection.execute("INSERT INTO c VALUES (3)")
         for _ in range(2):
             assert_fails(connection.commit, "FOREIGN KEY")
