@@ -70,15 +70,18 @@ fn copies_agree_although_one_processor_lacks_fma() {
     nodes[2].launcher =
         ["env", "GLIBC_TUNABLES=glibc.cpu.hwcaps=-FMA,-AVX2"].map(Into::into).into();
     let nodes = with_database_on(&lab, nodes);
+    // The statements are idempotent, because a large write can cause an election on a busy machine.
     let run = |statements: &[&str]| {
-        let (code, body) = execute(&nodes[0], statements);
-        assert_eq!(code, 200, "{body}");
+        let statements: Vec<_> = statements.iter().map(|sql| json!({ "sql": sql })).collect();
+        eventually("the write is acknowledged", 2 * SETTLE_TIMEOUT, || {
+            nodes[0].post_ok("/db/demo/execute", &json!({ "statements": statements }))
+        });
     };
     run(&[
-        "CREATE TABLE m(name, lat REAL, c AS (cos(radians(lat))) STORED)",
-        "CREATE INDEX i ON m(cos(radians(lat)))",
+        "CREATE TABLE IF NOT EXISTS m(name, lat REAL, c AS (cos(radians(lat))) STORED)",
+        "CREATE INDEX IF NOT EXISTS i ON m(cos(radians(lat)))",
         "WITH RECURSIVE s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 20000)
-         INSERT INTO m(lat) SELECT i / 251.0 FROM s",
+         INSERT OR IGNORE INTO m(rowid, lat) SELECT i, i / 251.0 FROM s",
     ]);
     run(&["UPDATE m SET name = 'x'"]);
     await_verified(&nodes[0], "demo");
