@@ -122,7 +122,7 @@ fn id_follows_those_of_writers_that_came_first() {
     // It does not wait for the lock for long.
     let (locked, txn) = (db.begin(Exclusive), db.begin(Concurrent));
     let step = db.send_step(txn, append(0));
-    assert_eq!(db.answer_after(step, reader_patience()), Ok(Some(7)));
+    assert_eq!(db.answer_after(step, writer_patience()), Ok(Some(7)));
     db.commit(locked);
     db.commit(txn);
 }

@@ -276,7 +276,7 @@ fn random_transactions_conflict_only_if_they_overlap_and_replicate() {
     // With each transaction, the length of the log at its first step.
     let mut txns = [(); 4].map(|()| (Concurrent::new(&copies), None));
     let (mut overlapping_commits, mut conflicts) = (0, 0);
-    for _ in 0..2000 {
+    for _ in 0..2600 {
         let (txn, began) = &mut txns[rng.below(4)];
         let overlaps = *began.get_or_insert(copies.log.len()) < copies.log.len();
         if rng.one_in(8) {

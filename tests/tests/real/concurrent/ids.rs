@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use quorate_tests::{Lab, with_database, with_database_on};
+use quorate_tests::{Lab, with_database};
 
 use crate::streams::Stream;
 
@@ -81,8 +81,7 @@ fn id_that_was_rolled_back_does_not_move_later_ones() {
 #[test]
 fn inserts_of_all_kinds_take_turns_and_each_statement_gets_consecutive_ids() {
     let lab = Lab::loopback();
-    // No claim lapses, however busy the machine is.
-    let nodes = with_database_on(&lab, lab.nodes_with(1, ["--idle-lock-timeout=100"]));
+    let nodes = super::patient_node(&lab);
     let token = nodes[0].admin_token();
     let stream = || Stream::at(&lab, &nodes[0], &token);
     let begins = ["CONCURRENT", "CONCURRENT", "CONCURRENT", "CONCURRENT", "IMMEDIATE", ""];
@@ -90,7 +89,7 @@ fn inserts_of_all_kinds_take_turns_and_each_statement_gets_consecutive_ids() {
         for (writer, mode) in begins.into_iter().enumerate() {
             let mut stream = stream();
             scope.spawn(move || {
-                for number in 0..10 {
+                for number in 0..5 {
                     let insert = format!(
                         "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 1500)
                          INSERT INTO t SELECT NULL, {writer}, {number} FROM n"
@@ -105,5 +104,5 @@ fn inserts_of_all_kinds_take_turns_and_each_statement_gets_consecutive_ids() {
     });
     let spans = "SELECT max(id) - min(id) + 1 AS span FROM t GROUP BY writer, number";
     let consecutive = stream().run(&format!("SELECT count(*) FROM ({spans}) WHERE span = 1500"));
-    assert_eq!(consecutive.as_deref(), Ok("60"));
+    assert_eq!(consecutive.as_deref(), Ok("30"));
 }

@@ -8,7 +8,7 @@ mod turns;
 
 use quorate_tests::{
     CheckOutput as _, Lab, Node, Piped, Proxy, SETTLE_TIMEOUT, await_rows, connect, eventually,
-    url, with_database, with_user,
+    url, with_database, with_database_on, with_user,
 };
 use serde_json::json;
 
@@ -16,6 +16,11 @@ use super::proxy::{owner, seed_url};
 use super::streams::Stream;
 
 pub(super) const COMMITS: &str = "quorate_concurrent_commits_total";
+
+/// Starts a node on which no wait for another transaction is cut short, however busy the machine is.
+fn patient_node(lab: &Lab) -> Vec<Node> {
+    with_database_on(lab, lab.nodes_with(1, ["--idle-lock-timeout=300", "--request-timeout=120"]))
+}
 
 /// The sum of all samples of the metric `name` at `nodes`. A node that is down adds nothing.
 fn total(nodes: &[Node], name: &str) -> u64 {

@@ -2,14 +2,10 @@
 
 use std::thread;
 
-use quorate_tests::{Lab, Node, with_database_on};
+use quorate_tests::Lab;
 
+use super::patient_node;
 use crate::streams::Stream;
-
-/// Starts a node on which no wait is cut short, however busy the machine is.
-fn start(lab: &Lab) -> Vec<Node> {
-    with_database_on(lab, lab.nodes_with(1, ["--idle-lock-timeout=100"]))
-}
 
 /// Runs `work` on four copies of `stream` at once.
 fn side_by_side(stream: &Stream<'_>, work: impl Fn(&mut Stream<'_>) + Sync) {
@@ -23,7 +19,7 @@ fn side_by_side(stream: &Stream<'_>, work: impl Fn(&mut Stream<'_>) + Sync) {
 #[test]
 fn workers_of_a_mostly_empty_queue_do_not_collide() {
     let lab = Lab::loopback();
-    let nodes = start(&lab);
+    let nodes = patient_node(&lab);
     let token = nodes[0].admin_token();
     let stream = Stream::at(&lab, &nodes[0], &token);
     for begin in ["BEGIN", "BEGIN CONCURRENT"] {
@@ -47,7 +43,7 @@ fn workers_of_a_mostly_empty_queue_do_not_collide() {
 #[test]
 fn upserts_of_a_new_key_do_not_collide() {
     let lab = Lab::loopback();
-    let nodes = start(&lab);
+    let nodes = patient_node(&lab);
     let token = nodes[0].admin_token();
     let stream = Stream::at(&lab, &nodes[0], &token);
     for (table, definition) in [
