@@ -10,6 +10,7 @@
 //! queue to find one. Writers of all kinds thus take turns in order of arrival.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::table::{TransactionContext, Transactions};
 use crate::engine::Fingerprint;
@@ -17,6 +18,9 @@ use crate::marks::sometimes;
 use crate::shard::api::ShardRequest;
 use crate::shard::environment::Environment;
 use crate::sql::{Op, Position, TransactionId, resized_table};
+
+/// A request stops waiting this long before its deadline, so that the holder fails instead.
+const TIME_TO_RUN: Duration = Duration::from_millis(500);
 
 /// The holder of each end.
 #[derive(Debug, Default)]
@@ -69,7 +73,7 @@ impl EndGate {
         request: &ShardRequest,
     ) -> bool {
         let holders = &table.ends.0;
-        if holders.is_empty() || request.deadline.since(env.now) <= env.limits.reader_patience() {
+        if holders.is_empty() || request.deadline.since(env.now) <= TIME_TO_RUN {
             return false;
         }
         let is_active = |holder: &TransactionId| {
