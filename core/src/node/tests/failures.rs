@@ -50,7 +50,11 @@ fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
         let ended = world.until(SECOND * 2, |w| w[voter].stopped.is_some());
         assert!(ended, "{down} {log_lost}: {world:?}");
         let reason = world[voter].stopped.clone();
-        assert_matches!(reason, Some(StopReason::StaleDisk(StaleReason::WritesMissing(_))));
+        // A node that initializes the missing log again has a write of its own.
+        assert_matches!(
+            reason,
+            Some(StopReason::StaleDisk(StaleReason::WritesMissing(_) | StaleReason::Diverged))
+        );
         world.heal();
         world.wait(SECOND * 10, |w| [leader, lagging].iter().all(|n| keys(w, *n, log).len() == 25));
     }
