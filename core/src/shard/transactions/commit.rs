@@ -45,7 +45,8 @@ impl Transactions {
     ) {
         let Some(private) = self.private_mut(id) else { return };
         assert!(!private.is_incomplete, "a transaction with changes has a complete journal");
-        let transaction = Transaction::default().after(Arc::clone(&private.journal));
+        let mut transaction = Transaction::default().after(Arc::clone(&private.journal));
+        transaction.caller.clone_from(&request.transaction.caller);
         self.enqueued.insert(request.id, id);
         self.actions.push_back(Action::Enqueue(ShardRequest { transaction, ..request }));
         self.set_committing(cx, id);
