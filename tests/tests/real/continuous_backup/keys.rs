@@ -36,7 +36,7 @@ fn every_server_and_a_rebuilt_cluster_encrypt_to_the_keys_of_the_cluster() {
     let nodes = with_database_on(&lab, nodes.into());
     for name in ["n1", "n2"] {
         let config = json!({ "clusters": { "*": { "servers": [name] } } }).to_string();
-        nodes[0].run_ok(&["db", "create", name, "--db-config", &lab.file(name, &config)]);
+        nodes[0].run_ok(&["db", "create", name, "--db-config", &lab.file("config", &config)]);
         nodes[0].run_ok(&["sql", name, "CREATE TABLE notes AS SELECT 'a secret' AS text"]);
     }
     insert_all(&nodes[0], 0..3);
