@@ -12,7 +12,7 @@ impl PacketKind {
         // An enum is encoded as its variant index, which takes one byte below 128.
         let Some((variant, rest)) = bytes.split_first() else { return Self::Unknown };
         match variant {
-            0..=3 | 18..=20 | 27 | 30 => Self::Links,
+            0..=3 | 18..=20 | 27 | 30 | 36 | 37 => Self::Links,
             4 => Self::of_raft_message(rest),
             5 => Self::Alive,
             6 | 7 | 21..=23 | 31 | 32 => Self::Requests,
