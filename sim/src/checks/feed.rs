@@ -54,7 +54,11 @@ impl EventNumbers {
         let Some((numbers, state)) = numbers.zip(mirror.state) else { return Ok(()) };
         let (before, after) =
             (numbers.range(..=state).next_back(), numbers.range(state + 1..).next());
-        let earlier = numbers.range(..state).next_back();
+        // A snapshot shares the number of an earlier event if only changes without events lie
+        // between them, such as those to a table that is not captured.
+        let earlier = numbers.range(..state).next_back().filter(|(earlier, _)| {
+            mirror.next_change(ledger, **earlier).is_some_and(|(next, _)| next < state)
+        });
         let is_ordered = before.is_none_or(|(_, before)| *before <= lsn)
             && earlier.is_none_or(|(_, earlier)| *earlier < lsn)
             && after.is_none_or(|(_, after)| lsn < *after);
