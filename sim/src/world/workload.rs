@@ -52,6 +52,11 @@ pub(super) fn generate(value: i64) -> Statement {
     statement(format!("INSERT INTO {GENERATED} (v) VALUES (?)"), &[value])
 }
 
+/// Reads the row with a generated key. The first key is 1.
+pub(super) fn read_generated(key: i64) -> Statement {
+    statement(format!("SELECT v FROM {GENERATED} WHERE k = ?"), &[key])
+}
+
 pub(super) fn random() -> Statement {
     Statement::new("SELECT random()")
 }
