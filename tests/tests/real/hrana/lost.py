@@ -33,6 +33,8 @@ for key, url in ((10, owner), (20, other)):
         assert "the transaction is lost" in str(error), error
     else:
         raise AssertionError(f"commit() of a lost transaction did not fail: {keys(url)}")
+    assert connection.in_transaction
+    connection.rollback()
     lose_transaction(connection, key)
     connection.rollback()
     # The connection is usable again.
