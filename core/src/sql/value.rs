@@ -149,6 +149,13 @@ impl Transaction {
         self.journal.as_deref()
     }
 
+    /// These statements as work of the caller of `request`. The steps of a journal have none, and
+    /// would otherwise escape the limits of their user.
+    #[must_use]
+    pub(crate) fn on_behalf_of(self, request: &Self) -> Self {
+        Self { caller: request.caller.clone(), ..self }
+    }
+
     /// The user of [`Self::caller`].
     #[must_use]
     pub fn user(&self) -> UserId {

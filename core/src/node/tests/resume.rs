@@ -1,5 +1,6 @@
 //! Resuming a lost transaction from its journal.
 
+use super::activity::{add_user, by};
 use super::clients::{add, append, select, value_of};
 use super::*;
 use crate::sql::TransactionMode::{Concurrent, Deferred, Immediate};
@@ -214,5 +215,31 @@ fn journal_with_forged_inputs_is_refused() {
         let mut lost = Recorded::in_mode(&mut world, other, Concurrent, &[random(), append(7)]);
         forge(&mut lost.steps);
         assert_lost(&lost.resume(&mut world, other), "does not come from this cluster");
+    }
+}
+
+#[test]
+fn journal_is_repeated_within_the_limits_of_the_user_who_resumes_it() {
+    let (mut world, _) = demo(1);
+    let request = by(&add_user(&mut world, "ada", UserRole::Admin), Transaction::default());
+    let reply = world.query(0, "demo", Op::OpenSession, request.clone());
+    let Reply::Session { session } = reply else { panic!("{reply:?}") };
+    for step in [None, Some(select(1)), Some(insert(1))] {
+        let mut lost = match step {
+            Some(step) => Recorded {
+                origin: Origin::Session(session),
+                ..Recorded::in_mode(&mut world, 0, Concurrent, &[step])
+            },
+            None => Recorded::reader(&mut world, 0),
+        };
+        world.query(0, "demo", Op::Rollback(lost.id), Transaction::default());
+        lost.id.user = request.user();
+        world[0].step_users.clear();
+
+        let key = world.begin_op(lost.mode).begins().unwrap();
+        let id = began(&world.query(0, "demo", lost.resume_op(key), request.clone()));
+        let users = BTreeSet::from_iter(world[0].step_users.iter().copied());
+        assert_eq!(users, BTreeSet::from([request.user()]));
+        world.query(0, "demo", Op::Rollback(id), request.clone());
     }
 }

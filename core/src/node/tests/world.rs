@@ -41,6 +41,8 @@ pub(super) struct Machine {
     pub permits: crate::node::ReadPermits,
     /// The probes and interrupts that the engines have received.
     pub supervision: Vec<Supervision>,
+    /// For whom the engines have run the steps of transactions.
+    pub step_users: Vec<crate::sql::UserId>,
     /// Whether a slow engine call is working, as opposed to hung.
     pub engine_is_working: bool,
     /// The database files on disk.
@@ -334,6 +336,7 @@ impl World {
             sql_progress: Vec::new(),
             permits: Default::default(),
             supervision: Vec::new(),
+            step_users: Vec::new(),
             engine_is_working: false,
             files: BTreeMap::new(),
             archived: BTreeMap::new(),
@@ -705,6 +708,12 @@ impl World {
             }
             Output::Engine { log, call } => {
                 self.engine_calls += 1;
+                if let EngineCallKind::Step(step)
+                | EngineCallKind::QuerySnapshot(_, _, step, _)
+                | EngineCallKind::PrivateStep(_, _, step, _) = &call.kind
+                {
+                    self.machines[number].step_users.push(step.user());
+                }
                 let latency = match call.kind {
                     EngineCallKind::PrivateStep(..) => self.machines[number].workspace_latency,
                     _ => self.machines[number].engine,

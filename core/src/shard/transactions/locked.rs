@@ -162,7 +162,7 @@ impl Transactions {
         sometimes!(!journal.steps().is_empty() && !is_unchanged, JournalRepeatedUnderLock);
         running.stage = Stage::Executing;
         let step = match running.request.op.begins() {
-            Some(_) => Transaction::default(),
+            Some(_) => Transaction::default().on_behalf_of(&running.request.transaction),
             None => running.request.transaction.clone(),
         };
         self.actions.push_back(Action::Step(id, running.request.id, step.after(journal)));

@@ -203,7 +203,7 @@ impl Transactions {
             inputs: attempt.as_ref().and_then(|attempt| attempt.step.result.inputs.clone()),
         };
         let step = match request.op.begins() {
-            Some(_) => Transaction::default(),
+            Some(_) => Transaction::default().on_behalf_of(&request.transaction),
             None => request.transaction.clone(),
         };
         let read = Read {

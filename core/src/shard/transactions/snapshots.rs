@@ -65,6 +65,7 @@ impl Transactions {
         };
         let stage = if first.is_some() { Stage::Repeating(0) } else { Stage::Executing };
         let statements = first.map_or(&request.transaction, |step| &step.transaction).clone();
+        let statements = statements.on_behalf_of(&request.transaction);
         let access = SnapshotAccess::Open(key);
         let consistency = request.op.consistency().unwrap_or(Consistency::Local);
         self.query(id, (request.id, request.deadline), statements, (access, consistency));
@@ -164,7 +165,8 @@ impl Transactions {
                 return self.respond(request.id, RequestError::lost(different_results()));
             }
             if let (Some(next), Some(open)) = (steps.get(index + 1), self.open.get_mut(&id)) {
-                let (ids, statements) = ((request.id, request.deadline), next.transaction.clone());
+                let ids = (request.id, request.deadline);
+                let statements = next.transaction.clone().on_behalf_of(&request.transaction);
                 open.running = Some(Running::new(request, Stage::Repeating(index + 1)));
                 let access = (SnapshotAccess::Existing(key), Consistency::Local);
                 return self.query(id, ids, statements, access);
