@@ -17,7 +17,7 @@ use crate::outcome::{CheckResult, ensure};
 pub(super) struct Intrusions(BTreeMap<CommandId, Op>);
 
 /// Nodes do not authenticate callers, so the user need not be in the configuration.
-fn user(name: String) -> Arc<Caller> {
+pub(super) fn user(name: String) -> Arc<Caller> {
     Arc::new(Caller::Password { user: name, hash: PasswordHash(String::new()) })
 }
 

@@ -20,7 +20,7 @@ use crate::view::MessageId;
 use crate::world::clients::AckKind;
 use crate::world::fresh_reads::FreshRead;
 use crate::world::outputs::DeferredCheck;
-use crate::world::{ProcessId, World};
+use crate::world::{ProcessId, World, intruder};
 
 /// Command ids from this value on belong to failover clients.
 const FIRST_COMMAND_ID: u64 = 1 << 62;
@@ -144,7 +144,8 @@ impl World {
                     return self.deliver(host, Input::CancelSql { id }, false);
                 }
             }
-            Ok(ServiceAction::Execute(id, request)) => {
+            Ok(ServiceAction::Execute(id, mut request)) => {
+                request.transaction.caller = Some(intruder::user("application".to_owned()));
                 let Some(failover) = &mut self.failover else { return Ok(()) };
                 let command = FIRST_COMMAND_ID + failover.next();
                 let process = ProcessId { host, boot: self.hosts[host].boot };
