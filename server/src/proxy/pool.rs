@@ -109,7 +109,9 @@ impl ClientPool {
 
     /// Adds an existing client, unless its token already has one.
     pub(super) fn insert(&self, key: TokenKey, client: Client) {
-        let _ = self.cell(key, Instant::now()).map(|cell| cell.set(client));
+        if let Some(cell) = self.cell(key, Instant::now()) {
+            let _ = cell.set(client);
+        }
     }
 
     /// Returns the client for a token if it already exists.

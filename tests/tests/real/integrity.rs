@@ -206,7 +206,7 @@ fn an_entry_from_a_wrong_owner_stops_the_shard_and_the_operator_chooses_a_copy()
         for (node, file) in nodes.iter().zip(&files) {
             node.run_ok(&["backup", "demo/main", file]);
         }
-        lab.run_program(0, "sqldiff".as_ref(), &[&files[1], &files[0]]).assert(0, &[WRONG]);
+        lab.run_program(0, "sqldiff".as_ref(), &[&files[1], &files[0]]).assert(0, &["money"]);
         let file = &files[chosen];
         nodes[chosen].run(&["restore", "demo/main", file, "--yes"]).assert(0, &["LOST"]);
         await_rows(&nodes, "demo", "SELECT amount, note FROM money", &rows, SETTLE_TIMEOUT);

@@ -1,7 +1,7 @@
 //! Readers neither block other reads nor let the WAL grow beyond its limit.
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_tests::{
     Lab, Node, SETTLE_TIMEOUT, SmallDisk, await_copies_online, await_rows, await_verified,
@@ -175,13 +175,21 @@ fn transaction_that_exceeds_the_limit_by_itself_ends_no_reader() {
 fn default_reads_are_fresh_while_the_followers_build_an_index() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
-    let fill = "CREATE TABLE slow AS WITH RECURSIVE n(i) AS \
-                (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 100) SELECT 2000000 AS size FROM n";
-    nodes[0].execute("demo", fill).expect("the table is created");
+    // The followers begin only when the owner has finished. Give each about two seconds of work.
+    let costly = "length(replace(hex(zeroblob(size)), '0', 'ab'))";
+    let sample = format!("SELECT {costly} FROM (SELECT 2000000 AS size)");
+    let began = Instant::now();
+    eventually("one value is computed", SETTLE_TIMEOUT, || nodes[0].query("demo", &sample));
+    let rows = (2_000_000 / began.elapsed().as_micros()).clamp(1, 100);
+    let fill = format!(
+        "CREATE TABLE IF NOT EXISTS slow AS WITH RECURSIVE n(i) AS \
+         (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < {rows}) SELECT 2000000 AS size FROM n"
+    );
+    let index = format!("CREATE INDEX IF NOT EXISTS costly ON slow ({costly})");
     await_copies_online(&nodes);
-    // The followers begin only when the owner has finished, and need a few seconds too.
-    let index = "CREATE INDEX costly ON slow (length(replace(hex(zeroblob(size)), '0', 'ab')))";
-    nodes[0].execute("demo", index).expect("the index is created");
+    for sql in [fill, index] {
+        eventually("the index is created", 2 * SETTLE_TIMEOUT, || nodes[0].execute("demo", &sql));
+    }
     nodes[0].execute("demo", "INSERT INTO t (id) VALUES (1)").expect("the row is inserted");
     thread::scope(|scope| {
         for node in &nodes {

@@ -82,7 +82,7 @@ impl Witness {
     }
 
     /// Writes the new marks. They are only lower bounds, so nothing waits for them.
-    pub(in crate::node) fn save(&mut self, cx: &Context, persist: &mut PersistQueue) {
+    pub(in crate::node) fn save(&mut self, cx: &mut Context, persist: &mut PersistQueue) {
         if self.is_saving || cx.shards.space_level(cx.id()) == SpaceLevel::Exhausted {
             return;
         }
