@@ -63,6 +63,12 @@ fn is_witnessed(loss: &Loss) -> bool {
     matches!(loss, Loss::Conflict(_) | Loss::Statement(_))
 }
 
+/// Whether the client lacks the right to write. It can then neither ask for the outcome of its
+/// transaction nor run it again.
+fn is_denial(error: &RequestError) -> bool {
+    matches!(error, RequestError::Denied(_) | RequestError::Unauthenticated(_))
+}
+
 impl Connection {
     /// Whether a transaction is open and usable.
     #[must_use]
@@ -252,7 +258,10 @@ impl Connection {
             Err(RequestError::OutcomeUnknown) => {
                 Loss::aborted("the node running it is not responding")
             }
-            Err(other) => Loss::Aborted(other.to_string()),
+            Err(other) => {
+                self.may_have_committed &= !is_denial(&other);
+                Loss::Aborted(other.to_string())
+            }
         };
         if self.may_have_committed && !is_witnessed(&loss) {
             Box::pin(self.end_uncommitted(transport, id)).await?;
@@ -362,11 +371,8 @@ impl Connection {
             }
             Err(error) => error,
         };
-        // A client without the right to commit could not ask for the outcome either.
-        let is_refused =
-            matches!(error, RequestError::Denied(_) | RequestError::Unauthenticated(_));
         self.may_have_committed &=
-            error.applied() == Applied::No && !error.is_final() && !is_refused;
+            error.applied() == Applied::No && !error.is_final() && !is_denial(&error);
         self.end_uncommitted(transport, id).await?;
         self.transaction = match error.applied() {
             Applied::Yes => TransactionState::CommitFailed,
