@@ -323,6 +323,9 @@ impl World {
         mut request: Request,
     ) -> Result<u64, Violation> {
         request.transaction.caller = pending.client.and_then(caller_of);
+        if self.fatal.is_armed(false) {
+            self.fatal.mark(false, request.transaction.statements_mut());
+        }
         let id = self.record_request(host, pending);
         self.intrude(host, &request)?;
         self.deliver_sql(host, CommandId(id), request)?;

@@ -8,7 +8,6 @@ use quorate_core::node::DirectRead;
 use quorate_core::sql::Request;
 use quorate_core::{CommandId, Input, Output};
 
-use super::failover::is_failover_request;
 use super::{ProcessId, SimEvent, World};
 use crate::counts::Count;
 use crate::outcome::CheckResult;
@@ -30,11 +29,8 @@ impl World {
         &mut self,
         host: usize,
         id: CommandId,
-        mut request: Request,
+        request: Request,
     ) -> CheckResult {
-        if !is_failover_request(id) && self.fatal.is_armed(false) {
-            self.fatal.mark(false, request.transaction.statements_mut());
-        }
         let state = &self.hosts[host];
         let admitted = state.permits.admit(&request).filter(|_| !state.paused);
         // The driver may always decline, for example if it has no open connection.
