@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClusterId, Incarnation, Index, LogId};
 
-/// What is added to the write count of a directory that is known to have lost records. The count
+/// The amount added to the write count of a directory that is known to have lost records. The count
 /// then exceeds any that it has reported, so the loss is not mistaken for a rollback.
 pub(crate) const LOST_WRITES_GAP: u64 = 1 << 40;
 
@@ -72,7 +72,7 @@ impl History<'_> {
     }
 }
 
-/// What a node remembers about the data directory of a peer.
+/// A node's record of the data directory of a peer.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct PeerRecord {
     /// The incarnation that this node accepted last.

@@ -316,7 +316,7 @@ pub struct Recovered {
     pub identity: Identity,
     /// The number of batches that have stored votes or entries; see [`crate::WriteMark`].
     pub write_count: u64,
-    /// What the node remembers about each peer.
+    /// The record of each peer's data directory.
     pub peers: BTreeMap<NodeId, PeerRecord>,
     /// The state of each log.
     pub logs: BTreeMap<LogId, RecoveredLog>,

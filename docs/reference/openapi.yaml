@@ -594,7 +594,7 @@ paths:
                 properties:
                   in_good_order: { type: boolean, description: Whether the cluster recorded the departure. }
                   reason: { type: string }
-                  notes: { $ref: "#/components/schemas/Strings", description: What the server's absence means for the cluster. }
+                  notes: { $ref: "#/components/schemas/Strings", description: The consequences of the server's absence. }
         default: { $ref: "#/components/responses/Error" }
 
 components:

@@ -44,11 +44,11 @@ pub struct PrivateStep {
     pub result: StepResult,
     /// The digest of its outcome.
     pub digest: Digest,
-    /// What it has written.
+    /// The rows and tables that it has written.
     pub touched: Box<Touched>,
 }
 
-/// What a step has written, as far as other transactions may have to wait for it.
+/// The writes of a step for which other transactions may have to wait.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Touched {
     /// The rows that it has updated or deleted; at most [`Fingerprint::ROWS_MAX`].
@@ -57,7 +57,7 @@ pub struct Touched {
     /// at most [`Fingerprint::ROWS_MAX`].
     pub inserted: Vec<Fingerprint>,
     /// The [ends](Fingerprint::end_of) of the tables in which its own statements have generated
-    /// rowids. The client is told such an id.
+    /// rowids. The client receives such an id.
     pub taken_ends: Vec<Fingerprint>,
     /// The ends of all tables with rowids in which it has inserted or deleted rows.
     pub moved_ends: Vec<Fingerprint>,

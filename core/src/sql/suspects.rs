@@ -1,6 +1,6 @@
 //! Keeps a request that crashes the server that runs it from crashing all of them.
 //!
-//! Whoever resends a request cannot tell a crash from a broken connection. It only records the
+//! The sender of a request cannot tell a crash from a broken connection. It only records the
 //! process that has left an attempt unanswered. The node that routes the next attempt judges from
 //! its own links which of those processes are gone.
 

@@ -193,7 +193,7 @@ pub enum Packet {
     },
     /// The sender's cluster configuration, relayed to a removed server that shards may still need.
     RelayedConfig(Box<Configuration>),
-    /// What the sender knows of data directories. Precedes [`Packet::Welcome`], or takes its place
+    /// The sender's reports on data directories. Precedes [`Packet::Welcome`], or takes its place
     /// if the receiver is refused, and is then sent for every change. A receiver whose directory
     /// lacks a state that is reported for it stops.
     Witnessed {
@@ -400,7 +400,7 @@ pub struct Committed {
     pub index: Index,
 }
 
-/// What the sender knows of one node's data directory.
+/// The sender's report on one node's data directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WitnessReport {
     /// The node.

@@ -81,7 +81,7 @@ pub(crate) struct StopResponse {
     /// Whether the cluster recorded a graceful departure.
     pub(crate) in_good_order: bool,
     pub(crate) reason: String,
-    /// What the server's absence means for the cluster.
+    /// The consequences of the server's absence.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,
 }

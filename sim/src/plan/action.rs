@@ -297,7 +297,7 @@ pub struct FatalRequest {
     pub is_failover: bool,
     /// How long a crashed process stays down, in nanoseconds.
     pub down: u64,
-    /// Whether no other fault hides a crash from whoever resends the request. Only then is the
+    /// Whether no other fault hides a crash from the sender of the request. Only then is the
     /// number of crashes checked.
     pub is_only_fault: bool,
 }

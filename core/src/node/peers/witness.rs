@@ -1,4 +1,4 @@
-//! What this node has seen and been told of its peers' data directories.
+//! The states of peers' data directories that this node has observed or that others have reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -56,7 +56,7 @@ pub(crate) struct ShardRegistry {
     pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
     /// The wall-clock time of the current input, if this node backs up its shards.
     pub(crate) wall: Option<Stamp>,
-    /// What each log may retain for the backup, which it learns when it is touched.
+    /// The bytes that each log may retain for the backup. A log gets its limit when it is touched.
     backlog: BacklogLimits,
     /// The disks of this node and its peers, which each shard gets when it is touched.
     pub(crate) disks: Arc<Disks>,

@@ -1,4 +1,4 @@
-//! Predicts which quorums end if a server stops or is removed, so that an operator is told first.
+//! Predicts which quorums end if a server stops or is removed, in order to warn the operator first.
 //!
 //! Several servers may be asked to stop at once. Each therefore announces its intention, exchanges a
 //! message with the others, and only then predicts. Of any two, at least one sees the other's.

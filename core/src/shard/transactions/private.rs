@@ -70,7 +70,7 @@ impl Private {
         }
     }
 
-    /// What its commit changes, as far as others can claim it.
+    /// The changes of its commit that others can claim.
     pub(super) fn written(&self) -> Vec<Fingerprint> {
         self.rows.iter().chain(&self.moved_ends).copied().collect()
     }

@@ -64,7 +64,7 @@ struct Progress {
     committed: u32,
     /// The last frame that the entries for the database file durably include.
     saved: u32,
-    /// What the file was last told through [`TableFile::set_behind`].
+    /// The value last passed to [`TableFile::set_behind`].
     is_behind: bool,
 }
 

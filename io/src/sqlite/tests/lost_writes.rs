@@ -300,7 +300,7 @@ fn readers_of_any_age_race_checkpoints_without_finding_damage() {
     copies.finish();
 }
 
-/// What a power loss leaves of the unsynced writes to a file.
+/// The part of the unsynced writes to a file that survives a power loss.
 #[derive(Clone, Copy, Debug)]
 enum Survivors {
     Nothing,

@@ -16,7 +16,7 @@ use crate::node::State;
 use crate::node::context::View;
 use crate::node::control::config_log::unapplied_commands;
 
-/// What this node knows about the keys that the servers were started with.
+/// The keys that the servers were started with, as far as this node knows.
 #[derive(Default, Debug)]
 pub(super) struct RecipientChoice {
     /// The keys of the peers that have any, until the cluster has a setting.

@@ -17,7 +17,7 @@ impl Capture {
         self.touched = Some(Touched::default());
     }
 
-    /// What has been noted since the last call.
+    /// The writes recorded since the last call.
     pub(crate) fn take_touched(&mut self) -> Touched {
         self.touched.as_mut().map(std::mem::take).unwrap_or_default()
     }
