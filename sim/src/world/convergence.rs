@@ -101,7 +101,6 @@ impl World {
     /// The time that the most lagging log needs to catch up, committed or not, given the run's
     /// batch limits and latencies.
     fn catch_up_time(&self) -> u64 {
-        let (limits, network) = (&self.plan.limits, &self.network.plan);
         let mut ranges: BTreeMap<ShardKey, (u64, u64)> = BTreeMap::new();
         for dir in self.hosts.iter().filter_map(|host| host.dir) {
             let directory = self.disks.get(dir);
@@ -116,14 +115,20 @@ impl World {
             }
         }
         let behind = ranges.values().map(|(first, last)| last - first).max();
+        2 * self.replication_time(behind.unwrap_or(0))
+    }
+
+    /// The longest time in nanoseconds that a follower needs for this many entries.
+    pub(super) fn replication_time(&self, entries: u64) -> u64 {
+        let (limits, network) = (&self.plan.limits, &self.network.plan);
         // An entry has a few hundred bytes.
         let entries_per_append = limits.append_count_max.min(limits.append_bytes_max / 300).max(1);
         let entries_per_round = entries_per_append * limits.in_flight_max;
-        let rounds = behind.unwrap_or(0) / u64::try_from(entries_per_round).unwrap_or(1).max(1);
+        let rounds = entries / u64::try_from(entries_per_round).unwrap_or(1).max(1);
         let round_us = 2 * network.latency_max_us()
             + self.plan.disks.sync_max_us
             + 2 * self.plan.clocks.lateness_us;
-        2 * rounds * round_us * (MS / 1_000)
+        rounds * round_us * (MS / 1_000)
     }
 
     /// Checks whether the run has converged, and schedules the next check.

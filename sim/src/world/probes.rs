@@ -105,6 +105,21 @@ impl World {
         Ok(unfinished.collect())
     }
 
+    /// The time that a probe which has failed needs in order to reach the followers. With tiny
+    /// chunks and appends, that is a round trip for every few bytes.
+    fn retry_time(&self, probe: &Probe) -> Duration {
+        /// The size of an insert together with the upkeep of a change feed.
+        const BYTES: usize = 320;
+        let has_failed = matches!(self.probes.all.get(probe), Some(ProbeState::Failed(_)));
+        let entries = self
+            .plan
+            .databases
+            .as_ref()
+            .filter(|_| has_failed)
+            .map_or(0, |plan| BYTES / plan.limits.run_chunk_bytes);
+        Duration::from_nanos(self.replication_time(entries as u64))
+    }
+
     fn send_probe(&mut self, host: usize, cluster: ClusterId, log: LogId) -> CheckResult {
         let node = self.hosts[host].node.as_ref();
         let config = node.and_then(|node| node.configuration());
@@ -122,7 +137,7 @@ impl World {
             Some(None) => append(self.clients.unique()),
         };
         let transaction = Transaction::new(statements);
-        let timeout = Duration::from_secs(3);
+        let timeout = Duration::from_secs(3).max(self.retry_time(&(host, cluster, log)));
         let request = Request { database, shard, op: Op::Write, transaction, timeout };
         let id = self.clients.peek_next();
         self.probes.all.insert((host, cluster, log), ProbeState::Pending(id));
