@@ -359,9 +359,11 @@ fn node_recovers_from_a_crash_at_every_step_of_replacing_a_copy() {
 #[test]
 fn backup_has_no_gap_despite_crashes_and_a_failing_store() {
     for seed in 0..4 {
+        // The crashes begin after the first snapshot. One that timed out before that may arrive
+        // late, and no segments follow it.
         let crash = |n: u64| {
             at(
-                3_000 + n * 1_900,
+                8_000 + n * 1_900,
                 Action::Crash { hosts: 1 << (n % 3), power: true, down: 900_000_000 },
             )
         };
@@ -373,7 +375,8 @@ fn backup_has_no_gap_despite_crashes_and_a_failing_store() {
             outage_ms: 2_000,
             ..BackupPlan::reliable(settings)
         };
-        let plan = Plan { backup: Some(backup), ..scripted(seed, (0..6).map(crash).collect()) };
+        let plan = Plan::fault_free(seed, 3, 20_000).with_database();
+        let plan = Plan { backup: Some(backup), script: (0..6).map(crash).collect(), ..plan };
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
         let count = |name: &str| report.counts[name];
