@@ -1,13 +1,10 @@
 //! The fault-free phase at the end of a run, in which the cluster must converge by a deadline.
 
-use std::collections::BTreeMap;
-
 use quorate_core::LogId;
 
 use super::failover::ClientStall;
 use super::{SimEvent, World};
 use crate::checks::Ledger;
-use crate::checks::ShardKey;
 use crate::clock::millis;
 use crate::liveness::{Assessment, DegradedReasons, assess};
 use crate::network::MS;
@@ -98,24 +95,20 @@ impl World {
         total_ms * MS + self.catch_up_time() + audit_backoff
     }
 
-    /// The time that the most lagging log needs to catch up, committed or not, given the run's
+    /// The time that a new replica needs for the longest log, committed or not, given the run's
     /// batch limits and latencies.
     fn catch_up_time(&self) -> u64 {
-        let mut ranges: BTreeMap<ShardKey, (u64, u64)> = BTreeMap::new();
+        let mut longest = 0;
         for dir in self.hosts.iter().filter_map(|host| host.dir) {
             let directory = self.disks.get(dir);
             let Some(cluster) = directory.durable_log.cluster else { continue };
             let config_log = std::iter::once((&LogId::CONFIGURATION, &directory.durable_log));
             for (log, shadow) in config_log.chain(&directory.durable_shards) {
-                let end = shadow.last_index().0;
                 let commit = self.checks.shard(cluster, *log).map(Ledger::commit);
-                let (first, last) = ranges.entry((cluster, *log)).or_insert((end, end));
-                *first = end.min(*first);
-                *last = end.max(*last).max(commit.unwrap_or_default().0);
+                longest = longest.max(shadow.last_index().0).max(commit.unwrap_or_default().0);
             }
         }
-        let behind = ranges.values().map(|(first, last)| last - first).max();
-        2 * self.replication_time(behind.unwrap_or(0))
+        2 * self.replication_time(longest)
     }
 
     /// The longest time in nanoseconds that a follower needs for this many entries.
