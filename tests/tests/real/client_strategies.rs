@@ -11,7 +11,8 @@ use quorate_core::sql::{Consistency, Op, Request, Statement, Transaction};
 use quorate_io::client::wire::{Hello, MAGIC, frame};
 use quorate_io::client::{Client, Error, ReadConsistency};
 use quorate_tests::{
-    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, connect, eventually, resident_kb, url, with_user,
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, connect, eventually, peak_resident_kb,
+    resident_kb, url, with_user,
 };
 use serde_json::json;
 
@@ -162,11 +163,11 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
         stream.set_write_timeout(Some(Duration::from_secs(2))).expect("the timeout is set");
         let mut out = BytesMut::new();
         frame(&Hello { magic: MAGIC, token: Some(token.clone()) }, &mut out);
-        // Each response is about 1 MB.
+        // Each response is about 1 MB, so together they exceed the bound below.
         let big = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) \
                    SELECT hex(randomblob(500)) FROM n";
         let statements = vec![Statement::new(big)];
-        for id in 0..200 {
+        for id in 0..1000 {
             let request = Request {
                 database: "demo".to_owned(),
                 shard: None,
@@ -176,23 +177,20 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
             };
             frame(&ToServer::Sql { id, request }, &mut out);
         }
-        let started = Instant::now();
         // The node applies backpressure, so this write may time out.
         let _ = stream.write_all(&out);
-        let growth_kb = loop {
-            let growth_kb = resident_kb(nodes[0].id()).saturating_sub(before);
-            assert!(growth_kb < 160 * 1024, "memory grew by {growth_kb} kB");
+        stream.set_read_timeout(Some(SETTLE_TIMEOUT)).expect("the timeout is set");
+        stream.peek(&mut [0]).expect("the node greets the client");
+        eventually("the client is disconnected", Duration::from_secs(120), || {
             // Other clients are still served.
             nodes[0].run_ok(&["sql", "demo", "SELECT 1"]);
-            let disconnected = metrics(&nodes[0]).contains("quorate_clients 0");
-            if disconnected || started.elapsed() > Duration::from_secs(60) {
-                break growth_kb;
-            }
-            std::thread::sleep(Duration::from_millis(500));
-        };
-        println!("disconnected after {:?}; memory grew by {growth_kb} kB", started.elapsed());
-        assert!(started.elapsed() < Duration::from_secs(45), "{:?}", started.elapsed());
-        stream.set_read_timeout(Some(Duration::from_secs(5))).expect("the timeout is set");
+            let is_gone = metrics(&nodes[0]).contains("quorate_clients 0");
+            is_gone.then_some(()).ok_or_else(|| "it is connected".to_owned())
+        });
+        // Up to 256 MiB of responses wait for a client, depending on how fast they are produced.
+        let growth_mib = peak_resident_kb(nodes[0].id()).saturating_sub(before) / 1024;
+        println!("memory grew by {growth_mib} MiB");
+        assert!(growth_mib < 512, "memory grew by {growth_mib} MiB");
         let mut rest = Vec::new();
         // The responses already sent arrive, followed by the end of the stream.
         let result = stream.read_to_end(&mut rest);
