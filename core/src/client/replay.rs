@@ -16,6 +16,8 @@
 //! * That answer covers one sequence number and one incarnation. It reaches the application only
 //!   for the first commit of a transaction that this client has seen from its beginning. Otherwise
 //!   the application may be repeating a commit that succeeded, and the outcome is unknown.
+//! * Only the owner can rule out that another client has committed the transaction. Such a commit
+//!   is [marked](crate::sql::IdempotencyKey::is_shared), so that later owners know of it.
 //! * A transaction is replayed only in the shard and cluster in which it began, and not across a
 //!   restore: see [`Origin`].
 
@@ -56,7 +58,7 @@ struct Call {
 pub(super) struct Replays {
     journals: Journals,
     calls: BTreeMap<TicketId, Call>,
-    /// The latest transactions that have certainly ended without committing, oldest first.
+    /// The latest transactions that this client has ended without committing them, oldest first.
     uncommitted: VecDeque<TransactionId>,
 }
 
@@ -111,30 +113,31 @@ impl Replays {
         self.calls.iter().find(|(_, call)| call.id == id).map(|(ticket, _)| *ticket)
     }
 
-    /// Directs an application's request to the current incarnation of its transaction, if any.
-    ///
-    /// # Errors
-    /// The request commits a transaction that is known to have ended without committing.
-    pub(super) fn track(
-        &mut self,
-        config: &ClientConfig,
-        ticket: TicketId,
-        request: &mut Request,
-    ) -> Result<(), RequestError> {
-        let Some(id) = request.op.transaction() else { return Ok(()) };
+    /// Whether the request belongs to a transaction that this client has begun and remembers.
+    pub(super) fn is_tracking(&self, ticket: TicketId) -> bool {
+        self.calls.contains_key(&ticket)
+    }
+
+    /// Directs an application's request to the current incarnation of its transaction, if any. A
+    /// commit of one that this client has given up only asks whether another has committed it.
+    pub(super) fn track(&mut self, config: &ClientConfig, ticket: TicketId, request: &mut Request) {
+        let Some(id) = request.op.transaction() else { return };
         let is_commit = request.op.may_commit();
         if is_commit && self.journals.get(id).is_none_or(|open| open.may_have_committed) {
             if self.uncommitted.contains(&id) {
-                return Err(RequestError::lost(Loss::aborted("an earlier request has ended it")));
+                request.op = Op::outcome_of(id);
+                let call = Call { id, replays: 0, is_only_commit: true, interrupted: None };
+                self.calls.insert(ticket, call);
+                return;
             }
             let others = self.calls.values_mut().filter(|call| call.id == id);
             others.for_each(|call| call.is_only_commit = false);
         }
-        let Some(open) = self.journals.get_mut(id) else { return Ok(()) };
+        let Some(open) = self.journals.get_mut(id) else { return };
         retarget(&mut request.op, open.current);
         let (Op::Step(_, steps) | Op::Commit(_, steps, _)) = request.op else {
             self.end(config, id);
-            return Ok(());
+            return;
         };
         // The journal of a read-only transaction starts with the statements of its `Begin`.
         let steps = steps.saturating_add(id.holder().is_some().into());
@@ -150,7 +153,6 @@ impl Replays {
             self.journals.discard_steps(id, INCOMPLETE);
         }
         self.calls.insert(ticket, Call { id, replays: 0, is_only_commit, interrupted: None });
-        Ok(())
     }
 
     /// Handles a canceled request, which may or may not have run.
@@ -344,8 +346,9 @@ impl Replays {
         Some(open)
     }
 
-    /// Records that a transaction has not been committed. This client will never commit it.
+    /// Records that this client has not committed a transaction, and never will.
     fn remember(&mut self, config: &ClientConfig, id: TransactionId) {
+        self.uncommitted.retain(|known| *known != id);
         if self.uncommitted.len() >= config.limits.journals_max {
             self.uncommitted.pop_front();
         }

@@ -94,10 +94,8 @@ impl Client {
         if let (Op::Commit(id, ..), true) = (&request.op, request.op.is_read_only()) {
             request.op = Op::Rollback(*id);
         }
-        match self.replays.track(&self.config, ticket, &mut request) {
-            Ok(()) => self.enqueue(ticket, PendingRequest::new(request, deadline)),
-            Err(error) => self.out.push_back(Output::Completed(ticket, error.into())),
-        }
+        self.replays.track(&self.config, ticket, &mut request);
+        self.enqueue(ticket, PendingRequest::new(request, deadline));
     }
 
     fn enqueue(&mut self, ticket: TicketId, pending: PendingRequest) {
@@ -160,7 +158,10 @@ impl Client {
         if op.may_commit() && op.idempotency_key().is_none() {
             let Some(key) = self.idempotency_key(ticket, connection) else { return true };
             op = match op {
-                Op::Commit(id, steps, _) => Op::Commit(id, steps, Some(key)),
+                Op::Commit(id, steps, _) => {
+                    let is_shared = !self.replays.is_tracking(ticket);
+                    Op::Commit(id, steps, Some(IdempotencyKey { is_shared, ..key }))
+                }
                 _ => Op::IdempotentWrite(key),
             };
         } else if let Some(consistency) = op.consistency_mut() {

@@ -19,6 +19,8 @@
 //! * Opening a session in a full table evicts the least recently used one, which is then unknown
 //!   like an expired one. A user that holds more than half of the table loses its own first. The
 //!   entry names the session, so copies need not agree on the table's size.
+//! * The table has the index of the last entry in which a client committed a transaction that
+//!   another had begun. Any transaction from before that entry may be the one.
 //!
 //! Log ids and positions are unique only within a cluster, so a session is also tied to its cluster
 //! id. A manual recovery changes that id and so invalidates all sessions, whose responses might
@@ -37,11 +39,12 @@ use super::api::WriteOutcome;
 use super::types::{ExecutedRequest, SessionRecords, decode, key};
 use super::{CopyIdentity, ShardLimits, ShardRequest};
 use crate::engine::MetadataRecord;
-use crate::ids::Term;
+use crate::ids::{Index, Term};
 use crate::marks::sometimes;
 use crate::sql::Op;
 use crate::sql::{
-    IdempotencyKey, Outcome, Position, RequestError, SessionId, SqlError, SqlErrorKind, UserId,
+    Home, IdempotencyKey, Outcome, Position, RequestError, SessionId, SqlError, SqlErrorKind,
+    TransactionId, UserId,
 };
 
 /// The format version of a session's metadata record.
@@ -130,17 +133,26 @@ pub(super) struct SessionTable {
     per_user: BTreeMap<UserId, usize>,
     /// The total bytes of cached responses.
     bytes: usize,
+    /// The last entry with [`SessionRecords::has_shared_commit`].
+    shared_commit: Index,
 }
 
 impl SessionTable {
     /// Loads the table from a copy's metadata records. Returns `None` for an unknown format.
     pub(super) fn load(metadata: &[MetadataRecord]) -> Option<Self> {
         let mut sessions = Self::default();
-        for MetadataRecord { key, value } in metadata.iter().filter(|r| r.key != CopyIdentity::KEY)
-        {
-            let session = Session::decode(value)?;
-            sessions.time = sessions.time.max(session.last_used);
-            sessions.insert(*key, session);
+        for MetadataRecord { key, value } in metadata {
+            match *key {
+                CopyIdentity::KEY => {}
+                SessionRecords::SHARED_COMMIT_KEY => {
+                    sessions.shared_commit = Index(u64::from_be_bytes(value[..].try_into().ok()?));
+                }
+                key => {
+                    let session = Session::decode(value)?;
+                    sessions.time = sessions.time.max(session.last_used);
+                    sessions.insert(key, session);
+                }
+            }
         }
         Some(sessions)
     }
@@ -174,6 +186,11 @@ impl SessionTable {
     /// Whether `user` has the session at log time `time`.
     pub(super) fn contains(&self, (id, user): (SessionId, UserId), time: u64) -> bool {
         self.get(id, time).is_some_and(|session| session.user == user)
+    }
+
+    /// Whether a client has committed another client's transaction since `id` began.
+    pub(super) fn has_shared_commit_since(&self, id: TransactionId) -> bool {
+        matches!(id.home, Home::Owner(last) if last.index < self.shared_commit)
     }
 
     /// Looks up a request of `user` at log time `time`.
@@ -244,6 +261,7 @@ impl SessionTable {
                     }
                     let executed = ExecutedRequest { key, sequence, acknowledged, response };
                     records.executed.push(executed);
+                    records.has_shared_commit |= request.is_shared && outcome.result.is_ok();
                 }
                 _ => {}
             }
@@ -287,6 +305,11 @@ impl SessionTable {
             if self.record_execution(at, records.time, executed) {
                 touched.insert(executed.key);
             }
+        }
+        if records.has_shared_commit {
+            self.shared_commit = at.index;
+            let index = Bytes::copy_from_slice(&at.index.0.to_be_bytes());
+            metadata.insert(SessionRecords::SHARED_COMMIT_KEY, index);
         }
         for key in touched {
             if let Some(session) = self.by_key.get(&key) {

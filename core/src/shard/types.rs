@@ -211,9 +211,16 @@ pub struct SessionRecords {
     pub executed: Vec<ExecutedRequest>,
     /// The keys of the sessions that the entry removes to make room for those that it opens.
     pub evicted: Vec<u64>,
+    /// Whether one of `executed` is a successful [shared](crate::sql::IdempotencyKey::is_shared)
+    /// commit.
+    pub has_shared_commit: bool,
 }
 
 impl SessionRecords {
+    /// The key of the metadata record that holds the index of the last entry with a shared commit,
+    /// in big-endian order. A session's key starts with a nonzero log index.
+    pub const SHARED_COMMIT_KEY: u64 = 1;
+
     pub(super) fn is_empty(&self) -> bool {
         self.opened.is_empty() && self.executed.is_empty()
     }

@@ -29,6 +29,8 @@ pub(crate) struct OperationIntent {
 pub(crate) struct SessionModel {
     /// The sessions that every copy must store at the last position.
     live: BTreeMap<u64, Session>,
+    /// The checksum of the record that names the last shared commit, or 0 if there is none.
+    shared_commit: u64,
     /// A checksum of all session records, from each index on.
     checksums: Vec<(Index, u64)>,
     /// The operation behind each request that was sent.
@@ -111,6 +113,11 @@ impl SessionModel {
             self.apply_request(at, records.time, executed)?;
             sum = sum.wrapping_sub(before).wrapping_add(self.session_checksum(executed.key));
         }
+        if records.has_shared_commit {
+            let record = mix_bytes(SessionRecords::SHARED_COMMIT_KEY, &at.index.0.to_be_bytes());
+            sum = sum.wrapping_sub(self.shared_commit).wrapping_add(record);
+            self.shared_commit = record;
+        }
         self.checksums.push((at.index, sum));
         Ok(())
     }
@@ -170,6 +177,7 @@ impl SessionModel {
     /// Resets the model after a restore or import, which drops all sessions and sets the counters.
     pub(super) fn reset(&mut self, at: Position, counters: Option<&BTreeMap<i64, Value>>) {
         self.live.clear();
+        self.shared_commit = 0;
         self.checksums.push((at.index, 0));
         let rows = counters.into_iter().flatten();
         self.counted = rows.map(|(row, value)| (*row, sum_integers([value].into_iter()))).collect();

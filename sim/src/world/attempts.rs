@@ -117,7 +117,8 @@ impl World {
         let ((cluster, log), session, sequence) =
             (pending.target, pending.session, pending.sequence);
         let counter = pending.record.operation.counter();
-        let key = IdempotencyKey { cluster, log, session, sequence, acknowledged };
+        let key =
+            IdempotencyKey { cluster, log, session, sequence, acknowledged, is_shared: false };
         Some((key, OperationIntent { operation: operation_id, counter }))
     }
 }

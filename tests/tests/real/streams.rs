@@ -622,6 +622,15 @@ fn repeated_commit_is_never_reported_as_lost_after_it_has_succeeded() {
             stream.sequence(&sql).unwrap();
         }
     }
+    // The first proxy sees the statements, but the second commits them.
+    let at_second = Stream::to(&lab, &proxies[1].address, &token);
+    at_second.clone().run(&insert(22)).unwrap();
+    for sql in ["COMMIT", "SELECT 1; COMMIT"] {
+        let mut stream = at_proxy.clone();
+        stream.sequence("BEGIN; UPDATE t SET id = id + 1 WHERE id > 21").unwrap();
+        Stream { baton: stream.baton.clone(), ..at_second.clone() }.sequence(sql).unwrap();
+        repeats.push((stream, sql.to_owned()));
+    }
     let mut replayed = at_proxy.clone();
     replayed.sequence(&format!("BEGIN; {}", insert(30))).unwrap();
     nodes.iter_mut().filter(|node| node.name == killed).for_each(Node::kill);
@@ -639,7 +648,7 @@ fn repeated_commit_is_never_reported_as_lost_after_it_has_succeeded() {
             assert!(is_true, "{sql} at {}: {error}", stream.address);
         }
     }
-    assert_eq!(replayed.run("SELECT id FROM t").unwrap(), "10 11 20 21 30");
+    assert_eq!(replayed.run("SELECT id FROM t").unwrap(), "10 11 20 21 24 30");
 }
 
 #[test]

@@ -75,8 +75,22 @@ fn commit_after_a_certain_loss_is_reported_as_lost() {
         let first = world.request(op(&world, txn), 2, 1000);
         assert_lost(&mut world, first, "different results");
         let again = world.request(Op::outcome_of(txn), 0, 1000);
-        assert_lost(&mut world, again, "has ended it");
+        assert_lost(&mut world, again, "");
     }
+}
+
+#[test]
+fn commit_of_a_transaction_that_was_given_up_only_asks_for_its_outcome() {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    world.request_ok(world.step(txn), 1);
+    let (commit, open) = (world.commit(txn), world.open.clone());
+    world.request_ok(Op::Rollback(txn), 0);
+    // As if the rollback had not arrived.
+    world.open = open;
+    let late = world.request(commit, 0, 1000);
+    world.run_until_idle();
+    assert!(!world.succeeded(late) && world.keys.is_empty(), "{:?}", world.results);
 }
 
 #[test]

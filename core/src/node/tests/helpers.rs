@@ -234,7 +234,7 @@ pub(super) fn open_session(world: &mut World, at: usize) -> IdempotencyKey {
     let reply = world.query(at, "demo", Op::OpenSession, Transaction::default());
     let SqlReply::Session { session } = reply else { panic!("{reply:?}") };
     let (cluster, log) = (world.node(at).cluster().unwrap(), log(world, at, "demo"));
-    IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 }
+    IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0, is_shared: false }
 }
 
 /// Delivers a SQL request to `to` as if `from` had forwarded it. Returns the link used.

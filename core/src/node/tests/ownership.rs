@@ -83,7 +83,14 @@ fn session_belongs_to_its_user_across_restarts_and_a_failover() {
     let reply = send(&mut world, other, &ada, Op::OpenSession);
     let SqlReply::Session { session } = reply else { panic!("{reply:?}") };
     let cluster = world.node(other).cluster().unwrap();
-    let key = |sequence| IdempotencyKey { cluster, log, session, sequence, acknowledged: 0 };
+    let key = |sequence| IdempotencyKey {
+        cluster,
+        log,
+        session,
+        sequence,
+        acknowledged: 0,
+        is_shared: false,
+    };
     let write_after_bob = |world: &mut World, row: i64| {
         let key = key(row.unsigned_abs());
         assert_denied(&send(world, other, &bob, Op::IdempotentWrite(key)));

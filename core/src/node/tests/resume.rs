@@ -4,7 +4,7 @@ use super::activity::{add_user, by};
 use super::clients::{add, append, select, value_of};
 use super::*;
 use crate::sql::TransactionMode::{Concurrent, Deferred, Immediate};
-use crate::sql::{Digest, JournalStep, Origin, Reply, Resume};
+use crate::sql::{Digest, IdempotencyKey, JournalStep, Origin, Reply, Resume};
 
 /// A transaction as its client records it.
 struct Recorded {
@@ -98,6 +98,35 @@ fn resuming_rolls_back_the_transaction_that_it_replaces() {
     assert_done(&world.commit(other, txn, None));
     world.run(SECOND / 10);
     assert_eq!(keys(&world, owner, log), [1]);
+}
+
+#[test]
+fn transaction_that_another_client_may_have_committed_is_neither_resumed_nor_reported_as_lost() {
+    reaches!(SharedCommitSuspected);
+    for (mode, restarts) in [(Immediate, false), (Concurrent, false), (Immediate, true)] {
+        let (mut world, _, owner, other) = owner_and_follower();
+        assert_done(&write(&mut world, other, insert(1)));
+        let own = open_session(&mut world, other);
+        let shared = IdempotencyKey { is_shared: true, ..open_session(&mut world, other) };
+        let committed = Recorded::in_mode(&mut world, other, mode, &[add(1, 1)]);
+        assert_done(&world.commit(other, committed.id, Some(shared)));
+        assert_lost(&committed.resume(&mut world, other), "may have committed");
+        let later = Recorded::in_mode(&mut world, other, mode, &[add(1, 10)]);
+
+        world.run(SECOND);
+        world.kill(owner);
+        for node in (0..3).filter(|node| restarts && *node != owner) {
+            world.kill(node);
+            world.start(node);
+        }
+        world.run(SECOND * 5);
+        assert_lost(&committed.resume(&mut world, other), "may have committed");
+        let repeated = world.commit(other, committed.id, Some(own));
+        assert_matches!(repeated, Reply::Failed(RequestError::Unconfirmed(_)));
+        // A transaction that began after that commit is not affected.
+        let resumed = began(&later.resume(&mut world, other));
+        assert_done(&world.commit(other, resumed, None));
+    }
 }
 
 #[test]

@@ -103,7 +103,7 @@ pub(super) fn idempotency_key(
     sequence: u64,
     acknowledged: u64,
 ) -> IdempotencyKey {
-    IdempotencyKey { cluster: CLUSTER, log: LOG, session, sequence, acknowledged }
+    IdempotencyKey { cluster: CLUSTER, log: LOG, session, sequence, acknowledged, is_shared: false }
 }
 
 pub(super) fn io_fault() -> Option<Fault> {

@@ -12,6 +12,7 @@ use crate::marks::sometimes;
 use crate::raft::Raft;
 use crate::shard::api::{RequestId, ShardLimits, ShardRequest};
 use crate::shard::environment::Environment;
+use crate::shard::session::SessionTable;
 use crate::sql::{Failover, Loss, Op, Outcome, Position, RequestError, Transaction, TransactionId};
 
 impl Transactions {
@@ -73,6 +74,17 @@ impl Transactions {
         id: TransactionId,
     ) -> Option<Position> {
         self.history.unchanged_at(raft, id)
+    }
+
+    /// Whether a client other than the one that began `id` may have committed it, or is about to.
+    /// The transaction must not be open, and `sessions` must be up to date.
+    pub(in crate::shard) fn may_be_committed_elsewhere(
+        &self,
+        sessions: &SessionTable,
+        id: TransactionId,
+    ) -> bool {
+        self.committing.contains_key(&id)
+            || sessions.has_shared_commit_since(id) && !self.history.has_failed(id)
     }
 
     /// Why a commit from [`Self::submit_commit`] must not run any more, if it must not.

@@ -58,6 +58,11 @@ impl History {
         self.ends.iter().find(|(known, _)| *known == id).map(|(_, end)| end)
     }
 
+    /// Whether the transaction is known to have ended without a commit.
+    pub(super) fn has_failed(&self, id: TransactionId) -> bool {
+        matches!(self.end_of(id), Some(End::RolledBack | End::Lost(_)))
+    }
+
     /// The position of a transaction of the current term that is [`End::Unchanged`].
     pub(super) fn unchanged_at(&self, raft: &Raft, id: TransactionId) -> Option<Position> {
         match self.end_of(id)? {

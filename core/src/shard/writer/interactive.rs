@@ -3,6 +3,7 @@
 
 use super::{Writer, WriterAction, WriterContext};
 use crate::engine::StepResult;
+use crate::marks::sometimes;
 use crate::shard::api::{EngineCallKind, RequestId, ShardRequest, WriteOutcome};
 use crate::shard::batch::{WriteBatch, WriteLock};
 use crate::shard::copy::PendingEngineCall;
@@ -13,6 +14,8 @@ use crate::sql::{
     Failover, Loss, Op, Origin, RequestError, StatementKind, Transaction, TransactionId,
     TransactionKey,
 };
+
+const COMMITTED_ELSEWHERE: &str = "another client or proxy may have committed the transaction";
 
 /// Whether a queued request would begin a transaction that a leadership transfer has to wait for.
 /// Other requests pass it, because the transfer waits for the open transactions that they finish.
@@ -26,6 +29,9 @@ fn resume_refusal(cx: &WriterContext, op: &Op, time: u64) -> Option<String> {
     if !matches!(resume.origin, Origin::Session(session) if cx.copy.sessions().contains((session, resume.replaces.user), time))
     {
         return Some("its database was restored or dropped, or its session expired".to_owned());
+    }
+    if cx.transactions.may_be_committed_elsewhere(cx.copy.sessions(), resume.replaces) {
+        return Some(COMMITTED_ELSEWHERE.to_owned());
     }
     let mut statements = resume.journal.steps().iter().flat_map(|it| it.transaction.statements());
     cx.env
@@ -216,7 +222,18 @@ impl Writer {
                 let batch = WriteBatch::single(at, request, outcome);
                 self.actions.push_back(WriterAction::Confirm(batch));
             }
-            None => self.fail(request.id, cx.transactions.ended_error(cx.raft, id, &request.op)),
+            None => {
+                let mut error = cx.transactions.ended_error(cx.raft, id, &request.op);
+                // A commit without a key is already treated as a possible repetition.
+                if request.op.idempotency_key().is_some()
+                    && matches!(error, RequestError::TransactionLost { .. })
+                    && cx.transactions.may_be_committed_elsewhere(cx.copy.sessions(), id)
+                {
+                    sometimes!(SharedCommitSuspected);
+                    error = RequestError::Unconfirmed(COMMITTED_ELSEWHERE.to_owned());
+                }
+                self.fail(request.id, error);
+            }
         }
     }
 

@@ -4,7 +4,8 @@
 //! or rolls back. A lack of isolation would change the total balance. The key shows whether the
 //! transaction was committed. Half of the transfers also use a random number and a generated id, which
 //! a replay must reproduce. In runs with client faults, some applications miss the response to their
-//! commit and repeat it.
+//! commit and repeat it. Some send the first commit through another client, as a load balancer in
+//! front of several proxies would.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,6 +47,8 @@ enum Stage {
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
     stage: Stage,
+    /// The application whose client began it.
+    home: usize,
     /// The statements of that step.
     call: Call,
     pub(super) transaction: Option<TransactionId>,
@@ -66,6 +69,7 @@ impl World {
         let (key, mode) = (failover.unique(), call::draw_mode(&mut failover.rng));
         let transfer = Transfer {
             stage: Stage::Begin,
+            home: app_index,
             call: Call::new(Connection::default(), call::begin(mode), key),
             transaction: None,
             accounts,
@@ -200,11 +204,11 @@ impl World {
         if transfer.stage == Stage::Commit
             && failover.plan.fault_every_ms > 0
             && !result.as_ref().is_err_and(call::denies_commit)
-            && failover.rng.one_in(3)
+            && (app_index != transfer.home || failover.rng.one_in(3))
         {
             failover.repeated_commits.extend(transfer.transaction);
             (transfer.stage, transfer.call) = (Stage::RepeatedCommit, transfer.call.repeated());
-            return self.continue_app_transfer(app_index, transfer);
+            return self.continue_app_transfer(transfer.home, transfer);
         }
         let (stage, statements) = match (transfer.stage, result) {
             (Stage::RepeatedCommit, Err(error)) if call::denies_commit(error) => {
@@ -246,7 +250,21 @@ impl World {
             }
         };
         (transfer.stage, transfer.call) = (stage, Call::new(connection, statements, transfer.key));
-        self.continue_app_transfer(app_index, transfer)
+        let other = self.other_client(app_index, &transfer).filter(|_| stage == Stage::Commit);
+        self.continue_app_transfer(other.unwrap_or(app_index), transfer)
+    }
+
+    /// For a third of the transfers in a run with client faults, another client of the same shard.
+    fn other_client(&self, app_index: usize, transfer: &Transfer) -> Option<usize> {
+        let failover = self.failover.as_ref().filter(|it| it.plan.fault_every_ms > 0)?;
+        let shard = |index: usize| {
+            let plan = &failover.apps[index].plan;
+            (plan.database, plan.shard)
+        };
+        let mut others = (0..failover.apps.len()).filter(|other| *other != app_index);
+        others
+            .find(|other| shard(*other) == shard(app_index) && failover.apps[*other].had_session)
+            .filter(|_| transfer.key % 3 == 0)
     }
 
     /// Checks a transfer that committed at `position` of `shard`.
