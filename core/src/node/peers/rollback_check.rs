@@ -56,7 +56,7 @@ impl Node {
     /// Passes on the write counts that have arrived. Packets update only their link.
     pub(crate) fn observe_accepted_links(&mut self) {
         for link in self.links.all.values().filter(|link| link.accepted) {
-            link.mark().into_iter().for_each(|m| self.witness.observe(view!(self), link.peer, m));
+            self.witness.observe_link(view!(self), link);
         }
     }
 
@@ -72,7 +72,7 @@ impl Node {
         if objection.is_none() && conflict.is_none() {
             // What a waiting process has written counts only against a copy that took its place.
             if !link.accepted && self.links.all.values().any(is_later) {
-                link.mark().into_iter().for_each(|mark| self.witness.observe(cx, peer, mark));
+                self.witness.observe_link(cx, link);
             }
             return;
         }

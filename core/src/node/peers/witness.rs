@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::links::Link;
 use crate::history::{LogConflict, PeerRecord, WriteMark};
 use crate::ids::{Incarnation, LinkId, NodeId};
 use crate::node::context::{Context, View};
@@ -41,6 +42,19 @@ impl Witness {
         let starts = accepted.into_iter().chain(listed).map(WriteMark::start_of);
         let marks = record.into_iter().flat_map(|record| record.marks.iter().copied());
         marks.chain(starts).find(|mark| hello.contradicts(*mark))
+    }
+
+    /// Remembers the state that the peer has reported on `link`, if it may have promised this node
+    /// anything. A node outside the peer's cluster easily accepts an outdated copy, and must not hold
+    /// that copy's writes against the original.
+    pub(crate) fn observe_link(&mut self, cx: &View, link: &Link) {
+        let hello = link.hello.as_ref().and_then(|hello| hello.committed);
+        let theirs = link.info.as_ref().map_or(hello.map(|it| it.cluster), |info| info.cluster);
+        if cx.identity.cluster.is_some_and(|own| theirs.is_none_or(|other| other == own))
+            && let Some(mark) = link.mark()
+        {
+            self.observe(cx, link.peer, mark);
+        }
     }
 
     /// Remembers that the directory of `node` has been in the state `mark`.

@@ -178,6 +178,25 @@ fn original_takes_its_place_back_from_a_snapshot_that_has_promised_nothing() {
 }
 
 #[test]
+fn node_of_another_cluster_does_not_hold_the_writes_of_a_snapshot_against_its_original() {
+    let (mut world, groups) = partitioned_clusters(&[3, 2]);
+    let (own, others) = (&groups[0], &groups[1]);
+    create_demo_with_table(&mut world, 0, &Settings::default());
+    let image = snapshot(&world, 0);
+    insert_keys(&mut world, 0, 0..20);
+    let copy = start_copy(&mut world, 0, image, own);
+    world.wait(SECOND * 10, |w| w.link_between(copy, others[0]).is_some());
+    world.run(SECOND);
+    let link = world.link_between(copy, others[0]).unwrap();
+    world.input(copy, Input::Packet { link, bytes: encode_packet(&Packet::Challenge).into() });
+    world.run(SECOND * 3);
+    world.kill(copy);
+    world.heal();
+    world.run(SECOND * 10);
+    assert_eq!(world[0].stopped, None);
+}
+
+#[test]
 fn power_failure_of_an_owner_that_has_sent_unsynced_entries_is_no_rollback() {
     for keep in 0..4 {
         let (mut world, log, [a, b, _]) = servers(true);
