@@ -11,10 +11,12 @@ use crate::backup::WrongClock;
 use crate::configuration::{Configuration, ServerStatus};
 use crate::ids::{LogId, NodeId};
 use crate::node::lifecycle::bootstrap_blocker;
+use crate::node::peers::links::Link;
 use crate::node::shards::backups::Backups;
 use crate::node::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState, State};
 use crate::raft::Latency;
 use crate::space::{Disk, SpaceLevel};
+use crate::wire::PeerInfo;
 
 impl Inspector<'_> {
     /// Adds the conditions that concern no single shard. Those of the shards are already in `found`.
@@ -120,9 +122,25 @@ impl Inspector<'_> {
         };
         match self.cluster_config.map(AsRef::as_ref).filter(is_current) {
             None => own.push(Cause::ConfigurationBehind),
+            // With a coordinator, it is about to catch up.
+            Some(_) if self.peers_ahead().next().is_some() && self.no_quorum().is_some() => {
+                own.push(Cause::ConfigurationBehind);
+            }
             Some(config) if self.may_archive_databases(config) => own.push(Cause::MergePending),
             Some(_) => {}
         }
+    }
+
+    /// The peers that have applied a later configuration of this cluster than this node.
+    pub(super) fn peers_ahead(&self) -> impl Iterator<Item = &Link> {
+        let is_ahead = |info: &PeerInfo| {
+            self.cluster_config
+                .is_some_and(|own| info.cluster == Some(own.cluster) && info.version > own.version)
+        };
+        self.links
+            .all
+            .values()
+            .filter(move |it| it.usable() && it.info.as_ref().is_some_and(is_ahead))
     }
 
     /// Whether this single server has just started and may yet give way to another cluster.

@@ -179,7 +179,13 @@ impl ShardCheck<'_> {
         is_quorum: impl Fn(&dyn Fn(NodeId) -> bool) -> bool,
     ) -> MissingVoters {
         let node = self.node;
-        let is_server = |voter: &NodeId| self.shard.config.servers.contains_key(voter);
+        // A server is gone for good if a later configuration has given its name to another node.
+        let is_server = |voter: &NodeId| {
+            let mut others = node.peers_ahead().filter(|link| link.peer != *voter);
+            self.shard.config.servers.get(voter).is_some_and(|server| {
+                !others.any(|link| link.hello.as_ref().is_some_and(|it| it.name == server.name))
+            })
+        };
         let is_unreachable = |voter: &NodeId| is_server(voter) && !self.reachable.contains(voter);
         let missing = || voters.iter().copied().filter(|voter| !can_vote(*voter));
         // Recovery is a last resort, and is advised only by a node that is not itself cut off.

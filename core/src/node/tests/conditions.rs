@@ -102,6 +102,26 @@ fn a_shard_whose_voters_were_replaced_names_the_server_to_recover() {
 }
 
 #[test]
+fn a_server_that_cannot_catch_up_says_so_and_misses_no_server_that_was_replaced() {
+    let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
+    world.partition(&[0], &[1, 2, 3, 4]);
+    world.kill(1);
+    world[1].archive_directory(crate::Recovered::fresh(NodeId(11 << 96)));
+    world.run(SECOND * 8);
+    world.start(1);
+    world.run(SECOND * 15);
+    [2, 3, 4].into_iter().for_each(|at| world.kill(at));
+    world.run(SECOND * 5);
+    world.heal();
+    await_condition(&mut world, 0, "configuration_behind");
+    world.wait(SECOND * 10, |w| {
+        w.node(0).conditions().iter().any(|condition| {
+            matches!(&condition.cause, Cause::ShardNoQuorum { voters } if voters.unreachable == ["n2"])
+        })
+    });
+}
+
+#[test]
 fn a_disk_that_hangs_is_named_on_every_server() {
     let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
     world[2].sync_latency = SECOND * 30;
