@@ -63,6 +63,12 @@ impl Connection {
         self.sees_autocommit = sees_autocommit;
     }
 
+    /// See [`Self::set_sees_autocommit`].
+    #[must_use]
+    pub fn sees_autocommit(&self) -> bool {
+        self.sees_autocommit
+    }
+
     /// Whether `sql` would commit the current transaction.
     #[must_use]
     pub fn is_commit(&self, sql: &str) -> bool {

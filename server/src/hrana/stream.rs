@@ -37,6 +37,8 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(super) struct StreamState {
     pub(super) connection: Connection,
     pub(super) stored: StoredSql,
+    /// The last statement was a commit that failed.
+    has_failed_commit: bool,
 }
 
 impl StreamState {
@@ -157,6 +159,7 @@ impl Transport for StreamTransport<'_> {
 pub(super) struct StreamExecutor<'r> {
     pub(super) connection: &'r mut Connection,
     stored: &'r mut StoredSql,
+    has_failed_commit: &'r mut bool,
     is_closed: &'r mut bool,
     transport: StreamTransport<'r>,
     /// Total size of the SQL referenced by the request so far, in bytes.
@@ -169,11 +172,21 @@ pub(super) struct StreamExecutor<'r> {
 
 impl<'r> StreamExecutor<'r> {
     pub(super) fn new(backend: &'r Backend, stream: &'r mut Stream) -> Self {
-        let Stream { database, state: StreamState { connection, stored }, is_closed, .. } = stream;
+        let Stream { database, state, is_closed, .. } = stream;
+        let StreamState { connection, stored, has_failed_commit } = state;
         let held = HeldResults::default();
         let transport = StreamTransport { backend, database, held, response_bytes: 0 };
         let (sql_bytes, statement_count, commit_error) = Default::default();
-        Self { connection, stored, is_closed, transport, sql_bytes, statement_count, commit_error }
+        Self {
+            connection,
+            stored,
+            has_failed_commit,
+            is_closed,
+            transport,
+            sql_bytes,
+            statement_count,
+            commit_error,
+        }
     }
 
     /// Ends the request, and returns the spools that its results refer to.
@@ -309,9 +322,16 @@ impl<'r> StreamExecutor<'r> {
             return Err(error);
         }
         let commits = !self.connection.is_autocommit() && self.connection.is_commit(&statement.sql);
+        // A client that tracks its transaction by itself may take a failed commit for the end of
+        // it. Knex 3.3.0 then returns the stream to its pool, without a rollback.
+        let has_seen_failure = *self.has_failed_commit && self.commit_error.is_none();
+        if has_seen_failure && !commits && !self.connection.sees_autocommit() {
+            self.connection.leave_failed_commit();
+        }
         let result = self.connection.execute(&mut self.transport, statement).await;
         let result = result.map_err(|error| self.error(&error));
         self.commit_error = result.as_ref().err().filter(|_| commits).cloned();
+        *self.has_failed_commit = self.commit_error.is_some();
         result
     }
 
