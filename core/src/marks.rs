@@ -230,6 +230,8 @@ marks! {
     TransactionReplayed = "transaction-replayed",
     /// A client replays a transaction whose commit provably failed, and commits it again.
     CommitReplayed = "commit-replayed",
+    /// A client that has no session commits a transaction.
+    CommitWithoutSession = "commit-without-session",
     /// An owner cannot rule out that another client has committed a transaction.
     SharedCommitSuspected = "shared-commit-suspected",
     /// A request is not run again, because two servers have crashed while they had it.

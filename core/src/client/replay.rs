@@ -17,7 +17,7 @@
 //!   for the first commit of a transaction that this client has seen from its beginning. Otherwise
 //!   the application may be repeating a commit that succeeded, and the outcome is unknown.
 //! * Only the owner can rule out that another client has committed the transaction. Such a commit
-//!   is [marked](crate::sql::IdempotencyKey::is_shared), so that later owners know of it.
+//!   is [marked](crate::sql::IsShared), so that later owners know of it.
 //! * A transaction is replayed only in the shard and cluster in which it began, and not across a
 //!   restore: see [`Origin`].
 
@@ -135,7 +135,7 @@ impl Replays {
         }
         let Some(open) = self.journals.get_mut(id) else { return };
         retarget(&mut request.op, open.current);
-        let (Op::Step(_, steps) | Op::Commit(_, steps, _)) = request.op else {
+        let (Op::Step(_, steps) | Op::Commit(_, steps, ..)) = request.op else {
             self.end(config, id);
             return;
         };

@@ -13,8 +13,8 @@ use crate::ids::LogId;
 use crate::layout::Layout;
 use crate::marks::sometimes;
 use crate::sql::{
-    Consistency, ConsistencyToken, Failover, IdempotencyKey, Loss, Op, Reply, Request,
-    RequestError, Response, ShardId,
+    Consistency, ConsistencyToken, Failover, Loss, Op, Reply, Request, RequestError, Response,
+    ShardId,
 };
 use crate::time::Time;
 
@@ -156,14 +156,10 @@ impl Client {
         let (avoid, mut op) = (pending.avoid, pending.request.op.clone());
         let Some(connection) = self.choose(avoid) else { return false };
         if op.may_commit() && op.idempotency_key().is_none() {
-            let Some(key) = self.idempotency_key(ticket, connection) else { return true };
-            op = match op {
-                Op::Commit(id, steps, _) => {
-                    let is_shared = !self.replays.is_tracking(ticket);
-                    Op::Commit(id, steps, Some(IdempotencyKey { is_shared, ..key }))
-                }
-                _ => Op::IdempotentWrite(key),
+            let Some(keyed) = self.with_idempotency_key(ticket, connection, op) else {
+                return true;
             };
+            op = keyed;
         } else if let Some(consistency) = op.consistency_mut() {
             *consistency = self.consistency(ticket, *consistency);
         } else if op.begins().is_some()
@@ -193,7 +189,7 @@ impl Client {
             _ => timeout.min(attempt),
         };
         assert!(
-            !op.may_commit() || op.idempotency_key().is_some(),
+            !op.may_commit() || op.is_repeatable() || matches!(op, Op::Commit(.., true)),
             "a write must be safe to retry"
         );
         let begins = op.begins().is_some() && !op.is_read_only();
@@ -207,19 +203,25 @@ impl Client {
         true
     }
 
-    /// Returns the write's idempotency key, allocating one if needed. Returns `None` if the request
+    /// Adds the idempotency key to a write, allocating one if needed. Returns `None` if the request
     /// now waits for its session or has failed.
-    fn idempotency_key(
+    fn with_idempotency_key(
         &mut self,
         ticket: TicketId,
         connection: ConnectionId,
-    ) -> Option<IdempotencyKey> {
+        op: Op,
+    ) -> Option<Op> {
+        let is_tracked = self.replays.is_tracking(ticket);
+        let keyed = |key| match op {
+            Op::Commit(id, steps, ..) => Op::Commit(id, steps, Some(key), !is_tracked),
+            _ => Op::IdempotentWrite(key),
+        };
         let pending = self.requests.pending.get_mut(&ticket)?;
         let shard = pending.request.shard_key();
         let session = self.requests.sessions.entry(shard.clone()).or_default();
         if let Some((id, sequence)) = pending.sequence {
             if let Some(key) = session.idempotency_key(id, sequence) {
-                return Some(key);
+                return Some(keyed(key));
             }
             // The session has expired. The write may move to a new one only if it was certainly not
             // applied.
@@ -229,15 +231,16 @@ impl Client {
             }
             pending.sequence = None;
         }
-        let is_commit = matches!(pending.request.op, Op::Commit(..));
-        if is_commit && session.key().is_none() {
+        if let (&Op::Commit(id, steps, ..), None) = (&op, session.key()) {
             // Opening a session is a write, and the open transaction would block it.
-            self.lose_transaction(ticket, Loss::aborted("its session expired before the commit"));
-            return None;
+            sometimes!(CommitWithoutSession);
+            self.requests.remove_idle_session(&shard);
+            return Some(Op::Commit(id, steps, None, true));
         }
+        let is_commit = matches!(op, Op::Commit(..));
         if let Some((id, sequence)) = session.next_sequence(is_commit, &self.config.limits) {
             pending.sequence = Some((id, sequence));
-            return session.idempotency_key(id, sequence);
+            return session.idempotency_key(id, sequence).map(keyed);
         }
         session.waiting.push_back(ticket);
         if session.key().is_none() {

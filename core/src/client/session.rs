@@ -138,7 +138,7 @@ impl Session {
         let (ShardId { cluster, log, .. }, session) =
             self.open.filter(|known| *known == session)?;
         let acknowledged = self.acknowledged;
-        Some(IdempotencyKey { cluster, log, session, sequence, acknowledged, is_shared: false })
+        Some(IdempotencyKey { cluster, log, session, sequence, acknowledged })
     }
 
     /// Marks a sequence number as completed or abandoned. It will not be sent again.

@@ -172,7 +172,7 @@ fn steps_count_only_if_they_ran() {
         it.respond(error.clone()).fails(INSERT, error, &[Op::Step(ID, 2)]);
     }
     poll(it.connection.describe(&mut it.script, INSERT.to_owned())).unwrap().unwrap();
-    it.ok("COMMIT", &[Op::Commit(ID, 3, None)]);
+    it.ok("COMMIT", &[Op::Commit(ID, 3, None, false)]);
     it.ok("BEGIN IMMEDIATE", &[begin(2, TransactionMode::Immediate)]);
     it.ok(INSERT, &[Op::Step(ID, 0)]);
     it.ok("ROLLBACK", &[Op::Rollback(ID)]);
@@ -235,7 +235,7 @@ fn commit_with_an_unknown_outcome_is_reported_as_such() {
         let mut it = Fixture::after(&["BEGIN", sql]);
         let (result, ops) = it.respond(RequestError::OutcomeUnknown).run("COMMIT");
         assert_eq!(result, Err(RequestError::OutcomeUnknown.into()));
-        assert_eq!(ops, [Op::Commit(ID, 1, None), Op::Rollback(ID)]);
+        assert_eq!(ops, [Op::Commit(ID, 1, None, false), Op::Rollback(ID)]);
         it.fails("COMMIT", ConnectionError::InDoubt, &[]);
     }
 }
@@ -280,7 +280,7 @@ fn repeated_commit_is_reported_as_not_applied_only_if_the_shard_confirms_that() 
     let lost = RequestError::lost(loss.clone());
     for (sql, first, failure, confirmed) in [
         (INSERT, Op::Step(ID, 0), lost.clone(), ConnectionError::Lost(loss)),
-        ("COMMIT", Op::Commit(ID, 0, None), RequestError::Busy, RequestError::Busy.into()),
+        ("COMMIT", Op::Commit(ID, 0, None, false), RequestError::Busy, RequestError::Busy.into()),
     ] {
         for (outcome, expected) in [
             (lost.clone(), confirmed),
@@ -303,7 +303,7 @@ fn step_that_runs_proves_that_its_pipeline_is_not_repeated() {
     let mut it = Fixture::after(&["BEGIN"]);
     it.connection.expect_repeated_commit();
     it.ok(INSERT, &[Op::Step(ID, 0)]);
-    let ops = [Op::Commit(ID, 1, None), Op::Rollback(ID)];
+    let ops = [Op::Commit(ID, 1, None, false), Op::Rollback(ID)];
     it.respond(RequestError::Busy).fails("COMMIT", RequestError::Busy, &ops);
 }
 
@@ -333,7 +333,7 @@ fn outdated_copy_fails_until_it_is_rolled_back() {
         assert!(!it.connection.is_autocommit());
         it.ok("ROLLBACK", &[Op::Rollback(ID)]);
         it.connection = outdated;
-        let ops = [Op::Commit(ID, 0, None), Op::Rollback(ID)];
+        let ops = [Op::Commit(ID, 0, None, false), Op::Rollback(ID)];
         it.respond(error).fails("COMMIT", ConnectionError::Outdated, &ops);
     }
 }
@@ -374,7 +374,7 @@ fn deferred_violation_keeps_the_transaction_open() {
     it.respond(stepped(true)).ok(INSERT, &[Op::Step(ID, 0)]);
     it.fails("COMMIT", ConnectionError::DeferredViolation, &[]);
     it.respond(stepped(false)).ok(INSERT, &[Op::Step(ID, 1)]);
-    it.ok("COMMIT", &[Op::Commit(ID, 2, None)]);
+    it.ok("COMMIT", &[Op::Commit(ID, 2, None, false)]);
 }
 
 #[test]
@@ -383,8 +383,12 @@ fn or_fail_is_run_again_in_a_transaction_that_commits() {
     let change = StateChange { failed_with_changes: true, changes: 2, ..StateChange::default() };
     it.respond(with_state(error.clone(), change));
     it.respond(Reply::Began { transaction: ID, at: Position::ZERO, rows: Vec::new() });
-    let ops =
-        [Op::Write, begin(1, TransactionMode::Exclusive), Op::Step(ID, 0), Op::Commit(ID, 1, None)];
+    let ops = [
+        Op::Write,
+        begin(1, TransactionMode::Exclusive),
+        Op::Step(ID, 0),
+        Op::Commit(ID, 1, None, false),
+    ];
     it.respond(error.clone()).fails(INSERT, error, &ops);
     assert_eq!(it.script.sent[0].1, it.script.sent[2].1, "the first attempt leaves no state");
 }
@@ -396,7 +400,7 @@ fn outermost_savepoint_begins_and_commits() {
     it.ok("SAVEPOINT b", &[Op::Step(ID, 1)]);
     it.ok("ROLLBACK TO a", &[Op::Step(ID, 2)]);
     it.fails("RELEASE b", ConnectionError::NoSuchSavepoint("b".to_owned()), &[]);
-    it.ok("RELEASE A", &[Op::Commit(ID, 3, None)]);
+    it.ok("RELEASE A", &[Op::Commit(ID, 3, None, false)]);
     assert!(it.connection.is_autocommit());
 }
 
@@ -426,5 +430,5 @@ fn serialized_connection_continues_its_transaction() {
     assert_eq!(it.connection, before);
     it.ok(SELECT, &[Op::Step(ID, 2)]);
     assert_eq!((it.sent_state().last_insert_rowid, &it.sent_state().temp[..]), (9, &[1, 2][..]));
-    it.ok("RELEASE a", &[Op::Commit(ID, 3, None)]);
+    it.ok("RELEASE a", &[Op::Commit(ID, 3, None, false)]);
 }

@@ -115,7 +115,7 @@ impl Connection {
         }
     }
 
-    /// Leaves a transaction whose `COMMIT` has failed, for a client that never repeats one.
+    /// Leaves a transaction whose `COMMIT` has failed, for a client that does not repeat it.
     pub fn leave_failed_commit(&mut self) {
         if !self.in_transaction() && !self.is_autocommit() {
             self.transaction = TransactionState::CommitFailed;
@@ -354,7 +354,8 @@ impl Connection {
         transport: &mut impl Transport,
         OpenTransaction { id, steps, .. }: OpenTransaction,
     ) -> Result<(), ConnectionError> {
-        let reply = self.send(transport, Op::Commit(id, steps, None), Transaction::default()).await;
+        let reply =
+            self.send(transport, Op::Commit(id, steps, None, false), Transaction::default()).await;
         let error = match reply.into_rows() {
             Ok(_) => {
                 self.transaction = TransactionState::Autocommit;

@@ -19,8 +19,8 @@
 //! * Opening a session in a full table evicts the least recently used one, which is then unknown
 //!   like an expired one. A user that holds more than half of the table loses its own first. The
 //!   entry names the session, so copies need not agree on the table's size.
-//! * The table has the index of the last entry in which a client committed a transaction that
-//!   another had begun. Any transaction from before that entry may be the one.
+//! * The table has the index of the last entry with a [shared](crate::sql::IsShared) commit. Any
+//!   transaction from before that entry may be the one that it committed.
 //!
 //! Log ids and positions are unique only within a cluster, so a session is also tied to its cluster
 //! id. A manual recovery changes that id and so invalidates all sessions, whose responses might
@@ -188,7 +188,7 @@ impl SessionTable {
         self.get(id, time).is_some_and(|session| session.user == user)
     }
 
-    /// Whether a client has committed another client's transaction since `id` began.
+    /// Whether there has been a shared commit since `id` began.
     pub(super) fn has_shared_commit_since(&self, id: TransactionId) -> bool {
         matches!(id.home, Home::Owner(last) if last.index < self.shared_commit)
     }
@@ -242,7 +242,7 @@ impl SessionTable {
                 }
                 // A caretaker rejected it. Do not cache that, because the owner may still run it.
                 Op::IdempotentWrite(_) if is_owner_only_error(outcome) => {}
-                Op::IdempotentWrite(request) | Op::Commit(_, _, Some(request)) => {
+                Op::IdempotentWrite(request) | Op::Commit(_, _, Some(request), _) => {
                     let IdempotencyKey { session, sequence, acknowledged, .. } = request;
                     let key = session.key();
                     let mut response = encode(outcome);
@@ -261,13 +261,16 @@ impl SessionTable {
                     }
                     let executed = ExecutedRequest { key, sequence, acknowledged, response };
                     records.executed.push(executed);
-                    records.has_shared_commit |= request.is_shared && outcome.result.is_ok();
                 }
                 _ => {}
             }
         }
         // An entry without session updates does not carry the log time either.
-        if records.is_empty() { SessionRecords::default() } else { records }
+        let records = if records.is_empty() { SessionRecords::default() } else { records };
+        let has_shared_commit = executed.iter().any(|(write, outcome)| {
+            matches!(write.op, Op::Commit(.., true)) && outcome.result.is_ok()
+        });
+        SessionRecords { has_shared_commit, ..records }
     }
 
     /// Applies an entry's session records, and adds the changed metadata records to `metadata`.

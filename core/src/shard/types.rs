@@ -211,8 +211,7 @@ pub struct SessionRecords {
     pub executed: Vec<ExecutedRequest>,
     /// The keys of the sessions that the entry removes to make room for those that it opens.
     pub evicted: Vec<u64>,
-    /// Whether one of `executed` is a successful [shared](crate::sql::IdempotencyKey::is_shared)
-    /// commit.
+    /// Whether the batch has a successful [shared](crate::sql::IsShared) commit.
     pub has_shared_commit: bool,
 }
 
@@ -222,7 +221,7 @@ impl SessionRecords {
     pub const SHARED_COMMIT_KEY: u64 = 1;
 
     pub(super) fn is_empty(&self) -> bool {
-        self.opened.is_empty() && self.executed.is_empty()
+        self.opened.is_empty() && self.executed.is_empty() && !self.has_shared_commit
     }
 }
 

@@ -159,7 +159,4 @@ pub struct IdempotencyKey {
     pub sequence: u64,
     /// The client has the responses up to this sequence number and will not retry those requests.
     pub acknowledged: u64,
-    /// The request commits a transaction that another client began. That client has its own session,
-    /// and so cannot find this request's response.
-    pub is_shared: bool,
 }

@@ -26,7 +26,7 @@ pub use ids::{
 pub use inputs::Inputs;
 pub(crate) use inputs::random_stream;
 pub use journal::{Digest, Journal, JournalStep};
-pub use request::{Consistency, Op, Origin, Request, Resume, StepCount, TransactionMode};
+pub use request::{Consistency, IsShared, Op, Origin, Request, Resume, StepCount, TransactionMode};
 pub use response::{Outcome, Reply, Response};
 pub use spool::{SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
 pub use state::{ConnectionState, StateChange};

@@ -39,6 +39,11 @@ pub struct Request {
 /// [`RequestError::OutOfOrder`]: super::RequestError::OutOfOrder
 pub type StepCount = u64;
 
+/// Whether a failover client sends a commit outside the session in which the transaction may be
+/// replayed, because another client began it or that session is gone. The shard records such a
+/// commit, so that no later owner replays the transaction or reports it as lost.
+pub type IsShared = bool;
+
 /// The operation that a request performs.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Op {
@@ -64,8 +69,8 @@ pub enum Op {
     ///
     /// With an idempotency key the request is safe to retry, and its response covers all attempts
     /// with that key. Without one, the outcome of a repeated commit may be unknown, because the owner
-    /// may no longer know that the first attempt committed.
-    Commit(TransactionId, StepCount, Option<IdempotencyKey>),
+    /// may no longer know that the first attempt committed, unless it is [shared](IsShared).
+    Commit(TransactionId, StepCount, Option<IdempotencyKey>, IsShared),
     /// Rolls back an interactive transaction. Succeeds even if it has already ended.
     Rollback(TransactionId),
     /// Rolls back the transaction that the owner has begun with this key, or keeps it from
@@ -124,7 +129,7 @@ impl Op {
     /// an open one refuses it.
     #[must_use]
     pub fn outcome_of(id: TransactionId) -> Self {
-        Self::Commit(id, StepCount::MAX, None)
+        Self::Commit(id, StepCount::MAX, None, false)
     }
 
     /// The consistency of the state that the request starts to read, unless it takes the write lock
@@ -199,7 +204,7 @@ impl Op {
     /// Whether the request may be sent again although an earlier attempt may have run.
     #[must_use]
     pub fn is_repeatable(&self) -> bool {
-        !matches!(self, Self::Write | Self::Step(..) | Self::Commit(_, _, None))
+        !matches!(self, Self::Write | Self::Step(..) | Self::Commit(_, _, None, _))
             || self.is_read_only()
     }
 
@@ -233,7 +238,7 @@ impl Op {
     #[must_use]
     pub fn idempotency_key(&self) -> Option<&IdempotencyKey> {
         match self {
-            Self::IdempotentWrite(key) | Self::Lookup(key) | Self::Commit(_, _, Some(key)) => {
+            Self::IdempotentWrite(key) | Self::Lookup(key) | Self::Commit(_, _, Some(key), _) => {
                 Some(key)
             }
             _ => None,

@@ -148,7 +148,7 @@ impl Transaction {
     pub async fn commit(mut self) -> Result<WriteResult, Error> {
         self.start_call()?;
         let (position, rows) =
-            self.client.run(Vec::new(), Op::Commit(self.id, self.steps, None)).await?;
+            self.client.run(Vec::new(), Op::Commit(self.id, self.steps, None, false)).await?;
         self.rollback.1 = None;
         Ok(WriteResult { lsn: position.index.0, rows: first_result(rows) })
     }

@@ -30,7 +30,7 @@ pub(crate) struct Leadership {
 /// Whether a request succeeds only after a quorum has confirmed the owner. Requests in a session do
 /// not qualify, because a retry is answered from the session table.
 pub(crate) fn needs_confirmation(op: &Op) -> bool {
-    matches!(op, Op::Write | Op::Commit(_, _, None))
+    matches!(op, Op::Write | Op::Commit(_, _, None, _))
         || op.consistency().is_some_and(|level| !level.can_use_any_copy())
 }
 

@@ -117,8 +117,7 @@ impl World {
         let ((cluster, log), session, sequence) =
             (pending.target, pending.session, pending.sequence);
         let counter = pending.record.operation.counter();
-        let key =
-            IdempotencyKey { cluster, log, session, sequence, acknowledged, is_shared: false };
+        let key = IdempotencyKey { cluster, log, session, sequence, acknowledged };
         Some((key, OperationIntent { operation: operation_id, counter }))
     }
 }

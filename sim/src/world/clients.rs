@@ -157,8 +157,8 @@ pub(crate) enum AckKind {
 impl AckKind {
     pub(super) fn of(op: &Op) -> Self {
         match op {
-            Op::Write | Op::OpenSession | Op::Commit(_, _, None) => Self::Write,
-            Op::IdempotentWrite(_) | Op::Lookup(_) | Op::Commit(_, _, Some(_)) => {
+            Op::Write | Op::OpenSession | Op::Commit(_, _, None, _) => Self::Write,
+            Op::IdempotentWrite(_) | Op::Lookup(_) | Op::Commit(_, _, Some(_), _) => {
                 Self::SessionWrite
             }
             Op::Read(_)

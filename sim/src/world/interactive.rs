@@ -173,7 +173,7 @@ impl Transfer {
         }
         let op = match self.stage {
             Stage::Begin => Op::Begin(self.transaction_key(), self.mode),
-            Stage::Commit => Op::Commit(self.transaction?, self.steps, None),
+            Stage::Commit => Op::Commit(self.transaction?, self.steps, None, false),
             Stage::Rollback => Op::Rollback(self.transaction?),
             Stage::Read | Stage::Write | Stage::Script | Stage::AddKey => {
                 let op = Op::Step(self.transaction?, self.steps);

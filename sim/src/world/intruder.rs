@@ -50,16 +50,16 @@ impl World {
         }
         let mut request = request.clone();
         request.transaction.caller = Some(user("intruder".to_owned()));
-        if let Op::Step(mut id, steps) | Op::Commit(mut id, steps, None) = request.op {
+        if let Op::Step(mut id, steps) | Op::Commit(mut id, steps, None, _) = request.op {
             request.op = match self.rng.client.below(4) {
                 0 => Op::Rollback(id),
                 1 => Op::Step(id, steps),
                 // Ending a read-only transaction succeeds even if there is none.
                 2 if id.term().is_some() => {
                     id.user = request.transaction.user();
-                    Op::Commit(id, steps, None)
+                    Op::Commit(id, steps, None, false)
                 }
-                _ => Op::Commit(id, steps, None),
+                _ => Op::Commit(id, steps, None, false),
             };
         }
         let id = CommandId(self.clients.next());

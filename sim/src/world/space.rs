@@ -251,7 +251,7 @@ impl World {
         }
         self.counts.add(Count::RequestsWithoutSpace);
         // A session repeats the answer to an earlier attempt.
-        let is_new = matches!(request.op, Some(Op::Write | Op::Commit(_, _, None)));
+        let is_new = matches!(request.op, Some(Op::Write | Op::Commit(_, _, None, _)));
         let is_justified = (0..self.hosts.len()).any(|host| self.was_tight(host, request.at));
         ensure(!is_new || is_justified, "refused-despite-room", || {
             format!("{reply:?}, but only retention fills the disks")

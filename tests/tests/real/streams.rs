@@ -79,6 +79,7 @@ pub(super) struct Stream<'c> {
     token: &'c str,
     address: String,
     baton: Value,
+    version: u8,
 }
 
 impl<'c> Stream<'c> {
@@ -89,14 +90,15 @@ impl<'c> Stream<'c> {
 
     /// Like [`Stream::at`], for the address of a node or a proxy.
     pub(super) fn to(lab: &'c Lab, address: &str, token: &'c str) -> Self {
-        Self { lab, token, address: address.to_owned(), baton: Value::Null }
+        Self { lab, token, address: address.to_owned(), baton: Value::Null, version: 3 }
     }
 
     /// Sends one request. Errors have the form `CODE: message`.
     fn send(&mut self, request: &Value) -> Result<Value, String> {
         let body = json!({ "baton": self.baton, "requests": [request] }).to_string();
         let (address, bearer) = (&self.address, format!("Bearer {}", self.token));
-        let post = || exchange(address, "POST", "/db/demo/v3/pipeline", &bearer, &body);
+        let path = format!("/db/demo/v{}/pipeline", self.version);
+        let post = || exchange(address, "POST", &path, &bearer, &body);
         let (status, body) = self.lab.inside(1, post)?;
         if status != 200 {
             return Err(body);
@@ -357,6 +359,23 @@ fn failed_commit_leaves_the_transaction_open() {
                 stream.compare(&sqlite, "SELECT * FROM p UNION ALL SELECT * FROM c\nDELETE FROM p");
             }
         }
+    }
+}
+
+/// Knex 3.3.0 speaks Hrana 2, and reuses a stream without a rollback after its `COMMIT` has failed.
+#[test]
+fn statement_after_a_failed_commit_runs_only_if_the_client_cannot_see_the_transaction() {
+    let cluster = Cluster::start();
+    for (address, version) in cluster.addresses()[2..].iter().flat_map(|it| [(it, 2), (it, 3)]) {
+        reset_tables(&cluster, address);
+        let mut stream = Stream { version, ..cluster.stream(address) };
+        stream.sequence("BEGIN CONCURRENT; SELECT * FROM p; INSERT INTO p VALUES (1)").unwrap();
+        cluster.stream(address).run("INSERT INTO p VALUES (2)").unwrap();
+        stream.assert_fails("COMMIT", "SQLITE_BUSY");
+        stream.assert_fails("COMMIT", "SQLITE_BUSY");
+        assert_eq!(stream.run("INSERT INTO p VALUES (3)").is_ok(), version == 2);
+        let rows = cluster.stream(address).run("SELECT * FROM p").unwrap();
+        assert_eq!(rows, if version == 2 { "2 3" } else { "2" });
     }
 }
 
@@ -622,9 +641,9 @@ fn repeated_commit_is_never_reported_as_lost_after_it_has_succeeded() {
             stream.sequence(&sql).unwrap();
         }
     }
-    // The first proxy sees the statements, but the second commits them.
+    // The first proxy sees the statements, but the second, which has no session, commits them.
     let at_second = Stream::to(&lab, &proxies[1].address, &token);
-    at_second.clone().run(&insert(22)).unwrap();
+    at_proxy.clone().run(&insert(22)).unwrap();
     for sql in ["COMMIT", "SELECT 1; COMMIT"] {
         let mut stream = at_proxy.clone();
         stream.sequence("BEGIN; UPDATE t SET id = id + 1 WHERE id > 21").unwrap();

@@ -233,7 +233,7 @@ fn transaction_with_a_canceled_or_overlapping_step_is_not_replayed() {
         }
         world.request_ok(Op::Step(txn, 1), 2);
         world.change_owner();
-        let finish = world.request(Op::Commit(txn, 2, None), 0, 1000);
+        let finish = world.request(Op::Commit(txn, 2, None, false), 0, 1000);
         assert_lost(&mut world, finish, "overlapped or were canceled");
     }
 }
@@ -261,7 +261,7 @@ fn transaction_with_a_step_through_another_client_is_not_replayed() {
     let step = world.request(Op::Step(txn, 1), 0, 1000);
     assert_lost(&mut world, step, "another client");
     // That client may also have committed it.
-    let finish = world.request(Op::Commit(txn, 1, None), 0, 1000);
+    let finish = world.request(Op::Commit(txn, 1, None, false), 0, 1000);
     assert_unknown(&mut world, finish);
 
     let (mut world, id) = interrupted_snapshot();

@@ -250,15 +250,14 @@ fn commit_of_a_lost_transaction_fails_immediately() {
 }
 
 #[test]
-fn commit_with_an_expired_session_fails_immediately() {
-    reaches!(SessionReplaced);
+fn commit_needs_no_session() {
+    reaches!(SessionReplaced, CommitWithoutSession);
     let mut world = World::of(3);
     let txn = begin(&mut world);
+    world.request_ok(world.step(txn), 1);
     world.sessions.clear();
-    let finish = world.request(world.commit(txn), 0, 5000);
-    world.run_until_idle();
-    assert!(is_lost(world.results.get(&finish)), "{:?}", world.results);
-    assert_eq!((world.open.clone(), world.keys.len()), (None, 0));
+    world.request_ok(world.commit(txn), 0);
+    assert_eq!((world.open.clone(), world.keys.len(), world.sessions.len()), (None, 1, 0));
 }
 
 #[test]

@@ -92,6 +92,8 @@ pub(super) struct World {
     open_steps: StepCount,
     /// The key with which the open transaction began.
     open_key: Option<TransactionKey>,
+    /// The last transaction that was committed without a session.
+    shared_commit: Option<TransactionId>,
     /// The keys that may not begin a transaction.
     abandoned: BTreeSet<TransactionKey>,
     /// The application's side: the transaction of each step, and how many steps have completed.
@@ -164,6 +166,7 @@ impl World {
             open: None,
             open_steps: 0,
             open_key: None,
+            shared_commit: None,
             abandoned: BTreeSet::new(),
             step_tickets: BTreeMap::new(),
             completed_steps: BTreeMap::new(),
@@ -317,7 +320,7 @@ impl World {
 
     /// The commit of the steps that have completed.
     pub(super) fn commit(&self, txn: TransactionId) -> Op {
-        Op::Commit(txn, self.completed_steps.get(&txn).copied().unwrap_or_default(), None)
+        Op::Commit(txn, self.completed_steps.get(&txn).copied().unwrap_or_default(), None, false)
     }
 
     pub(super) fn request(&mut self, op: Op, key: i64, ms: u64) -> TicketId {
@@ -454,7 +457,7 @@ impl World {
             Op::Step(txn, _) if self.snapshots.contains(&txn) => {
                 self.outcome(transaction).respond(|rows| Reply::Stepped { rows }).reply
             }
-            Op::Step(txn, steps) | Op::Commit(txn, steps, _)
+            Op::Step(txn, steps) | Op::Commit(txn, steps, ..)
                 if is_open(txn) && steps != self.open_steps =>
             {
                 Reply::Failed(RequestError::OutOfOrder)
@@ -464,10 +467,20 @@ impl World {
                 self.outcome(transaction).respond(|rows| Reply::Stepped { rows }).reply
             }
             Op::Step(txn, _) => self.lost(txn),
-            Op::Commit(txn, _, Some(dedup)) => {
-                let keys = self.open.take_if(|(id, _)| *id == txn).map(|(_, keys)| keys);
+            Op::Commit(txn, _, Some(dedup), _) => {
+                let has_session = self.sessions.contains(&dedup.session);
+                let open = self.open.take_if(|(id, _)| has_session && *id == txn);
+                let keys = open.map(|(_, keys)| keys);
                 self.apply_once(dedup, keys.ok_or(txn))
             }
+            Op::Commit(txn, _, None, true) => match self.open.take_if(|(id, _)| *id == txn) {
+                Some((_, keys)) => {
+                    (self.index, self.shared_commit) = (self.index + 1, Some(txn));
+                    keys.into_iter().for_each(|key| *self.keys.entry(key).or_default() += 1);
+                    Reply::Done { at: at(self.index), rows: Vec::new() }
+                }
+                None => self.lost(txn),
+            },
             Op::Rollback(txn) => {
                 self.open.take_if(|(id, _)| *id == txn);
                 self.snapshots.remove(&txn);
@@ -489,7 +502,7 @@ impl World {
                 }
                 Reply::Done { at: at(server.applied), rows: Vec::new() }
             }
-            Op::Write | Op::Lookup(_) | Op::Commit(_, _, None) | Op::Spool(_) => {
+            Op::Write | Op::Lookup(_) | Op::Commit(_, _, None, false) | Op::Spool(_) => {
                 panic!("unexpected {op:?}")
             }
         }
@@ -566,6 +579,9 @@ impl World {
     }
 
     fn lost(&self, txn: TransactionId) -> Reply {
+        if self.shared_commit == Some(txn) {
+            return Reply::Failed(RequestError::Unconfirmed("it may be committed".to_owned()));
+        }
         Reply::Failed(RequestError::lost(match txn.term() {
             None => Failover::HolderUnreachable,
             Some(term) if term < self.term => Failover::OwnerChanged,

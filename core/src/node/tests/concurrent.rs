@@ -378,7 +378,7 @@ fn request_that_times_out_waiting_for_the_lock_leaves_the_transaction_open() {
         let mut db = Clients::new();
         let (txn, blocker) = (db.begin_with(Concurrent, &[add(1, 1)]), db.begin(Exclusive));
         let (op, sql) = match commits {
-            true => (Op::Commit(txn, 1, None), Transaction::default()),
+            true => (Op::Commit(txn, 1, None, false), Transaction::default()),
             false => (Op::Step(txn, 1), create_table()),
         };
         let late = db.world.submit(db.owner, ("demo", None), op, sql, SECOND);

@@ -99,7 +99,7 @@ impl World {
 
     /// The commit of a transaction, assuming that all its steps have completed.
     pub(super) fn commit_op(&self, txn: TransactionId, key: Option<IdempotencyKey>) -> Op {
-        Op::Commit(txn, self.steps.get(&txn).copied().unwrap_or(0), key)
+        Op::Commit(txn, self.steps.get(&txn).copied().unwrap_or(0), key, false)
     }
 
     /// Begins a transaction on `demo`.
@@ -234,7 +234,7 @@ pub(super) fn open_session(world: &mut World, at: usize) -> IdempotencyKey {
     let reply = world.query(at, "demo", Op::OpenSession, Transaction::default());
     let SqlReply::Session { session } = reply else { panic!("{reply:?}") };
     let (cluster, log) = (world.node(at).cluster().unwrap(), log(world, at, "demo"));
-    IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0, is_shared: false }
+    IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 }
 }
 
 /// Delivers a SQL request to `to` as if `from` had forwarded it. Returns the link used.

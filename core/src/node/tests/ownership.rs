@@ -22,7 +22,7 @@ fn requests_for(id: TransactionId) -> [Op; 4] {
     let (key, mode) = (TransactionKey(0), TransactionMode::Deferred);
     let (origin, journal) = (Origin::Session(SessionId::default()), Journal::default());
     let resume = Arc::new(Resume { key, replaces: id, mode, origin, journal });
-    [Op::Step(id, 1), Op::Commit(id, 1, None), Op::Rollback(id), Op::Resume(resume)]
+    [Op::Step(id, 1), Op::Commit(id, 1, None, false), Op::Rollback(id), Op::Resume(resume)]
 }
 
 #[track_caller]
@@ -83,19 +83,12 @@ fn session_belongs_to_its_user_across_restarts_and_a_failover() {
     let reply = send(&mut world, other, &ada, Op::OpenSession);
     let SqlReply::Session { session } = reply else { panic!("{reply:?}") };
     let cluster = world.node(other).cluster().unwrap();
-    let key = |sequence| IdempotencyKey {
-        cluster,
-        log,
-        session,
-        sequence,
-        acknowledged: 0,
-        is_shared: false,
-    };
+    let key = |sequence| IdempotencyKey { cluster, log, session, sequence, acknowledged: 0 };
     let write_after_bob = |world: &mut World, row: i64| {
         let key = key(row.unsigned_abs());
         assert_denied(&send(world, other, &bob, Op::IdempotentWrite(key)));
         let own = began(&try_begin(world, other, &bob, TransactionMode::Exclusive));
-        assert_denied(&send(world, other, &bob, Op::Commit(own, 0, Some(key))));
+        assert_denied(&send(world, other, &bob, Op::Commit(own, 0, Some(key), false)));
         send(world, other, &bob, Op::Rollback(own));
         assert_done(&world.query(other, "demo", Op::IdempotentWrite(key), by(&ada, insert(row))));
         // Nor does he get the cached response.

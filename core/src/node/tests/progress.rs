@@ -47,7 +47,7 @@ fn session_survives_a_transaction_that_outlasts_it() {
     let step = send_slow(&mut world, (owner, other), Op::Step(transaction, 0), SECOND * 25);
     world.run(SECOND * 26);
     assert_matches!(world.machines[other].sql_replies[&step], Reply::Stepped { .. });
-    let commit = Op::Commit(transaction, 1, Some(key));
+    let commit = Op::Commit(transaction, 1, Some(key), false);
     let first = world.query(other, "demo", commit.clone(), Transaction::default());
     assert_done(&first);
     assert_eq!(world.query(other, "demo", commit, Transaction::default()), first);

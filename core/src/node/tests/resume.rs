@@ -4,7 +4,7 @@ use super::activity::{add_user, by};
 use super::clients::{add, append, select, value_of};
 use super::*;
 use crate::sql::TransactionMode::{Concurrent, Deferred, Immediate};
-use crate::sql::{Digest, IdempotencyKey, JournalStep, Origin, Reply, Resume};
+use crate::sql::{Digest, JournalStep, Origin, Reply, Resume};
 
 /// A transaction as its client records it.
 struct Recorded {
@@ -107,9 +107,10 @@ fn transaction_that_another_client_may_have_committed_is_neither_resumed_nor_rep
         let (mut world, _, owner, other) = owner_and_follower();
         assert_done(&write(&mut world, other, insert(1)));
         let own = open_session(&mut world, other);
-        let shared = IdempotencyKey { is_shared: true, ..open_session(&mut world, other) };
+        let shared = (mode == Concurrent).then(|| open_session(&mut world, other));
         let committed = Recorded::in_mode(&mut world, other, mode, &[add(1, 1)]);
-        assert_done(&world.commit(other, committed.id, Some(shared)));
+        let commit = Op::Commit(committed.id, 1, shared, true);
+        assert_done(&world.query(other, "demo", commit, Transaction::default()));
         assert_lost(&committed.resume(&mut world, other), "may have committed");
         let later = Recorded::in_mode(&mut world, other, mode, &[add(1, 10)]);
 

@@ -578,7 +578,7 @@ fn repeated_and_skipped_requests_are_refused_and_leave_the_transaction_open() {
     // The first duplicate arrives while the original is running.
     for count in [1, 0, 3] {
         let step = world.send(owner, add(1, 10), Op::Step(txn, count));
-        let commit = world.send(owner, Transaction::default(), Op::Commit(txn, count, None));
+        let commit = world.send(owner, Transaction::default(), Op::Commit(txn, count, None, false));
         world.settle();
         assert_eq!(world.error(step), RequestError::OutOfOrder);
         assert_eq!(world.error(commit), RequestError::OutOfOrder);

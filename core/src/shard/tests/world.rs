@@ -103,7 +103,7 @@ pub(super) fn idempotency_key(
     sequence: u64,
     acknowledged: u64,
 ) -> IdempotencyKey {
-    IdempotencyKey { cluster: CLUSTER, log: LOG, session, sequence, acknowledged, is_shared: false }
+    IdempotencyKey { cluster: CLUSTER, log: LOG, session, sequence, acknowledged }
 }
 
 pub(super) fn io_fault() -> Option<Fault> {
@@ -352,7 +352,7 @@ impl World {
         key: Option<IdempotencyKey>,
     ) -> RequestId {
         let count = self.steps.get(&txn).copied().unwrap_or(0);
-        self.send(node, Transaction::default(), Op::Commit(txn, count, key))
+        self.send(node, Transaction::default(), Op::Commit(txn, count, key, false))
     }
 
     pub(super) fn rollback(&mut self, node: NodeId, txn: TransactionId) -> RequestId {

@@ -305,7 +305,7 @@ impl Transactions {
         if self.committing.contains_key(&id) {
             return RequestError::OutcomeUnknown;
         }
-        self.history.error(raft, id, matches!(op, Op::Commit(_, _, None)))
+        self.history.error(raft, id, matches!(op, Op::Commit(_, _, None, false)))
     }
 
     pub(super) fn respond(&mut self, id: RequestId, response: impl Into<Response>) {
@@ -508,7 +508,7 @@ impl Transactions {
         let is_ready = open.running.is_none() && can_start;
         let Some(request) = open.waiting.pop_front_if(|_| is_ready) else { return };
         self.changed.push_back(id);
-        let (Op::Step(_, steps) | Op::Commit(_, steps, _)) = request.op else {
+        let (Op::Step(_, steps) | Op::Commit(_, steps, ..)) = request.op else {
             unreachable!("only steps and commits wait in a transaction");
         };
         // The order of reads from one snapshot does not matter.

@@ -224,8 +224,8 @@ impl Writer {
             }
             None => {
                 let mut error = cx.transactions.ended_error(cx.raft, id, &request.op);
-                // A commit without a key is already treated as a possible repetition.
-                if request.op.idempotency_key().is_some()
+                // Any other commit is already treated as a possible repetition.
+                if !matches!(request.op, Op::Commit(_, _, None, false))
                     && matches!(error, RequestError::TransactionLost { .. })
                     && cx.transactions.may_be_committed_elsewhere(cx.copy.sessions(), id)
                 {

@@ -32,7 +32,7 @@ impl OnceBody {
             ));
         }
         let ((cluster, log), session) = parse_session(&self.session)?;
-        Ok(IdempotencyKey { cluster, log, session, sequence, acknowledged, is_shared: false })
+        Ok(IdempotencyKey { cluster, log, session, sequence, acknowledged })
     }
 }
 

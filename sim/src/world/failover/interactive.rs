@@ -263,7 +263,9 @@ impl World {
         };
         let mut others = (0..failover.apps.len()).filter(|other| *other != app_index);
         others
-            .find(|other| shard(*other) == shard(app_index) && failover.apps[*other].had_session)
+            .find(|other| {
+                shard(*other) == shard(app_index) && failover.apps[*other].client.is_some()
+            })
             .filter(|_| transfer.key % 3 == 0)
     }
 

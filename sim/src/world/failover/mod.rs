@@ -459,7 +459,7 @@ impl World {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let app = &mut failover.apps[app_index];
         let key = match op {
-            Op::IdempotentWrite(key) | Op::Commit(_, _, Some(key)) => key,
+            Op::IdempotentWrite(key) | Op::Commit(_, _, Some(key), _) => key,
             Op::OpenSession => {
                 if std::mem::replace(&mut app.had_session, true) {
                     self.counts.add(Count::ClientSessionsReopened);
