@@ -61,6 +61,11 @@ impl Handover {
         self.transfer_pending
     }
 
+    /// Whether the last leadership transfer is too recent for another.
+    pub(super) fn is_backing_off(&self, now: Time) -> bool {
+        now < self.next_transfer
+    }
+
     /// Whether this replica leads without a writable copy.
     pub(super) fn is_unwritable(&self) -> bool {
         self.unwritable_since.is_some()
@@ -95,7 +100,7 @@ impl Handover {
         } else if self.unwritable_since.is_none() {
             self.unwritable_since = Some(now);
         }
-        if now < self.next_transfer {
+        if self.is_backing_off(now) {
             return None;
         }
         let me = raft.node();

@@ -195,6 +195,26 @@ fn run_is_abandoned_when_its_client_is_gone() {
 }
 
 #[test]
+fn short_owner_writes_while_it_cannot_hand_over_to_one_with_more_room() {
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    let other = world.other_than(owner);
+    for preferred in [other, owner] {
+        world.update_policy(|policy| policy.preferred = Some(preferred));
+        world.run(500);
+        assert_eq!(world.owner(), Some(preferred));
+    }
+    let disk = |free_bytes, level| {
+        let space = DiskSpace { free_bytes, total_bytes: 1 << 20 };
+        Disk { server: "a".into(), space, level, answered: 1 }
+    };
+    let disks =
+        [(owner, disk(1 << 19, SpaceLevel::Low)), (other, disk(1 << 20, SpaceLevel::Ample))];
+    world.with(owner, |shard, _| shard.set_disks(&Arc::new(disks.into())));
+    world.update_policy(|policy| policy.preferred = Some(other));
+    world.write_ok(owner, insert(1));
+}
+
+#[test]
 fn run_is_rejected_when_the_owner_lacks_disk_space() {
     for midway in [false, true] {
         let (mut world, owner) = with_small_entries();

@@ -101,7 +101,8 @@ impl Writer {
     }
 
     /// Whether queued writes should wait, for reclaimed space or for an owner with more room.
-    pub(super) fn defers_writes_for_space(&self, raft: &Raft, env: &Environment) -> bool {
+    pub(super) fn defers_writes_for_space(&self, cx: &WriterContext) -> bool {
+        let (raft, env) = (&*cx.raft, cx.env);
         let own = env.disks.level(raft.node());
         let is_better = |node: NodeId| {
             env.disks.level(node) < own
@@ -109,7 +110,9 @@ impl Writer {
                 && raft.is_caught_up(env.now, node)
         };
         self.admission.is_waiting()
-            || own > SpaceLevel::Ample && env.policy.preferred.is_some_and(is_better)
+            || own > SpaceLevel::Ample
+                && !cx.handover.is_backing_off(env.now)
+                && env.policy.preferred.is_some_and(is_better)
     }
 
     /// Whether a leadership transfer should wait, because the running transaction may be the only

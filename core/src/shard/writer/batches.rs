@@ -89,7 +89,7 @@ impl Writer {
             && !cx.handover.are_writes_paused(cx.env.now)
             && !cx.copy.holds_writes(cx.raft)
             && !self.is_restore_waiting()
-            && !self.defers_writes_for_space(cx.raft, cx.env)
+            && !self.defers_writes_for_space(cx)
             && !self.is_running_abandoned_call(cx.copy, cx.transactions)
             && !self.has_run(cx.copy)
             && cx.copy.accepts_call(cx.env);
