@@ -58,11 +58,6 @@ fn is_own_failure(error: &SqlError) -> bool {
     error.kind == SqlErrorKind::Constraint || error.code == SqlError::SQLITE_FULL
 }
 
-/// Whether the owner saw the transaction fail, so that no request can have committed it.
-fn is_witnessed(loss: &Loss) -> bool {
-    matches!(loss, Loss::Conflict(_) | Loss::Statement(_))
-}
-
 /// Whether the client lacks the right to write. It can then neither ask for the outcome of its
 /// transaction nor run it again.
 fn is_denial(error: &RequestError) -> bool {
@@ -263,7 +258,7 @@ impl Connection {
                 Loss::Aborted(other.to_string())
             }
         };
-        if self.may_have_committed && !is_witnessed(&loss) {
+        if self.may_have_committed && !loss.is_witnessed() {
             Box::pin(self.end_uncommitted(transport, id)).await?;
             return Err(self.lose(loss));
         }
@@ -338,7 +333,7 @@ impl Connection {
                 Err(ConnectionError::NothingToCommit)
             }
             TransactionState::Lost(loss, id) => {
-                self.may_have_committed &= !is_witnessed(&loss);
+                self.may_have_committed &= !loss.is_witnessed();
                 if let Some(id) = id {
                     self.end_uncommitted(transport, id).await?;
                 }

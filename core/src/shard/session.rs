@@ -188,9 +188,11 @@ impl SessionTable {
         self.get(id, time).is_some_and(|session| session.user == user)
     }
 
-    /// Whether there has been a shared commit since `id` began.
-    pub(super) fn has_shared_commit_since(&self, id: TransactionId) -> bool {
-        matches!(id.home, Home::Owner(last) if last.index < self.shared_commit)
+    /// Whether there may have been a shared commit since `id` began. A restore erases the record of
+    /// one, so only a live `session` that is older than the transaction rules that out.
+    pub(super) fn may_have_shared_commit(&self, id: TransactionId, session: SessionId) -> bool {
+        let unknown_until = self.shared_commit.max(session.at.index);
+        matches!(id.home, Home::Owner(last) if last.index < unknown_until)
     }
 
     /// Looks up a request of `user` at log time `time`.

@@ -119,6 +119,11 @@ pub enum Loss {
 }
 
 impl Loss {
+    /// Whether the owner saw the transaction fail, so that no request can have committed it.
+    pub(crate) fn is_witnessed(&self) -> bool {
+        matches!(self, Self::Conflict(_) | Self::Statement(_))
+    }
+
     /// See [`Loss::Aborted`].
     pub fn aborted(reason: impl Into<String>) -> Self {
         Self::Aborted(reason.into())

@@ -69,7 +69,7 @@ pub enum Op {
     ///
     /// With an idempotency key the request is safe to retry, and its response covers all attempts
     /// with that key. Without one, the outcome of a repeated commit may be unknown, because the owner
-    /// may no longer know that the first attempt committed, unless it is [shared](IsShared).
+    /// may no longer know that the first attempt committed.
     Commit(TransactionId, StepCount, Option<IdempotencyKey>, IsShared),
     /// Rolls back an interactive transaction. Succeeds even if it has already ended.
     Rollback(TransactionId),

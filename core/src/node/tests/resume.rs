@@ -124,10 +124,27 @@ fn transaction_that_another_client_may_have_committed_is_neither_resumed_nor_rep
         assert_lost(&committed.resume(&mut world, other), "may have committed");
         let repeated = world.commit(other, committed.id, Some(own));
         assert_matches!(repeated, Reply::Failed(RequestError::Unconfirmed(_)));
+        let without_session = Op::Commit(committed.id, 1, None, true);
+        let repeated = world.query(other, "demo", without_session, Transaction::default());
+        assert_matches!(repeated, Reply::Failed(RequestError::Unconfirmed(_)));
         // A transaction that began after that commit is not affected.
         let resumed = began(&later.resume(&mut world, other));
         assert_done(&world.commit(other, resumed, None));
     }
+}
+
+#[test]
+fn conflict_is_no_longer_reported_once_its_transaction_has_been_resumed() {
+    let (mut world, _, _, other) = owner_and_follower();
+    assert_done(&write(&mut world, other, insert(1)));
+    let first = Recorded::in_mode(&mut world, other, Deferred, &[select(1)]);
+    assert_done(&write(&mut world, other, add(1, 1)));
+    let is_conflict = |reply: Reply| reply.error().is_some_and(|it| it.conflict().is_some());
+    assert!(is_conflict(world.run_step(other, first.id, insert(2))));
+    assert_done(&write(&mut world, other, add(1, -1)));
+    let txn = began(&first.resume(&mut world, other));
+    assert_done(&world.commit(other, txn, None));
+    assert!(!is_conflict(world.commit(other, first.id, None)));
 }
 
 #[test]

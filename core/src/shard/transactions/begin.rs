@@ -39,6 +39,7 @@ impl Transactions {
             if resume.replaces.term().is_some() {
                 self.claim_key(cx, resume.replaces);
                 self.end(cx, resume.replaces, End::RolledBack);
+                self.history.supersede(resume.replaces);
             }
             if !resume.journal.is_signed(cx.policy.secret) {
                 let loss = Loss::aborted("its journal does not come from this cluster");

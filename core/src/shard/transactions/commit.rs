@@ -13,7 +13,9 @@ use crate::raft::Raft;
 use crate::shard::api::{RequestId, ShardLimits, ShardRequest};
 use crate::shard::environment::Environment;
 use crate::shard::session::SessionTable;
-use crate::sql::{Failover, Loss, Op, Outcome, Position, RequestError, Transaction, TransactionId};
+use crate::sql::{
+    Failover, Loss, Op, Outcome, Position, RequestError, SessionId, Transaction, TransactionId,
+};
 
 impl Transactions {
     /// Commits a transaction that is not in the engine's writer.
@@ -77,14 +79,14 @@ impl Transactions {
     }
 
     /// Whether a client other than the one that began `id` may have committed it, or is about to.
-    /// The transaction must not be open, and `sessions` must be up to date.
+    /// The transaction must not be open, and `sessions` must be up to date and contain `session`.
     pub(in crate::shard) fn may_be_committed_elsewhere(
         &self,
         sessions: &SessionTable,
-        id: TransactionId,
+        (id, session): (TransactionId, SessionId),
     ) -> bool {
         self.committing.contains_key(&id)
-            || sessions.has_shared_commit_since(id) && !self.history.has_failed(id)
+            || sessions.may_have_shared_commit(id, session) && !self.history.has_failed(id)
     }
 
     /// Why a commit from [`Self::submit_commit`] must not run any more, if it must not.

@@ -58,6 +58,15 @@ impl History {
         self.ends.iter().find(|(known, _)| *known == id).map(|(_, end)| end)
     }
 
+    /// Forgets why a transaction has failed, because its client did not learn that and is replaying
+    /// it. The reason would tell a repeated request that nothing was committed.
+    pub(super) fn supersede(&mut self, id: TransactionId) {
+        let ends = self.ends.iter_mut().filter(|(known, _)| *known == id);
+        for (_, end) in ends.filter(|(_, end)| matches!(end, End::Lost(it) if it.is_witnessed())) {
+            *end = End::Lost(Loss::aborted("its client has replayed it"));
+        }
+    }
+
     /// Whether the transaction is known to have ended without a commit.
     pub(super) fn has_failed(&self, id: TransactionId) -> bool {
         matches!(self.end_of(id), Some(End::RolledBack | End::Lost(_)))
@@ -91,6 +100,12 @@ impl History {
             },
             (Some(End::Unchanged(_)), _) => Failover::OwnerChangedAtCommit.into(),
             (Some(End::RolledBack), _) => Loss::aborted("an earlier request rolled it back"),
+            // A later owner may have replayed it.
+            (Some(End::Lost(loss)), Home::Owner(last))
+                if loss.is_witnessed() && last.term < raft.term() =>
+            {
+                Failover::OwnerChanged.into()
+            }
             (Some(End::Lost(loss)), _) => loss.clone(),
             (None, Home::Holder(_)) => Failover::SnapshotUnknown.into(),
             (None, Home::Owner(last)) => {

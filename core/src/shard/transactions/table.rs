@@ -305,7 +305,7 @@ impl Transactions {
         if self.committing.contains_key(&id) {
             return RequestError::OutcomeUnknown;
         }
-        self.history.error(raft, id, matches!(op, Op::Commit(_, _, None, false)))
+        self.history.error(raft, id, matches!(op, Op::Commit(_, _, None, _)))
     }
 
     pub(super) fn respond(&mut self, id: RequestId, response: impl Into<Response>) {

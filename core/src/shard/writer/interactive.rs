@@ -15,7 +15,7 @@ use crate::sql::{
     TransactionKey,
 };
 
-const COMMITTED_ELSEWHERE: &str = "another client or proxy may have committed the transaction";
+const COMMITTED_ELSEWHERE: &str = "another request may have committed the transaction";
 
 /// Whether a queued request would begin a transaction that a leadership transfer has to wait for.
 /// Other requests pass it, because the transfer waits for the open transactions that they finish.
@@ -26,11 +26,16 @@ pub(super) fn is_held_back(handover: &Handover, request: &ShardRequest) -> bool 
 /// Why `op` cannot resume its transaction at log time `time`, if it is such a request.
 fn resume_refusal(cx: &WriterContext, op: &Op, time: u64) -> Option<String> {
     let Op::Resume(resume) = op else { return None };
-    if !matches!(resume.origin, Origin::Session(session) if cx.copy.sessions().contains((session, resume.replaces.user), time))
-    {
-        return Some("its database was restored or dropped, or its session expired".to_owned());
-    }
-    if cx.transactions.may_be_committed_elsewhere(cx.copy.sessions(), resume.replaces) {
+    let sessions = cx.copy.sessions();
+    let session = match resume.origin {
+        Origin::Session(session) if sessions.contains((session, resume.replaces.user), time) => {
+            session
+        }
+        _ => {
+            return Some("its database was restored or dropped, or its session expired".to_owned());
+        }
+    };
+    if cx.transactions.may_be_committed_elsewhere(sessions, (resume.replaces, session)) {
         return Some(COMMITTED_ELSEWHERE.to_owned());
     }
     let mut statements = resume.journal.steps().iter().flat_map(|it| it.transaction.statements());
@@ -224,11 +229,15 @@ impl Writer {
             }
             None => {
                 let mut error = cx.transactions.ended_error(cx.raft, id, &request.op);
-                // Any other commit is already treated as a possible repetition.
-                if !matches!(request.op, Op::Commit(_, _, None, false))
-                    && matches!(error, RequestError::TransactionLost { .. })
-                    && cx.transactions.may_be_committed_elsewhere(cx.copy.sessions(), id)
-                {
+                let is_unknown = match (&request.op, &error) {
+                    (Op::Commit(_, _, Some(key), _), RequestError::TransactionLost { .. }) => cx
+                        .transactions
+                        .may_be_committed_elsewhere(cx.copy.sessions(), (id, key.session)),
+                    // Without a session, its client would retry in vain.
+                    (Op::Commit(_, _, None, true), RequestError::OutcomeUnknown) => true,
+                    _ => false,
+                };
+                if is_unknown {
                     sometimes!(SharedCommitSuspected);
                     error = RequestError::Unconfirmed(COMMITTED_ELSEWHERE.to_owned());
                 }
