@@ -84,6 +84,23 @@ impl ShardCheck<'_> {
             })
     }
 
+    /// Whether the leader cannot read an entry that no other member has received and no copy's position
+    /// covers, and reports the shard as stuck.
+    fn is_sole_entry_unreadable(&self, leader: &RunningNode<'_>) -> bool {
+        let needed = self.local(leader).and_then(Shard::needs_full_sync);
+        let lacks_entry = |member: &&RunningNode<'_>| {
+            self.local(member).is_none_or(|local| {
+                local.servable_index() < needed
+                    && (member.id == leader.id || Some(local.log().last_index()) < needed)
+            })
+        };
+        let stuck =
+            StuckShard::find(&leader.status.stuck, self.shard.database_name, self.shard.name);
+        stuck.is_some()
+            && self.is_behind_unreadable_entry(leader)
+            && self.members.iter().all(lacks_entry)
+    }
+
     /// Whether a member's copy is behind an entry that it cannot read.
     fn is_behind_unreadable_entry(&self, member: &RunningNode<'_>) -> bool {
         let applied = self.local(member).map_or(Index::ZERO, Shard::applied);
@@ -161,7 +178,7 @@ impl ShardCheck<'_> {
         };
         let Some(log) = self.shadow(leader) else { return };
         assessment.hash = crate::hash::mix(assessment.hash, log.hard.term.0 + leader.host as u64);
-        if self.is_unreadable_for_all_voters(log) {
+        if self.is_unreadable_for_all_voters(log) || self.is_sole_entry_unreadable(leader) {
             assessment.excuse("shard-entry-lost");
             return;
         }
