@@ -212,10 +212,13 @@ impl ShardCheck<'_> {
         voter != self.node.id() && self.report(voter).is_some_and(is_empty)
     }
 
-    /// The loss of quorum as seen from outside the log. Its members report the other cases.
+    /// The loss of quorum as seen from outside the log, if no member of it can be heard. Only they
+    /// know the voters, which need not include a server that was down when it was placed.
     fn estimated_quorum_loss(&self) -> Option<Cause> {
         let can_vote = |node| self.node.can_vote(node);
-        if self.has_quorum(can_vote) {
+        let is_heard =
+            |node| node != self.node.id() && can_vote(node) && self.has_usable_copy(node);
+        if self.has_quorum(can_vote) || self.shard.holders().any(is_heard) {
             return None;
         }
         let voters = self.initial_membership().map(Membership::voters);

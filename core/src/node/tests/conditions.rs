@@ -122,6 +122,16 @@ fn a_server_that_cannot_catch_up_says_so_and_misses_no_server_that_was_replaced(
 }
 
 #[test]
+fn a_shard_whose_new_servers_are_down_has_a_quorum_of_the_previous_ones() {
+    let mut world = healthy(5, &places(&["n0"]));
+    [1, 2].into_iter().for_each(|at| world.kill(at));
+    world.run(SECOND * 8);
+    configure(&mut world, 0, places(&["n0", "n1", "n2"]));
+    world.run(SECOND * 8);
+    assert!(!codes(&world, 4).contains(&"shard_no_quorum"), "{:?}", codes(&world, 4));
+}
+
+#[test]
 fn a_disk_that_hangs_is_named_on_every_server() {
     let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
     world[2].sync_latency = SECOND * 30;
