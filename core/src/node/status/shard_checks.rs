@@ -147,7 +147,9 @@ impl ShardCheck<'_> {
             return self.refusal(local).or_else(|| self.long_wait(local));
         }
         let node = self.node;
-        let Some(raft) = node.replica_of(self.shard) else { return self.estimated_quorum_loss() };
+        let Some(raft) = node.replica_of(self.shard).or_else(|| self.lingering_voter()) else {
+            return self.estimated_quorum_loss();
+        };
         if raft.leader().is_some_and(|leader| node.detector.is_reachable(node, leader)) {
             return None;
         }
@@ -169,6 +171,15 @@ impl ShardCheck<'_> {
             }
             None => Cause::ShardNoQuorum { voters },
         })
+    }
+
+    /// The local replica if it has lost its placement but still votes. Had it been excluded without
+    /// learning of it, another copy would be ahead.
+    fn lingering_voter(&self) -> Option<&Raft> {
+        let (local, me) = (self.local()?, self.node.id());
+        let is_behind = |node| self.report(node).is_some_and(|it| it.applied <= local.applied());
+        let mut others = self.shard.holders().filter(|node| self.reachable.contains(node));
+        (local.log().membership().is_voter(me) && others.all(is_behind)).then(|| local.log())
     }
 
     /// Describes those of the `voters` that cannot vote, and the way out.

@@ -132,6 +132,18 @@ fn a_shard_whose_new_servers_are_down_has_a_quorum_of_the_previous_ones() {
 }
 
 #[test]
+fn a_voter_that_has_lost_its_placement_reports_the_loss_of_quorum() {
+    let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
+    [1, 2].into_iter().for_each(|at| world.kill(at));
+    world.run(SECOND * 8);
+    configure(&mut world, 0, places(&["n1", "n3"]));
+    world.run(SECOND * 8);
+    let conditions = world.node(0).conditions();
+    let names_both = |condition: &Condition| matches!(&condition.cause, Cause::ShardNoQuorum { voters } if voters.unreachable == ["n1", "n2"]);
+    assert!(conditions.iter().any(names_both), "{conditions:?}");
+}
+
+#[test]
 fn a_disk_that_hangs_is_named_on_every_server() {
     let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
     world[2].sync_latency = SECOND * 30;
