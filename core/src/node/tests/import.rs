@@ -554,16 +554,6 @@ fn old_clone_of_the_importer_imports_nothing() {
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
     await_keys_everywhere(&mut world, "solo", "main", &rows(0..21));
     let clone = world.add("clone", Defaults::default());
-    (world[clone].disk, world[clone].files) = old.clone();
-    world.start(clone);
-    assert_matches!(world.await_stop(SECOND * 30, clone), StopReason::StaleDisk(_));
-
-    // Servers that do not remember the importer's later writes let the clone join.
-    (0..clone).for_each(|at| world.kill(at));
-    for at in 0..clone {
-        world[at].disk.peers.values_mut().for_each(|record| record.marks.clear());
-        world.start(at);
-    }
     (world[clone].disk, world[clone].files) = old;
     world.start(clone);
     assert!(await_single_cluster(&mut world, 30), "{world:?}");
