@@ -661,7 +661,12 @@ fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, Reque
     let transaction =
         if let Op::Resume(resume) = op { Some(resume.replaces) } else { op.transaction() };
     if transaction.is_some_and(|transaction| transaction.shard != target) {
-        return Err(aborted("its database was dropped or belongs to another cluster"));
+        let reason = "its database was dropped or belongs to another cluster";
+        return Err(match op {
+            // Its client resends it, so an earlier attempt may have reached that database.
+            Op::Commit(_, _, None, true) => RequestError::Unconfirmed(reason.to_owned()),
+            _ => aborted(reason),
+        });
     }
     Ok(target)
 }

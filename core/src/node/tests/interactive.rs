@@ -122,6 +122,8 @@ fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
     assert!(matches!(world.run_step(0, txn, insert(1)), Reply::Stepped { .. }));
     assert_lost(&world.run_step(0, former, insert(2)), "dropped");
     assert_lost(&world.commit(0, former, None), "dropped");
+    let resent = call(&mut world, 0, Op::Commit(former, 0, None, true));
+    assert_matches!(resent, Reply::Failed(RequestError::Unconfirmed(_)));
     assert!(
         is_success(&call(&mut world, 0, Op::Rollback(former))),
         "rolling back a lost transaction succeeds"
