@@ -1522,7 +1522,12 @@ impl Shard {
                     self.with_writer(|writer, cx| writer.retry_first(cx, request))
                 }
                 Action::Query(read) => self.with_reads(|reads, cx| reads.queue_read(cx, read)),
-                Action::PrivateStep(index, read) => self.reads.wait_for(index, read),
+                Action::PrivateStep(None, read) => self.reads.wait_for(Index::ZERO, read),
+                Action::PrivateStep(Some(index), read) => {
+                    // A reopened copy may lack writes that it had when they were acknowledged.
+                    let acknowledged = self.reads.acknowledged_index(&self.raft, &self.copy);
+                    self.reads.wait_for(index.max(acknowledged.unwrap_or(Index::ZERO)), read);
+                }
                 Action::Withdraw(id) => self.reads.withdraw(id),
                 Action::CloseSnapshot(key) => self.copy.call(EngineCallKind::CloseSnapshot(key)),
             }

@@ -9,7 +9,7 @@ use super::world::*;
 use crate::engine::Engine as _;
 use crate::marks::reaches;
 use crate::space::{Disk, DiskSpace, SpaceLevel};
-use crate::sql::{Consistency, Transaction};
+use crate::sql::{Consistency, Transaction, TransactionKey, TransactionMode};
 
 const ROWS: usize = 40;
 
@@ -238,4 +238,23 @@ fn run_is_rejected_when_the_owner_lacks_disk_space() {
         set_free_bytes(&mut world, 1 << 20);
         world.write_ok(owner, insert(1));
     }
+}
+
+#[test]
+fn new_snapshot_waits_for_an_acknowledged_run_that_the_owner_applies_again() {
+    let (mut world, owner) = with_small_entries();
+    world.write_ok(owner, insert(1));
+    let next_call = |world: &World| world.hosts[&owner].calls.front().map(|call| call.kind.clone());
+    let id = world.write(owner, large());
+    run_until(&mut world, |world| matches!(next_call(world), Some(EngineCallKind::Commit(..))));
+    world.assert_done(id);
+    world.host(owner).engine.fail = io_fault();
+    run_until(&mut world, |world| matches!(next_call(world), Some(EngineCallKind::ApplyChunk(_))));
+
+    let begin = Op::Begin(TransactionKey(1), TransactionMode::Concurrent);
+    let begin = world.send(owner, Transaction::default(), begin);
+    world.step(owner, world.began(begin), select());
+    let is_step = |world: &World| matches!(next_call(world), Some(EngineCallKind::PrivateStep(..)));
+    run_until(&mut world, is_step);
+    assert_eq!(world.keys(owner).len(), ROWS + 1);
 }

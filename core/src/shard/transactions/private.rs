@@ -186,10 +186,8 @@ impl Transactions {
         let Some(private) = self.open.get_mut(&id).and_then(|open| open.private_mut()) else {
             unreachable!("{id} is private");
         };
-        // A new snapshot includes every write that has been acknowledged.
         let needed = attempt.as_ref().map_or(Index::ZERO, |attempt| attempt.needed);
-        let fresh = needed.max(cx.copy.submitted_index());
-        let index = if private.workspace.is_some() { Index::ZERO } else { fresh };
+        let index = private.workspace.is_none().then(|| needed.max(cx.copy.submitted_index()));
         let key = *private.workspace.get_or_insert_with(|| {
             self.count += 1;
             SnapshotKey(self.count)

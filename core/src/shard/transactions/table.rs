@@ -65,9 +65,10 @@ pub(in crate::shard) enum Action {
     Requeue(ShardRequest),
     /// Run a query on a snapshot, and pass its response to [`Transactions::on_query`].
     Query(Read),
-    /// Run a step in a workspace once the copy has applied this index. Pass its result to
-    /// [`Transactions::on_private_step`], or its failure to [`Transactions::on_query`].
-    PrivateStep(Index, Read),
+    /// Run a step in a workspace. A new one has an index, and opens once the copy has that and
+    /// every acknowledged write. Pass the result to [`Transactions::on_private_step`], or the
+    /// failure to [`Transactions::on_query`].
+    PrivateStep(Option<Index>, Read),
     /// Fail this query if it has not reached the engine.
     Withdraw(RequestId),
     /// Release a snapshot or a workspace.
