@@ -157,9 +157,12 @@ impl World {
             Cause::NotMember { .. } | Cause::Removed { .. } | Cause::JoinRefused { .. } => true,
             // It has not learned that the shard was dropped.
             Cause::ConfigurationBehind => {
-                let cluster = self.node(host).and_then(quorate_core::Node::cluster);
-                let committed = cluster.and_then(|cluster| self.checks.config(cluster));
-                committed.is_some_and(|c| c.shard(&shard.database, &shard.shard).is_none())
+                let known = self.node(host).and_then(quorate_core::Node::configuration);
+                known.is_some_and(|known| {
+                    let listed = known.shard(&shard.database, &shard.shard);
+                    let committed = self.checks.config(known.cluster).zip(listed);
+                    committed.is_some_and(|(c, listed)| c.shard_of(listed.shard.log).is_none())
+                })
             }
             // Without a coordinator, a server that should hold the shard cannot learn of it.
             Cause::NoQuorum { details } => {
