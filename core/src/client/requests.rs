@@ -69,6 +69,7 @@ fn retry_decision(error: &RequestError, is_quorum_lost: bool, behind: bool) -> R
         | RequestError::CopyUnusable(_)
         | RequestError::OutcomeUnknown
         | RequestError::Interrupted(_)
+        | RequestError::WouldRunOn(_)
         | RequestError::TimedOut => RetryDecision::RetryElsewhere,
         RequestError::Busy | RequestError::SessionExpired => RetryDecision::RetryLater,
     }
@@ -153,12 +154,16 @@ impl Client {
         else {
             return true;
         };
-        let (avoid, mut op) = (pending.avoid, pending.request.op.clone());
-        let Some(connection) = self.choose(avoid) else { return false };
+        let Some(connection) = self.choose(pending.avoid) else { return false };
+        self.send_on(ticket, connection);
+        true
+    }
+
+    fn send_on(&mut self, ticket: TicketId, connection: ConnectionId) {
+        let Some(pending) = self.requests.pending.get(&ticket) else { return };
+        let mut op = pending.request.op.clone();
         if op.may_commit() && op.idempotency_key().is_none() {
-            let Some(keyed) = self.with_idempotency_key(ticket, connection, op) else {
-                return true;
-            };
+            let Some(keyed) = self.with_idempotency_key(ticket, connection, op) else { return };
             op = keyed;
         } else if let Some(consistency) = op.consistency_mut() {
             *consistency = self.consistency(ticket, *consistency);
@@ -166,9 +171,9 @@ impl Client {
             && !op.is_read_only()
             && !self.has_session(ticket, connection)
         {
-            return true;
+            return;
         }
-        let Some(pending) = self.requests.pending.get(&ticket) else { return true };
+        let Some(pending) = self.requests.pending.get(&ticket) else { return };
         let is_indivisible = pending.request.transaction.is_indivisible();
         let (timeout, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
         let until_margin = timeout.saturating_sub(pending.reply_margin()).max(timeout / 2);
@@ -200,7 +205,6 @@ impl Client {
             pending.may_have_begun = begins;
             pending.sent_on = Some((connection, wire_id));
         }
-        true
     }
 
     /// Adds the idempotency key to a write, allocating one if needed. Returns `None` if the request
@@ -472,6 +476,11 @@ impl Client {
         let token_at = op.consistency().and_then(Consistency::at_least);
         match (&op, &error) {
             (_, RequestError::Interrupted(by)) => return self.request_lost(ticket, Some(*by)),
+            (_, RequestError::WouldRunOn(process)) => {
+                pending.suspects.set_executor(*process);
+                // Another server might run a read itself.
+                return self.send_on(ticket, connection);
+            }
             (Op::Step(..), RequestError::OutcomeUnknown) => {
                 return self.lose_transaction(ticket, Failover::OwnerSilent.into());
             }

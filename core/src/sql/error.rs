@@ -217,6 +217,10 @@ pub enum RequestError {
     /// responding. Only for a client that keeps [`Suspects`](super::Suspects).
     #[error("outcome unknown: the server that was running the request did not respond")]
     Interrupted(ServerProcess),
+    /// Not run: the request has [`Suspects`](super::Suspects), and this process would run it. Send
+    /// it again with that process as its executor.
+    #[error("the request was not run, because it names another server as its executor")]
+    WouldRunOn(ServerProcess),
     /// Not run: another transaction held the write lock until the deadline, or a queue is full.
     #[error("database is locked: another transaction is writing, or too many requests are queued")]
     Busy,

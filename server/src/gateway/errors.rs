@@ -25,7 +25,7 @@ pub(crate) fn classify(error: &RequestError) -> (StatusCode, &'static str) {
         E::TransactionLost { .. } => (StatusCode::CONFLICT, "transaction-lost"),
         E::OutOfOrder => (StatusCode::CONFLICT, "out-of-order"),
         E::Busy => (StatusCode::TOO_MANY_REQUESTS, "busy"),
-        E::NotOwner { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no-owner"),
+        E::NotOwner { .. } | E::WouldRunOn(_) => (StatusCode::SERVICE_UNAVAILABLE, "no-owner"),
         E::OwnerAway { .. } => (StatusCode::SERVICE_UNAVAILABLE, OWNER_AWAY),
         E::NoQuorum { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
         E::Unavailable(_) | E::CopyUnusable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),

@@ -46,9 +46,16 @@ fn suspects_accumulate_over_attempts_and_replays() {
         expected.add(owner);
         assert_eq!(next_suspects(&mut world, is_own).as_ref(), Some(&expected), "{kind}");
 
+        let executor = process(NodeId(own.into()));
+        world.set_behavior(own, Behavior::Fails(RequestError::WouldRunOn(executor)));
+        world.deliver_to_server();
+        world.heal();
+        expected.set_executor(executor);
+        assert_eq!(next_suspects(&mut world, is_own).as_ref(), Some(&expected), "{kind}");
+
         world.crash(own);
         world.change_owner();
-        expected.add(process(NodeId(own.into())));
+        expected.add(executor);
         let in_transaction = matches!(kind, "step" | "commit");
         let runs_again = |op: &Op| op.runs_statements() && is_own(op) != in_transaction;
         assert_eq!(next_suspects(&mut world, runs_again), Some(expected), "{kind}");
@@ -64,4 +71,17 @@ fn write_that_a_server_will_not_run_again_fails_at_once() {
     world.close_all();
     world.deliver_and_run_for(1000);
     assert_eq!(world.results[&write], Err(RequestError::crashed_twice(false)));
+}
+
+#[test]
+fn server_that_only_holds_a_retried_write_does_not_become_a_suspect() {
+    let mut world = World::of(3);
+    world.write_ok(0);
+    world.write(1, 10_000);
+    let mut expected = Suspects::default();
+    expected.add(process(NodeId(world.server().into())));
+    for _ in 0..2 {
+        world.crash(world.server());
+        assert_eq!(next_suspects(&mut world, Op::runs_statements).as_ref(), Some(&expected));
+    }
 }

@@ -49,8 +49,8 @@ impl ReadPermits {
     #[must_use]
     pub fn admit(&self, request: &Request) -> Option<DirectRead> {
         let Op::Read(consistency) = request.op else { return None };
-        // Only the router knows which suspects are alive.
-        if request.transaction.suspects.as_ref().is_some_and(|it| !it.permit_running(|_| false)) {
+        // Only the router knows whether a request with suspects may run.
+        if request.transaction.suspects.as_ref().is_some_and(|it| !it.is_empty()) {
             return None;
         }
         let name = request.shard.as_deref().unwrap_or(MAIN);

@@ -258,6 +258,12 @@ impl SqlRouter {
                 || pending.owner_hint.is_some_and(|owner| cx.links.usable(owner).is_some()));
         let runs_here = || !is_avoided && can_run_locally(cx, log, op);
         if forwarded || op.holder().map_or_else(runs_here, |holder| holder == cx.id()) {
+            // A peer may have guessed wrongly that this node is the owner.
+            if let Some(announcement) = pending.suspicion.announcement(cx, op)
+                && (op.is_read_only() || can_run_locally(cx, log, op))
+            {
+                return self.fail(cx, id, announcement);
+            }
             let (op, transaction) = (op.clone(), pending.transaction.clone());
             self.set_location(id, SqlLocation::Local);
             if let Err(error) = run_locally(cx, log, ShardRequest { id, op, transaction, deadline })
@@ -314,7 +320,9 @@ impl SqlRouter {
         if is_large(pending) && self.pending.iter().any(is_in_the_way) {
             return self.retry_later(cx.now, id);
         }
-        let (log, op, transaction) = (pending.log, pending.op.clone(), pending.transaction.clone());
+        let (log, op) = (pending.log, pending.op.clone());
+        let mut transaction = pending.transaction.clone();
+        transaction.suspects = pending.suspicion.forwarded();
         self.set_location(id, SqlLocation::Remote(link));
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
@@ -437,6 +445,12 @@ impl SqlRouter {
                     }
                     Some(_) => self.dispatch(cx, id),
                     None => self.retry_later(cx.now, id),
+                }
+            }
+            (Some(&RequestError::WouldRunOn(process)), _) => {
+                match pending.suspicion.accept_executor(process) {
+                    true => self.dispatch(cx, id),
+                    false => self.finish(cx, id, response),
                 }
             }
             (Some(RequestError::OutcomeUnknown), _)
@@ -591,11 +605,12 @@ impl SqlRouter {
                 _ => None,
             };
             if (is_lost || op.is_repeatable())
-                && self.on_unanswered(cx, id, suspect)
                 && let Some(pending) = self.pending.get_mut(&id)
             {
                 pending.owner_hint = Some(owner).filter(|_| !op.can_use_any_copy());
-                self.repeat(cx.now, id);
+                if self.on_unanswered(cx, id, suspect) {
+                    self.repeat(cx.now, id);
+                }
             }
         }
     }

@@ -5,8 +5,19 @@ use crate::sql::{Applied, Reply, ServerProcess, Suspects};
 
 fn suspecting(processes: &[ServerProcess], mut transaction: Transaction) -> Transaction {
     let suspects = transaction.suspects.insert(Suspects::default());
-    processes.iter().for_each(|process| suspects.add(*process));
+    for process in processes {
+        suspects.set_executor(*process);
+        suspects.add(*process);
+    }
     transaction
+}
+
+/// Sends a request with suspects to node `at`, and again with the executor that the reply names.
+fn query_as_client(world: &mut World, at: usize, op: Op, mut sql: Transaction) -> Reply {
+    let reply = world.query(at, "demo", op.clone(), sql.clone());
+    let Some(&RequestError::WouldRunOn(process)) = reply.error() else { return reply };
+    sql.suspects.as_mut().unwrap().set_executor(process);
+    world.query(at, "demo", op, sql)
 }
 
 #[track_caller]
@@ -79,7 +90,8 @@ fn request_is_only_looked_up_once_two_of_its_suspects_are_gone() {
     let (mut world, log) = demo(3);
     let key = open_session(&mut world, 0);
     let suspects = [0, 1, 2].map(|at| world.node(at).process());
-    let run = |world: &mut World, op, sql| world.query(0, "demo", op, suspecting(&suspects, sql));
+    let run =
+        |world: &mut World, op, sql| query_as_client(world, 0, op, suspecting(&suspects, sql));
     let write = |sequence| Op::IdempotentWrite(IdempotencyKey { sequence, ..key });
     let first = run(&mut world, write(1), insert(1));
     assert_done(&first);
@@ -94,4 +106,46 @@ fn request_is_only_looked_up_once_two_of_its_suspects_are_gone() {
     assert_unknown(&run(&mut world, write(3), insert(3)));
     assert_unknown(&run(&mut world, Op::Read(Consistency::Local), select_all()));
     assert_eq!(keys(&world, 0, log), [1, 2]);
+}
+
+#[test]
+fn request_with_a_suspect_runs_only_on_its_executor() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    let write = Op::IdempotentWrite(open_session(&mut world, other));
+    let gone = [ServerProcess { node: NodeId(9), incarnation: 1 }];
+    let (owner_process, other_process) = (world.node(owner).process(), world.node(other).process());
+    for (at, op, sql, executor) in [
+        (owner, write.clone(), insert(1), owner_process),
+        (other, write.clone(), insert(1), owner_process),
+        (other, Op::Read(Consistency::Linearizable), select_all(), owner_process),
+        (other, Op::Read(Consistency::Local), select_all(), other_process),
+    ] {
+        let reply = world.query(at, "demo", op, suspecting(&gone, sql));
+        assert_eq!(reply, Reply::Failed(RequestError::WouldRunOn(executor)));
+    }
+    assert!(keys(&world, owner, log).is_empty());
+    assert_done(&query_as_client(&mut world, other, write, suspecting(&gone, insert(1))));
+}
+
+#[test]
+fn crash_of_a_server_that_has_not_accepted_a_retried_write_does_not_count() {
+    let (mut world, log) = with_forwarder();
+    let key = open_session(&mut world, 3);
+    let leads = |world: &World, at: usize| {
+        let shard = world[at].node.as_ref().and_then(|node| node.shard(log));
+        shard.is_some_and(|shard| shard.log().is_leader())
+    };
+    let owner = (0..3).find(|at| leads(&world, *at)).unwrap();
+    let id = world.submit(3, ("demo", None), Op::IdempotentWrite(key), insert(1), SECOND * 60);
+    world.kill(owner);
+    // The replica asks the other masters in turn, and they fail before they answer.
+    let others = (0..3).filter(|at| *at != owner);
+    for (at, paused) in Vec::from_iter(others.map(|at| (at, world[at].node.take()))) {
+        world.run(SECOND / 10);
+        world[at].node = paused;
+        world.kill(at);
+    }
+    (0..3).for_each(|at| world.start(at));
+    world.wait(SECOND * 30, |world| world[3].sql_replies.contains_key(&id));
+    assert_done(&world[3].sql_replies[&id]);
 }

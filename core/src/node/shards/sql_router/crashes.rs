@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{SqlContext, SqlRouter};
+use super::{SqlContext, SqlRequester, SqlRouter};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
 use crate::node::peers::links::Link;
@@ -21,8 +21,8 @@ const PATIENCE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Suspicion {
     suspects: Suspects,
-    /// Whether the client keeps them.
-    is_clients: bool,
+    /// Whether the sender keeps them.
+    is_senders: bool,
     /// A suspect is alive if it has been heard from since then.
     since: Time,
 }
@@ -30,10 +30,30 @@ pub(super) struct Suspicion {
 impl Suspicion {
     /// Takes the suspects out of a request that has just arrived.
     pub(super) fn take(now: Time, transaction: &mut Transaction) -> Self {
-        let is_clients = transaction.suspects.is_some();
+        let is_senders = transaction.suspects.is_some();
         let mut suspects = transaction.suspects.take().unwrap_or_default();
         suspects.truncate();
-        Self { suspects, is_clients, since: now }
+        Self { suspects, is_senders, since: now }
+    }
+
+    /// The suspects for a peer to which the request is forwarded.
+    pub(super) fn forwarded(&self) -> Option<Suspects> {
+        Some(self.suspects.clone()).filter(|suspects| !suspects.is_empty())
+    }
+
+    /// The answer to the sender if it has to name this process before `op` runs here.
+    pub(super) fn announcement(&self, cx: &View, op: &Op) -> Option<RequestError> {
+        let process = cx.identity.process();
+        (self.is_senders && !self.suspects.may_run_on(process) && op.runs_statements())
+            .then_some(RequestError::WouldRunOn(process))
+    }
+
+    /// Lets `process` run the request. Returns `false` if that is up to the sender.
+    pub(super) fn accept_executor(&mut self, process: ServerProcess) -> bool {
+        if !self.is_senders {
+            self.suspects.set_executor(process);
+        }
+        !self.is_senders
     }
 
     fn permits_running(&self, cx: &View) -> bool {
@@ -46,8 +66,8 @@ impl Suspicion {
 }
 
 impl SqlRouter {
-    /// Records that `suspect` has left a request unanswered. Returns whether the request is still
-    /// pending, as opposed to returned to its client.
+    /// Records that `suspect` has left a request unanswered. Returns whether the caller has to
+    /// repeat or fail it.
     pub(super) fn on_unanswered(
         &mut self,
         cx: &mut Context,
@@ -56,7 +76,11 @@ impl SqlRouter {
     ) -> bool {
         let pending = self.pending.get_mut(&id).filter(|pending| pending.op.runs_statements());
         let Some((pending, suspect)) = pending.zip(suspect) else { return true };
-        if pending.suspicion.is_clients {
+        if !pending.suspicion.suspects.may_run_on(suspect) {
+            self.retry_later(cx.now, id);
+            return false;
+        }
+        if pending.suspicion.is_senders {
             self.fail(cx, id, RequestError::Interrupted(suspect));
             return false;
         }
@@ -71,6 +95,7 @@ impl SqlRouter {
         let Some(pending) = self.pending.get_mut(&id) else { return false };
         // Only the process that holds a transaction can run its steps and its commit.
         if pending.suspicion.permits_running(cx)
+            || matches!(pending.requester, SqlRequester::Peer { .. })
             || !pending.op.runs_statements()
             || pending.op.transaction().is_some()
         {
