@@ -34,6 +34,10 @@ pub struct Case {
     /// The limits that are small, with their values.
     #[serde(default)]
     pub small_limits: SmallLimits,
+    /// Whether a process that starts misses the synced entries beyond its recorded commit index.
+    /// Raft does not tolerate that, so no seed sets it. It provides a failing run to try the tools on.
+    #[serde(default)]
+    pub lying_disks: bool,
     /// The faults and operator requests.
     pub schedule: Vec<ScheduledAction>,
 }
@@ -169,6 +173,7 @@ impl Case {
         self.without.iter().for_each(|name| disable_random_fault(&mut plan, name));
         plan.idle_clients.clone_from(&self.without_clients);
         plan.small_limits.clone_from(&self.small_limits);
+        plan.disks.lies = self.lying_disks;
         plan.schedule = Some(self.schedule.clone());
         plan
     }

@@ -92,6 +92,8 @@ pub struct DiskPlan {
     /// The probability per input that a process crashes partway through the outputs, in parts per
     /// million.
     pub crash_ppm: u32,
+    /// See [`Case::lying_disks`].
+    pub lies: bool,
 }
 
 /// The inaccuracy of clocks and timers.
@@ -401,7 +403,13 @@ impl Plan {
             give_up_ms: 5_000,
             ..NetworkPlan::default()
         };
-        plan.disks = DiskPlan { sync_min_us: 200, sync_max_us: 2_000, hiccup_ppm: 0, crash_ppm: 0 };
+        plan.disks = DiskPlan {
+            sync_min_us: 200,
+            sync_max_us: 2_000,
+            hiccup_ppm: 0,
+            crash_ppm: 0,
+            lies: false,
+        };
         plan.clocks = ClockPlan { drift_ppm: 50, lateness_us: 200 };
         plan.faults = FaultPlan::default();
         (plan.shape_every_ms, plan.log_corruption_every_ms) = (0, 0);
@@ -467,6 +475,7 @@ fn disks(rng: &mut SimRng) -> DiskPlan {
         sync_max_us,
         hiccup_ppm: zero_or_up_to(rng, 20_000),
         crash_ppm: zero_or_up_to(rng, 1_000),
+        lies: false,
     }
 }
 

@@ -64,7 +64,12 @@ impl World {
         self.disks.get_mut(dir).back_up();
         let seed = self.rng.node.seed();
         let config = self.node_config(host);
-        let recovered = self.disks.get_mut(dir).recovered(config.limits.window, self.now);
+        let mut recovered = self.disks.get_mut(dir).recovered(config.limits.window, self.now);
+        if self.plan.disks.lies {
+            for log in recovered.logs.values_mut() {
+                log.entries.retain(|entry| entry.index <= log.hard_state.commit);
+            }
+        }
         trace_event!(
             self,
             TraceEvent::Started(host, recovered.identity.node),
