@@ -40,8 +40,10 @@ tests/install-cloud-tools.sh
 # These tests mostly wait, so run more of them at once than there are cores.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
 # Selecting the whole workspace reuses the build of `cargo test --workspace`.
-cargo test --workspace --locked --test loopback --no-run
-export QUORATE_BIN=${QUORATE_BIN:-$(realpath "${CARGO_TARGET_DIR:-target}/debug/quorate")}
+cargo test --workspace --locked --test loopback --test worlds --no-run
+binaries=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
+export QUORATE_BIN=${QUORATE_BIN:-$binaries/quorate}
+export QUORATE_SIM_BIN=${QUORATE_SIM_BIN:-$binaries/quorate-sim}
 cargo test --workspace --locked --lib -- --ignored --skip explore "$@"
 run() { cargo test --workspace --locked --no-fail-fast --features quorate-tests/system "$@"; }
 if [ $# -gt 0 ]; then

@@ -4,11 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use crate::mutant::Mutant;
-
-/// The deliberate bug in [`mutated_simulator`] and [`mutated_model`]. Each further one would cost
-/// another optimized build; `sim/mutation/score.py` tries them all.
-const MUTANT: &str = "commit-old-term";
+use serde_json::Value;
 
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -16,15 +12,14 @@ const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// `QUORATE_BIN` selects an existing binary instead, such as a release build.
 pub fn quorate() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
-    PATH.get_or_init(|| {
-        let profile: &[&str] = if cfg!(debug_assertions) { &[] } else { &["--release"] };
-        let build_now = || build(WORKSPACE.as_ref(), ["quorate"], profile)[0].clone();
-        // Cargo sets the second variable for the tests of the server package.
-        ["QUORATE_BIN", "CARGO_BIN_EXE_quorate"]
-            .iter()
-            .find_map(std::env::var_os)
-            .map_or_else(build_now, PathBuf::from)
-    })
+    // Cargo sets the second variable for the tests of the server package.
+    PATH.get_or_init(|| locate("quorate", &["QUORATE_BIN", "CARGO_BIN_EXE_quorate"]))
+}
+
+/// Like [`quorate`], for `quorate-sim` and `QUORATE_SIM_BIN`.
+pub fn simulator() -> &'static Path {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| locate("quorate-sim", &["QUORATE_SIM_BIN"]))
 }
 
 /// The path of a program that `tests/install-cloud-tools.sh` installs.
@@ -45,86 +40,57 @@ pub fn tool_path(program: &str) -> PathBuf {
         .unwrap_or_else(|| panic!("{program} is missing; run tests/install-cloud-tools.sh"))
 }
 
-/// Builds the simulator in release mode and returns its path.
-pub fn simulator() -> &'static Path {
-    static PATHS: OnceLock<[PathBuf; 1]> = OnceLock::new();
-    &PATHS.get_or_init(|| build(WORKSPACE.as_ref(), ["quorate-sim"], &["--release"]))[0]
-}
-
-/// Builds the simulator with a core whose leaders commit entries from earlier terms, and returns
-/// its path.
-pub fn mutated_simulator() -> &'static Path {
-    &build_mutant()[0]
-}
-
-/// Builds the model checker with the same core as [`mutated_simulator`], and returns its path.
-pub fn mutated_model() -> &'static Path {
-    &build_mutant()[1]
-}
-
-/// A run that fails in [`mutated_simulator`].
+/// A simulator run that fails because its disks lose synced entries.
 #[derive(Debug)]
 pub struct FailingRun {
-    /// Its seed, as a command-line argument.
-    pub seed: String,
+    /// Its case file.
+    pub case: PathBuf,
     /// The invariant that it violates.
     pub invariant: String,
+    /// The number of scheduled steps before the violation.
+    pub steps: usize,
 }
 
-/// The runs among the first 150 seeds that fail in [`mutated_simulator`], ordered by seed. Seeds
-/// change meaning whenever the simulator changes, so this searches for them.
-///
-/// # Panics
-/// If there is none.
-#[must_use]
-pub fn failing_runs() -> Vec<FailingRun> {
-    let mut campaign = Command::new(mutated_simulator());
-    let _watchdog = crate::Watchdog::for_computation();
-    let directory = tempfile::tempdir().expect("a directory");
-    let summary = directory.path().join("summary.json");
-    campaign.args(["campaign", "--seeds", "0..150", "--keep-going", "--summary"]).arg(&summary);
-    let output = campaign.output().expect("the simulator runs");
-    let summary = std::fs::read(summary).expect("the summary exists");
-    let summary: serde_json::Value = serde_json::from_slice(&summary).expect("valid JSON");
-    let mut failures = summary["failures"].as_array().expect("a list").clone();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(!failures.is_empty(), "{MUTANT} was not detected:\n{text}");
-    failures.sort_by_key(|failure| failure["seed"].as_u64());
-    let run = |failure: &serde_json::Value| FailingRun {
-        seed: failure["seed"].to_string(),
-        invariant: failure["invariant"].as_str().expect("a name").to_owned(),
+/// The failing runs among the first 200 seeds, with their case files in `directory`. Seeds change
+/// meaning whenever the simulator changes, so this searches for them.
+pub fn failing_runs(directory: &Path) -> impl Iterator<Item = FailingRun> {
+    let run = |args: &[&str]| {
+        let output = Command::new(simulator()).args(args).output().expect("the simulator runs");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    failures.iter().map(run).collect()
-}
-
-/// Builds both in one Cargo invocation, so that the core is compiled once.
-fn build_mutant() -> &'static [PathBuf; 2] {
-    static PATHS: OnceLock<[PathBuf; 2]> = OnceLock::new();
-    PATHS.get_or_init(|| {
-        let workspace = Path::new(WORKSPACE).join("target/mutant/source");
-        Mutant::all()[MUTANT].write_workspace(&workspace);
-        // A separate target directory keeps the bug out of release artifacts.
-        let args = ["--release", "--target-dir", "../target"];
-        build(&workspace, ["quorate-sim", "quorate-model"], &args)
+    (0..200).filter_map(move |seed: u32| {
+        let text = run(&["schedule", "--seed", &seed.to_string()]);
+        let mut json: Value = serde_json::from_str(&text).expect("valid JSON");
+        json["lying_disks"] = true.into();
+        let case = directory.join(format!("{seed}.json"));
+        std::fs::write(&case, json.to_string()).expect("the case is written");
+        let report = run(&["run", "--case", case.to_str().expect("a UTF-8 path")]);
+        let (ms, violation) = report.split_once("FAILED at ")?.1.split_once(" ms: ")?;
+        let ms: u64 = ms.parse().expect("a time");
+        let times = json["schedule"].as_array()?.iter().filter_map(|step| step["at"].as_u64());
+        let steps = times.filter(|ns| *ns <= ms * 1_000_000).count();
+        Some(FailingRun { case, invariant: violation.split_once(':')?.0.to_owned(), steps })
     })
 }
 
-/// Builds the binary of the same name in each of `packages`, and returns the paths.
-fn build<const N: usize>(workspace: &Path, packages: [&str; N], args: &[&str]) -> [PathBuf; N] {
+/// The path in the first of `variables` that is set, or that of a new build of `package`.
+fn locate(package: &str, variables: &[&str]) -> PathBuf {
+    variables.iter().find_map(std::env::var_os).map_or_else(|| build(package), PathBuf::from)
+}
+
+/// Builds the binary of the same name in `package`, and returns its path.
+fn build(package: &str) -> PathBuf {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--message-format", "json-render-diagnostics"]);
-    command.args(packages.iter().flat_map(|package| ["--package", package, "--bin", package]));
-    command.args(args).current_dir(workspace);
+    command.args(["--package", package, "--bin", package]).current_dir(WORKSPACE);
+    command.args((!cfg!(debug_assertions)).then_some("--release"));
     let output = command.output().expect("cargo runs");
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "failed to build {packages:?}:\n{text}");
+    assert!(output.status.success(), "failed to build {package}:\n{text}");
     let text = String::from_utf8_lossy(&output.stdout);
-    let messages: Vec<serde_json::Value> =
-        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    packages.map(|package| {
-        let mut paths = messages.iter().filter(|message| message["target"]["name"] == package);
-        let path = paths.find_map(|message| message["executable"].as_str().map(PathBuf::from));
-        path.unwrap_or_else(|| panic!("cargo reported no executable for {package}"))
-    })
+    let messages = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let mut paths = messages.filter(|message| message["target"]["name"] == package);
+    let path = paths.find_map(|message| message["executable"].as_str().map(PathBuf::from));
+    path.unwrap_or_else(|| panic!("cargo reported no executable for {package}"))
 }

@@ -28,7 +28,8 @@ mod files;
 mod http;
 mod http_client;
 mod lab;
-mod mutant;
+#[cfg(test)]
+mod mutants;
 mod net;
 mod node;
 mod process;

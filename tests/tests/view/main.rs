@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_tests::Watchdog;
-use quorate_tests::binary::{FailingRun, failing_runs, mutated_simulator, simulator};
+use quorate_tests::binary::{FailingRun, failing_runs, simulator};
 use quorate_tests::drivers::{Browser, browser};
 use serde_json::json;
 
@@ -32,16 +32,16 @@ fn pages_dir() -> PathBuf {
     dir.canonicalize().expect("a path")
 }
 
-fn run_simulator(binary: &Path, args: &[&str]) -> String {
+fn run_simulator(args: &[&str]) -> String {
     let _watchdog = Watchdog::new();
-    let output = Command::new(binary).args(args).output().expect("the simulator runs");
+    let output = Command::new(simulator()).args(args).output().expect("the simulator runs");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn render(binary: &Path, name: &str, args: &[&str]) -> RenderedRun {
+fn render(name: &str, args: &[&str]) -> RenderedRun {
     let page = pages_dir().join(format!("{name}.html"));
     let file = page.to_string_lossy().into_owned();
-    let output = run_simulator(binary, &[&["run", "--html", &file], args].concat());
+    let output = run_simulator(&[&["run", "--html", &file], args].concat());
     assert!(page.exists(), "{output}");
     RenderedRun { page, output }
 }
@@ -80,22 +80,23 @@ fn event_count(output: &str) -> usize {
 /// The first seed at or after `start` whose output satisfies `wanted`.
 fn seed(start: u32, wanted: impl Fn(&str) -> bool) -> String {
     let seeds = (start..start + SEEDS_MAX).map(|seed: u32| seed.to_string());
-    let mut seeds =
-        seeds.filter(|seed| wanted(&run_simulator(simulator(), &["run", "--seed", seed])));
+    let mut seeds = seeds.filter(|seed| wanted(&run_simulator(&["run", "--seed", seed])));
     seeds.next().expect("a seed in the range matches")
 }
 
 #[test]
 fn clean_run_can_be_replayed() {
     let seed = seed(0, |output| event_count(output) > 20_000 && !output.contains("FAILED"));
-    let run = render(simulator(), "clean", &["--seed", &seed]);
+    let run = render("clean", &["--seed", &seed]);
     check_page("clean", &run, None, 20_000);
 }
 
 #[test]
 fn failed_run_opens_at_the_violation() {
-    let FailingRun { seed, invariant } = failing_runs().remove(0);
-    let run = render(mutated_simulator(), "broken", &["--seed", &seed]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let failing = failing_runs(directory.path()).find(|run| run.steps >= 10);
+    let FailingRun { case, invariant, .. } = failing.expect("a failing run");
+    let run = render("broken", &["--case", &case.to_string_lossy()]);
     assert!(run.output.contains(&invariant), "{}", run.output);
     check_page("broken", &run, Some(&invariant), 100);
 }
@@ -105,7 +106,7 @@ fn failed_run_opens_at_the_violation() {
 fn page_with_200_000_events_is_usable() {
     // Runs this long are rare. Seed 1334 is one, unless plan generation changes.
     let seed = seed(1_334, |output| event_count(output) > 200_000 && !output.contains("FAILED"));
-    let run = render(simulator(), "large", &["--seed", &seed]);
+    let run = render("large", &["--seed", &seed]);
     let size = fs::metadata(&run.page).expect("the page exists").len();
     let per_event = size / event_count(&run.output) as u64;
     assert!(per_event < 150, "{per_event} bytes per event");
@@ -115,8 +116,8 @@ fn page_with_200_000_events_is_usable() {
 #[test]
 fn recording_does_not_change_the_run() {
     for seed in ["0", "1", "2", "3", "4", "5"] {
-        let plain = run_simulator(simulator(), &["run", "--seed", seed]);
-        let recorded = render(simulator(), &format!("seed-{seed}"), &["--seed", seed]);
+        let plain = run_simulator(&["run", "--seed", seed]);
+        let recorded = render(&format!("seed-{seed}"), &["--seed", seed]);
         assert!(recorded.output.ends_with(&plain), "{plain}{}", recorded.output);
     }
 }
