@@ -5,14 +5,11 @@ use std::fs;
 /// Microseconds per tick in `/proc/PID/stat`. The kernel's `USER_HZ` is 100.
 const TICK_US: u64 = 10_000;
 
-/// Resource usage of a list of processes, since they started or over an interval. Each vector has
-/// one entry per process.
+/// Resource usage of a list of processes, since they started or over an interval.
 #[derive(Debug)]
 pub struct ResourceUsage {
-    /// User and system time, in microseconds.
+    /// User and system time of each process, in microseconds.
     pub cpu_us: Vec<u64>,
-    /// Voluntary context switches, summed over all threads.
-    pub sleeps: Vec<u64>,
 }
 
 impl ResourceUsage {
@@ -22,18 +19,14 @@ impl ResourceUsage {
     /// If one of the processes is not running.
     #[must_use]
     pub fn now(processes: &[u32]) -> Self {
-        let each = |read: fn(u32) -> u64| processes.iter().copied().map(read).collect();
-        Self { cpu_us: each(cpu_us), sleeps: each(sleeps) }
+        Self { cpu_us: processes.iter().copied().map(cpu_us).collect() }
     }
 
     /// Returns the usage between the earlier sample `before` and this one.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
-        let subtract =
-            |now: &[u64], then: &[u64]| now.iter().zip(then).map(|(n, t)| n - t).collect();
         Self {
-            cpu_us: subtract(&self.cpu_us, &before.cpu_us),
-            sleeps: subtract(&self.sleeps, &before.sleeps),
+            cpu_us: self.cpu_us.iter().zip(&before.cpu_us).map(|(now, then)| now - then).collect(),
         }
     }
 }
@@ -66,20 +59,6 @@ fn cpu_us(process: u32) -> u64 {
     let (_, fields) = stat.rsplit_once(')').expect("a name");
     let ticks = fields.split_whitespace().skip(11).take(2);
     ticks.map(|ticks| ticks.parse::<u64>().expect("a number")).sum::<u64>() * TICK_US
-}
-
-fn sleeps(process: u32) -> u64 {
-    let tasks = fs::read_dir(format!("/proc/{process}/task")).expect("the process is running");
-    let switches = |status: String| {
-        let line = status.lines().find_map(|l| l.strip_prefix("voluntary_ctxt_switches:"));
-        line.and_then(|count| count.trim().parse::<u64>().ok()).unwrap_or(0)
-    };
-    // A thread may exit between the listing and the read.
-    tasks
-        .flatten()
-        .filter_map(|t| fs::read_to_string(t.path().join("status")).ok())
-        .map(switches)
-        .sum()
 }
 
 /// The busy time of all CPUs since boot, in microseconds.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_tests::{Lab, Node, StopOnDrop, eventually};
 
-use crate::clusters::{Cluster as _, Quorate};
+use crate::cluster::Quorate;
 use crate::report::{self, Samples};
 use crate::{Load, writers};
 
@@ -78,7 +78,7 @@ fn measure(cluster: &Quorate, count: usize, duration: Duration) -> (f64, Option<
             (!lags.is_empty()).then(|| Samples::from_iter(lags).max())
         });
         let guard = StopOnDrop(&stop);
-        let rate = writers::run_for(writers, duration, &cluster.pids()).rate();
+        let rate = writers::run_for(writers, duration).rate();
         drop(guard);
         (rate, sampler.join().expect("the sampler finishes"))
     })

@@ -8,7 +8,7 @@ use quorate_io::client::{Client, ClusterView};
 use quorate_tests::{Lab, Node};
 use serde_json::json;
 
-use crate::clusters::Quorate;
+use crate::cluster::Quorate;
 use crate::report::{Samples, ms};
 use crate::writers::{Http, Writer};
 use crate::{block_on, report, writers};
@@ -100,7 +100,7 @@ fn stall_ms(lab: &Lab, nodes: &mut [Node], url: &str, victim: Victim) -> f64 {
             thread::sleep(Duration::from_secs(1));
             node.kill();
         });
-        writers::run_for(writers, Duration::from_secs(4), &[])
+        writers::run_for(writers, Duration::from_secs(4))
     });
     assert_eq!(stats.rejected, 0, "failover must be invisible to the application");
     node.start();

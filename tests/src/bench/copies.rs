@@ -8,7 +8,7 @@ use std::{fs, thread};
 use quorate_tests::{Lab, Node, measure};
 use serde_json::{Value, json};
 
-use crate::clusters::{Cluster as _, Quorate};
+use crate::cluster::Quorate;
 use crate::report::{Samples, ms};
 use crate::writers::{Http, Outcome};
 use crate::{block_on, report, writers};
@@ -106,7 +106,7 @@ fn join(lab: &Lab, cluster: &mut Quorate) {
         }
         let owner = cluster.leader();
         let connect = || (0..4).map(|_| cluster.writer(owner).expect("connect")).collect();
-        baseline_ms.push(writers::run_for(connect(), Duration::from_secs(1), &[]).latency_ms.max());
+        baseline_ms.push(writers::run_for(connect(), Duration::from_secs(1)).latency_ms.max());
         let writers = connect();
         cluster.nodes.push(lab.node(number));
         thread::scope(|scope| {
@@ -117,7 +117,7 @@ fn join(lab: &Lab, cluster: &mut Quorate) {
                 cluster.wait_online(owner);
                 join_ms.push(ms(start.elapsed()));
             });
-            during_ms.push(writers::run(writers, || joining.is_finished(), &[]).latency_ms.max());
+            during_ms.push(writers::run(writers, || joining.is_finished()).latency_ms.max());
         });
     }
     report::row("a fourth node joins, from start to ONLINE", join_ms, "ms", "< 1000");
@@ -170,7 +170,7 @@ fn loopback_bytes() -> u64 {
 fn catch_up(cluster: &mut Quorate, rows: u32, batch: u32, target: &str) {
     let owner = cluster.leader();
     let follower = (owner + 1) % 3;
-    cluster.kill(follower);
+    cluster.nodes[follower].kill();
     let insert =
         |_| json!({ "sql": writers::INSERT, "args": [writers::next_id(), "a missed row"] });
     let transaction = |_| json!({ "statements": Vec::from_iter((0..batch).map(insert)) });
@@ -217,9 +217,9 @@ fn failover_ms(cluster: &mut Quorate) -> f64 {
     cluster.wait_online(0);
     let owner = cluster.leader();
     let mut writer = cluster.writer((owner + 1) % 3).expect("connect");
-    cluster.kill(owner);
+    cluster.nodes[owner].kill();
     let elapsed = measure(TIMEOUT, || match block_on(writer.write()).expect("write") {
-        Outcome::Committed(_) => Ok(()),
+        Outcome::Committed => Ok(()),
         Outcome::Rejected(reason) => Err(reason),
     });
     cluster.nodes[owner].start();

@@ -6,7 +6,7 @@ use std::{fs, thread};
 use quorate_tests::{Lab, Node, ResourceUsage, eventually, measure, resident_kb};
 use serde_json::{Value, json};
 
-use crate::clusters::{Cluster as _, Quorate};
+use crate::cluster::Quorate;
 use crate::overload::{WORKLOADS, run_statement};
 use crate::report::{self, ms};
 

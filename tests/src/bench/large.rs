@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use quorate_tests::{Lab, Node, measure};
 use serde_json::{Value, json};
 
-use crate::clusters::{Cluster as _, Quorate};
+use crate::cluster::Quorate;
 
 const TIMEOUT: Duration = Duration::from_secs(1800);
 const CREATE: &str = "CREATE TABLE big (id INTEGER PRIMARY KEY, body TEXT)";

@@ -2,8 +2,7 @@
 
 mod backup;
 mod clients;
-mod clusters;
-mod compare;
+mod cluster;
 mod copies;
 mod idle;
 mod large;
@@ -14,7 +13,6 @@ mod report;
 mod restore;
 mod tenants;
 mod writers;
-mod writes;
 
 use std::time::Duration;
 
@@ -34,17 +32,8 @@ enum Command {
     Lifecycle(lifecycle::Options),
     /// Creation time, idle cost and failover of many databases
     Idle(idle::Options),
-    /// Insert throughput, latency and CPU time for each way of reaching a shard's owner
-    Writes(Load),
     /// A large transaction, result and dump load compared with the `sqlite3` shell
     Large(large::Options),
-    /// Inserts and failover compared with etcd and MariaDB Galera
-    ///
-    /// Each round starts three servers of each system, inserts single rows at the leader, then
-    /// kills the leader and checks that no acknowledged row is lost. All systems run with full
-    /// durability. Systems that are not installed are skipped; the Debian packages are
-    /// etcd-server, mariadb-server, galera-4 and rsync.
-    Compare(compare::Options),
     /// Reads, inserts and TPC-B compared with replicated PostgreSQL and plain SQLite
     ///
     /// Needs the Debian package postgresql. See docs/performance.md for the method.
@@ -95,9 +84,7 @@ fn main() {
     match command {
         Command::Lifecycle(options) => lifecycle::run(&options),
         Command::Idle(options) => in_lab(|lab| idle::run(lab, &options)),
-        Command::Writes(load) => in_lab(|lab| writes::run(lab, &load)),
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
-        Command::Compare(options) => compare::run(&options),
         Command::Postgres(options) => postgres::run(&options),
         Command::Builds(options) => postgres::builds::run(&options),
         Command::Feed(options) => postgres::feed::run(&options),

@@ -10,7 +10,7 @@ use quorate_tests::{Lab, Node};
 use serde_json::{Value, json};
 
 use crate::block_on;
-use crate::clusters::{Cluster as _, Quorate};
+use crate::cluster::Quorate;
 use crate::large::{peak_megabytes, terms};
 use crate::report::Samples;
 use crate::writers::{Writer, admin_token};

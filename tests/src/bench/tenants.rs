@@ -11,7 +11,7 @@ use hyper::StatusCode;
 use quorate_tests::{Lab, Node, add_token, eventually, peak_resident_kb, resident_kb};
 use serde_json::json;
 
-use crate::clusters::{Cluster as _, Quorate};
+use crate::cluster::Quorate;
 use crate::overload::WORKLOADS;
 use crate::writers::Http;
 use crate::{block_on, report};

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 
 use super::workload::Workload;
 use super::{Deployment as _, Load, Variant, builds, postgresql, quorate};
-use crate::clusters::{Cluster as _, Quorate};
+use crate::cluster::Quorate;
 use crate::report::{self, Samples, ms, row};
 use crate::writers::{Http, INSERT, Writer, connect, next_id, run_for};
 use crate::{block_on, in_lab};
@@ -229,7 +229,7 @@ fn live(lab: &Lab, consumers: usize) {
 
     let saturate = || {
         let writers = writers().into_iter().map(Writer::Http).collect();
-        run_for(writers, Duration::from_secs(2), &cluster.pids()).rate()
+        run_for(writers, Duration::from_secs(2)).rate()
     };
     let rate_alone = saturate();
     let (access, before_kb) = (access(follower), resident_kb(follower.id()));

@@ -25,7 +25,6 @@ use quorate_tests::{Lab, eventually};
 use self::measurement::Measurement;
 use self::results::Results;
 use self::workload::{Acknowledged, Workload};
-use crate::clusters::System;
 use crate::in_lab;
 
 /// How long a system may take to start, or its copies to catch up, on a busy machine.
@@ -241,7 +240,10 @@ fn measure_all(
 fn describe(options: &Options, variants: &[Variant]) -> Vec<String> {
     let Options { rounds, seconds, clients, client_delay_us, .. } = options;
     let cores = std::thread::available_parallelism().expect("the number of cores");
-    let mut versions = vec![System::Quorate.describe().expect("Quorate's version")];
+    let version = std::process::Command::new(quorate_tests::quorate()).arg("--version").output();
+    let version = version.expect("Quorate's version").stdout;
+    let mut versions =
+        Vec::from_iter(String::from_utf8_lossy(&version).lines().take(1).map(str::to_owned));
     if variants.iter().any(|variant| *variant == variant.baseline()) {
         versions.push(format!("PostgreSQL {}", postgresql::version()));
     }

@@ -8,7 +8,7 @@ use super::measurement::Measurement;
 use super::relay::Relay;
 use super::workload::{self, Workload};
 use super::{Deployment, Load, Variant, hrana};
-use crate::clusters::{Cluster as _, Quorate};
+use crate::cluster::Quorate;
 
 pub(super) struct Cluster<'a> {
     lab: &'a Lab,

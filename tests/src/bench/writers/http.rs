@@ -59,15 +59,9 @@ impl Http {
     }
 
     pub(super) async fn insert(&mut self, id: u64, text: &str) -> Result<Outcome, Error> {
-        #[derive(serde::Deserialize)]
-        struct Response {
-            lsn: u64,
-        }
         let json = format!(r#"{{"sql":"{INSERT}","args":[{id},"{text}"]}}"#);
         Ok(match self.post("/db/bench/execute", json).await? {
-            (StatusCode::OK, body) => {
-                Outcome::Committed(Some(serde_json::from_slice::<Response>(&body)?.lsn))
-            }
+            (StatusCode::OK, _) => Outcome::Committed,
             (status, body) => Outcome::Rejected(format!("{status}: {body:?}")),
         })
     }

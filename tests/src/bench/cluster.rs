@@ -5,12 +5,14 @@ use std::time::Duration;
 use quorate_tests::{HttpClient, Lab, Node, check_complete_copies, eventually, measure};
 use serde_json::json;
 
-use super::{Cluster, STARTUP_TIMEOUT};
 use crate::writers::{Error, Http, Writer};
 
+/// How long a cluster may take to elect a leader on a busy machine.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a copy may take to come online, including a full sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Running servers, numbered from 0. The calling thread must be inside their network namespace.
 pub(crate) struct Quorate {
     pub(crate) nodes: Vec<Node>,
 }
@@ -38,33 +40,29 @@ impl Quorate {
         let check = || check_complete_copies(&self.nodes[server], "bench", self.nodes.len());
         measure(SYNC_TIMEOUT, check).expect("all copies come online");
     }
-}
 
-impl Cluster for Quorate {
-    fn pids(&self) -> Vec<u32> {
+    pub(crate) fn pids(&self) -> Vec<u32> {
         self.nodes.iter().map(Node::id).collect()
     }
 
-    fn leader(&self) -> usize {
-        eventually("the shard has an owner", STARTUP_TIMEOUT, || {
+    /// Waits for an owner and returns its number.
+    pub(crate) fn leader(&self) -> usize {
+        eventually("the shard has an owner", ELECTION_TIMEOUT, || {
             let (_, database) = self.nodes[0].get("/db/bench")?;
             let owner = &database["shards"]["main"]["owner"];
             self.nodes.iter().position(|node| *owner == node.name).ok_or(database.to_string())
         })
     }
 
-    fn writer(&self, server: usize) -> Result<Writer, Error> {
+    pub(crate) fn writer(&self, server: usize) -> Result<Writer, Error> {
         Http::to_node(&self.nodes[server]).map(Writer::Http)
     }
 
-    fn rows(&self, server: usize) -> Result<u64, Error> {
+    /// Counts the inserted rows on `server`.
+    pub(crate) fn rows(&self, server: usize) -> Result<u64, Error> {
         let count = json!({ "sql": "SELECT count(*) FROM t" });
         let (_, response) =
             HttpClient::for_node(&self.nodes[server]).post("/db/bench/query", &count)?;
         Ok(response["results"][0]["rows"][0][0].as_u64().ok_or(response.to_string())?)
-    }
-
-    fn kill(&mut self, server: usize) {
-        self.nodes[server].kill();
     }
 }
