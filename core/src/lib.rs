@@ -89,7 +89,7 @@ pub use ids::{
 };
 pub use node::{
     Command, CommandError, Counters, DialError, Event, Input, NoQuorum, Node, NodeConfig, Output,
-    Reply, State, Status, StopReason, SyncMethod, Timings,
+    Reply, State, Status, StopReason, SyncMethod, Timings, Transition,
 };
 pub use protocol::{MIGRATION_ADVICE, Protocol, SqliteVersion};
 pub use raft::Limits;

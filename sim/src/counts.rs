@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_core::Transition;
+
 macro_rules! counts {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
         /// A kind of event that is counted.
@@ -106,6 +108,22 @@ counts! {
     Compactions = "compactions",
     /// A cluster was bootstrapped.
     Bootstraps = "bootstraps",
+    /// A bootstrap became durable.
+    BootstrapsCompleted = "bootstraps-completed",
+    /// A node found a cluster to join.
+    ClustersFound = "clusters-found",
+    /// A joining node lost sight of that cluster.
+    ClustersLost = "clusters-lost",
+    /// A joining node became a member.
+    Admissions = "admissions",
+    /// A restarted node was confirmed as a member.
+    ReturnsConfirmed = "returns-confirmed",
+    /// A node learned of its removal and asked to join again.
+    RemovalsNoticed = "removals-noticed",
+    /// A graceful shutdown began.
+    ShutdownsBegun = "shutdowns-begun",
+    /// A node stopped by its own decision.
+    NodesStopped = "nodes-stopped",
     /// A server was removed from the configuration.
     Removals = "removals",
     /// A node stopped because its cluster dissolved into another.
@@ -314,6 +332,22 @@ counts! {
     Probes = "probes",
     /// A read in a snapshot was compared with the first one.
     SnapshotReads = "snapshot-reads",
+}
+
+impl From<Transition> for Count {
+    fn from(transition: Transition) -> Self {
+        match transition {
+            Transition::Bootstrap => Self::Bootstraps,
+            Transition::Bootstrapped => Self::BootstrapsCompleted,
+            Transition::ClusterFound => Self::ClustersFound,
+            Transition::ClusterLost => Self::ClustersLost,
+            Transition::Admitted => Self::Admissions,
+            Transition::Confirmed => Self::ReturnsConfirmed,
+            Transition::Removed => Self::RemovalsNoticed,
+            Transition::Shutdown => Self::ShutdownsBegun,
+            Transition::Stop => Self::NodesStopped,
+        }
+    }
 }
 
 /// The values of all counters in a run.

@@ -4,7 +4,7 @@ use super::context::view;
 use super::control::requests::Purpose;
 use super::lifecycle::Action;
 use super::persist::AfterPersist;
-use super::{Node, State};
+use super::{Node, Transition};
 use crate::ids::{ClusterId, LogId};
 use crate::raft::Entry;
 use crate::storage::{HardState, RecoveredLog, StorageOp};
@@ -14,7 +14,7 @@ impl Node {
     pub(super) fn carry_out(&mut self, actions: impl IntoIterator<Item = Action>) {
         for action in actions {
             match action {
-                Action::SetState(state) => self.set_state(state),
+                Action::Transition(transition) => self.transition(transition),
                 Action::Stop(reason) => self.stop(reason),
                 Action::Bootstrap { cluster, hard_state, entries } => {
                     self.bootstrap(cluster, hard_state, entries)
@@ -32,8 +32,7 @@ impl Node {
     }
 
     fn bootstrap(&mut self, cluster: ClusterId, state: HardState, entries: Vec<Entry>) {
-        assert_eq!(self.state, State::Discovering, "only a node without a cluster bootstraps");
-        self.set_state(State::Founding);
+        self.transition(Transition::Bootstrap);
         self.identity.enter_cluster(cluster, view!(self).name());
         let log = LogId::CONFIGURATION;
         // Discard entries left by an earlier bootstrap that crashed.
@@ -50,11 +49,10 @@ impl Node {
         let Some(recovered) = self.lifecycle.finish_bootstrap(self.now) else { return };
         self.identity.mark_cluster_durable();
         self.open_log(recovered);
-        self.set_state(State::Member);
+        self.transition(Transition::Bootstrapped);
     }
 
     fn join(&mut self, cluster: ClusterId) {
-        assert_eq!(self.state, State::Joining, "admitted without a join request");
         self.identity.enter_cluster(cluster, view!(self).name());
         // Discard entries left by a bootstrap that crashed. Recovered under this cluster's
         // identity, they would let the node elect itself.
@@ -63,6 +61,6 @@ impl Node {
         // Open the log now, so that no message from the coordinator is missed. Outgoing messages
         // wait until the identity is durable.
         self.open_log(RecoveredLog::default());
-        self.set_state(State::Member);
+        self.transition(Transition::Admitted);
     }
 }

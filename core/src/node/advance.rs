@@ -68,7 +68,7 @@ impl Node {
     /// Computes until when cluster-level work can be skipped, if at all.
     fn update_idle_deadline(&mut self) {
         // In any other state, or without a leader, the passage of time alone can create work.
-        let is_member = self.state == State::Member
+        let is_member = self.state() == State::Member
             && self.identity.incarnation_durable()
             && self.identity.known_cluster().is_some();
         let has_leader = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
@@ -123,7 +123,7 @@ impl Node {
             let missing = self.dialer.dial_missing(context!(self), self.lifecycle.discovery());
             // A fully connected member can poll slowly, because any disconnect triggers a dial
             // immediately.
-            let fully_connected = self.state == State::Member && !missing;
+            let fully_connected = self.state() == State::Member && !missing;
             self.schedule
                 .dial_at(now + self.config.timings.redial * if fully_connected { 10 } else { 1 });
         }

@@ -215,7 +215,7 @@ macro_rules! view {
             now: $node.now,
             config: &$node.config,
             identity: &$node.identity,
-            state: $node.state,
+            state: $node.state.into(),
             links: &$node.links,
             raft: $node.raft.as_ref(),
             cluster_config: $node.cluster_config.as_ref(),

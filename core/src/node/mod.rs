@@ -31,7 +31,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 use self::context::{context, view};
 use self::control::barrier::barrier_check;
 use self::identity::LocalIdentity;
-use self::lifecycle::{Lifecycle, lifecycle_context};
+use self::lifecycle::{CurrentState, Lifecycle, lifecycle_context};
 use self::persist::AfterPersist;
 use self::shards::owner_commands::{Assignment, Requester};
 use self::shards::sql_router::sql_context;
@@ -48,7 +48,7 @@ use crate::wire::{self, Packet, PeerInfo};
 
 pub use self::api::*;
 pub use self::control::config_log::decode_command;
-pub use self::lifecycle::MergeError;
+pub use self::lifecycle::{MergeError, State, Transition};
 pub use self::peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 pub use self::shards::direct_reads::{DirectRead, PermitUpdate, ReadPermits};
 pub use self::shards::stuck::{StuckCopy, StuckShard};
@@ -74,7 +74,7 @@ pub struct Node {
     stopping: Option<StopReason>,
 
     identity: LocalIdentity,
-    state: State,
+    state: CurrentState,
     persist: persist::PersistQueue,
 
     raft: Option<Raft>,
@@ -133,7 +133,7 @@ impl Node {
             stopping: None,
             identity,
 
-            state: if member { State::Returning } else { State::Discovering },
+            state: CurrentState::at_start(member),
             persist: persist::PersistQueue::new(writes),
             raft: None,
 
@@ -167,7 +167,7 @@ impl Node {
             schedule: schedule::Schedule::new(now),
         };
         node.shards.now = now;
-        node.out.push_back(Output::Event(Event::State(node.state)));
+        node.out.push_back(Output::Event(Event::State(node.state())));
         node.persist.push(node.identity.storage_op(), Some(AfterPersist::IncarnationDurable));
         if member {
             let mut configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
@@ -255,7 +255,7 @@ impl Node {
     /// The lifecycle state.
     #[must_use]
     pub fn state(&self) -> State {
-        self.state
+        self.state.into()
     }
 
     /// The local Raft instance of the configuration log, once the node has a cluster.
@@ -654,7 +654,7 @@ impl Node {
             raft.paused(now);
         }
         self.shards.each_shard(self.now, |shard, now| shard.paused(now));
-        if self.state == State::Discovering {
+        if self.state() == State::Discovering {
             self.lifecycle.begin_discovery(now);
         }
     }
@@ -684,15 +684,12 @@ impl Node {
         Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), self.now)
     }
 
-    fn set_state(&mut self, state: State) {
-        if self.state != state {
-            assert!(self.state != State::Left, "a node that has stopped cannot resume");
-            assert!(state != State::Member || self.raft.is_some(), "a member needs a log");
-            self.schedule.mark_dirty();
-            self.state = state;
-            self.shards.wake_all();
-            self.out.push_back(Output::Event(Event::State(state)));
-        }
+    fn transition(&mut self, transition: Transition) {
+        let state = self.state.take(transition);
+        assert!(state != State::Member || self.raft.is_some(), "a member needs a log");
+        self.schedule.mark_dirty();
+        self.shards.wake_all();
+        self.out.push_back(Output::Event(Event::State(state)));
     }
 
     fn stop(&mut self, reason: StopReason) {
@@ -704,7 +701,7 @@ impl Node {
                 self.send_packet(link, &Packet::Conflict { log, index });
             }
         }
-        self.set_state(State::Left);
+        self.transition(Transition::Stop);
         self.stopped = true;
         self.stopping = Some(reason);
     }

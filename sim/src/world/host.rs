@@ -46,6 +46,8 @@ pub(crate) struct Host {
     pub dir: Option<DirId>,
     /// The node, while the process is running.
     pub node: Option<Node>,
+    /// The last state that the running node has reported.
+    pub state: Option<quorate_core::State>,
     /// The number of times that the host has been started.
     pub boot: u32,
     /// Whether the process is paused.

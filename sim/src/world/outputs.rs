@@ -13,7 +13,7 @@ use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::{PACKET_BYTES_MAX, Packet, Request, Response};
 use quorate_core::{
     ClusterId, Command, ConfigVersion, Event, Generation, Index, Input, LinkId, LogId, NodeId,
-    Output, PersistId, Reply, State, StorageOp, Term, wire,
+    Output, PersistId, Reply, State, StorageOp, Term, Transition, wire,
 };
 
 use super::clients::AckKind;
@@ -498,7 +498,15 @@ impl World {
                 }
                 trace_host!(self, host, NodeEvents, "host {host} emits {other:?}");
                 match other {
-                    Event::State(State::Founding) => self.counts.add(Count::Bootstraps),
+                    Event::State(state) => {
+                        let before = self.hosts[host].state.replace(state);
+                        let leads_here = |it: &Transition| {
+                            before.and_then(|from| from.after(*it)) == Some(state)
+                        };
+                        if let Some(transition) = Transition::ALL.into_iter().find(leads_here) {
+                            self.counts.add(transition.into());
+                        }
+                    }
                     Event::Paused { .. } => self.counts.add(Count::PausesNoticed),
                     Event::NoQuorum(_) => self.counts.add(Count::NoQuorums),
                     Event::Split { .. } => self.counts.add(Count::Splits),

@@ -60,6 +60,7 @@ impl World {
 
     fn start(&mut self, host: usize, dir: DirId) -> CheckResult {
         self.counts.add(Count::Starts);
+        self.hosts[host].state = None;
         // Back up the directory before each start, for later rollback faults.
         self.disks.get_mut(dir).back_up();
         let seed = self.rng.node.seed();

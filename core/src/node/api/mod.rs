@@ -12,4 +12,4 @@ pub use self::event::Event;
 pub use self::input::{Command, DialError, Input};
 pub use self::limits::NodeLimits;
 pub use self::output::{ArchivedShard, CommandError, Output, Reply, StopReason, SyncMethod};
-pub use self::status::{Counters, NoQuorum, State, Status};
+pub use self::status::{Counters, NoQuorum, Status};

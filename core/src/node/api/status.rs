@@ -10,7 +10,7 @@ use crate::backup::BackupStatus;
 use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, Incarnation, LogId, NodeId, Term};
 use crate::node::{
-    BootstrapBlocker, Condition, LocalCopyStatus, RecoveryAdvice, SeedSource, StuckShard,
+    BootstrapBlocker, Condition, LocalCopyStatus, RecoveryAdvice, SeedSource, State, StuckShard,
 };
 use crate::sql::ServerProcess;
 use crate::transfer::CopyReport;
@@ -42,40 +42,6 @@ impl core::fmt::Display for NoQuorum {
             write!(f, ". {advice}")?;
         }
         Ok(())
-    }
-}
-
-/// A node's lifecycle state.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum State {
-    /// Searching for a cluster.
-    Discovering,
-    /// Bootstrapping: persisting the first log entries of a new cluster.
-    Founding,
-    /// Found a cluster and is requesting to join it.
-    Joining,
-    /// Restarted as a member; the coordinator has not confirmed the membership yet.
-    Returning,
-    /// An active member of the cluster.
-    Member,
-    /// Shutting down gracefully.
-    Leaving,
-    /// Stopped.
-    Left,
-}
-
-impl core::fmt::Display for State {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.write_str(match self {
-            Self::Discovering => "discovering",
-            Self::Founding => "founding",
-            Self::Joining => "joining",
-            Self::Returning => "returning",
-            Self::Member => "member",
-            Self::Leaving => "leaving",
-            Self::Left => "left",
-        })
     }
 }
 

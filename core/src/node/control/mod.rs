@@ -75,15 +75,15 @@ impl Node {
                 let task = OwnerTask::Restore(Upload { node: self.id(), number: upload });
                 self.start_owner_command(id, (database, shard), task, timeout)?;
             }
-            _ if self.state == State::Leaving => return Err(CommandError::Stopping),
+            _ if self.state() == State::Leaving => return Err(CommandError::Stopping),
             Command::Stop => {
                 let actions = self.lifecycle.leave(view!(self), id);
                 self.carry_out(actions);
             }
-            _ if self.cluster_config.is_none() || self.state != State::Member => {
+            _ if self.cluster_config.is_none() || self.state() != State::Member => {
                 let no_quorum =
-                    self.inspector().no_quorum().filter(|_| self.state == State::Returning);
-                let not_member = CommandError::NotMember { state: self.state };
+                    self.inspector().no_quorum().filter(|_| self.state() == State::Returning);
+                let not_member = CommandError::NotMember { state: self.state() };
                 return Err(no_quorum.map_or(not_member, CommandError::NoQuorum));
             }
             _ if self.requests.is_full(view!(self)) => {
@@ -323,9 +323,9 @@ impl Node {
             return;
         }
         let Some(config) = self.cluster_config.clone() else { return };
-        if self.state == State::Returning && config.servers.contains_key(&self.id()) {
+        if self.state() == State::Returning && config.servers.contains_key(&self.id()) {
             // The coordinator confirms its own membership.
-            self.set_state(State::Member);
+            self.transition(super::Transition::Confirmed);
         }
         for (node, server) in &config.servers {
             let Self { coordinator, detector, requests, .. } = self;

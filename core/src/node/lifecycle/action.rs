@@ -2,7 +2,7 @@
 
 use crate::configuration::ConfigCommand;
 use crate::ids::{ClusterId, LinkId};
-use crate::node::{State, StopReason};
+use crate::node::{StopReason, Transition};
 use crate::raft::Entry;
 use crate::storage::HardState;
 
@@ -11,7 +11,7 @@ use crate::storage::HardState;
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum Action {
-    SetState(State),
+    Transition(Transition),
     Stop(StopReason),
     /// Write the identity and the first entries of a new cluster.
     Bootstrap {

@@ -89,7 +89,7 @@ macro_rules! lifecycle_context {
             now: $node.now,
             config: &$node.config,
             identity: &$node.identity,
-            state: $node.state,
+            state: $node.state.into(),
             links: &$node.links,
             raft: &mut $node.raft,
             cluster_config: &$node.cluster_config,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::action::Action;
 use super::context::LifecycleContext;
 use super::discovery::Discovery;
+use super::state::Transition;
 use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Server};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId};
 use crate::node::context::{Context, View, context, view};
@@ -68,7 +69,7 @@ impl JoinState {
             && cx.state == State::Joining
             && config.version > self.removed_version
             && cx.identity.cluster == Some(config.cluster);
-        admitted.then_some(Action::SetState(State::Member))
+        admitted.then_some(Action::Transition(Transition::Admitted))
     }
 
     pub(super) fn link_down(&mut self, now: Time, link: LinkId) {
@@ -193,7 +194,7 @@ impl JoinState {
         let joinable = |info: &PeerInfo| wants_to_join(cx, info.cluster) && !info.damaged;
         if cx.state == State::Discovering && cx.links.infos().any(joinable) {
             self.next = cx.now;
-            return Some(Action::SetState(State::Joining));
+            return Some(Action::Transition(Transition::ClusterFound));
         }
         None
     }
@@ -202,7 +203,7 @@ impl JoinState {
     fn rejoin(&mut self, now: Time, version: ConfigVersion) -> Action {
         self.removed_version = self.removed_version.max(version);
         self.next = now;
-        Action::SetState(State::Joining)
+        Action::Transition(Transition::Removed)
     }
 
     /// Sends a join request to the coordinator, or to a member that can name it.
@@ -232,7 +233,7 @@ impl JoinState {
             let joinable = |info: &PeerInfo| wants_to_join(view!(cx), info.cluster);
             if cx.identity.cluster.is_none() && !cx.links.infos().any(joinable) {
                 discovery.begin(now);
-                return Some(Action::SetState(State::Discovering));
+                return Some(Action::Transition(Transition::ClusterLost));
             }
             return None;
         };
@@ -296,7 +297,7 @@ impl JoinState {
         self.joined_version = version;
         match cx.identity.cluster {
             None => Some(Action::Join(cluster)),
-            Some(own) if own == cluster => Some(Action::SetState(State::Member)),
+            Some(own) if own == cluster => Some(Action::Transition(Transition::Admitted)),
             Some(_) => None, // The node already belongs to a different cluster.
         }
     }
@@ -371,7 +372,7 @@ pub(crate) fn confirm_return(cx: &View) -> Option<Action> {
     let leader = cx.raft.and_then(|raft| raft.leader());
     let info = leader.and_then(|leader| cx.links.info(leader));
     let confirmed = info.is_some_and(|i| i.you_are_member && i.cluster == cx.identity.cluster);
-    confirmed.then_some(Action::SetState(State::Member))
+    confirmed.then_some(Action::Transition(Transition::Confirmed))
 }
 
 fn wants_to_join(cx: &View, cluster: Option<ClusterId>) -> bool {

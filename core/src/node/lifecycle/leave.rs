@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::action::Action;
 use super::context::LifecycleContext;
 use super::join::JoinState;
+use super::state::Transition;
 use crate::configuration::{Configuration, Registration, Rejection, Server};
 use crate::ids::{CommandId, ConfigVersion, LogId, NodeId};
 use crate::node::context::{View, context, view};
@@ -67,7 +68,7 @@ impl LeaveState {
             // removed earlier.
             self.outcome = Some(StopReason::Left);
         }
-        [Action::SetState(State::Leaving), Action::GiveUpShards]
+        [Action::Transition(Transition::Shutdown), Action::GiveUpShards]
     }
 
     /// Advances the shutdown. The node stops at the deadline at the latest.

@@ -15,6 +15,7 @@ mod leave;
 mod merge;
 mod remote;
 mod split;
+mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,7 +30,7 @@ use self::split::Splits;
 use super::context::{Context, View, view};
 use super::peers::dialer::Dialer;
 use super::sync::Copies;
-use super::{CommandError, NoQuorum, Reply, State, StopReason};
+use super::{CommandError, NoQuorum, Reply, StopReason};
 use crate::configuration::{ImportReservation, Rejection};
 use crate::engine;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
@@ -44,6 +45,8 @@ pub(super) use self::discovery::{Discovery, bootstrap_blocker};
 pub(super) use self::dissolution::{follow_dissolution, has_pending_dissolution};
 pub(super) use self::join::{JoinState, confirm_return};
 pub(super) use self::leave::must_leave_last;
+pub(super) use self::state::CurrentState;
+pub use self::state::{State, Transition};
 
 /// Decides when a node bootstraps, joins or leaves a cluster, and when its cluster merges.
 #[derive(Debug)]
