@@ -61,26 +61,22 @@ pub mod configuration;
 pub mod connection;
 pub mod engine;
 pub mod feed;
-mod history;
-mod ids;
 mod layout;
 mod local_peers;
-mod log_types;
-pub mod marks;
 pub mod node;
 mod packet_kind;
-mod protocol;
-pub mod raft;
 mod recover;
 pub mod shard;
 pub mod space;
 pub mod spool;
 pub mod sql;
 pub mod stats;
-mod storage;
-mod time;
 pub mod transfer;
+mod versions;
 pub mod wire;
+
+pub use quorate_raft::{self as raft, marks};
+use quorate_raft::{history, ids, protocol, storage, time};
 
 pub use history::{LogConflict, PeerRecord, WriteMark};
 pub use ids::{
@@ -91,7 +87,7 @@ pub use node::{
     Command, CommandError, Counters, DialError, Event, Input, NoQuorum, Node, NodeConfig, Output,
     Reply, State, Status, StopReason, SyncMethod, Timings, Transition,
 };
-pub use protocol::{MIGRATION_ADVICE, Protocol, SqliteVersion};
+pub use protocol::Protocol;
 pub use raft::Limits;
 pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{
@@ -99,3 +95,4 @@ pub use storage::{
     Window,
 };
 pub use time::{Time, WallTime};
+pub use versions::{MIGRATION_ADVICE, SqliteVersion};

@@ -35,7 +35,7 @@ ROOT = HERE.parent.parent
 CARGO = os.environ.get("CARGO", "cargo")
 
 # The files that --sample draws from, except for tests, statistics, formatting and model checking.
-SAMPLED = ["core/src/raft/*.rs"] + [
+SAMPLED = ["core/raft/src/*.rs"] + [
     f"core/src/shard/{name}.rs"
     for name in [
         "batch",
@@ -60,7 +60,9 @@ PROFILES = {"transactions.toml": "transaction"}
 FUNCTION = re.compile(
     r"^( *)(?:pub.*? )?(?:async )?fn (?:.*[^;{}\n]\n)*.*\{\n(?P<body>(?:.*\n)*?)\1\}$", re.MULTILINE
 )
-# Appended to core in the shared build.
+# The path of the Raft crate in the files that have a prefix.
+RAFT_PATHS = [("core/raft/", "crate"), ("core/", "quorate_raft"), ("", "quorate_core::raft")]
+# Appended to the Raft crate, which all others use, in the shared build.
 SELECTOR = """
 /// The name of the active mutant.
 pub fn mutant() -> &'static str {
@@ -100,7 +102,7 @@ def handwritten_mutants():
 
 def generated_mutants(count):
     """The first `count` mutants that cargo-mutants lists, ordered by the hashes of their names."""
-    command = ["cargo", "mutants", "--list", "--package", "quorate-core"]
+    command = ["cargo", "mutants", "--list", "--package=quorate-raft", "--package=quorate-core"]
     command += [f"--file={file}" for file in SAMPLED]
     names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     listed = json.loads(subprocess.check_output(command + ["--json"], cwd=ROOT))
@@ -145,11 +147,11 @@ def combine(mutants):
     for name, mutant in mutants.items():
         for place, body in changed_bodies(mutant).items():
             arms[place] = arms.get(place, "") + f'"{name}" => {{\n{body}}}\n'
-    files = {"core/src/lib.rs": split_bodies("core/src/lib.rs") + [SELECTOR]}
+    files = {"core/raft/src/lib.rs": split_bodies("core/raft/src/lib.rs") + [SELECTOR]}
     for (file, index), text in arms.items():
         parts = files.setdefault(file, split_bodies(file))
-        core = "crate" if file.startswith("core/") else "quorate_core"
-        parts[index] = f"match {core}::mutant() {{\n{text}_ => {{\n{parts[index]}}}\n}}\n"
+        raft = next(path for prefix, path in RAFT_PATHS if file.startswith(prefix))
+        parts[index] = f"match {raft}::mutant() {{\n{text}_ => {{\n{parts[index]}}}\n}}\n"
     world = next((mutant.world for mutant in mutants.values() if mutant.world), None)
     return Mutant({file: "".join(parts) for file, parts in files.items()}, world)
 

@@ -27,13 +27,13 @@ use crate::history::{History, PeerRecord, WriteMark};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
 use crate::local_peers::LocalPeers;
 use crate::node::Condition;
-use crate::protocol::SqliteVersion;
 use crate::raft::{Body, Message, size_of_entry};
 use crate::shard::{Ballot, VerifyMark, VerifyStep};
 use crate::space::{DiskSpace, SpaceLevel};
 use crate::sql::{Op, Transaction};
 use crate::stats::NodeStats;
 use crate::transfer::{CopyMessage, CopyReport};
+use crate::versions::SqliteVersion;
 
 pub use crate::packet_kind::PacketKind;
 pub use fragments::MESSAGE_BYTES_MAX;

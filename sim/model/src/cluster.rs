@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::raft::{
+use quorate_raft::Limits;
+use quorate_raft::storage::Recovered;
+use quorate_raft::{
     Body, Entry, Index, NodeId, Payload, Raft, RaftSettings, SnapshotData, Term, TimerEvent,
 };
-use quorate_core::{Limits, Recovered};
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 use stateright::{Model, Property};

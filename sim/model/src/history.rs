@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::raft::{Entry, Index, Membership, NodeId, Term};
+use quorate_raft::{Entry, Index, Membership, NodeId, Term};
 
 /// An entry that a leader has committed.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]

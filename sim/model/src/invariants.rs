@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use quorate_core::raft::{Body, Entry, Index, Message, NodeId, Payload, Term};
-use quorate_core::{HardState, RecoveredLog, StorageOp};
+use quorate_raft::storage::{HardState, RecoveredLog, StorageOp};
+use quorate_raft::{Body, Entry, Index, Message, NodeId, Payload, Term};
 
 use crate::quorums::{intersect, is_quorum};
 use crate::state::{Host, State, entry_in};

@@ -1,4 +1,4 @@
-//! Exhaustive model checking of the production [`quorate_core::raft`] code with `stateright`.
+//! Exhaustive model checking of the production [`quorate_raft`] code with `stateright`.
 //!
 //! The simulator samples a few paths through large clusters; this crate explores every path through
 //! small ones. A [`World`] bounds how often each kind of event may occur. Within those bounds

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::raft::{Body, Message, NodeId, Role};
+use quorate_raft::{Body, Message, NodeId, Role};
 
 use crate::state::{Host, digest};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::raft::{Membership, NodeId, VoterSet};
+use quorate_raft::{Membership, NodeId, VoterSet};
 
 /// Whether the agreeing voters are a majority, or exactly half including the tie-breaker, in each
 /// voter set.
@@ -31,7 +31,7 @@ pub(crate) fn intersect(one: &Membership, other: &Membership) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::raft::ConfigVersion;
+    use quorate_raft::ConfigVersion;
 
     use super::*;
 

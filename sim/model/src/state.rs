@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use quorate_core::raft::{Entry, Index, NodeId, Raft, Term, Ticket};
-use quorate_core::{LogId, Recovered, RecoveredLog, StorageOp};
+use quorate_raft::ids::LogId;
+use quorate_raft::storage::{Recovered, RecoveredLog, StorageOp};
+use quorate_raft::{Entry, Index, NodeId, Raft, Term, Ticket};
 
 use crate::history::History;
 use crate::invariants::Violation;

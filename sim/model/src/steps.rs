@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
-use quorate_core::raft::{Body, Entry, Index, Membership, NodeId, Payload, Raft, Term};
-use quorate_core::{HardState, Recovered, StorageOp, Time};
+use quorate_raft::storage::{HardState, Recovered, StorageOp};
+use quorate_raft::time::Time;
+use quorate_raft::{Body, Entry, Index, Membership, NodeId, Payload, Raft, Term};
 
 use crate::history::Committed;
 use crate::invariants::{

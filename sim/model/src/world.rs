@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::raft::{ConfigVersion, Membership, MembershipChange, NodeId, VoterSet};
+use quorate_raft::{ConfigVersion, Membership, MembershipChange, NodeId, VoterSet};
 
 use crate::invariants::Mark;
 use crate::worlds::WORLDS;

@@ -8,9 +8,9 @@ use crate::budget::MemoryBudget;
 use crate::configuration::{Addresses, Defaults, RecipientKeys, Registration, Role};
 use crate::ids::ClusterId;
 use crate::node::{LocalAccess, NodeLimits, SeedSource};
-use crate::protocol::SqliteVersion;
 use crate::raft::Limits;
 use crate::shard::ShardLimits;
+use crate::versions::SqliteVersion;
 
 /// The node's timer intervals and timeouts.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -74,7 +74,6 @@ use crate::ids::*;
 use crate::marks::reaches;
 use crate::node::shards::registry::DirtyLogs;
 use crate::node::*;
-use crate::protocol::SqliteVersion;
 use crate::raft::{Entry, Payload, Raft, Snapshot};
 use crate::shard::{HashResult, HashUnavailable, ShardLimits, Upload};
 use crate::sql::{
@@ -83,4 +82,5 @@ use crate::sql::{
 };
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
 use crate::transfer::CopyState;
+use crate::versions::SqliteVersion;
 use crate::wire::{BarrierScope, Hello, Request, StaleReason, encode_packet};

@@ -6,7 +6,7 @@
 //! `marks` feature, which the simulator enables, and are compiled out otherwise.
 //!
 //! A simulator campaign reports how often each mark was reached, and a long campaign fails if it
-//! misses one. Each mark also has a scripted test in this crate, which declares it with
+//! misses one. Each mark also has a scripted test in one of the crates of `core`, which declares it with
 //! `reaches!(Name)`.
 
 macro_rules! marks {
@@ -253,7 +253,7 @@ marks! {
 }
 
 /// Whether marks are counted in this build.
-pub(crate) const COUNTED: bool = cfg!(any(test, feature = "marks"));
+pub const COUNTED: bool = cfg!(any(test, feature = "marks"));
 
 #[cfg(any(test, feature = "marks"))]
 mod counts {
@@ -262,11 +262,12 @@ mod counts {
     use super::Mark;
 
     thread_local! {
-        pub(super) static REACHED: [Cell<u64>; Mark::ALL.len()] =
+        static REACHED: [Cell<u64>; Mark::ALL.len()] =
             const { [const { Cell::new(0) }; Mark::ALL.len()] };
     }
 
-    pub(crate) fn reach(mark: Mark) {
+    /// Counts `mark` for this thread.
+    pub fn reach(mark: Mark) {
         REACHED.with(|reached| {
             let count = &reached[mark as usize];
             count.set(count.get() + 1);
@@ -287,18 +288,32 @@ mod counts {
             counts.map(|((_, name), count)| (*name, count.take())).collect()
         })
     }
+
+    /// The guard behind `reaches!`. Asserts on drop that its mark was reached.
+    #[derive(Debug)]
+    pub struct Reaches(pub Mark);
+
+    impl Drop for Reaches {
+        fn drop(&mut self) {
+            // Do not mask the panic of a test that is already failing.
+            assert!(
+                reached(self.0) > 0 || std::thread::panicking(),
+                "{:?} was not reached",
+                self.0
+            );
+        }
+    }
 }
 
 #[cfg(any(test, feature = "marks"))]
-pub(crate) use counts::reach;
-#[cfg(any(test, feature = "marks"))]
-pub use counts::{reached, take};
+pub use counts::{Reaches, reach, reached, take};
 
 /// Does nothing, because marks are not counted in this build.
 #[cfg(not(any(test, feature = "marks")))]
-pub(crate) const fn reach(_mark: Mark) {}
+pub const fn reach(_mark: Mark) {}
 
 /// Records that a mark was reached, optionally only if a condition holds.
+#[macro_export]
 macro_rules! sometimes {
     ($mark:ident) => {
         $crate::marks::reach($crate::marks::Mark::$mark)
@@ -309,17 +324,18 @@ macro_rules! sometimes {
         }
     };
 }
-pub(crate) use sometimes;
+pub use sometimes;
 
 /// Asserts that the enclosing test reaches the given marks before it ends.
-#[cfg(test)]
+#[cfg(any(test, feature = "marks"))]
+#[macro_export]
 macro_rules! reaches {
     ($($mark:ident),+) => {
-        let _reaches = [$($crate::marks::tests::Reaches($crate::marks::Mark::$mark)),+];
+        let _reaches = [$($crate::marks::Reaches($crate::marks::Mark::$mark)),+];
     };
 }
-#[cfg(test)]
-pub(crate) use reaches;
+#[cfg(any(test, feature = "marks"))]
+pub use reaches;
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

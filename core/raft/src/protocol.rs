@@ -1,4 +1,4 @@
-//! The versions that nodes exchange.
+//! The version of the protocol between nodes.
 //!
 //! There is one protocol. The handshake refuses a peer of any other version, so nothing else in a
 //! node depends on it. Each incarnation records its version, from which a later release can tell
@@ -10,10 +10,6 @@
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
-
-/// The next step for an operator whose data or servers are of an incompatible build.
-pub const MIGRATION_ADVICE: &str = "to move a database, run `quorate backup` with the build that \
-    wrote it, then `quorate db create --from` or `quorate restore` on a cluster of the other build";
 
 /// A version of the node-to-node protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -27,15 +23,5 @@ impl Protocol {
 impl fmt::Display for Protocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
-    }
-}
-
-/// A version of SQLite, encoded like `SQLITE_VERSION_NUMBER`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SqliteVersion(pub u32);
-
-impl fmt::Display for SqliteVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.0 / 1_000_000, self.0 / 1_000 % 1_000, self.0 % 1_000)
     }
 }

@@ -27,7 +27,7 @@
 //! show [a] | log a | disk a     print the state of all nodes (or a) | a's log | a's disk
 //! ```
 //!
-//! To regenerate the expected output, run `QUORATE_UPDATE_SCENARIOS=1 cargo test -p quorate-core
+//! To regenerate the expected output, run `QUORATE_UPDATE_SCENARIOS=1 cargo test -p quorate-raft
 //! scenario` and review the diff.
 
 use super::super::*;
@@ -229,7 +229,7 @@ fn check(name: &str, text: &str) {
         return;
     }
     if updating() {
-        let path = format!("{}/src/raft/tests/scenarios/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/src/tests/scenarios/{name}.txt", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(path, played).expect("the file can be written");
         return;
     }
@@ -247,7 +247,7 @@ macro_rules! scenarios {
 
         #[test]
         fn every_transcript_is_played() {
-            let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/raft/tests/scenarios");
+            let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/scenarios");
             let files = std::fs::read_dir(folder).expect("the folder can be read");
             let names = files.map(|f| f.expect("an entry").file_name().to_string_lossy().into_owned());
             let written: std::collections::BTreeSet<String> = names.collect();

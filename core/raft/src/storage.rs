@@ -2,7 +2,7 @@
 //! startup.
 //!
 //! Operations are applied in the order in which they were emitted. A batch is durable once the I/O
-//! layer reports [`crate::Input::Persisted`], and batches complete in order. A crash may preserve
+//! layer reports it as persisted, and batches complete in order. A crash may preserve
 //! any *prefix* of the outstanding operations.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -314,7 +314,7 @@ impl UnloadedEntries {
 pub struct Recovered {
     /// The node's identity.
     pub identity: Identity,
-    /// The number of batches that have stored votes or entries; see [`crate::WriteMark`].
+    /// The number of batches that have stored votes or entries; see [`WriteMark`](crate::history::WriteMark).
     pub write_count: u64,
     /// The record of each peer's data directory.
     pub peers: BTreeMap<NodeId, PeerRecord>,

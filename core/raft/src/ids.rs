@@ -143,7 +143,7 @@ pub struct Incarnation {
     pub nonce: u64,
     /// The protocol version of the running release.
     pub protocol: Protocol,
-    /// The directory's write count when the incarnation began; see [`crate::WriteMark`].
+    /// The directory's write count when the incarnation began; see [`WriteMark`](crate::history::WriteMark).
     pub writes_before: u64,
 }
 
@@ -159,7 +159,7 @@ impl Incarnation {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
 
-/// Identifies a batch of storage operations in [`crate::Output::Persist`].
+/// Identifies a batch of storage operations in a write to the log store.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PersistId(pub u64);
 

@@ -153,7 +153,7 @@ impl Raft {
 
     /// Keeps a small committed entry in memory in case it becomes unreadable, and forgets those up to
     /// `covered`. No snapshot can replace an entry that lies beyond the content of every copy.
-    pub(crate) fn retain_entry(&mut self, entry: Entry, covered: Index) {
+    pub fn retain_entry(&mut self, entry: Entry, covered: Index) {
         debug_assert!(entry.index <= self.commit, "only committed entries never change");
         let retained = &mut self.fetches.retained;
         retained.retain(|kept| covered < kept.index && kept.index < entry.index);
@@ -173,7 +173,7 @@ impl Raft {
     }
 
     /// Evicts all entries that are durable and committed. Requires [`SnapshotData::External`].
-    pub(crate) fn evict_entries(&mut self) {
+    pub fn evict_entries(&mut self) {
         debug_assert_eq!(self.settings.snapshot_data, SnapshotData::External);
         self.log.trim(self.durable_index.min(self.commit), 0, 0);
     }

@@ -3,7 +3,7 @@
 use super::net::*;
 use crate::ids::Generation;
 use crate::marks::reaches;
-use crate::raft::*;
+use crate::*;
 
 /// A network led by `A` in which the given node needs entries that `A` has compacted.
 fn with_lagging_node(lagging: NodeId) -> Net {

@@ -12,7 +12,7 @@ use crate::time::Time;
 ///
 /// The replica must get no input until the responder is returned with [`Raft::resume`].
 #[derive(Debug)]
-pub(crate) struct HeartbeatResponder {
+pub struct HeartbeatResponder {
     leader: NodeId,
     /// The follower's term, which is durable.
     term: Term,
@@ -26,7 +26,7 @@ pub(crate) struct HeartbeatResponder {
 impl HeartbeatResponder {
     /// The reply to a heartbeat from the known leader without a new commit index. `None` for any
     /// other message, which the replica must handle.
-    pub(crate) fn answer(&mut self, now: Time, from: NodeId, message: &Message) -> Option<Message> {
+    pub fn answer(&mut self, now: Time, from: NodeId, message: &Message) -> Option<Message> {
         let Body::Heartbeat { commit, round } = message.body else { return None };
         if (from, message.term) != (self.leader, self.term) || commit > self.commit {
             return None;
@@ -36,7 +36,7 @@ impl HeartbeatResponder {
     }
 
     /// The earliest time at which the follower's election timeout may expire.
-    pub(crate) fn earliest_election(&self, election_min: Duration) -> Time {
+    pub fn earliest_election(&self, election_min: Duration) -> Time {
         self.heard.map_or(self.election_deadline, |heard| heard + election_min)
     }
 }
@@ -44,7 +44,7 @@ impl HeartbeatResponder {
 impl Raft {
     /// Whether the whole log is durable and committed, and nothing is in flight. On the leader,
     /// a quorum must also be active, and every active member must have the whole log.
-    pub(crate) fn is_quiescent(&self, now: Time) -> bool {
+    pub fn is_quiescent(&self, now: Time) -> bool {
         let last = self.log.last_index();
         let is_settled = self.commit == last
             && self.outbox.is_empty()
@@ -73,14 +73,14 @@ impl Raft {
     }
 
     /// On a quiescent follower, creates its responder. `None` on the leader.
-    pub(crate) fn heartbeat_responder(&self) -> Option<HeartbeatResponder> {
+    pub fn heartbeat_responder(&self) -> Option<HeartbeatResponder> {
         let leader = self.leader.filter(|_| !self.is_leader())?;
         let Self { term, commit, election_deadline, .. } = *self;
         Some(HeartbeatResponder { leader, term, commit, heard: None, election_deadline })
     }
 
     /// Takes over from the responder, as if this replica had answered its heartbeats.
-    pub(crate) fn resume(&mut self, responder: &HeartbeatResponder) {
+    pub fn resume(&mut self, responder: &HeartbeatResponder) {
         assert_eq!(responder.term, self.term, "the replica changed while it had a responder");
         if let Some(heard) = responder.heard {
             self.follow_leader(heard, responder.leader);
@@ -89,7 +89,7 @@ impl Raft {
 
     /// Whether `message` would leave a quiescent leader quiescent: a heartbeat reply from a member
     /// that is still active.
-    pub(crate) fn is_routine_reply(&self, now: Time, from: NodeId, message: &Message) -> bool {
+    pub fn is_routine_reply(&self, now: Time, from: NodeId, message: &Message) -> bool {
         matches!(message.body, Body::HeartbeatReply { .. })
             && message.term == self.term
             && self.is_active(now, from)
@@ -97,7 +97,7 @@ impl Raft {
 
     /// Replaces [`Raft::tick`] on a quiescent leader whose active members are unchanged, and so are
     /// still a quorum. `next` is the time of the following heartbeat.
-    pub(crate) fn tick_quiescent_leader(&mut self, next: Time) {
+    pub fn tick_quiescent_leader(&mut self, next: Time) {
         if let RoleState::Leader(leading) = &mut self.role_state {
             (leading.heartbeat, leading.check_quorum) = (next, next);
             self.send_heartbeats();
@@ -105,7 +105,7 @@ impl Raft {
     }
 
     /// On the leader, the number of other members that have responded within an election timeout.
-    pub(crate) fn active_members(&self, now: Time) -> usize {
+    pub fn active_members(&self, now: Time) -> usize {
         let members = self.leader_state().into_iter().flat_map(|leading| leading.progress.keys());
         members.filter(|member| self.is_active(now, **member)).count()
     }

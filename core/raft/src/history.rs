@@ -11,7 +11,7 @@ use crate::ids::{ClusterId, Incarnation, Index, LogId};
 
 /// The amount added to the write count of a directory that is known to have lost records. The count
 /// then exceeds any that it has reported, so the loss is not mistaken for a rollback.
-pub(crate) const LOST_WRITES_GAP: u64 = 1 << 40;
+pub const LOST_WRITES_GAP: u64 = 1 << 40;
 
 /// A state of a data directory that was durable when its node reported it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ impl WriteMark {
     }
 
     /// Whether this state can be `other` or a later state of the same directory.
-    pub(crate) fn may_follow(self, other: Self) -> bool {
+    pub fn may_follow(self, other: Self) -> bool {
         match self.incarnation == other.incarnation {
             true => self.writes >= other.writes,
             false => {
@@ -43,8 +43,10 @@ impl WriteMark {
 
 /// The latest incarnations of a directory, oldest first, and its current write count.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct History<'a> {
+pub struct History<'a> {
+    /// The incarnations.
     pub incarnations: &'a [Incarnation],
+    /// The write count.
     pub writes: u64,
 }
 
@@ -57,14 +59,14 @@ impl History<'_> {
 
     /// Whether the directory has been in the state `mark`. Before the listed incarnations, only the
     /// count can be compared.
-    pub(crate) fn contains(&self, mark: WriteMark) -> bool {
+    pub fn contains(&self, mark: WriteMark) -> bool {
         let precedes = |oldest: &Incarnation| WriteMark::start_of(*oldest).may_follow(mark);
         self.incarnations.first().is_some_and(precedes)
             || self.runs().any(|(run, end)| run == mark.incarnation && mark.writes <= end)
     }
 
     /// Whether `other` was started on a copy that was taken before this directory's later writes.
-    pub(crate) fn has_outlived(&self, other: Incarnation) -> bool {
+    pub fn has_outlived(&self, other: Incarnation) -> bool {
         !self.incarnations.contains(&other)
             && self.runs().any(|(run, end)| {
                 run.number < other.number && (run.writes_before..end).contains(&other.writes_before)
@@ -89,7 +91,7 @@ impl PeerRecord {
     pub const MARKS_MAX: usize = 2;
 
     /// Adds a reported state, unless its incarnation has not written. Returns whether it was new.
-    pub(crate) fn add(&mut self, mark: WriteMark) -> bool {
+    pub fn add(&mut self, mark: WriteMark) -> bool {
         if mark.writes <= mark.incarnation.writes_before
             || self.marks.iter().any(|known| known.may_follow(mark))
         {

@@ -1,20 +1,9 @@
-//! The guard behind `reaches!`, and checks that every mark has a scripted test.
+//! Checks that every mark has a scripted test.
 
 use std::fs;
 use std::path::Path;
 
 use super::{Mark, take};
-
-/// Asserts on drop that the mark was reached.
-pub(crate) struct Reaches(pub Mark);
-
-impl Drop for Reaches {
-    fn drop(&mut self) {
-        let reached = super::counts::REACHED.with(|reached| reached[self.0 as usize].get());
-        // Do not mask the panic of a test that is already failing.
-        assert!(reached > 0 || std::thread::panicking(), "{:?} was not reached", self.0);
-    }
-}
 
 /// Collects the mark names in all `reaches!` invocations under a directory.
 fn collect_declared_marks(directory: &Path, declared: &mut Vec<String>) {
@@ -35,7 +24,7 @@ fn collect_declared_marks(directory: &Path, declared: &mut Vec<String>) {
 #[test]
 fn every_mark_has_a_scripted_test() {
     let mut declared = Vec::new();
-    collect_declared_marks(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut declared);
+    collect_declared_marks(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut declared);
     let missed: Vec<String> = Mark::ALL.iter().map(|(mark, _)| format!("{mark:?}")).collect();
     let missed: Vec<&String> = missed.iter().filter(|mark| !declared.contains(mark)).collect();
     assert!(missed.is_empty(), "no test declares that it reaches {missed:?}");

@@ -2,8 +2,8 @@
 
 use super::net::*;
 use crate::marks::reaches;
-use crate::raft::progress::ProgressState;
-use crate::raft::*;
+use crate::progress::ProgressState;
+use crate::*;
 
 fn progress(net: &Net, leader: NodeId, member: NodeId) -> Progress {
     let RoleState::Leader(leading) = &net.raft(leader).role_state else {

@@ -127,7 +127,7 @@ impl Raft {
 
     /// Campaigns now if the log is in its first term, in which it has no leader, and this node is
     /// the tie-breaker. The other voters wait for their election timeout, so the vote is not split.
-    pub(crate) fn campaign_if_first(&mut self, now: Time) {
+    pub fn campaign_if_first(&mut self, now: Time) {
         let tie_breaker = self.log.membership().incoming.tie_breaker;
         if self.term == Term(1) && tie_breaker == Some(self.settings.node) {
             self.reset_election(now);

@@ -18,12 +18,24 @@
 //! next_read, then log_read(result)                        read old entries from disk
 //! take_restored, take_committed                           apply to the state machine
 //! ```
+//!
+//! The public modules hold what every layer above shares with Raft: identifiers, time, the durable
+//! state of a data directory, and coverage marks.
+#![forbid(unsafe_code)]
+
+pub mod history;
+pub mod ids;
+pub mod marks;
+pub mod protocol;
+pub mod storage;
+pub mod time;
 
 mod change;
 mod election;
 mod fetch;
 mod latency;
 mod log;
+mod log_types;
 #[cfg(feature = "model")]
 mod model;
 mod outbox;
@@ -59,7 +71,7 @@ pub use latency::Latency;
 #[cfg(feature = "model")]
 pub use model::TimerEvent;
 pub use outbox::Ticket;
-pub(crate) use quiescence::HeartbeatResponder;
+pub use quiescence::HeartbeatResponder;
 pub use quorum::Quorum;
 pub use read::ReadError;
 pub use types::{
@@ -778,7 +790,7 @@ impl Raft {
     }
 
     /// An index from which all entries up to `index` have the same term.
-    pub(crate) fn term_start(&self, index: Index) -> Index {
+    pub fn term_start(&self, index: Index) -> Index {
         self.log.term_start(index)
     }
 
