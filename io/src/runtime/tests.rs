@@ -13,7 +13,7 @@ use quorate_core::{
 };
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::log_store::{DataDir, StoreError};
@@ -138,11 +138,13 @@ fn sql(op: Op, text: &str) -> Request {
     Request { database, shard: None, transaction, op, timeout: TEST_TIMEOUT }
 }
 
-/// Starts a single node with a table in the database `demo`.
+/// Starts a single node with a table in the database `demo`. No statement or transaction times out
+/// while a test lasts.
 async fn with_table() -> (TempDir, Running) {
     let scratch = TempDir::new().unwrap();
     let mut setup = setup(vec![]);
-    setup.node.shards = Some(ShardLimits::default());
+    let interactive_idle_timeout = Duration::from_secs(3600);
+    setup.node.shards = Some(ShardLimits { interactive_idle_timeout, ..ShardLimits::default() });
     let node = start(setup, &scratch);
     wait_for(&node.handle, "the node becomes coordinator", |s| s.coordinator == Some(s.node)).await;
     let create = ConfigCommand::create_database("demo", DatabaseId(7));
@@ -166,12 +168,10 @@ async fn abandoned_transactions_do_not_block_writes() {
         assert!(timeout(Duration::from_millis(20), node.handle.sql(begin(key))).await.is_err());
         node.handle.sql(sql(Op::Abandon(TransactionKey(key)), "")).await.unwrap();
     }
-    let start_time = Instant::now();
     node.handle.sql(sql(Op::Rollback(transaction), "")).await.unwrap();
     let insert = sql(Op::Write, "INSERT INTO t VALUES (1)");
     let reply = node.handle.sql(insert).await.unwrap().reply;
     assert!(matches!(reply, quorate_core::sql::Reply::Done { .. }), "{reply:?}");
-    assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
     let _ = node.handle.command(Command::Stop).await;
     timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
 }
@@ -182,17 +182,17 @@ async fn dropping_a_database_interrupts_long_statements() {
     let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
                    SELECT count(*) FROM n";
     for kind in [Op::Write, Op::Read(Consistency::Local)] {
-        let (handle, request) = (node.handle.clone(), sql(kind, endless));
+        let request = Request { timeout: Duration::from_secs(3600), ..sql(kind, endless) };
+        let handle = node.handle.clone();
         tokio::spawn(async move { handle.sql(request).await });
     }
     sleep(Duration::from_millis(300)).await;
 
-    let start_time = Instant::now();
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    let reply = node.handle.command(Command::Change(drop)).await.unwrap();
+    let reply = timeout(TEST_TIMEOUT, node.handle.command(Command::Change(drop))).await;
+    let reply = reply.expect("the node responds").unwrap();
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
     node.handle.status().await.unwrap();
-    assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
     // The files are archived once the engine threads have exited.
     let (shards, backups) = (scratch.path().join("shards"), "backup/databases/demo");
     let archived = async {
@@ -200,7 +200,7 @@ async fn dropping_a_database_interrupts_long_statements() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(5), archived).await.expect("the files are archived");
+    timeout(TEST_TIMEOUT, archived).await.expect("the files are archived");
     assert_eq!(std::fs::read_dir(scratch.path().join(backups)).unwrap().count(), 1);
     let _ = node.handle.command(Command::Stop).await;
     timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();

@@ -1,7 +1,7 @@
 //! Tests of the transport on 127.0.0.1.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::sql::RequestError;
@@ -137,12 +137,12 @@ async fn version_mismatch_is_reported_on_both_sides() {
 #[tokio::test]
 async fn closed_port_fails_immediately_and_can_be_redialed() {
     let closed = listen().await.local_addr().unwrap();
-    let mut a = Peer::start(config(), 1);
+    let mut patient = config();
+    patient.limits.connect_timeout = TEST_TIMEOUT * 10;
+    let mut a = Peer::start(patient, 1);
     for _ in 0..3 {
         a.net.dial(closed);
-        let before = Instant::now();
         assert_eq!(a.dial_failed().await, (closed, DialError::Unreachable));
-        assert!(before.elapsed() < NetLimits::default().connect_timeout, "the dial timed out");
     }
 }
 

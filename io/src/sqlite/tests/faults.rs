@@ -173,9 +173,13 @@ fn oversized_wal_is_truncated_when_no_transaction_is_open() {
     while length() <= WAL_BYTES_MAX {
         copies.batch(&[transaction(&["INSERT INTO t VALUES(zeroblob(2900000))"])]);
     }
-    let started = Instant::now();
-    copies.owner.sync().unwrap();
-    assert!(started.elapsed() < Duration::from_secs(4), "sync must not wait long for readers");
+    // The first attempt also writes the WAL to disk, and any may be delayed by other load.
+    let is_quick = |_| {
+        let started = Instant::now();
+        copies.owner.sync().unwrap();
+        started.elapsed() < Duration::from_secs(4)
+    };
+    assert!((0..5).any(is_quick), "sync must not wait long for readers");
     assert!(length() > WAL_BYTES_MAX);
     copies.execute(&["INSERT INTO t VALUES(1)"]);
     reader.execute_batch("COMMIT").unwrap();

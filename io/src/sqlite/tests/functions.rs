@@ -1,6 +1,6 @@
 //! The replacement SQL functions match SQLite's built-in ones and run in bounded time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proptest::prelude::*;
 use rusqlite::Connection;
@@ -136,9 +136,9 @@ fn no_sql_function_greatly_exceeds_the_time_limit() {
             repeated('a'),
             repeated('z')
         );
-        let start = Instant::now();
+        let start = cpu_time();
         let rows = copies.run(&[&sql]);
-        let elapsed = start.elapsed();
+        let elapsed = cpu_time() - start;
         assert_eq!(rows[0].rows, [[expected]], "{call}");
         eprintln!("{call}: {elapsed:?}");
         assert!(elapsed < limit, "{call}: {elapsed:?}");

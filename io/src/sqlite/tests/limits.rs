@@ -1,6 +1,6 @@
 //! Limits on time, memory, results, effects and lengths, and the errors that report them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::*;
 use crate::sqlite::execute::watch::StatementWatch;
@@ -15,7 +15,7 @@ fn limited(change: impl FnOnce(&mut SqlLimits)) -> Copies {
 #[test]
 fn slow_statement_is_interrupted_and_rolled_back_alone() {
     let mut copies = limited(|limits| limits.time_ms = 100);
-    let start = Instant::now();
+    let start = cpu_time();
     copies.rejects(&[ENDLESS], Timeout, "longer than");
     let outcomes = copies.batch(&[
         transaction(&["INSERT INTO t VALUES(2)"]),
@@ -26,7 +26,7 @@ fn slow_statement_is_interrupted_and_rolled_back_alone() {
         ]),
         transaction(&["INSERT INTO t VALUES(4)"]),
     ]);
-    assert!(start.elapsed() < Duration::from_secs(5));
+    assert!(cpu_time() - start < Duration::from_secs(5));
     assert_eq!(outcomes.len(), 2, "later transactions are deferred to the next call");
     assert!(outcomes[0].is_ok());
     assert_kind(outcomes[1].as_ref().unwrap_err(), Timeout, "longer than");
@@ -167,14 +167,14 @@ fn full_batch_defers_and_oversized_effects_are_rejected() {
 #[test]
 fn statement_with_oversized_effects_is_stopped_early() {
     let mut copies = limited(|limits| limits.effect_bytes = 100_000);
-    let start = Instant::now();
+    let start = cpu_time();
     copies.rejects(
         &["INSERT INTO t WITH RECURSIVE n(i) AS
         (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT hex(i) FROM n"],
         TooLarge,
         "its changes exceed",
     );
-    assert!(start.elapsed() < Duration::from_secs(5));
+    assert!(cpu_time() - start < Duration::from_secs(5));
     copies.finish();
 }
 

@@ -62,6 +62,12 @@ fn default_limits() -> SqlLimits {
     SqlLimits { time_ms: limits.time_ms * slowdown, ..limits }
 }
 
+/// The CPU time of this thread, on which the engine runs. Other load does not increase it.
+fn cpu_time() -> std::time::Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    time.try_into().unwrap()
+}
+
 fn int(value: i64) -> Value {
     Value::Integer(value)
 }
