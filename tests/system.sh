@@ -36,6 +36,16 @@ if [ $((${#missing[@]} + ${#daemons[@]})) -gt 0 ]; then
     done
 fi
 tests/install-cloud-tools.sh
+echo "Installed the prerequisites in $SECONDS s."
+
+TEST_TIMES=$(mktemp)
+export TEST_TIMES
+report() {
+    printf '\nThe slowest system tests:\n'
+    sort -rn "$TEST_TIMES" | awk '!seen[$3]++ && ++count <= 10'
+    rm "$TEST_TIMES"
+}
+trap report EXIT
 
 # These tests mostly wait, so run more of them at once than there are cores.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,10 +18,26 @@ const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(15 * 60);
 /// Enforces a time limit on a test until dropped. On expiry it prints the test's name, the child
 /// processes and the log tails, kills all children, and exits the test process, because a single
 /// thread cannot be killed.
+///
+/// If `TEST_TIMES` names a file, dropping it appends the seconds taken and the test's name.
 #[derive(Debug)]
 pub struct Watchdog {
     /// Never used to send. Dropping it tells the watchdog thread that the test has finished.
     _cancel: Sender<()>,
+    started: Instant,
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        let Some(path) = std::env::var_os("TEST_TIMES") else { return };
+        let line = format!("{} s {}\n", self.started.elapsed().as_secs(), test_name());
+        let file = fs::File::options().append(true).open(path);
+        let _ = file.and_then(|mut file| file.write_all(line.as_bytes()));
+    }
+}
+
+fn test_name() -> String {
+    thread::current().name().unwrap_or("a test").to_owned()
 }
 
 impl Watchdog {
@@ -47,7 +63,7 @@ impl Watchdog {
         logs: Option<PathBuf>,
         on_expiry: impl FnOnce(&str, &[(i32, String)]) + Send + 'static,
     ) -> Self {
-        let test = thread::current().name().unwrap_or("a test").to_owned();
+        let test = test_name();
         let (cancel, cancelled) = channel();
         thread::spawn(move || {
             if cancelled.recv_timeout(time_limit) == Err(RecvTimeoutError::Timeout) {
@@ -60,7 +76,7 @@ impl Watchdog {
                 on_expiry(&report, &children);
             }
         });
-        Self { _cancel: cancel }
+        Self { _cancel: cancel, started: Instant::now() }
     }
 }
 
