@@ -49,6 +49,8 @@ pub struct FailingRun {
     pub invariant: String,
     /// The number of scheduled steps before the violation.
     pub steps: usize,
+    /// The number of events before it.
+    pub events: usize,
 }
 
 /// The failing runs among the first 200 seeds, with their case files in `directory`. Seeds change
@@ -69,7 +71,9 @@ pub fn failing_runs(directory: &Path) -> impl Iterator<Item = FailingRun> {
         let ms: u64 = ms.parse().expect("a time");
         let times = json["schedule"].as_array()?.iter().filter_map(|step| step["at"].as_u64());
         let steps = times.filter(|ns| *ns <= ms * 1_000_000).count();
-        Some(FailingRun { case, invariant: violation.split_once(':')?.0.to_owned(), steps })
+        let events = report.split_once(" events in ")?.0.rsplit(' ').next()?.parse().ok()?;
+        let invariant = violation.split_once(':')?.0.to_owned();
+        Some(FailingRun { case, invariant, steps, events })
     })
 }
 

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use quorate_core::budget::MemoryBudget;
 use quorate_core::configuration::Addresses;
 use quorate_core::node::{JoinOptions, SeedSource, SeedSourceKind, SeedSourceState};
-use quorate_core::{Input, Limits, Node, NodeConfig, NodeId, Recovered, StopReason, Window};
+use quorate_core::{Input, Limits, LogId, Node, NodeConfig, NodeId, Recovered, StopReason, Window};
 
 use super::failover::client_address;
 use super::{Host, NEVER, ObservedRaftState, PendingCrash, ProcessId, SimEvent, World};
@@ -66,10 +66,10 @@ impl World {
         let seed = self.rng.node.seed();
         let config = self.node_config(host);
         let mut recovered = self.disks.get_mut(dir).recovered(config.limits.window, self.now);
-        if self.plan.disks.lies {
-            for log in recovered.logs.values_mut() {
-                log.entries.retain(|entry| entry.index <= log.hard_state.commit);
-            }
+        if self.plan.disks.lies
+            && let Some(log) = recovered.logs.get_mut(&LogId::CONFIGURATION)
+        {
+            log.entries.retain(|entry| entry.index <= log.hard_state.commit);
         }
         trace_event!(
             self,

@@ -31,7 +31,8 @@ fn simulation_is_deterministic() {
 fn failing_run_shrinks_to_fewer_than_twenty_steps() {
     let directory = tempfile::tempdir().expect("a directory");
     // Each of the hundreds of attempts runs until the violation, so that must come early.
-    let failing = failing_runs(directory.path()).find(|run| (25..60).contains(&run.steps));
+    let failing = failing_runs(directory.path())
+        .find(|run| (25..100).contains(&run.steps) && run.events < 10_000);
     let file = failing.expect("a failing run with enough steps").case;
     let file = file.to_str().expect("a UTF-8 path");
     // Shrinking is deterministic as long as it does not reach its time limit.

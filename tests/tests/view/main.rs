@@ -94,7 +94,7 @@ fn clean_run_can_be_replayed() {
 #[test]
 fn failed_run_opens_at_the_violation() {
     let directory = tempfile::tempdir().expect("a directory");
-    let failing = failing_runs(directory.path()).find(|run| run.steps >= 10);
+    let failing = failing_runs(directory.path()).find(|run| run.events >= 1_000);
     let FailingRun { case, invariant, .. } = failing.expect("a failing run");
     let run = render("broken", &["--case", &case.to_string_lossy()]);
     assert!(run.output.contains(&invariant), "{}", run.output);
