@@ -16,8 +16,9 @@ mod sqlite;
 mod workload;
 
 use std::fs;
+use std::io::Write as _;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use quorate_tests::{Lab, eventually};
@@ -26,6 +27,7 @@ use self::measurement::Measurement;
 use self::results::Results;
 use self::workload::{Acknowledged, Workload};
 use crate::in_lab;
+use crate::report::{Samples, ms};
 
 /// How long a system may take to start, or its copies to catch up, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -236,6 +238,17 @@ fn measure_all(
     deployment.await_row(workload::CHECK_BALANCES, &workload::BALANCED);
 }
 
+/// Times durable appends.
+fn fdatasync_us() -> Samples {
+    let mut file = tempfile::tempfile().expect("create a file");
+    let append = |_| {
+        let start = Instant::now();
+        file.write_all(&[0x51; 4096]).and_then(|()| file.sync_data()).expect("append");
+        ms(start.elapsed()) * 1e3
+    };
+    (0..500).map(append).collect()
+}
+
 /// Describes the conditions of the run, one sentence per item.
 fn describe(options: &Options, variants: &[Variant]) -> Vec<String> {
     let Options { rounds, seconds, clients, client_delay_us, .. } = options;
@@ -248,7 +261,7 @@ fn describe(options: &Options, variants: &[Variant]) -> Vec<String> {
         versions.push(format!("PostgreSQL {}", postgresql::version()));
     }
     versions.push(format!("SQLite {}", rusqlite::version()));
-    let fdatasync_us = crate::compare::fdatasync_us(1).median();
+    let fdatasync_us = fdatasync_us().median();
     let mut conditions = vec![
         format!("Versions: {}.", versions.join(", ")),
         format!("Load: {clients} clients, median of {rounds} × {seconds} s."),

@@ -9,9 +9,11 @@ use std::path::Path;
 use super::Variant;
 use super::measurement::Measurement;
 use super::workload::Workload;
-use crate::compare::BACKGROUND_MAX;
 use crate::report::Samples;
 
+/// The background load, in cores, above which the machine counts as busy. Kernel threads use up to
+/// 0.15 cores on behalf of the measured system.
+const BACKGROUND_MAX: f64 = 0.3;
 /// The lines that enclose the generated section of a document.
 const SECTION_START: &str = "<!-- bench postgres: start -->\n";
 const SECTION_END: &str = "<!-- bench postgres: end -->\n";
