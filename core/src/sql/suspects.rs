@@ -26,7 +26,8 @@ pub struct ServerProcess {
 pub struct Suspects {
     /// Oldest first.
     processes: Vec<ServerProcess>,
-    executor: Option<ServerProcess>,
+    /// Boxed, because every request has this field and few have a value.
+    executor: Option<Box<ServerProcess>>,
 }
 
 impl Suspects {
@@ -45,12 +46,12 @@ impl Suspects {
     /// [`WouldRunOn`](super::RequestError::WouldRunOn).
     #[must_use]
     pub fn may_run_on(&self, process: ServerProcess) -> bool {
-        self.is_empty() || self.executor == Some(process)
+        self.is_empty() || self.executor.as_deref() == Some(&process)
     }
 
     /// Lets `process`, and no other, run the next attempt.
     pub fn set_executor(&mut self, process: ServerProcess) {
-        self.executor = Some(process);
+        self.executor = Some(Box::new(process));
     }
 
     /// Records that `process` has left an attempt unanswered, unless it cannot have run it.
