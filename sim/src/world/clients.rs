@@ -74,8 +74,9 @@ pub(crate) struct DirectClients {
     pub(super) all: Vec<DirectClient>,
     /// The pending requests by id.
     pub requests: BTreeMap<u64, PendingRequest>,
-    /// Requests that a node forwarded to an owner, by the sender's link id and the request id.
-    forwarded: BTreeMap<(LinkId, u64), IssuedRequest>,
+    /// Requests that a node forwarded to an owner, by the sender's link id and the request id, with
+    /// the number of their unanswered attempts.
+    forwarded: BTreeMap<(LinkId, u64), (IssuedRequest, u32)>,
     /// The fragments of the message that is being sent, by the sender's link id.
     pub(super) fragments: BTreeMap<LinkId, Vec<u8>>,
     pub(super) snapshots: SnapshotReads,
@@ -126,14 +127,19 @@ impl DirectClients {
     }
 
     /// Records a request that a node forwards over `link`. A node may repeat a request that is
-    /// still unanswered, and the reply may then belong to the first attempt.
+    /// still unanswered, and any reply may then belong to the first attempt.
     pub(super) fn record_forward(&mut self, link: LinkId, id: u64, request: IssuedRequest) {
-        self.forwarded.entry((link, id)).or_insert(request);
+        self.forwarded.entry((link, id)).or_insert((request, 0)).1 += 1;
     }
 
-    /// Removes a forwarded request that is being answered. `link` is the forwarding node's link id.
+    /// Removes an attempt of a forwarded request that is being answered. `link` is the forwarding
+    /// node's link id.
     pub(super) fn take_forwarded(&mut self, link: LinkId, id: u64) -> Option<IssuedRequest> {
-        self.forwarded.remove(&(link, id))
+        let (request, unanswered) = self.forwarded.remove(&(link, id))?;
+        if unanswered > 1 {
+            self.forwarded.insert((link, id), (request.clone(), unanswered - 1));
+        }
+        Some(request)
     }
 
     /// Forgets the requests forwarded over a link that has closed.
@@ -514,5 +520,25 @@ impl World {
         let past_max = self.plan.limits.past_memberships_max;
         let known_from = written.map(|log| log.remembered_from(past_max)).unwrap_or_default();
         Some(WriteAck { log, at: *at, known_from, rule: shard.write_quorum(), asynchronous })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_attempt_dates_a_request_until_every_attempt_is_answered() {
+        let (mut clients, link) = (DirectClients::default(), LinkId(1));
+        let send =
+            |it: &mut DirectClients, at| it.record_forward(link, 7, (LogId(1), Op::Write, at));
+        let answer = |it: &mut DirectClients| it.take_forwarded(link, 7).map(|(.., at)| at);
+        send(&mut clients, 10);
+        send(&mut clients, 20);
+        assert_eq!(answer(&mut clients), Some(10));
+        send(&mut clients, 30);
+        assert_eq!([(); 3].map(|()| answer(&mut clients)), [Some(10), Some(10), None]);
+        send(&mut clients, 40);
+        assert_eq!(answer(&mut clients), Some(40));
     }
 }
