@@ -37,6 +37,8 @@ struct Outage {
     last_failure: u64,
     /// When the outage began or was last explained.
     unexplained_since: u64,
+    /// [`World::entries_behind`] at the last sample.
+    entries_behind: u64,
 }
 
 /// The outages in progress.
@@ -87,7 +89,8 @@ impl World {
         };
         let ledger = self.checks.shard(cluster, log);
         let content = ledger.map_or(Index::ZERO, |ledger| ledger.content.position().index);
-        let begun = || Outage { content, last_failure: now, unexplained_since: now };
+        let begun =
+            || Outage { content, last_failure: now, unexplained_since: now, entries_behind: 0 };
         let outage = self.refusals.outages.entry(key).or_insert_with(begun);
         if outage.content != content || request.at > outage.last_failure + GAP_MAX {
             *outage = begun();
@@ -111,7 +114,7 @@ impl World {
         }
         self.refusals.next_sample = self.now + SAMPLE_INTERVAL;
         let mut outages = std::mem::take(&mut self.refusals.outages);
-        outages.retain(|(process, (_, log)), outage| {
+        outages.retain(|(process, (cluster, log)), outage| {
             let host = &self.hosts[process.host];
             // A paused process answers neither writes nor requests for its status.
             let node = host.node.as_ref().filter(|_| host.boot == process.boot && !host.paused);
@@ -120,7 +123,10 @@ impl World {
                 return false;
             };
             let name = ShardName::from(shard);
-            if node.conditions().iter().any(|c| self.explains(process.host, &name, c)) {
+            let behind = self.entries_behind((*cluster, *log));
+            let is_catching_up = behind < std::mem::replace(&mut outage.entries_behind, behind);
+            let explains = |it| self.explains(process.host, &name, it, is_catching_up);
+            if node.conditions().iter().any(explains) {
                 outage.unexplained_since = self.now;
                 self.counts.add(Count::RefusalsExplained);
             }
@@ -129,8 +135,26 @@ impl World {
         self.refusals.outages = outages;
     }
 
+    /// By how many entries the logs on the running servers' disks are shorter than the longest, in
+    /// total.
+    fn entries_behind(&self, (cluster, log): ShardKey) -> u64 {
+        let members = self.running().filter(|(_, node)| node.cluster() == Some(cluster));
+        let lengths = Vec::from_iter(members.filter_map(|(host, _)| {
+            Some(self.disks.get(self.hosts[host].dir?).written(log)?.last_index().0)
+        }));
+        let longest = lengths.iter().max().unwrap_or(&0);
+        lengths.iter().map(|length| longest - length).sum()
+    }
+
     /// Whether `condition`, as listed on `host`, is a true reason why writes to `shard` fail there.
-    fn explains(&self, host: usize, shard: &ShardName, condition: &Condition) -> bool {
+    /// `is_catching_up` says that a lagging log of the shard has grown since the last sample.
+    fn explains(
+        &self,
+        host: usize,
+        shard: &ShardName,
+        condition: &Condition,
+        is_catching_up: bool,
+    ) -> bool {
         let Condition { subject, cause } = condition;
         if subject.shard().is_some_and(|other| other != shard) {
             return false;
@@ -149,7 +173,11 @@ impl World {
             }
             Cause::FollowerBehind { .. } => self.has_bad_network() || self.has_slow_disk(),
             Cause::OwnerNotReady { .. } => {
-                self.has_bad_network() || self.has_slow_disk() || self.has_bad_engine()
+                // A new owner's first entry may need a voter that has missed many others.
+                self.has_bad_network()
+                    || self.has_slow_disk()
+                    || self.has_bad_engine()
+                    || is_catching_up
             }
             Cause::DiskSlow { .. } => self.has_slow_disk(),
             Cause::WritesWaiting { .. } => true,
