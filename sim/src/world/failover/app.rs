@@ -410,11 +410,9 @@ impl World {
                 }
             }
         }
-        // A final write that is committed below its write quorum still shows that the client makes
-        // progress.
-        if pending.is_final_write
-            && let Reply::Failed(RequestError::CommittedBelowQuorum { .. }) = answer
-        {
+        // A final write that is committed below its write quorum, or whose response was too large
+        // for its session, still shows that the client makes progress.
+        if pending.is_final_write && answer.error().and_then(RequestError::applied_at).is_some() {
             app.final_write = Ok(());
         }
     }
