@@ -22,14 +22,31 @@ fn simulate(seed: u64, script: Vec<ScheduledAction>) -> Report {
     assert!(report.counts["histories-judged"] > 5, "seed {seed}: {:?}", report.counts);
     // Each client may fail once because its table already exists, and once because it does not.
     assert!(report.counts["client-failed"] <= 10, "seed {seed}: {:?}", report.counts);
-    // A transfer that runs without the write lock may conflict, with or without a fault.
-    let (conflicts, committed) =
-        (report.counts["client-conflicts"], report.counts["client-transactions-done"]);
-    assert!(conflicts * 10 < committed, "seed {seed}: {:?}", report.counts);
     for counter in ["client-unknown", "client-timed-out", "client-busy"] {
         assert_eq!(report.counts[counter], 0, "seed {seed}: {counter}");
     }
     report
+}
+
+fn total(reports: &[Report], counter: &str) -> u64 {
+    reports.iter().map(|report| report.counts[counter]).sum()
+}
+
+/// A transfer that runs without the write lock may conflict, with or without a fault. One run has
+/// only about 150, so the share is judged over all of them.
+fn assert_few_conflicts(reports: &[Report]) {
+    let counters = ["client-conflicts", "client-transactions-done"];
+    let runs = Vec::from_iter(reports.iter().map(|it| counters.map(|name| it.counts[name])));
+    println!("conflicts and commits: {runs:?}");
+    let [conflicts, committed] = counters.map(|name| total(reports, name));
+    assert!(conflicts * 10 < committed);
+}
+
+/// Simulates eight seeds, each with its own script.
+fn simulate_seeds(script: impl Fn(u64) -> Vec<ScheduledAction>) -> Vec<Report> {
+    let reports = Vec::from_iter((0..8).map(|seed| simulate(seed, script(seed))));
+    assert_few_conflicts(&reports);
+    reports
 }
 
 #[test]
@@ -37,39 +54,37 @@ fn clients_never_retry_or_fail_without_faults() {
     let report = simulate(3, Vec::new());
     assert_eq!(report.counts["client-replays"], 0, "{:?}", report.counts);
     assert_eq!(report.counts["client-sessions-reopened"], 0, "{:?}", report.counts);
+    assert_few_conflicts(&[report]);
 }
 
 #[test]
 fn rolling_crashes_cause_no_client_errors() {
-    let (mut switches, mut replays) = (0, 0);
-    for seed in 0..8 {
+    let reports = simulate_seeds(|seed| {
         let power = seed % 2 == 0;
         let crash = |(turn, host): (u64, u32)| {
             at(8_000 + turn * 7_000, Action::Crash { hosts: 1 << host, power, down: 2_000_000_000 })
         };
-        let report = simulate(seed, [(0, 0), (1, 1), (2, 2)].map(crash).to_vec());
-        switches += report.counts["client-switches"];
-        replays += report.counts["client-replays"];
-    }
+        [(0, 0), (1, 1), (2, 2)].map(crash).to_vec()
+    });
+    let [switches, replays] = ["client-switches", "client-replays"].map(|it| total(&reports, it));
     assert!(switches > 20 && replays > 5, "{switches} switches, {replays} replays");
 }
 
 #[test]
 fn rolling_pauses_cause_no_client_errors() {
-    let mut switches = 0;
-    for seed in 0..8 {
+    let reports = simulate_seeds(|_| {
         let pause = |(turn, host): (u64, usize)| {
             at(8_000 + turn * 7_000, Action::Pause { host, lasts: 3_000_000_000 })
         };
-        let report = simulate(seed, [(0, 0), (1, 1), (2, 2)].map(pause).to_vec());
-        switches += report.counts["client-switches"];
-    }
+        [(0, 0), (1, 1), (2, 2)].map(pause).to_vec()
+    });
+    let switches = total(&reports, "client-switches");
     assert!(switches > 20, "{switches} switches");
 }
 
 #[test]
 fn isolated_server_causes_no_client_errors() {
-    for seed in 0..8 {
+    simulate_seeds(|_| {
         let isolate = |(turn, host): (u64, u32)| {
             let (from, to) = (1 << host, 0b111 & !(1 << host));
             let (both, datagrams, streams) = (true, true, true);
@@ -80,8 +95,8 @@ fn isolated_server_causes_no_client_errors() {
                 Action::Partition { id, from, to, both, datagrams, streams, lasts },
             )
         };
-        simulate(seed, [(0, 0), (1, 1), (2, 2)].map(isolate).to_vec());
-    }
+        [(0, 0), (1, 1), (2, 2)].map(isolate).to_vec()
+    });
 }
 
 #[test]
