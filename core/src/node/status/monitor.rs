@@ -35,6 +35,15 @@ fn key(condition: &Condition) -> Key {
     (condition.kind().code, condition.subject.clone())
 }
 
+/// The key under which a delayed condition is timed. Electing an owner and waiting until it is
+/// ready are phases of the same outage, which may alternate.
+fn timer_key(condition: &Condition) -> Key {
+    match condition.cause {
+        Cause::OwnerNotReady { .. } => (NO_OWNER, condition.subject.clone()),
+        _ => key(condition),
+    }
+}
+
 /// The age of this node's delayed conditions, and the conditions exchanged with peers.
 #[derive(Default, Debug)]
 pub(crate) struct Monitor {
@@ -51,14 +60,15 @@ pub(crate) struct Monitor {
 impl Monitor {
     fn is_listed(&self, cx: &View, condition: &Condition) -> bool {
         let has_persisted = |(since, _): &(Time, Time)| cx.now.since(*since) >= delay(cx);
-        !condition.kind().is_delayed || self.since.get(&key(condition)).is_some_and(has_persisted)
+        !condition.kind().is_delayed
+            || self.since.get(&timer_key(condition)).is_some_and(has_persisted)
     }
 
     /// Records the current result of the checks, and sends it to the servers that lack it.
     pub(super) fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
         let (now, delay) = (cx.now, delay(cx));
         for condition in own.iter().filter(|condition| condition.kind().is_delayed) {
-            self.since.entry(key(condition)).or_insert((now, now)).1 = now;
+            self.since.entry(timer_key(condition)).or_insert((now, now)).1 = now;
         }
         // A shard whose owners last only a moment is no better off than one that has none.
         self.since.retain(|(code, _), (_, found)| {

@@ -74,6 +74,23 @@ fn a_follower_that_is_cut_off_from_the_owner_does_not_hold_back_the_others() {
 }
 
 #[test]
+fn owners_that_are_deposed_before_they_are_ready_count_as_one_outage() {
+    let mut world = healthy(3, &Settings::default());
+    let leads =
+        |world: &World, at: usize| world.node(at).shards().any(|(_, it)| it.log().is_leader());
+    let block_all = |world: &mut World| world.blocked.extend((0..9).map(|n| (n / 3, n % 3)));
+    for round in 0..6 {
+        block_all(&mut world);
+        world.wait(SECOND * 2, |world| !(0..3).any(|at| leads(world, at)));
+        world.heal();
+        world.wait(SECOND * 5, |world| (0..3).any(|at| leads(world, at)));
+        let owner = (0..3).find(|at| leads(&world, *at)).unwrap();
+        let codes = codes(&world, owner);
+        assert!(round < 3 || codes.contains(&"owner_not_ready"), "round {round}: {codes:?}");
+    }
+}
+
+#[test]
 fn removing_a_server_is_advised_only_while_that_is_possible() {
     let mut world = healthy(3, &Settings::default());
     world.kill(2);
