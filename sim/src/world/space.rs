@@ -25,9 +25,9 @@ const MEASURE_INTERVAL: u64 = 100 * MS;
 const STALE_FOR: u64 = 30_000 * MS;
 /// The size to which an operator enlarges the disks when faults end.
 const AMPLE_BYTES: u64 = 1 << 40;
-/// The size of an entry without data, scaled down with the disks. The log reserve exists for these
-/// entries, and holds over a thousand of them on a real disk of 64 MiB.
-const CONTROL_ENTRY_BYTES: u64 = 8;
+/// How many entries without data fit into the log reserve, which exists for them. It holds more
+/// than this on a real disk of 64 MiB.
+const CONTROL_ENTRIES_PER_RESERVE: u64 = 1_000;
 
 /// The state of a host's finite disk.
 #[derive(Debug, Default)]
@@ -56,9 +56,14 @@ impl HostSpace {
 }
 
 impl World {
+    /// The size of every disk until faults end, if they are finite.
+    fn planned_disk_bytes(&self) -> Option<u64> {
+        self.plan.databases.as_ref()?.disk_bytes
+    }
+
     /// The size of every disk, if they are finite.
     fn disk_bytes(&self) -> Option<u64> {
-        let bytes = self.plan.databases.as_ref()?.disk_bytes?;
+        let bytes = self.planned_disk_bytes()?;
         Some(if self.fault_free.is_some() { AMPLE_BYTES } else { bytes })
     }
 
@@ -66,6 +71,8 @@ impl World {
     pub(super) fn measure(&mut self, host: usize) -> Option<DiskSpace> {
         let (total_bytes, directory) = (self.disk_bytes()?, self.disks.get(self.hosts[host].dir?));
         let (mut entry_bytes, mut needed_entry_bytes) = (0, 0);
+        let planned = DiskSpace { free_bytes: 0, total_bytes: self.planned_disk_bytes()? };
+        let control_entry_bytes = planned.reserve() / CONTROL_ENTRIES_PER_RESERVE;
         let node = self.hosts[host].node.as_ref();
         for (log, stored) in directory.durable.logs.range(LogId(LogId::CONFIGURATION.0 + 1)..) {
             let shard = node.and_then(|node| node.shard(*log));
@@ -73,7 +80,7 @@ impl World {
             for entry in &stored.entries {
                 let bytes = match entry.payload {
                     Payload::Data(_) => size_of_entry(entry) as u64,
-                    Payload::Empty | Payload::Membership(_) => CONTROL_ENTRY_BYTES,
+                    Payload::Empty | Payload::Membership(_) => control_entry_bytes,
                 };
                 entry_bytes += bytes;
                 needed_entry_bytes += if entry.index > synced { bytes } else { 0 };
