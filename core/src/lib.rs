@@ -1,7 +1,8 @@
 //! The logic of a Quorate node as a pure, deterministic state machine.
 //!
 //! This crate uses no sockets, files, clocks, threads or OS randomness. The same [`Node`] runs in
-//! production, driven by `quorate-io`, and in the simulator, driven by `quorate-sim`.
+//! production, driven by `quorate-io`, and in the simulator, driven by `quorate-sim`. It
+//! hosts replicated databases on the lifecycle in [`quorate_cluster`].
 //!
 //! # Contract
 //!
@@ -10,12 +11,12 @@
 //! ```text
 //! node.handle(now, input)          process one input
 //! node.poll_output() -> Option     drain until None before the next call to handle
-//! node.next_timeout() -> Option    when to send Input::Timer, if no other input comes first
+//! node.next_timeout() -> Option    when to send ClusterInput::Timer, if no other input comes first
 //! ```
 //!
 //! * `now` is monotonic, not wall-clock time. A driver that enables continuous backup also calls
 //!   [`Node::set_wall_clock`] before each input.
-//! * Storage is asynchronous. Each [`Output::Persist`] is confirmed by an [`Input::Persisted`], in
+//! * Storage is asynchronous. Each [`Output::Persist`] is confirmed by an [`ClusterInput::Persisted`], in
 //!   order, and outputs that depend on a write are held back until then. A crash may preserve any
 //!   prefix of the outstanding writes.
 //! * The driver authenticates and encrypts links. The core trusts only a link's [`NodeId`]. All
@@ -27,7 +28,7 @@
 //! A minimal driver loop:
 //!
 //! ```
-//! use quorate_core::{Input, Node, NodeConfig, NodeId, Output, Recovered, Time};
+//! use quorate_core::{ClusterInput, Node, NodeConfig, NodeId, Output, Recovered, Time};
 //!
 //! let config = NodeConfig::loopback("demo", 2434);
 //! let mut node = Node::new(config, Recovered::fresh(NodeId(7)), [0; 32], Time::ZERO);
@@ -42,10 +43,10 @@
 //!     }
 //!     // Feed the next input: a completed write, or else the next timer.
 //!     if let Some(id) = durable.pop() {
-//!         node.handle(now, Input::Persisted { id });
+//!         node.handle(now, ClusterInput::Persisted { id }.into());
 //!     } else if let Some(due) = node.next_timeout() {
 //!         now = now.max(due);
-//!         node.handle(now, Input::Timer);
+//!         node.handle(now, ClusterInput::Timer.into());
 //!     }
 //! }
 //! // The node found no peers, so it bootstrapped its own cluster.
@@ -57,12 +58,10 @@ pub mod activity;
 pub mod backup;
 pub mod budget;
 pub mod client;
-pub mod configuration;
 pub mod connection;
 pub mod engine;
 pub mod feed;
 mod layout;
-mod local_peers;
 pub mod node;
 mod packet_kind;
 mod recover;
@@ -75,6 +74,10 @@ pub mod transfer;
 mod versions;
 pub mod wire;
 
+pub use quorate_cluster::{
+    CommandError as ClusterError, Counters, DialError, Event as ClusterEvent,
+    Input as ClusterInput, NoQuorum, State, StopReason, Timings, Transition, configuration,
+};
 pub use quorate_raft::{self as raft, marks};
 use quorate_raft::{history, ids, protocol, storage, time};
 
@@ -84,8 +87,7 @@ pub use ids::{
     LinkId, LogId, NodeId, PersistId, Term,
 };
 pub use node::{
-    Command, CommandError, Counters, DialError, Event, Input, NoQuorum, Node, NodeConfig, Output,
-    Reply, State, Status, StopReason, SyncMethod, Timings, Transition,
+    Command, CommandError, Event, Input, Node, NodeConfig, Output, Reply, Status, SyncMethod,
 };
 pub use protocol::Protocol;
 pub use raft::Limits;

@@ -10,6 +10,7 @@ use quorate_core::shard::{Ballot, HashUnavailable, Verdict, VerifyMark, VerifySt
 use quorate_core::sql::{Op, RequestError, Transaction};
 use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
 use quorate_core::transfer::CopyMessage;
+use quorate_core::wire::ClusterPacket;
 use quorate_core::wire::*;
 use quorate_core::{
     ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term, configuration,
@@ -38,13 +39,21 @@ fn samples() -> Vec<Packet> {
     let body = Body::Append { prev_index, prev_term, entries, commit: Index(5) };
     let message = Message { term: Term(2), body };
     let name = "n2".to_owned();
-    let request = Request::Join { name, addresses, dissolved_from: None, imports_from: None };
+    let request =
+        CoordinatorRequest::Join { name, addresses, dissolved_from: None, imports_from: None };
     vec![
-        Packet::Hello(hello),
-        Packet::Welcome { incarnation: Incarnation::new(1, 2) },
-        Packet::Raft { cluster: ClusterId(5), log: LogId(0), message, writes: 41 },
-        Packet::Alive { heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }] },
-        Packet::Request { id: 4, request },
+        Packet::Cluster(ClusterPacket::Hello(hello)),
+        Packet::Cluster(ClusterPacket::Welcome { incarnation: Incarnation::new(1, 2) }),
+        Packet::Cluster(ClusterPacket::Raft {
+            cluster: ClusterId(5),
+            log: LogId(0),
+            message,
+            writes: 41,
+        }),
+        Packet::Cluster(ClusterPacket::Alive {
+            heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }],
+        }),
+        Packet::Cluster(ClusterPacket::Request { id: 4, request }),
         Packet::StatsRequest { id: 300, with_activity: true },
         Packet::StatsResponse { id: 300, stats: Box::new(stats()) },
     ]
@@ -112,12 +121,25 @@ fn other_samples() -> Vec<Packet> {
     let mark = VerifyMark { term: Term(1), number: 1 };
     let (error, transaction) = (RequestError::Busy, Transaction::default());
     let message = |body| Message { term: Term(1 << 20), body };
-    let raft = |body| Packet::Raft { cluster, log, message: message(body), writes: 1 << 40 };
+    let raft = |body| {
+        Packet::Cluster(ClusterPacket::Raft {
+            cluster,
+            log,
+            message: message(body),
+            writes: 1 << 40,
+        })
+    };
     let mut all: Vec<Packet> = bodies().into_iter().map(raft).collect();
     all.extend([
-        Packet::Stale(StaleReason::UnknownIncarnation(Incarnation::new(1, 2))),
-        Packet::Response { id, response: Response::Unknown },
-        Packet::Logs { cluster, messages: vec![(log, message(Body::TimeoutNow))], writes: 1 },
+        Packet::Cluster(ClusterPacket::Stale(StaleReason::UnknownIncarnation(Incarnation::new(
+            1, 2,
+        )))),
+        Packet::Cluster(ClusterPacket::Response { id, response: CoordinatorResponse::Unknown }),
+        Packet::Cluster(ClusterPacket::Logs {
+            cluster,
+            messages: vec![(log, message(Body::TimeoutNow))],
+            writes: 1,
+        }),
         Packet::Sql { id, log, transaction, op: Op::Write, timeout_ms: 5, caller: None },
         Packet::Cancel(quorate_core::activity::ActivityId::Transaction(log, id)),
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
@@ -129,13 +151,13 @@ fn other_samples() -> Vec<Packet> {
             mark,
             ballot: Ballot { hashed: Err(HashUnavailable::Busy), donor: None },
         },
-        Packet::RelayedConfig(Box::new(config())),
-        Packet::Witnessed { writes: 1, reports: Vec::new() },
-        Packet::LocalPeers(Default::default()),
+        Packet::Cluster(ClusterPacket::RelayedConfig(Box::new(config()))),
+        Packet::Cluster(ClusterPacket::Witnessed { writes: 1, reports: Vec::new() }),
+        Packet::Cluster(ClusterPacket::LocalPeers(Default::default())),
         Packet::SqliteVersions(Vec::new()),
         Packet::Barrier { id: 1, version: ConfigVersion(2), scope: BarrierScope::Membership },
         Packet::BarrierReached { id: 1 },
-        Packet::Merge(MergeMessage::RequestLeadership),
+        Packet::Cluster(ClusterPacket::Merge(MergeMessage::RequestLeadership)),
         Packet::Fragment { last: true, bytes: vec![1, 2].into() },
         Packet::SqlProgress { id },
         Packet::SqlCancel { id },
@@ -150,8 +172,8 @@ fn other_samples() -> Vec<Packet> {
         Packet::Conditions(Vec::new()),
         Packet::DiskSpace { space: Default::default(), level: Default::default(), answered: 1 },
         Packet::ReclaimSpace { number: 1 },
-        Packet::Challenge,
-        Packet::Conflict { log, index: Index(2) },
+        Packet::Cluster(ClusterPacket::Challenge),
+        Packet::Cluster(ClusterPacket::Conflict { log, index: Index(2) }),
     ]);
     all
 }
@@ -170,7 +192,7 @@ fn packet_kind_is_derived_from_the_first_bytes() {
     }
     // Empty input, an unknown packet type, truncated and endless varints, and an unknown Raft
     // message type.
-    let endless = [&[4][..], &[0xff; 40]].concat();
+    let endless = [&[0, 4][..], &[0xff; 40]].concat();
     for bytes in [&[][..], &[99], &[4], &endless, &[4, 1, 1, 1, 99]] {
         assert_eq!(PacketKind::of(bytes), PacketKind::Unknown, "{bytes:?}");
     }
@@ -228,14 +250,14 @@ fn oversized_input_is_rejected() {
 #[test]
 fn oversized_lists_are_rejected() {
     let heard = vec![LastHeard { node: NodeId(3), age_ms: 12 }; 257];
-    let decoded = decode_packet(&encode_packet(&Packet::Alive { heard }));
+    let decoded = decode_packet(&encode_packet(&Packet::Cluster(ClusterPacket::Alive { heard })));
     assert_eq!(decoded, Err(WireError::ListTooLong));
 }
 
 #[test]
 fn false_length_prefix_allocates_nothing() {
-    // Six bytes that claim a list of about 2^32 nodes.
-    let mut bytes = vec![5];
+    // Seven bytes that claim a list of about 2^32 nodes.
+    let mut bytes = vec![0, 5];
     bytes.extend([0xff, 0xff, 0xff, 0xff, 0x0f]);
     assert_eq!(decode_packet(&bytes), Err(WireError::Malformed));
 }

@@ -177,3 +177,12 @@ impl fmt::Debug for ClusterSecret {
         f.write_str("ClusterSecret(..)")
     }
 }
+
+/// One run of a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ServerProcess {
+    /// The server.
+    pub node: NodeId,
+    /// The number of its [`Incarnation`].
+    pub incarnation: u64,
+}

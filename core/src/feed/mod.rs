@@ -38,39 +38,12 @@ pub use self::recorder::{Buffer, Recorder, RecorderMark};
 pub use self::table::{
     Definition, FeedHead, FeedRows, FeedRowsMut, FeedWriter, StoredRow, read_page,
 };
+pub use crate::configuration::FeedSettings;
 use crate::ids::ConfigVersion;
 use crate::sql::{ShardId, Statement, Transaction, Value};
 
 /// The name of the table that stores a shard's feed. It exists only while the feed is on.
 pub const TABLE: &str = "_quorate_changes";
-
-/// `changeFeed`: what a database's feeds capture and keep.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FeedSettings {
-    /// The captured tables, or all if this is empty. Changing the list begins a new feed.
-    pub tables: Vec<String>,
-    /// How long events are kept, in seconds.
-    pub max_age_seconds: u32,
-    /// The most that each shard keeps, in bytes.
-    pub max_bytes: u64,
-}
-
-impl FeedSettings {
-    /// The most names in [`Self::tables`].
-    pub const TABLES_MAX: usize = 256;
-
-    /// Whether changes to `table` are captured.
-    #[must_use]
-    pub fn captures(&self, table: &str) -> bool {
-        is_selected(&self.tables, table)
-    }
-}
-
-impl Default for FeedSettings {
-    fn default() -> Self {
-        Self { tables: Vec::new(), max_age_seconds: 24 * 3600, max_bytes: 1_000_000_000 }
-    }
-}
 
 /// Whether `names` is empty or has `table`. Like SQLite, this ignores the case of ASCII letters.
 #[must_use]

@@ -4,168 +4,48 @@
 //! and emits outputs through a [`Context`]. Any other dependency is an explicit parameter.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::ops::Deref;
-use std::sync::Arc;
-use std::time::Duration;
 
+use quorate_cluster::{Counters, PersistQueue, Shared};
 use rand_chacha::ChaCha8Rng;
-use rand_core::Rng as _;
 
-use super::identity::LocalIdentity;
-use super::peers::links::{Links, push_packet};
-use super::shards::index::ShardIndex;
 use super::shards::registry::ShardRegistry;
-use super::{Counters, Event, NodeConfig, Output, Reply, State};
-use crate::configuration::{Configuration, ShardRef};
-use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
-use crate::raft::Raft;
+use super::{Event, NodeConfig, Output, Reply};
+use crate::ids::{CommandId, LinkId, LogId, NodeId};
 use crate::shard::CopyIdentity;
-use crate::time::Time;
 use crate::transfer::CopyMessage;
-use crate::wire::{Committed, Hello, Packet};
+use crate::wire::{self, Packet};
 
-/// Read-only access to the time, the settings, the links and the cluster configuration.
+/// Read-only access to the node's settings. Dereferences to the view of its cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
-    pub now: Time,
-    pub config: &'a NodeConfig,
-    pub identity: &'a LocalIdentity,
-    pub state: State,
-    pub links: &'a Links,
-    /// The local replica of the configuration log.
-    pub raft: Option<&'a Raft>,
-    /// The applied cluster configuration.
-    pub cluster_config: Option<&'a Arc<Configuration>>,
-    /// A configuration relayed by a peer. Read it through [`View::latest_config`].
-    pub relayed_config: Option<&'a Arc<Configuration>>,
-    pub shard_index: &'a ShardIndex,
+    pub cluster: quorate_cluster::View<'a>,
+    pub node_config: &'a NodeConfig,
 }
 
-impl<'a> View<'a> {
-    pub(super) fn id(&self) -> NodeId {
-        self.identity.node
-    }
+impl<'a> Deref for View<'a> {
+    type Target = quorate_cluster::View<'a>;
 
-    /// See [`Node::latest_config`](super::Node::latest_config).
-    pub(super) fn latest_config(&self) -> Option<&'a Arc<Configuration>> {
-        let applied = self.cluster_config;
-        let newer = |relayed: &&Arc<Configuration>| {
-            Some(relayed.cluster) == self.identity.cluster
-                && applied.is_none_or(|applied| applied.version < relayed.version)
-        };
-        self.relayed_config.filter(newer).or(applied)
+    fn deref(&self) -> &Self::Target {
+        &self.cluster
     }
+}
 
-    /// The version of the applied configuration; zero without one.
-    pub(super) fn config_version(&self) -> ConfigVersion {
-        self.cluster_config.map(|config| config.version).unwrap_or_default()
-    }
-
-    /// The shard with this log in the applied configuration.
-    pub(super) fn listed_shard(&self, log: LogId) -> Option<ShardRef<'a>> {
-        self.shard_index.find(self.cluster_config?, log)
-    }
-
-    /// The servers on which the shard with this log is placed, in order of id.
-    pub(super) fn placed_on(&self, log: LogId) -> Vec<NodeId> {
-        self.listed_shard(log).iter().flat_map(|shard| shard.shard.copies.keys()).copied().collect()
-    }
-
-    /// Whether `node` is this node or has a usable link to it.
-    pub(super) fn is_connected(&self, node: NodeId) -> bool {
-        node == self.id() || self.links.usable(node).is_some()
-    }
-
-    pub(super) fn is_server(&self, node: NodeId) -> bool {
-        self.latest_config().is_some_and(|config| config.servers.contains_key(&node))
-    }
-
-    pub(super) fn is_dropped(&self, log: LogId) -> bool {
-        self.latest_config().is_some_and(|config| {
-            log <= config.last_log && self.shard_index.find(config, log).is_none()
-        })
-    }
-
-    /// Whether this node belongs to a cluster and so may serve from its copies.
-    pub(super) fn accepts_requests(&self) -> bool {
-        matches!(self.state, State::Member | State::Returning) && self.cluster_config.is_some()
-    }
-
-    /// Whether this node leads the configuration log and has applied everything committed in it.
-    pub(super) fn is_coordinator(&self) -> bool {
-        self.raft.is_some_and(|raft| {
-            raft.is_established_leader()
-                && !raft.is_transferring()
-                && raft.applied() == raft.commit()
-        }) && self.cluster_config.is_some()
-    }
-
-    pub(super) fn known_coordinator(&self) -> Option<(NodeId, SocketAddr)> {
-        let node = self.raft?.leader()?;
-        if node == self.id() {
-            return Some((node, self.config.addresses.node));
-        }
-        let advertised = self.links.address(node);
-        let listed = self.cluster_config.and_then(|c| c.servers.get(&node));
-        Some((node, advertised.or(listed.map(|s| s.addresses.node))?))
-    }
-
-    /// Whether an entry that this node proposed in the current term is still unapplied.
-    pub(super) fn is_entry_pending(&self, (index, term): (Index, Term)) -> bool {
-        self.raft.is_some_and(|r| r.term() == term && r.applied() < index)
-    }
-
-    pub(super) fn is_seeking(&self) -> bool {
-        matches!(self.state, State::Discovering | State::Joining | State::Returning)
-    }
-
-    pub(super) fn name(&self) -> String {
-        let previous = || self.identity.name.clone();
-        let generated = || format!("node-{}", self.identity.node.short());
-        self.config.name.clone().or_else(previous).unwrap_or_else(generated)
-    }
-
-    /// Whether this node is a member and knows a coordinator.
-    pub(super) fn is_active_member(&self) -> bool {
-        self.state == State::Member && self.raft.is_some_and(|raft| raft.leader().is_some())
-    }
-
-    /// This node's hello, with the write count at which it started.
-    pub(super) fn hello(&self) -> Hello {
-        let count = self.identity.incarnations.len();
-        let raft = self.raft;
-        let intact = raft.filter(|raft| !raft.abstains()).zip(self.identity.known_cluster());
-        let committed = intact.and_then(|(raft, cluster)| {
-            let index = raft.commit();
-            Some(Committed { cluster, term: raft.term_at(index)?, index })
-        });
-        Hello {
-            name: self.name(),
-            incarnation: self.identity.incarnation(),
-            recent: self.identity.incarnations[count.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
-            writes: self.identity.incarnation().writes_before,
-            is_active: self.is_active_member(),
-            last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
-            term: raft.map(|r| r.term()).unwrap_or_default(),
-            committed,
-            addresses: self.config.addresses,
-        }
-    }
-
+impl View<'_> {
     /// The identity stored inside every copy of the shard.
     pub(super) fn copy_identity(&self, log: LogId) -> Option<CopyIdentity> {
         self.latest_config().map(|config| CopyIdentity::new(config.origin, log))
     }
 }
 
-/// A [`View`] plus the node's outbox, random number generator, counters and local shard copies.
+/// A [`View`] plus the node's outbox, its local shard copies and what it shares with its cluster.
 pub(crate) struct Context<'a> {
     pub view: View<'a>,
     pub out: &'a mut VecDeque<Output>,
+    pub shards: &'a mut ShardRegistry,
     pub rng: &'a mut ChaCha8Rng,
     pub counters: &'a mut Counters,
-    pub shards: &'a mut ShardRegistry,
+    pub persist: &'a mut PersistQueue,
 }
 
 impl<'a> Deref for Context<'a> {
@@ -176,7 +56,16 @@ impl<'a> Deref for Context<'a> {
     }
 }
 
-impl Context<'_> {
+impl<'a> Context<'a> {
+    pub(super) fn new(
+        Shared { view, rng, counters, persist }: Shared<'a>,
+        node_config: &'a NodeConfig,
+        out: &'a mut VecDeque<Output>,
+        shards: &'a mut ShardRegistry,
+    ) -> Self {
+        Self { view: View { cluster: view, node_config }, out, shards, rng, counters, persist }
+    }
+
     pub(super) fn send_packet(&mut self, link: LinkId, packet: &Packet) {
         push_packet(self.out, link, packet);
     }
@@ -195,46 +84,31 @@ impl Context<'_> {
         };
         self.send_packet(link, &Packet::Copy { cluster, log, message });
     }
-
-    pub(super) fn random_id(&mut self) -> u128 {
-        u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64())
-    }
-
-    /// A random duration between zero and `max`.
-    pub(super) fn random_duration(&mut self, max: Duration) -> Duration {
-        let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX).max(1);
-        Duration::from_nanos(self.rng.next_u64() % nanos)
-    }
 }
 
-/// Borrows a [`View`] from a node. Unlike a method, a macro borrows only the fields that it names,
-/// so a component of the same node can be borrowed mutably in the same call.
+/// Queues a packet without borrowing a whole [`Context`].
+pub(super) fn push_packet(out: &mut VecDeque<Output>, link: LinkId, packet: &Packet) {
+    let bytes = wire::encode_packet(packet).into();
+    out.push_back(Output::Packet { link, bytes });
+}
+
+/// Borrows a [`View`] from a host and its cluster. Unlike a method, a macro borrows only the fields
+/// that it names, so a component of the same host can be borrowed mutably in the same call.
 macro_rules! view {
-    ($node:expr) => {
-        &$crate::node::context::View {
-            now: $node.now,
-            config: &$node.config,
-            identity: &$node.identity,
-            state: $node.state.into(),
-            links: &$node.links,
-            raft: $node.raft.as_ref(),
-            cluster_config: $node.cluster_config.as_ref(),
-            relayed_config: $node.relayed_config.as_ref(),
-            shard_index: &$node.shard_index,
-        }
+    ($host:expr, $cluster:expr) => {
+        &$crate::node::context::View { cluster: $cluster.view(), node_config: &$host.node_config }
     };
 }
 
-/// Borrows a [`Context`] from a node, like [`view!`].
+/// Borrows a [`Context`], like [`view!`].
 macro_rules! context {
-    ($node:expr) => {
-        &mut $crate::node::context::Context {
-            view: *$crate::node::context::view!($node),
-            out: &mut $node.out,
-            rng: &mut $node.rng,
-            counters: &mut $node.counters,
-            shards: &mut $node.shards,
-        }
+    ($host:expr, $cluster:expr) => {
+        &mut $crate::node::context::Context::new(
+            $cluster.share(),
+            &$host.node_config,
+            &mut $host.out,
+            &mut $host.shards,
+        )
     };
 }
 

@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_cluster::Cluster;
+
 use super::context::{Context, context};
-use super::persist::PersistQueue;
-use super::{Event, Node, Output};
+use super::host::ShardHost;
+use super::{Event, Output};
 use crate::ids::{LinkId, NodeId, PersistId};
 use crate::shard::Shard;
 use crate::space::{Disk, DiskSpace, SpaceLevel, Urgency};
@@ -75,7 +77,7 @@ impl SpaceManager {
     }
 
     /// Starts or advances a pass.
-    pub(super) fn drive(&mut self, cx: &mut Context, persist: &PersistQueue) {
+    pub(super) fn drive(&mut self, cx: &mut Context) {
         let Some(space) = self.measured else { return };
         let Some(pass) = &mut self.pass else { return self.start_pass_if_due(cx, space) };
         match pass.stage {
@@ -91,9 +93,9 @@ impl SpaceManager {
                 }
             }
             Stage::Log(batch) => {
-                let batch = batch.unwrap_or(persist.last_id());
+                let batch = batch.unwrap_or(cx.persist.last_id());
                 pass.stage = Stage::Log(Some(batch));
-                if persist.is_durable(batch) {
+                if cx.persist.is_durable(batch) {
                     pass.stage = Stage::Driver;
                     cx.out
                         .push_back(Output::ReclaimSpace { spare_bytes: space.spare_to_recover() });
@@ -117,7 +119,7 @@ impl SpaceManager {
                 shard.reclaim_space(now, urgency);
             }
         }
-        let interval = cx.config.shards.unwrap_or_default().reclaim_interval;
+        let interval = cx.node_config.shards.unwrap_or_default().reclaim_interval;
         let any_busy = cx.shards.awake_shards().any(|(_, shard)| shard.is_reclaiming_space());
         let stage = match any_busy {
             true => Stage::Shards(now + interval * SHARD_WAIT_INTERVALS),
@@ -141,7 +143,7 @@ impl SpaceManager {
         self.free_peak = self.free_peak.max(space.free_bytes);
         if ends_pass {
             self.free_peak = space.free_bytes;
-            self.next_pass = cx.now + cx.config.shards.unwrap_or_default().reclaim_interval;
+            self.next_pass = cx.now + cx.node_config.shards.unwrap_or_default().reclaim_interval;
         }
         if level != before {
             cx.out.push_back(Output::Event(Event::DiskLevel { level, space }));
@@ -221,50 +223,52 @@ impl SpaceManager {
     }
 }
 
-impl Node {
-    pub(super) fn on_disk_space(&mut self, space: DiskSpace, ends_pass: bool) {
-        let has_changed = self.space.on_measured(context!(self), space, ends_pass);
-        self.on_disks_changed(has_changed, ends_pass);
+impl ShardHost {
+    pub(super) fn on_disk_space(
+        &mut self,
+        cluster: &mut Cluster,
+        space: DiskSpace,
+        ends_pass: bool,
+    ) {
+        let has_changed = self.space.on_measured(context!(self, cluster), space, ends_pass);
+        self.on_disks_changed(cluster, has_changed, ends_pass);
     }
 
     pub(super) fn on_peer_disk_space(
         &mut self,
+        cluster: &mut Cluster,
         peer: NodeId,
         (space, level): (DiskSpace, SpaceLevel),
         answered: u64,
     ) {
-        let Some(server) = self.links.hello(peer).map(|hello| hello.name.clone()) else { return };
+        let Some(server) = cluster.view().links.hello(peer).map(|hello| hello.name.clone()) else {
+            return;
+        };
         let disk = Disk { server, space, level, answered };
-        let has_changed = self.space.record(context!(self), peer, disk);
-        self.on_disks_changed(has_changed, answered > 0);
+        let has_changed = self.space.record(context!(self, cluster), peer, disk);
+        self.on_disks_changed(cluster, has_changed, answered > 0);
     }
 
     /// Handles a closed link to `peer`, with which a request or its answer may have been lost.
-    pub(super) fn on_disk_link_down(&mut self, peer: NodeId) {
+    pub(super) fn on_disk_link_down(&mut self, cluster: &mut Cluster, peer: NodeId) {
         if !self.shards.disks.contains_key(&peer) {
             return;
         }
-        let was_short = self.space_level(peer) > SpaceLevel::Ample;
-        self.space.give_up_requests(context!(self), peer);
-        if !self.links.all.values().any(|link| link.peer == peer) {
+        let was_short = self.shards.space_level(peer) > SpaceLevel::Ample;
+        self.space.give_up_requests(context!(self, cluster), peer);
+        if !cluster.view().links.all.values().any(|link| link.peer == peer) {
             Arc::make_mut(&mut self.shards.disks).remove(&peer);
         }
-        self.on_disks_changed(was_short, true);
+        self.on_disks_changed(cluster, was_short, true);
     }
 
-    fn on_disks_changed(&mut self, has_new_level: bool, has_answer: bool) {
+    fn on_disks_changed(&mut self, cluster: &mut Cluster, has_new_level: bool, has_answer: bool) {
         if has_new_level {
-            self.refresh_all_policies();
+            self.refresh_all_policies(cluster);
         } else if has_answer {
             let waiting = self.shards.awake_shards().filter(|(_, s)| s.awaits_reclaimed_space());
             let waiting = Vec::from_iter(waiting.map(|(log, _)| log));
-            self.refresh_policies(&waiting);
+            self.refresh_policies(cluster, &waiting);
         }
-    }
-
-    /// How short of space this node or a connected peer is.
-    #[must_use]
-    pub fn space_level(&self, node: NodeId) -> SpaceLevel {
-        self.shards.space_level(node)
     }
 }

@@ -10,16 +10,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::NodeId;
-
-/// One run of a server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ServerProcess {
-    /// The server.
-    pub node: NodeId,
-    /// The number of its [`Incarnation`](crate::Incarnation).
-    pub incarnation: u64,
-}
+pub use crate::ids::ServerProcess;
 
 /// The processes that may have run an attempt of a request and have left it unanswered.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

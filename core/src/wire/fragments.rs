@@ -49,7 +49,7 @@ impl Reassembly {
 mod tests {
     use super::*;
     use crate::sql::{Position, Reply, Rows, Value};
-    use crate::wire::decode_packet;
+    use crate::wire::{ClusterPacket, decode_packet};
 
     #[test]
     fn consecutive_messages_are_reassembled() {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn only_sql_may_be_fragmented() {
-        let other = encode_packet(&Packet::Alive { heard: Vec::new() });
+        let other = encode_packet(&Packet::Cluster(ClusterPacket::Alive { heard: Vec::new() }));
         assert_eq!(Reassembly::default().add(&other, true), Err(WireError::Malformed));
     }
 }

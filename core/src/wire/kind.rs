@@ -1,7 +1,7 @@
 //! Classifies packets from their first bytes, so that traffic can be counted and prioritized
 //! without decoding it.
 
-use super::Packet;
+use super::{ClusterPacket, Packet};
 use crate::packet_kind::PacketKind;
 use crate::raft::Body;
 
@@ -12,15 +12,25 @@ impl PacketKind {
         // An enum is encoded as its variant index, which takes one byte below 128.
         let Some((variant, rest)) = bytes.split_first() else { return Self::Unknown };
         match variant {
-            0..=3 | 18..=20 | 27 | 30 | 36 | 37 => Self::Links,
-            4 => Self::of_raft_message(rest),
-            5 => Self::Alive,
-            6 | 7 | 21..=23 | 31 | 32 => Self::Requests,
-            8 => Self::Batches,
-            9 | 12 | 24..=26 | 33..=35 => Self::Sql,
-            10 | 11 | 17 | 28 => Self::Copies,
-            13 | 14 => Self::Comparisons,
-            15 | 16 | 29 => Self::Measures,
+            0 => Self::of_cluster_packet(rest),
+            1 | 4 | 12..=14 | 21..=23 => Self::Sql,
+            2 | 3 | 16 => Self::Copies,
+            5 | 6 => Self::Comparisons,
+            7 | 8 | 17 => Self::Measures,
+            9 | 15 | 18 => Self::Links,
+            10 | 11 | 19 | 20 => Self::Requests,
+            _ => Self::Unknown,
+        }
+    }
+
+    fn of_cluster_packet(bytes: &[u8]) -> Self {
+        match bytes.split_first() {
+            Some((0..=3 | 10 | 11 | 13 | 14, _)) => Self::Links,
+            Some((4, rest)) => Self::of_raft_message(rest),
+            Some((5, _)) => Self::Alive,
+            Some((6 | 7 | 12, _)) => Self::Requests,
+            Some((8, _)) => Self::Batches,
+            Some((9, _)) => Self::Copies,
             _ => Self::Unknown,
         }
     }
@@ -51,37 +61,14 @@ impl Packet {
     #[must_use]
     pub fn kind(&self) -> PacketKind {
         match self {
-            Self::Hello(_)
-            | Self::Welcome { .. }
-            | Self::Stale(_)
-            | Self::PeerInfo(_)
-            | Self::DiskSpace { .. }
-            | Self::ReclaimSpace { .. }
-            | Self::LocalPeers(_)
-            | Self::SqliteVersions(_)
-            | Self::Witnessed { .. }
-            | Self::Challenge
-            | Self::Conflict { .. } => PacketKind::Links,
-            Self::Raft { message, .. } => match &message.body {
-                Body::PreVote { .. }
-                | Body::PreVoteReply { .. }
-                | Body::Vote { .. }
-                | Body::VoteReply { .. }
-                | Body::TimeoutNow => PacketKind::Elections,
-                Body::Append { .. } => PacketKind::Entries,
-                Body::Appended { .. } | Body::AppendRefused { .. } => PacketKind::Acknowledgements,
-                Body::Install { .. } => PacketKind::Copies,
-                Body::Heartbeat { .. } | Body::HeartbeatReply { .. } => PacketKind::Heartbeats,
-            },
-            Self::Alive { .. } => PacketKind::Alive,
-            Self::Request { .. }
-            | Self::Response { .. }
-            | Self::Barrier { .. }
+            Self::Cluster(packet) => cluster_packet_kind(packet),
+            Self::DiskSpace { .. } | Self::ReclaimSpace { .. } | Self::SqliteVersions(_) => {
+                PacketKind::Links
+            }
+            Self::Barrier { .. }
             | Self::BarrierReached { .. }
             | Self::OwnerTask { .. }
-            | Self::OwnerOutcome { .. }
-            | Self::Merge(_) => PacketKind::Requests,
-            Self::Logs { .. } => PacketKind::Batches,
+            | Self::OwnerOutcome { .. } => PacketKind::Requests,
             Self::Sql { .. }
             | Self::SqlReply { .. }
             | Self::Fragment { .. }
@@ -90,14 +77,40 @@ impl Packet {
             | Self::Cancel(_)
             | Self::OwnerQuery { .. }
             | Self::OwnerAnswer { .. } => PacketKind::Sql,
-            Self::Copy { .. }
-            | Self::Copies { .. }
-            | Self::Backups { .. }
-            | Self::RelayedConfig(_) => PacketKind::Copies,
+            Self::Copy { .. } | Self::Copies { .. } | Self::Backups { .. } => PacketKind::Copies,
             Self::Verify { .. } | Self::Verified { .. } => PacketKind::Comparisons,
             Self::StatsRequest { .. } | Self::StatsResponse { .. } | Self::Conditions(_) => {
                 PacketKind::Measures
             }
         }
+    }
+}
+
+fn cluster_packet_kind(packet: &ClusterPacket) -> PacketKind {
+    use ClusterPacket::*;
+    match packet {
+        Hello(_)
+        | Welcome { .. }
+        | Stale(_)
+        | PeerInfo(_)
+        | LocalPeers(_)
+        | Witnessed { .. }
+        | Challenge
+        | Conflict { .. } => PacketKind::Links,
+        Raft { message, .. } => match &message.body {
+            Body::PreVote { .. }
+            | Body::PreVoteReply { .. }
+            | Body::Vote { .. }
+            | Body::VoteReply { .. }
+            | Body::TimeoutNow => PacketKind::Elections,
+            Body::Append { .. } => PacketKind::Entries,
+            Body::Appended { .. } | Body::AppendRefused { .. } => PacketKind::Acknowledgements,
+            Body::Install { .. } => PacketKind::Copies,
+            Body::Heartbeat { .. } | Body::HeartbeatReply { .. } => PacketKind::Heartbeats,
+        },
+        Alive { .. } => PacketKind::Alive,
+        Request { .. } | Response { .. } | Merge(_) => PacketKind::Requests,
+        Logs { .. } => PacketKind::Batches,
+        RelayedConfig(_) => PacketKind::Copies,
     }
 }

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
+use quorate_core::ClusterEvent;
+use quorate_core::ClusterInput;
 use quorate_core::configuration::Addresses;
 use quorate_core::shard::{self, EngineResponse};
 use quorate_core::space::DiskSpace;
@@ -198,8 +200,8 @@ impl SharedDriver {
 
     pub(super) fn on_persisted(&self, Completion { id, result }: Completion) {
         let input = match result {
-            Ok(()) => Input::Persisted { id },
-            Err(error) => Input::StorageFailed { reason: error.to_string() },
+            Ok(()) => Input::Cluster(ClusterInput::Persisted { id }),
+            Err(error) => Input::Cluster(ClusterInput::StorageFailed { reason: error.to_string() }),
         };
         let space = self.disk.measure_change();
         self.with(|driver| driver.inputs.extend(space.into_iter().chain([input])));
@@ -299,17 +301,25 @@ impl Driver {
         }
         Some(match event {
             NetEvent::LinkUp { link, peer, dialed, same_host } => {
-                Input::LinkUp { link, peer, dialed, same_host }
+                Input::Cluster(ClusterInput::LinkUp { link, peer, dialed, same_host })
             }
-            NetEvent::LinkDown { link } => Input::LinkDown { link },
-            NetEvent::DialFailed { addr, error } => Input::DialFailed { addr, error },
-            NetEvent::PeerRefused { from } => Input::PeerRefused { from },
-            NetEvent::Packet { link, bytes } => Input::Packet { link, bytes },
-            NetEvent::Datagram { from, bytes } => Input::Datagram { from, bytes },
+            NetEvent::LinkDown { link } => Input::Cluster(ClusterInput::LinkDown { link }),
+            NetEvent::DialFailed { addr, error } => {
+                Input::Cluster(ClusterInput::DialFailed { addr, error })
+            }
+            NetEvent::PeerRefused { from } => Input::Cluster(ClusterInput::PeerRefused { from }),
+            NetEvent::Packet { link, bytes } => {
+                Input::Cluster(ClusterInput::Packet { link, bytes })
+            }
+            NetEvent::Datagram { from, bytes } => {
+                Input::Cluster(ClusterInput::Datagram { from, bytes })
+            }
             NetEvent::AddressChanged => {
                 let address = self.transport.advertised_addr();
                 info!(%address, "advertised address changed");
-                Input::AddressesChanged { addresses: addresses(address, self.listening) }
+                Input::Cluster(ClusterInput::AddressesChanged {
+                    addresses: addresses(address, self.listening),
+                })
             }
             NetEvent::Notice(notice) => {
                 match notice {
@@ -354,9 +364,9 @@ impl Driver {
                 let mut node = self.transport.advertised_addr();
                 node.set_ip(ip.unwrap_or(node.ip()));
                 self.listening = (http, client);
-                return Some(Input::AddressesChanged {
+                return Some(Input::Cluster(ClusterInput::AddressesChanged {
                     addresses: addresses(node, self.listening),
-                });
+                }));
             }
             NodeRequest::Command(command, reply_tx) => {
                 let id = self.next_command_id();
@@ -400,7 +410,9 @@ impl Driver {
                 Output::Persist { id, ops } => {
                     wakeups.store = true;
                     if let Err(error) = self.store.enqueue(id, &ops) {
-                        self.inputs.push_front(Input::StorageFailed { reason: error.to_string() });
+                        self.inputs.push_front(Input::Cluster(ClusterInput::StorageFailed {
+                            reason: error.to_string(),
+                        }));
                     }
                 }
                 Output::Datagram { bytes } => self.transport.multicast(&bytes),
@@ -487,16 +499,18 @@ impl Driver {
         self.event_logger.log(&event);
         let Some(layout) = &self.layout else { return };
         match event {
-            Event::Configuration(configuration) => layout.publish(|layout| {
-                layout.owners.extend(owners.drain(..));
-                if let Some(before) = &layout.configuration {
-                    for change in configuration.database_changes(before) {
-                        change.dropped_logs().for_each(|log| _ = layout.owners.remove(&log));
+            Event::Cluster(ClusterEvent::Configuration(configuration)) => {
+                layout.publish(|layout| {
+                    layout.owners.extend(owners.drain(..));
+                    if let Some(before) = &layout.configuration {
+                        for change in configuration.database_changes(before) {
+                            change.dropped_logs().for_each(|log| _ = layout.owners.remove(&log));
+                        }
                     }
-                }
-                layout.configuration = Some(configuration);
-            }),
-            Event::Coordinator { node, term } => layout.publish(|layout| {
+                    layout.configuration = Some(configuration);
+                })
+            }
+            Event::Cluster(ClusterEvent::Coordinator { node, term }) => layout.publish(|layout| {
                 layout.coordinator = node;
                 layout.term = term;
             }),
@@ -504,7 +518,9 @@ impl Driver {
                 crate::metrics::OWNER_ELECTIONS.inc();
                 owners.push((log, (node, term)));
             }
-            Event::LocalPeers(peers) => layout.publish(|layout| layout.local_peers = peers),
+            Event::Cluster(ClusterEvent::LocalPeers(peers)) => {
+                layout.publish(|layout| layout.local_peers = peers)
+            }
             Event::Copies(copies) => layout.publish(|layout| layout.copies = copies),
             _ => {}
         }

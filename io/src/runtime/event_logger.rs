@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_core::ClusterEvent;
 use quorate_core::configuration::{
     Absorption, Configuration, Registration, Rejection, Role, Server, ServerStatus,
 };
@@ -32,34 +33,38 @@ impl EventLogger {
     /// Logs one event.
     pub(super) fn log(&mut self, event: &Event) {
         match event {
-            Event::Configuration(configuration) => self.log_configuration(configuration),
-            Event::State(state) => self.log_state(*state),
-            Event::Coordinator { node, term } => self.log_coordinator(*node, term.0),
-            Event::Refused { peer } => self.auth_failure(*peer),
-            Event::PeerNotAdmitted { peer } => {
+            Event::Cluster(ClusterEvent::Configuration(configuration)) => {
+                self.log_configuration(configuration)
+            }
+            Event::Cluster(ClusterEvent::State(state)) => self.log_state(*state),
+            Event::Cluster(ClusterEvent::Coordinator { node, term }) => {
+                self.log_coordinator(*node, term.0)
+            }
+            Event::Cluster(ClusterEvent::Refused { peer }) => self.auth_failure(*peer),
+            Event::Cluster(ClusterEvent::PeerNotAdmitted { peer }) => {
                 if self.auth_failure.should_log(peer.ip(), Instant::now()).is_some() {
                     warn!(%peer, reason = %Rejection::DefaultPassword, "node not admitted");
                 }
             }
-            Event::JoinRefused(rejection) => {
+            Event::Cluster(ClusterEvent::JoinRefused(rejection)) => {
                 warn!(reason = %rejection, "join request rejected; retrying");
             }
-            Event::NoQuorum(no_quorum) => log_no_quorum(no_quorum),
+            Event::Cluster(ClusterEvent::NoQuorum(no_quorum)) => log_no_quorum(no_quorum),
             Event::DiskLevel { level, space: DiskSpace { free_bytes, .. } } => match level {
                 SpaceLevel::Exhausted => error!(free_bytes, "disk is full; no writes fit"),
                 SpaceLevel::Full => warn!(free_bytes, "disk is nearly full; databases cannot grow"),
                 SpaceLevel::Low => warn!(free_bytes, "disk is short of space; keeping short logs"),
                 SpaceLevel::Ample => info!(free_bytes, "disk has room again"),
             },
-            Event::QuorumRestored => info!("quorum restored"),
-            Event::Split { other, conflict } => error!(
+            Event::Cluster(ClusterEvent::QuorumRestored) => info!("quorum restored"),
+            Event::Cluster(ClusterEvent::Split { other, conflict }) => error!(
                 %other, reason = conflict.as_ref().map(ToString::to_string),
                 "SPLIT: another cluster of this group also holds databases, and both keep \
                  serving; to merge this cluster into the other and archive its conflicting \
                  databases, run `quorate merge --into {}` on one of this cluster's masters",
                 other.short()
             ),
-            Event::ImportStarted { into } => warn!(
+            Event::Cluster(ClusterEvent::ImportStarted { into }) => warn!(
                 %into,
                 "merging this single-server cluster into another; writes are paused until its \
                  databases are imported"
@@ -70,14 +75,14 @@ impl EventLogger {
                 "shard import failed; retrying. Do not remove backup/clusters, which holds the \
                  only copy"
             ),
-            Event::StalePeer { peer, reason } => warn!(
+            Event::Cluster(ClusterEvent::StalePeer { peer, reason }) => warn!(
                 peer = self.name(*peer),
                 id = %peer,
                 %reason,
                 "rejected a peer with a restored or cloned data directory; restart it with \
                  `quorate start --new-identity`"
             ),
-            Event::Copies(_) | Event::LocalPeers(_) => {}
+            Event::Copies(_) | Event::Cluster(ClusterEvent::LocalPeers(_)) => {}
             Event::Owner { log, node, term } => {
                 debug!(log = log.0, owner = self.name(*node), term = term.0, "shard owner changed")
             }
@@ -100,7 +105,7 @@ impl EventLogger {
                 %database, %shard, %reason,
                 "cannot write the received snapshot; retrying. Check the data directory's disk"
             ),
-            Event::Damaged => error!(
+            Event::Cluster(ClusterEvent::Damaged) => error!(
                 "DAMAGED: records of the log are lost and this node no longer votes; it rejoins \
                  under a new identity once the other servers have a quorum in every log"
             ),
@@ -121,7 +126,7 @@ impl EventLogger {
                 "--backup-recipient differs from the keys of the cluster's backup; see `quorate \
                  status`"
             ),
-            Event::Paused { ms } => warn!(
+            Event::Cluster(ClusterEvent::Paused { ms }) => warn!(
                 ms,
                 "process was paused (suspended, stopped or starved of CPU); discounting the pause \
                  in failure detection"

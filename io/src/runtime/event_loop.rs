@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::ClusterInput;
 use quorate_core::backup::BackupResult;
 use quorate_core::configuration::Configuration;
 use quorate_core::space::DiskSpace;
@@ -336,7 +337,7 @@ impl EventLoop {
                     RuntimeEvent::Input(Input::SpaceReclaimed(space))
                 }
                 Some(SeedUpdate { addrs, sources, join_targets }) = self.seeds.recv() => {
-                    RuntimeEvent::Input(Input::Seeds { addrs, sources, join_targets })
+                    RuntimeEvent::Input(Input::Cluster(ClusterInput::Seeds { addrs, sources, join_targets }))
                 }
             };
         }
@@ -366,7 +367,7 @@ impl EventLoop {
         self.shared.with(|driver| {
             driver.timer = Time::ZERO;
             if driver.node.next_timeout().is_some_and(|due| now >= due) {
-                driver.deliver(Input::Timer);
+                driver.deliver(Input::Cluster(ClusterInput::Timer));
             }
         })?;
         self.shared.with(|driver| {

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use quorate_core::ClusterError;
 use quorate_core::configuration::ConfigCommand;
 use quorate_core::shard::ShardLimits;
 use quorate_core::sql::{
@@ -87,7 +88,10 @@ async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
 
     let unknown = Command::RemoveServer { server: "nobody".to_owned() };
     let reply = timeout(TEST_TIMEOUT, node.handle.command(unknown)).await.unwrap().unwrap();
-    assert!(matches!(reply, Reply::Failed(CommandError::Refused(_))), "{reply:?}");
+    assert!(
+        matches!(reply, Reply::Failed(CommandError::Cluster(ClusterError::Refused(_)))),
+        "{reply:?}"
+    );
 
     // The reply may be lost during shutdown, but the node still stops.
     let _ = node.handle.command(Command::Stop).await;

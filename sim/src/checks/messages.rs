@@ -1,6 +1,7 @@
 //! Checks that a node sends a message only after the state it depends on is durable.
 
 use quorate_core::raft::{Body, Message};
+use quorate_core::wire::ClusterPacket;
 use quorate_core::wire::{Hello, Packet};
 use quorate_core::{ClusterId, Index, LogId, NodeId, Term};
 
@@ -20,10 +21,10 @@ impl Checks {
         packet: &Packet,
     ) -> CheckResult {
         let node = directory.node;
-        if let Packet::Raft { writes, .. }
-        | Packet::Logs { writes, .. }
-        | Packet::Witnessed { writes, .. }
-        | Packet::Hello(Hello { writes, .. }) = packet
+        if let Packet::Cluster(ClusterPacket::Raft { writes, .. })
+        | Packet::Cluster(ClusterPacket::Logs { writes, .. })
+        | Packet::Cluster(ClusterPacket::Witnessed { writes, .. })
+        | Packet::Cluster(ClusterPacket::Hello(Hello { writes, .. })) = packet
         {
             let began_at = directory.durable.identity.incarnations.last().map(|i| i.writes_before);
             let durable = directory.durable.write_count.max(began_at.unwrap_or_default());
@@ -32,13 +33,15 @@ impl Checks {
             })?;
         }
         match packet {
-            Packet::Raft { log, message, .. } => {
+            Packet::Cluster(ClusterPacket::Raft { log, message, .. }) => {
                 self.check_raft_message(directory, to, *log, message)
             }
-            Packet::Logs { messages, .. } => messages.iter().try_for_each(|(log, message)| {
-                self.check_raft_message(directory, to, *log, message)
-            }),
-            Packet::Hello(hello) => {
+            Packet::Cluster(ClusterPacket::Logs { messages, .. }) => {
+                messages.iter().try_for_each(|(log, message)| {
+                    self.check_raft_message(directory, to, *log, message)
+                })
+            }
+            Packet::Cluster(ClusterPacket::Hello(hello)) => {
                 if directory.durable.identity.incarnations.last() == Some(&hello.incarnation) {
                     return Ok(());
                 }
@@ -48,7 +51,7 @@ impl Checks {
                 );
                 Err(Violation::new("incarnation-not-durable", detail))
             }
-            Packet::Welcome { incarnation } => {
+            Packet::Cluster(ClusterPacket::Welcome { incarnation }) => {
                 let stored = directory.peer_incarnation(to);
                 if stored.is_some_and(|stored| stored.number >= incarnation.number) {
                     return Ok(());
@@ -59,7 +62,9 @@ impl Checks {
                 );
                 Err(Violation::new("welcome-not-durable", detail))
             }
-            Packet::PeerInfo(info) => self.check_advertised_cluster(directory, info.cluster),
+            Packet::Cluster(ClusterPacket::PeerInfo(info)) => {
+                self.check_advertised_cluster(directory, info.cluster)
+            }
             _ => Ok(()),
         }
     }

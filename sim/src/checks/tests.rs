@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use quorate_core::configuration::{Addresses, ConfigCommand, Configuration, RemoveReason};
 use quorate_core::raft::{Body, Entry, Membership, Message, Payload, Snapshot, VoterSet};
+use quorate_core::wire::ClusterPacket;
 use quorate_core::wire::{Packet, PeerInfo};
 use quorate_core::{
     ClusterId, Command, ConfigVersion, HardState, Identity, Incarnation, Index, LogId, NodeId,
@@ -137,7 +138,16 @@ impl Fixture {
 
     fn send_raft(&mut self, node: u128, to: u128, term: u64, body: Body) -> CheckResult {
         let message = Message { term: Term(term), body };
-        self.sends(node, to, &Packet::Raft { cluster: CLUSTER, log: LOG, message, writes: 0 })
+        self.sends(
+            node,
+            to,
+            &Packet::Cluster(ClusterPacket::Raft {
+                cluster: CLUSTER,
+                log: LOG,
+                message,
+                writes: 0,
+            }),
+        )
     }
 }
 
@@ -375,7 +385,7 @@ fn detects_double_vote_after_a_directory_rollback() {
 fn detects_welcome_sent_before_the_incarnation_is_durable() {
     let mut fixture = three_voters();
     let incarnation = Incarnation::new(1, 9);
-    let welcome = Packet::Welcome { incarnation };
+    let welcome = Packet::Cluster(ClusterPacket::Welcome { incarnation });
     assert_violates(fixture.sends(1, 2, &welcome), "welcome-not-durable");
     let record = quorate_core::PeerRecord { incarnation: Some(incarnation), ..Default::default() };
     fixture.store(1, vec![StorageOp::Peer { peer: NodeId(2), record }]);
@@ -383,7 +393,7 @@ fn detects_welcome_sent_before_the_incarnation_is_durable() {
 }
 
 fn info(cluster: ClusterId) -> Packet {
-    Packet::PeerInfo(PeerInfo {
+    Packet::Cluster(ClusterPacket::PeerInfo(PeerInfo {
         cluster: Some(cluster),
         seeking: false,
         version: ConfigVersion(1),
@@ -399,7 +409,7 @@ fn info(cluster: ClusterId) -> Packet {
         damaged: false,
         voucher: Default::default(),
         import_conflict: None,
-    })
+    }))
 }
 
 #[test]

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::client::{ClientLimits, ServiceLimits};
+use quorate_core::node::ClusterLimits;
 use quorate_core::node::NodeLimits;
 use quorate_core::shard::ShardLimits;
 use quorate_core::{Limits, Window};
@@ -27,12 +28,17 @@ struct Knob {
 }
 
 /// Lists the knobs as `group.field: values`, where `group` is a function that finds the struct.
+/// `group.field in other` names another function.
 macro_rules! knobs {
-    ($($group:ident.$field:ident: $values:expr,)*) => {
+    (@first $find:ident $($rest:ident)?) => { $find };
+    ($($group:ident.$field:ident $(in $other:ident)?: $values:expr,)*) => {
         &[$(Knob {
             name: concat!(stringify!($group), ".", stringify!($field)),
             values: &$values,
-            set: |plan, value| assign($group(plan).map(|limits| &mut limits.$field), value),
+            set: |plan, value| {
+                let limits = knobs!(@first $($other)? $group)(plan);
+                assign(limits.map(|limits| &mut limits.$field), value)
+            },
         }),*]
     };
 }
@@ -47,20 +53,20 @@ const KNOBS: &[Knob] = knobs! {
     raft.past_memberships_max: [0, 1, 2],
     window.bytes_max: [0, 300, 2_000],
     // One link to each of up to 17 peers.
-    node.links_max: [18],
+    node.links_max in cluster: [18],
     // Two nodes may dial each other at once.
-    node.links_per_peer_max: [2],
-    node.duplicate_links_max: [2],
-    node.peer_incarnations_max: [1, 3],
-    node.seed_dials_max: [1, 2],
-    node.announced_dials_max: [1, 2],
-    node.refused_peers_max: [1],
-    node.sightings_max: [1, 3],
+    node.links_per_peer_max in cluster: [2],
+    node.duplicate_links_max in cluster: [2],
+    node.peer_incarnations_max in cluster: [1, 3],
+    node.seed_dials_max in cluster: [1, 2],
+    node.announced_dials_max in cluster: [1, 2],
+    node.refused_peers_max in cluster: [1],
+    node.sightings_max in cluster: [1, 3],
     node.packet_logs_max: [1, 2],
     node.unfragmented_bytes_max: [0, 100],
     node.fragment_bytes: [16, 64],
-    node.commands_max: [1, 2],
-    node.awaited_entries_max: [1, 2],
+    node.commands_max in cluster: [1, 2],
+    node.awaited_entries_max in cluster: [1, 2],
     node.sql_requests_max: [1, 2, 8],
     node.essential_reserve: [0, 1],
     node.snapshots_max: [0, 1, 2],
@@ -120,6 +126,10 @@ fn raft(plan: &mut Plan) -> Option<&mut Limits> {
 
 fn node(plan: &mut Plan) -> Option<&mut NodeLimits> {
     Some(&mut plan.node_limits)
+}
+
+fn cluster(plan: &mut Plan) -> Option<&mut ClusterLimits> {
+    Some(&mut plan.cluster_limits)
 }
 
 fn window(plan: &mut Plan) -> Option<&mut Window> {
@@ -200,6 +210,7 @@ mod tests {
             let groups = [
                 ("raft", format!("{:#?}", Limits { window: databases.window, ..plan.limits })),
                 ("node", format!("{:#?}", plan.node_limits)),
+                ("node", format!("{:#?}", plan.cluster_limits)),
                 ("shard", format!("{:#?}", databases.limits)),
                 ("client", format!("{:#?}", failover.client_limits)),
                 ("service", format!("{:#?}", failover.service_limits)),

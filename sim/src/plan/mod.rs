@@ -39,6 +39,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_core::configuration::Defaults;
+use quorate_core::node::ClusterLimits;
 use quorate_core::node::NodeLimits;
 use quorate_core::{Limits, Timings};
 
@@ -179,6 +180,8 @@ pub struct Plan {
     pub limits: Limits,
     /// The limits on the nodes' own tables and queues.
     pub node_limits: NodeLimits,
+    /// The limits of each node's lifecycle.
+    pub cluster_limits: ClusterLimits,
     /// Values that replace limits in the rest of the plan when the run starts.
     pub small_limits: SmallLimits,
     /// The cluster defaults with which a node bootstraps.
@@ -323,6 +326,7 @@ impl Plan {
             timings,
             limits: limits(&mut rng),
             node_limits: NodeLimits::default(),
+            cluster_limits: ClusterLimits::default(),
             small_limits,
             defaults,
             faults_until,

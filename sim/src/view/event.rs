@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use quorate_core::ClusterError;
 use quorate_core::sql::{Reply, RequestError};
 use quorate_core::{CommandError, LogId, NodeId};
 
@@ -158,7 +159,9 @@ impl TraceEvent<'_> {
 impl From<&quorate_core::Reply> for RequestOutcome {
     fn from(reply: &quorate_core::Reply) -> Self {
         match reply {
-            quorate_core::Reply::Failed(CommandError::OutcomeUnknown) => Self::Unknown,
+            quorate_core::Reply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown)) => {
+                Self::Unknown
+            }
             quorate_core::Reply::Failed(_) => Self::Failed,
             _ => Self::Done,
         }

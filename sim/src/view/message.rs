@@ -2,6 +2,7 @@
 
 use quorate_core::client::{ToClient, ToServer};
 use quorate_core::raft::{Body, Message};
+use quorate_core::wire::ClusterPacket;
 use quorate_core::wire::Packet;
 use quorate_core::{Index, LogId, Term};
 
@@ -112,17 +113,21 @@ impl From<&Packet> for MessageInfo {
     fn from(packet: &Packet) -> Self {
         let with_log = |kind, log: &LogId| Self { log: Some(*log), ..Self::of(kind) };
         match packet {
-            Packet::Hello(hello) => {
+            Packet::Cluster(ClusterPacket::Hello(hello)) => {
                 Self { term: Some(hello.term), index: Some(hello.last_index), ..Self::of(2) }
             }
-            Packet::Welcome { .. } => Self::of(3),
-            Packet::Stale(_) => Self::of(4),
-            Packet::PeerInfo(_) => Self::of(5),
-            Packet::Raft { log, message, .. } => summarize_raft_message(*log, message),
-            Packet::Alive { heard } => Self { count: Some(heard.len()), ..Self::of(17) },
-            Packet::Request { .. } => Self::of(18),
-            Packet::Response { .. } => Self::of(19),
-            Packet::Logs { messages, .. } => summarize_batch(messages),
+            Packet::Cluster(ClusterPacket::Welcome { .. }) => Self::of(3),
+            Packet::Cluster(ClusterPacket::Stale(_)) => Self::of(4),
+            Packet::Cluster(ClusterPacket::PeerInfo(_)) => Self::of(5),
+            Packet::Cluster(ClusterPacket::Raft { log, message, .. }) => {
+                summarize_raft_message(*log, message)
+            }
+            Packet::Cluster(ClusterPacket::Alive { heard }) => {
+                Self { count: Some(heard.len()), ..Self::of(17) }
+            }
+            Packet::Cluster(ClusterPacket::Request { .. }) => Self::of(18),
+            Packet::Cluster(ClusterPacket::Response { .. }) => Self::of(19),
+            Packet::Cluster(ClusterPacket::Logs { messages, .. }) => summarize_batch(messages),
             Packet::Sql { log, .. } | Packet::OwnerTask { log, .. } => with_log(21, log),
             Packet::SqlCancel { .. } | Packet::Cancel(_) => Self::of(21),
             Packet::SqlReply { .. } | Packet::OwnerOutcome { .. } | Packet::Fragment { .. } => {
@@ -135,17 +140,17 @@ impl From<&Packet> for MessageInfo {
             Packet::Verified { log, .. } => with_log(26, log),
             Packet::StatsRequest { .. } => Self::of(27),
             Packet::StatsResponse { .. } => Self::of(28),
-            Packet::RelayedConfig(_) => Self::of(39),
-            Packet::Witnessed { reports, .. } => {
+            Packet::Cluster(ClusterPacket::RelayedConfig(_)) => Self::of(39),
+            Packet::Cluster(ClusterPacket::Witnessed { reports, .. }) => {
                 Self { count: Some(reports.len()), ..Self::of(40) }
             }
-            Packet::Challenge => Self::of(40),
-            Packet::Conflict { log, .. } => with_log(4, log),
-            Packet::LocalPeers(_) => Self::of(41),
+            Packet::Cluster(ClusterPacket::Challenge) => Self::of(40),
+            Packet::Cluster(ClusterPacket::Conflict { log, .. }) => with_log(4, log),
+            Packet::Cluster(ClusterPacket::LocalPeers(_)) => Self::of(41),
             Packet::SqliteVersions(_) => Self::of(42),
             Packet::Barrier { .. } => Self::of(43),
             Packet::BarrierReached { .. } => Self::of(44),
-            Packet::Merge(_) => Self::of(45),
+            Packet::Cluster(ClusterPacket::Merge(_)) => Self::of(45),
             Packet::DiskSpace { .. } | Packet::ReclaimSpace { .. } => Self::of(46),
             Packet::OwnerQuery { log, .. } => with_log(49, log),
             Packet::OwnerAnswer { log, .. } => with_log(50, log),

@@ -1,6 +1,7 @@
 //! Delivers an input to a node, executes the resulting outputs, and checks the node's new Raft
 //! state.
 
+use quorate_core::ClusterInput;
 use quorate_core::backup::BackupOp;
 use quorate_core::{Index, Input, LogId, Term};
 
@@ -28,7 +29,7 @@ impl World {
         }
         if host_state.paused {
             let full = host_state.inbox.len() >= DATAGRAMS_WAITING_MAX;
-            if !(full && matches!(input, Input::Datagram { .. })) {
+            if !(full && matches!(input, Input::Cluster(ClusterInput::Datagram { .. }))) {
                 host_state.inbox.push_back(input);
             }
             return Ok(());
@@ -40,8 +41,8 @@ impl World {
         };
         self.disks.get_mut(dir).begin_event();
         match &input {
-            Input::LinkUp { link, .. } => host_state.links.push(*link),
-            Input::LinkDown { link } => {
+            Input::Cluster(ClusterInput::LinkUp { link, .. }) => host_state.links.push(*link),
+            Input::Cluster(ClusterInput::LinkDown { link }) => {
                 self.clients.forget_link(*link);
                 host_state.links.retain(|open| open != link);
             }
@@ -108,7 +109,7 @@ impl World {
         ensure(host_state.spins <= SPINS_MAX, "node-busy-loop", || {
             format!("host {host} keeps setting an expired timer at {} ns", self.now)
         })?;
-        self.deliver(host, Input::Timer, false)?;
+        self.deliver(host, Input::Cluster(ClusterInput::Timer), false)?;
         self.check_workspaces(host)
     }
 

@@ -3,6 +3,7 @@
 use quorate_core::engine::{SqlLimits, WriteRights};
 use quorate_core::raft::{Message, Raft};
 use quorate_core::sql::Reply;
+use quorate_core::wire::ClusterPacket;
 use quorate_core::wire::Packet;
 use quorate_core::{LogId, Node, NodeId};
 
@@ -106,8 +107,8 @@ impl World {
             Ok(())
         };
         match packet {
-            Packet::Raft { log, message, .. } => track(log, message),
-            Packet::Logs { messages, .. } => {
+            Packet::Cluster(ClusterPacket::Raft { log, message, .. }) => track(log, message),
+            Packet::Cluster(ClusterPacket::Logs { messages, .. }) => {
                 messages.iter().try_for_each(|(log, message)| track(log, message))
             }
             _ => Ok(()),

@@ -48,6 +48,7 @@ mod workspaces;
 pub(crate) use event::{ProcessId, SimEvent};
 pub(crate) use probes::Probe;
 
+use quorate_core::ClusterInput;
 use quorate_core::{Input, Node, StopReason};
 
 use self::clients::DirectClients;
@@ -304,9 +305,11 @@ impl World {
             SimEvent::DialFailed { process, addr, error } => {
                 self.on_dial_failed(process, addr, error)?
             }
-            SimEvent::Refused { process, from } => {
-                self.deliver(process.host, Input::PeerRefused { from }, false)?
-            }
+            SimEvent::Refused { process, from } => self.deliver(
+                process.host,
+                Input::Cluster(ClusterInput::PeerRefused { from }),
+                false,
+            )?,
             SimEvent::Synced { dir, process } => self.complete_sync(dir, process)?,
             SimEvent::Engine { process, log } => self.complete_engine_call(process, log)?,
             SimEvent::Files { process, log } => self.complete_file_call(process, log)?,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_core::ClusterEvent;
+use quorate_core::ClusterInput;
 use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
 use quorate_core::engine::SqlLimits;
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
@@ -10,7 +12,8 @@ use quorate_core::shard::CopyHash;
 use quorate_core::sql::SessionId;
 use quorate_core::stats::Traffic;
 use quorate_core::transfer::CopyMessage;
-use quorate_core::wire::{PACKET_BYTES_MAX, Packet, Request, Response};
+use quorate_core::wire::ClusterPacket;
+use quorate_core::wire::{CoordinatorRequest, CoordinatorResponse, PACKET_BYTES_MAX, Packet};
 use quorate_core::{
     ClusterId, Command, ConfigVersion, Event, Generation, Index, Input, LinkId, LogId, NodeId,
     Output, PersistId, Reply, State, StorageOp, Term, Transition, wire,
@@ -117,7 +120,9 @@ impl World {
                 self.on_owner_command_reply(host, id, &reply)?
             }
             Output::Reply { id, reply } => self.on_command_reply(host, id, &reply)?,
-            Output::Event(Event::State(State::Founding)) if self.hosts[host].provider_failing => {
+            Output::Event(Event::Cluster(ClusterEvent::State(State::Founding)))
+                if self.hosts[host].provider_failing =>
+            {
                 let detail = format!("host {host} bootstraps while its discovery provider fails");
                 return Err(Violation::new("bootstrap-without-discovery", detail));
             }
@@ -352,7 +357,7 @@ impl World {
             return self.crash_if_due(process.host);
         }
         trace_host!(self, process.host, Disk, "host {} batch {} is durable", process.host, id.0);
-        self.deliver(process.host, Input::Persisted { id }, false)?;
+        self.deliver(process.host, Input::Cluster(ClusterInput::Persisted { id }), false)?;
         self.report_space(process.host)
     }
 
@@ -456,7 +461,11 @@ impl World {
             );
         }
         let Some(dir) = self.hosts[host].dir else { return Ok((false, trace_id)) };
-        if let Packet::Response { response: Response::Done { cluster, version }, .. } = &packet {
+        if let Packet::Cluster(ClusterPacket::Response {
+            response: CoordinatorResponse::Done { cluster, version },
+            ..
+        }) = &packet
+        {
             self.defer(DeferredCheck::ResponseVersion(*cluster, *version));
         } else {
             self.checks.check_packet(self.disks.get(dir), to, &packet)?;
@@ -465,18 +474,18 @@ impl World {
         self.track_forwarded_packet(host, link, side, &packet)?;
         let pre_vote = matches!(
             packet,
-            Packet::Raft {
+            Packet::Cluster(ClusterPacket::Raft {
                 log: LogId::CONFIGURATION,
                 message: Message { body: Body::PreVote { .. }, .. },
                 ..
-            }
+            })
         );
         Ok((pre_vote, trace_id))
     }
 
     fn on_node_event(&mut self, host: usize, event: Event) {
         match event {
-            Event::Configuration(config) => {
+            Event::Cluster(ClusterEvent::Configuration(config)) => {
                 trace_host!(
                     self,
                     host,
@@ -498,7 +507,7 @@ impl World {
                 }
                 trace_host!(self, host, NodeEvents, "host {host} emits {other:?}");
                 match other {
-                    Event::State(state) => {
+                    Event::Cluster(ClusterEvent::State(state)) => {
                         let before = self.hosts[host].state.replace(state);
                         let leads_here = |it: &Transition| {
                             before.and_then(|from| from.after(*it)) == Some(state)
@@ -507,9 +516,11 @@ impl World {
                             self.counts.add(transition.into());
                         }
                     }
-                    Event::Paused { .. } => self.counts.add(Count::PausesNoticed),
-                    Event::NoQuorum(_) => self.counts.add(Count::NoQuorums),
-                    Event::Split { .. } => self.counts.add(Count::Splits),
+                    Event::Cluster(ClusterEvent::Paused { .. }) => {
+                        self.counts.add(Count::PausesNoticed)
+                    }
+                    Event::Cluster(ClusterEvent::NoQuorum(_)) => self.counts.add(Count::NoQuorums),
+                    Event::Cluster(ClusterEvent::Split { .. }) => self.counts.add(Count::Splits),
                     _ => {}
                 }
             }
@@ -744,7 +755,10 @@ impl World {
             Packet::Copy { log, message: CopyMessage::Request { at_least, .. }, .. } => {
                 self.check_sync_request(host, *log, *at_least)?;
             }
-            Packet::Request { request: Request::Change(command), .. } => {
+            Packet::Cluster(ClusterPacket::Request {
+                request: CoordinatorRequest::Change(command),
+                ..
+            }) => {
                 let cluster = self.hosts[host].node.as_ref().and_then(|node| node.cluster());
                 if let Some(grant) = cluster.and_then(|cluster| grant(cluster, command))
                     && !self.queue_grant_check(host, grant)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_core::ClusterError;
 use quorate_core::sql::{Position, Reply as SqlReply, RequestError};
 use quorate_core::{Command, CommandError, CommandId, Input, Reply};
 
@@ -72,7 +73,9 @@ impl World {
             Reply::Failed(CommandError::Shard(error)) => SqlReply::Failed(error.clone()),
             // These promise that nothing was changed.
             Reply::Failed(
-                error @ (CommandError::Restoring | CommandError::NotStaged(_) | CommandError::Busy),
+                error @ (CommandError::Restoring
+                | CommandError::NotStaged(_)
+                | CommandError::Cluster(ClusterError::Busy)),
             ) => SqlReply::Failed(RequestError::Unavailable(error.to_string())),
             _ => return Err(unexpected()),
         };

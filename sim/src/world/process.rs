@@ -2,8 +2,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use quorate_core::ClusterInput;
 use quorate_core::budget::MemoryBudget;
 use quorate_core::configuration::Addresses;
+use quorate_core::node::ClusterOptions;
 use quorate_core::node::{JoinOptions, SeedSource, SeedSourceKind, SeedSourceState};
 use quorate_core::{Input, Limits, LogId, Node, NodeConfig, NodeId, Recovered, StopReason, Window};
 
@@ -122,13 +124,21 @@ impl World {
         let addrs: Vec<_> = host.plan.seeds.iter().chain(&host.merge_targets).copied().collect();
         let sources = provider(SeedSourceState::Ok { addresses: addrs.len() });
         let join_targets = self.join_options(process.host).targets;
-        self.deliver(process.host, Input::Seeds { addrs, sources, join_targets }, false)
+        self.deliver(
+            process.host,
+            Input::Cluster(ClusterInput::Seeds { addrs, sources, join_targets }),
+            false,
+        )
     }
 
     /// Tells a process the address that its host has just been assigned.
     pub(super) fn assign_address(&mut self, process: ProcessId) -> CheckResult {
         let addresses = self.addresses(process.host, address(process.host));
-        self.deliver(process.host, Input::AddressesChanged { addresses }, false)
+        self.deliver(
+            process.host,
+            Input::Cluster(ClusterInput::AddressesChanged { addresses }),
+            false,
+        )
     }
 
     fn addresses(&self, host: usize, node: SocketAddr) -> Addresses {
@@ -153,11 +163,7 @@ impl World {
             AddressKnowledge::Late(_) => SocketAddr::from((Ipv4Addr::LOCALHOST, PORT)),
         };
         let request_memory = self.plan.databases.as_ref().and_then(|plan| plan.request_memory);
-        NodeConfig {
-            limits: Limits { window: self.window(), ..self.plan.limits },
-            node_limits: self.plan.node_limits,
-            shards: self.plan.databases.as_ref().map(|plan| plan.limits),
-            request_memory: request_memory.map(MemoryBudget::new).unwrap_or_default(),
+        let cluster = ClusterOptions {
             name: host_state.plan.name.clone(),
             group: host_state.plan.credentials.group_name(),
             default_password: false,
@@ -170,9 +176,17 @@ impl World {
             multicast: host_state.plan.multicast,
             defaults: self.plan.defaults.clone(),
             timings: self.plan.timings.clone(),
-            sqlite_version: quorate_core::SqliteVersion(3_054_001),
+            limits: Limits { window: self.window(), ..self.plan.limits },
             import_target: None,
             join: self.join_options(host),
+            cluster_limits: self.plan.cluster_limits,
+        };
+        NodeConfig {
+            cluster,
+            node_limits: self.plan.node_limits,
+            shards: self.plan.databases.as_ref().map(|plan| plan.limits),
+            request_memory: request_memory.map(MemoryBudget::new).unwrap_or_default(),
+            sqlite_version: quorate_core::SqliteVersion(3_054_001),
             backup: self.plan.backup.map(|plan| plan.settings),
             backup_recipients: self.backup_keys_of(host),
         }
@@ -453,7 +467,7 @@ impl World {
         self.hosts[host].disk_failed = true;
         trace_host!(self, host, Disk, "host {host}: the disk fails");
         let reason = "no space left on device".into();
-        self.deliver(host, Input::StorageFailed { reason }, false)?;
+        self.deliver(host, Input::Cluster(ClusterInput::StorageFailed { reason }), false)?;
         // The node must stop by itself. A paused one cannot, so it is killed.
         let boot = self.hosts[host].boot;
         if self.hosts[host].is_up() && !self.hosts[host].paused {

@@ -35,7 +35,7 @@ impl World {
     pub(super) fn witness_appends(&mut self, host: usize, sender: NodeId, appends: u64) {
         let Some(dir) = self.hosts[host].dir.filter(|_| appends > 0) else { return };
         // A node may forget a peer if its table is small, and stores nothing on a full disk.
-        let may_forget = self.plan.node_limits.peer_incarnations_max < 64
+        let may_forget = self.plan.cluster_limits.peer_incarnations_max < 64
             || self.plan.databases.as_ref().is_some_and(|plan| plan.disk_bytes.is_some());
         let (state, directory) = (&mut self.hosts[host], self.disks.get_mut(dir));
         if may_forget || state.paused || state.disk_failed || !directory.pending.is_empty() {

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use quorate_core::ClusterInput;
 use quorate_core::{DialError, Input, Node};
 
 use super::{FailoverEvent, ProcessId, SimEvent, World};
@@ -77,7 +78,7 @@ impl World {
         }
         self.counts.add(Count::Datagrams);
         self.fingerprint.word(0x100 + to as u64);
-        self.deliver(to, Input::Datagram { from, bytes }, false)
+        self.deliver(to, Input::Cluster(ClusterInput::Datagram { from, bytes }), false)
     }
 
     pub(super) fn on_packet(
@@ -103,7 +104,11 @@ impl World {
         }
         self.counts.add(Count::Packets);
         self.fingerprint.word(0x200 + process.host as u64);
-        self.deliver(process.host, Input::Packet { link: link.id(side), bytes }, pre_vote)
+        self.deliver(
+            process.host,
+            Input::Cluster(ClusterInput::Packet { link: link.id(side), bytes }),
+            pre_vote,
+        )
     }
 
     /// Handles a dial that reaches its target. The handshake succeeds only if the group, password
@@ -186,7 +191,7 @@ impl World {
             "host {} failed to dial {addr}: {error:?}",
             dialer.host
         );
-        self.deliver(dialer.host, Input::DialFailed { addr, error }, false)
+        self.deliver(dialer.host, Input::Cluster(ClusterInput::DialFailed { addr, error }), false)
     }
 
     pub(super) fn on_link_up(&mut self, link: LinkRef, side: Side) -> CheckResult {
@@ -210,7 +215,12 @@ impl World {
             process.host,
             link.id(side)
         );
-        let input = Input::LinkUp { link: link.id(side), peer, dialed, same_host: false };
+        let input = Input::Cluster(ClusterInput::LinkUp {
+            link: link.id(side),
+            peer,
+            dialed,
+            same_host: false,
+        });
         self.deliver(process.host, input, false)
     }
 
@@ -225,7 +235,11 @@ impl World {
                     process.host,
                     link.id(side)
                 );
-                self.deliver(process.host, Input::LinkDown { link: link.id(side) }, false)
+                self.deliver(
+                    process.host,
+                    Input::Cluster(ClusterInput::LinkDown { link: link.id(side) }),
+                    false,
+                )
             }
             CloseNotice::NeverUp(process, addr) if self.is_alive(process) => {
                 self.on_dial_failed(process, addr, DialError::Unreachable)

@@ -1,37 +1,23 @@
 //! The events that a node reports to logs and clients.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
-
+use crate::ClusterEvent;
 use crate::backup::Loss;
-use crate::configuration::{Configuration, Rejection};
-use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
-use crate::node::{LocalPeers, NoQuorum, State};
+use crate::ids::{Index, LogId, NodeId, Term};
 use crate::shard::CopyHash;
 use crate::space::{DiskSpace, SpaceLevel};
 use crate::transfer::CopyReport;
-use crate::wire::StaleReason;
 
 /// A notable event, for logs and clients.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
+    /// An event of the lifecycle.
+    Cluster(ClusterEvent),
     /// This node's disk has changed its level.
     DiskLevel {
         /// The new level.
         level: SpaceLevel,
         /// The measurement.
         space: DiskSpace,
-    },
-    /// A new configuration version was committed and applied on this node.
-    Configuration(Arc<Configuration>),
-    /// The node's lifecycle state changed.
-    State(State),
-    /// The coordinator changed or was lost.
-    Coordinator {
-        /// The new coordinator, if known.
-        node: Option<NodeId>,
-        /// The term of the configuration log.
-        term: Term,
     },
     /// A shard with a local copy has a new leader or term.
     Owner {
@@ -91,38 +77,6 @@ pub enum Event {
         /// The result for each copy.
         copies: Vec<CopyHash>,
     },
-    /// A handshake failed: group, password or encryption settings differ.
-    Refused {
-        /// The peer's address.
-        peer: SocketAddr,
-    },
-    /// The cluster rejected this node's join request. The node keeps retrying.
-    JoinRefused(Rejection),
-    /// A node on another host is not admitted: see [`Rejection::DefaultPassword`].
-    PeerNotAdmitted {
-        /// The address that the node advertises.
-        peer: SocketAddr,
-    },
-    /// The table of members on this host has changed.
-    LocalPeers(LocalPeers),
-    /// The quorum was lost. Emitted again when the set of missing voters changes.
-    NoQuorum(NoQuorum),
-    /// The quorum was restored.
-    QuorumRestored,
-    /// This cluster and another in the same group both hold databases and cannot merge
-    /// automatically. An operator must intervene.
-    Split {
-        /// The other cluster.
-        other: ClusterId,
-        /// Why the single-server side cannot import its databases, or that one side has recorded
-        /// the other as dissolved. `None` if the only obstacle is that both have several servers.
-        conflict: Option<Rejection>,
-    },
-    /// This single-server cluster is dissolving in order to import its databases into another.
-    ImportStarted {
-        /// The target cluster.
-        into: ClusterId,
-    },
     /// A shard from this node's former cluster was imported.
     ShardImported {
         /// The database name.
@@ -139,16 +93,6 @@ pub enum Event {
         /// The cause.
         reason: String,
     },
-    /// A peer was disconnected because its data directory is an outdated backup or a clone.
-    StalePeer {
-        /// The peer.
-        peer: NodeId,
-        /// How this was detected.
-        reason: StaleReason,
-    },
-    /// Records of the log store are lost. The node abstains in every log until it rejoins with a
-    /// new id.
-    Damaged,
     /// A durable entry of a shard's log cannot be read from disk. Followers that need it get a
     /// snapshot instead, so no data is lost while the copies are intact.
     LogUnreadable {
@@ -173,9 +117,4 @@ pub enum Event {
     },
     /// This node was started with other keys for the backup than the cluster has set.
     BackupRecipientsDiffer,
-    /// The node detected that its process was paused.
-    Paused {
-        /// The length of the pause in milliseconds.
-        ms: u64,
-    },
 }

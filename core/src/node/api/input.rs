@@ -1,15 +1,12 @@
 //! The inputs of a node: packets, I/O results, SQL requests and operator commands.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
-
+use crate::ClusterInput;
 use crate::activity::ActivityId;
 use crate::backup::BackupResult;
-use crate::configuration::{Addresses, ConfigCommand, Registration, Role};
-use crate::ids::{ClusterId, CommandId, ConfigVersion, LinkId, LogId, NodeId, PersistId};
-use crate::node::SeedSource;
+use crate::configuration::{ConfigCommand, Registration, Role};
+use crate::ids::{ClusterId, CommandId, ConfigVersion, LogId, NodeId};
 use crate::raft::{Entry, ReadId, UnreadableEntry};
 use crate::shard::{EngineResponse, RequestId};
 use crate::space::DiskSpace;
@@ -21,76 +18,8 @@ use crate::wire::BarrierScope;
 /// An event that the adapter passes to [`crate::Node::handle`].
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// [`crate::Node::next_timeout`] has passed.
-    Timer,
-    /// A multicast datagram arrived.
-    Datagram {
-        /// The sender's address.
-        from: SocketAddr,
-        /// The payload.
-        bytes: Bytes,
-    },
-    /// A link is open, and the handshake proved that group, password and encryption settings match.
-    LinkUp {
-        /// The new link.
-        link: LinkId,
-        /// The peer's id, authenticated by the handshake.
-        peer: NodeId,
-        /// The address that was dialled; `None` if the peer dialled.
-        dialed: Option<SocketAddr>,
-        /// Whether the peer runs on this host, judging by the connection's two addresses.
-        same_host: bool,
-    },
-    /// A link closed. Packets in flight on it are lost.
-    LinkDown {
-        /// The closed link.
-        link: LinkId,
-    },
-    /// An [`Output::Dial`](super::Output::Dial) failed.
-    DialFailed {
-        /// The dialled address.
-        addr: SocketAddr,
-        /// The cause.
-        error: DialError,
-    },
-    /// An inbound connection failed the handshake: group, password or encryption settings differ.
-    PeerRefused {
-        /// The peer's address.
-        from: SocketAddr,
-    },
-    /// A complete, decrypted packet arrived.
-    Packet {
-        /// The link that it arrived on.
-        link: LinkId,
-        /// The encoded packet.
-        bytes: Bytes,
-    },
-    /// An [`Output::Persist`](super::Output::Persist) batch is durable. Batches complete in order.
-    Persisted {
-        /// The batch id.
-        id: PersistId,
-    },
-    /// Storage failed permanently, for example because the disk is full or an fsync failed. No
-    /// further batch will complete.
-    StorageFailed {
-        /// The operating system's error message.
-        reason: String,
-    },
-    /// The node's advertised addresses changed, for example because an interface got a new IP.
-    AddressesChanged {
-        /// The new addresses.
-        addresses: Addresses,
-    },
-    /// The result of a discovery source has changed.
-    Seeds {
-        /// The addresses from all sources.
-        addrs: Vec<SocketAddr>,
-        /// The state of every source.
-        sources: Vec<SeedSource>,
-        /// The addresses from `--join` alone: the new
-        /// [`JoinOptions::targets`](super::JoinOptions::targets).
-        join_targets: Vec<SocketAddr>,
-    },
+    /// The timer, the network or storage.
+    Cluster(ClusterInput),
     /// A client's SQL request. It gets exactly one [`Output::SqlReply`](super::Output::SqlReply).
     Sql {
         /// Echoed in the reply. Must be unique within the process lifetime.
@@ -158,15 +87,10 @@ pub enum Input {
     },
 }
 
-/// Why a dial failed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DialError {
-    /// The connection failed or timed out.
-    Unreachable,
-    /// The handshake failed: group, password or encryption settings differ.
-    Refused,
-    /// The address leads to this node itself.
-    Myself,
+impl From<ClusterInput> for Input {
+    fn from(input: ClusterInput) -> Self {
+        Self::Cluster(input)
+    }
 }
 
 /// An operator command.

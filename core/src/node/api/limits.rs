@@ -2,38 +2,16 @@
 
 use crate::wire::{COPIES_MAX, LOGS_MAX, PACKET_BYTES_MAX};
 
-/// Size and count limits of a node, apart from those of its logs and shards. They are fields so
-/// that the simulator can make them small.
+/// Size and count limits of a node, apart from those of its cluster, logs and shards. They are
+/// fields so that the simulator can make them small.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeLimits {
-    /// Maximum number of links. Further ones are closed.
-    pub links_max: usize,
-    /// Maximum number of links per peer: one in each direction, and a replacement for each.
-    pub links_per_peer_max: usize,
-    /// Maximum number of links to processes with this node's id.
-    pub duplicate_links_max: usize,
-    /// Maximum number of peers whose data directories are remembered. Servers are never forgotten.
-    pub peer_incarnations_max: usize,
-    /// Maximum number of concurrent dials to seeds. A seed range may expand to thousands of unused
-    /// addresses, each taking seconds to time out.
-    pub seed_dials_max: usize,
-    /// Maximum number of concurrent dials to addresses from announcements, which are
-    /// unauthenticated.
-    pub announced_dials_max: usize,
-    /// Maximum number of remembered addresses whose inbound handshake failed.
-    pub refused_peers_max: usize,
-    /// Maximum number of nodes whose announcements are remembered.
-    pub sightings_max: usize,
     /// Maximum number of logs that one packet reports on; from 1 to what the wire format allows.
     pub packet_logs_max: usize,
     /// A SQL request or reply is sent in fragments if it is larger; at most [`PACKET_BYTES_MAX`].
     pub unfragmented_bytes_max: usize,
     /// Payload of one fragment, in bytes; at least 1. Small enough not to delay heartbeats.
     pub fragment_bytes: usize,
-    /// Maximum number of pending requests to the coordinator.
-    pub commands_max: usize,
-    /// Maximum number of log entries with waiting requesters on the coordinator.
-    pub awaited_entries_max: usize,
     /// Maximum number of pending SQL requests. A shard that has none may add a tiny one.
     pub sql_requests_max: usize,
     /// How many more SQL requests may be pending if they are
@@ -72,19 +50,9 @@ pub struct NodeLimits {
 impl Default for NodeLimits {
     fn default() -> Self {
         Self {
-            links_max: 512,
-            links_per_peer_max: 4,
-            duplicate_links_max: 4,
-            peer_incarnations_max: 1024,
-            seed_dials_max: 256,
-            announced_dials_max: 64,
-            refused_peers_max: 64,
-            sightings_max: 256,
             packet_logs_max: LOGS_MAX.min(COPIES_MAX),
             unfragmented_bytes_max: PACKET_BYTES_MAX,
             fragment_bytes: 256 * 1024,
-            commands_max: 256,
-            awaited_entries_max: 4096,
             sql_requests_max: 16 * 1024,
             essential_reserve: 4096,
             snapshots_max: 256,

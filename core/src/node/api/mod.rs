@@ -7,9 +7,9 @@ mod limits;
 mod output;
 mod status;
 
-pub use self::config::{JoinOptions, NodeConfig, Timings};
+pub use self::config::NodeConfig;
 pub use self::event::Event;
-pub use self::input::{Command, DialError, Input};
+pub use self::input::{Command, Input};
 pub use self::limits::NodeLimits;
-pub use self::output::{ArchivedShard, CommandError, Output, Reply, StopReason, SyncMethod};
-pub use self::status::{Counters, NoQuorum, Status};
+pub use self::output::{CommandError, Output, Reply, SyncMethod};
+pub use self::status::Status;

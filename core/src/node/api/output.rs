@@ -8,30 +8,15 @@ use thiserror::Error;
 
 use crate::backup::{BackupCall, SnapshotFailure, SnapshotName};
 use crate::configuration::Rejection;
-use crate::ids::{
-    ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
-};
-use crate::node::{Event, MergeError, NoQuorum, PermitUpdate, State};
+use crate::ids::{CommandId, ConfigVersion, Generation, LinkId, LogId, NodeId, PersistId};
+use crate::node::{Event, PermitUpdate};
 use crate::raft::LogRead;
 use crate::shard::{CopyHash, EngineCall, RequestId};
 use crate::sql::{Position, RequestError, Response, SpoolRequest, UserId};
 use crate::stats::{NodeStats, StatsUnavailable};
 use crate::storage::StorageOp;
 use crate::transfer::CopyCall;
-use crate::wire::StaleReason;
-
-/// A sealed copy that the adapter must archive permanently: another cluster's database replaces it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ArchivedShard {
-    /// The name of the database.
-    pub database: String,
-    /// The name of the shard.
-    pub shard: String,
-    /// The shard's log.
-    pub log: LogId,
-    /// The live copy.
-    pub generation: Generation,
-}
+use crate::{ClusterError, StopReason};
 
 /// How a copy is being brought up to date, in reply to [`Command::Sync`](super::Command::Sync).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -107,12 +92,9 @@ pub enum Reply {
 /// Why a command failed.
 #[derive(Clone, PartialEq, Debug, Error)]
 pub enum CommandError {
-    /// The cluster rejected the command.
+    /// A failure that any command can meet.
     #[error(transparent)]
-    Refused(#[from] Rejection),
-    /// A merge could not start or was cancelled.
-    #[error("clusters were not merged and no database was archived: {0}")]
-    Merge(#[from] MergeError),
+    Cluster(#[from] ClusterError),
     /// A comparison or restore failed in a way that any request to a shard can.
     #[error(transparent)]
     Shard(#[from] RequestError),
@@ -125,34 +107,20 @@ pub enum CommandError {
     /// A requested snapshot is not in the backup.
     #[error(transparent)]
     BackupSnapshot(#[from] SnapshotFailure),
-    /// The configuration log has no leader. Nothing was changed.
-    #[error("no quorum: {0}")]
-    NoQuorum(NoQuorum),
-    /// The node is not a cluster member.
-    #[error("this node is not a cluster member yet (state: {state})")]
-    NotMember {
-        /// The node's current state.
-        state: State,
-    },
-    /// The command timed out and may or may not have been applied.
-    #[error(
-        "the command timed out and may have been applied; check `quorate status` before retrying"
-    )]
-    OutcomeUnknown,
-    /// Too many commands are pending.
-    #[error("too many commands are pending; try again later")]
-    Busy,
-    /// The node is shutting down.
-    #[error("this node is shutting down")]
-    Stopping,
+}
+
+impl From<Rejection> for CommandError {
+    fn from(rejection: Rejection) -> Self {
+        Self::Cluster(rejection.into())
+    }
 }
 
 /// An action for the adapter. The outputs of one input must be executed in order.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Write a batch durably, then send [`Input::Persisted`](super::Input::Persisted).
+    /// Write a batch durably, then send [`Persisted`](crate::ClusterInput::Persisted).
     Persist {
-        /// Echoed in [`Input::Persisted`](super::Input::Persisted).
+        /// Echoed in [`Persisted`](crate::ClusterInput::Persisted).
         id: PersistId,
         /// The operations, to be applied in order.
         ops: Vec<StorageOp>,
@@ -162,13 +130,13 @@ pub enum Output {
         /// The payload.
         bytes: Bytes,
     },
-    /// Connect to a peer, then send [`Input::LinkUp`](super::Input::LinkUp) or
-    /// [`Input::DialFailed`](super::Input::DialFailed).
+    /// Connect to a peer, then send [`LinkUp`](crate::ClusterInput::LinkUp) or
+    /// [`DialFailed`](crate::ClusterInput::DialFailed).
     Dial {
         /// The address to dial.
         addr: SocketAddr,
     },
-    /// Close a link. No [`Input::LinkDown`](super::Input::LinkDown) follows.
+    /// Close a link. No [`LinkDown`](crate::ClusterInput::LinkDown) follows.
     Close {
         /// The link to close.
         link: LinkId,
@@ -265,73 +233,4 @@ pub enum Output {
     /// The node has stopped and emits nothing more. The reason says whether its data directory can
     /// be reused.
     Stop(StopReason),
-}
-
-/// Why a node stopped.
-#[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum StopReason {
-    /// Graceful shutdown completed.
-    #[error("shut down gracefully")]
-    Left,
-    /// Graceful shutdown could not hand over in time, usually for lack of a quorum.
-    #[error(
-        "stopped without a graceful handover because there was no quorum; the other servers will \
-         detect that this one is down"
-    )]
-    LeftUnacknowledged,
-    /// The data directory is an outdated backup or a clone. The node can rejoin only with a new id.
-    #[error("StaleDisk: {0}")]
-    StaleDisk(StaleReason),
-    /// The other servers have lost an entry that is committed here, because their data directories
-    /// were rolled back. This directory may hold the only copy of the entry and must be kept.
-    #[error(
-        "entry {} of log {} is committed on this server, but the other servers have a different \
-         entry at that index; their data directories were probably restored from a backup. Keep \
-         this data directory: it may hold the only copy of committed data",
-        .index.0, .log.0
-    )]
-    CommittedEntryLost {
-        /// The log.
-        log: LogId,
-        /// The index of the first conflicting entry.
-        index: Index,
-    },
-    /// The cluster dissolved into another. The adapter must archive the data directory, deleting
-    /// nothing, and start a node with a new id that joins the other cluster.
-    #[error("cluster {from} has dissolved into cluster {into}")]
-    Dissolved {
-        /// The dissolved cluster.
-        from: ClusterId,
-        /// The cluster to join.
-        into: ClusterId,
-        /// The addresses of the servers to join.
-        addresses: Vec<SocketAddr>,
-        /// Whether the dissolution was committed, which the new node reports when it joins
-        /// ([`crate::Recovered::after_dissolve`]). `false` if the cluster was abandoned by `recover
-        /// --unsafe`.
-        committed: bool,
-        /// This node's id, if the new node must import its databases
-        /// ([`crate::Recovered::importing_from`]).
-        importer_id: Option<NodeId>,
-        /// The copies to archive before the directory is moved.
-        archived: Vec<ArchivedShard>,
-    },
-    /// The log is damaged, and the other servers have a quorum and a copy for every log. The adapter
-    /// must archive the data directory, deleting nothing, and start a node with a new id and the
-    /// same name.
-    #[error("the log is damaged; rejoining under a new identity")]
-    Rejoining {
-        /// The addresses of the servers to join.
-        addresses: Vec<SocketAddr>,
-    },
-    /// An operator removed the server. If restarted, it requests to join again.
-    #[error("an operator removed this server from the cluster")]
-    Removed,
-    /// Writing to the data directory failed.
-    #[error("the data directory can no longer be written: {0}")]
-    StorageFailed(String),
-    /// The configuration log contains data that only a newer release can decode. Skipping it would
-    /// make this node diverge.
-    #[error("the cluster configuration was written by a newer release; upgrade this node")]
-    NewerRelease,
 }

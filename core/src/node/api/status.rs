@@ -4,46 +4,17 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::backup::BackupStatus;
 use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, Incarnation, LogId, NodeId, Term};
 use crate::node::{
-    BootstrapBlocker, Condition, LocalCopyStatus, RecoveryAdvice, SeedSource, State, StuckShard,
+    BootstrapBlocker, Condition, Counters, LocalCopyStatus, NoQuorum, RecoveryAdvice, SeedSource,
+    State, StuckShard,
 };
 use crate::sql::ServerProcess;
 use crate::transfer::CopyReport;
-
-/// Describes the voters that the configuration log lacks for a quorum.
-#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NoQuorum {
-    /// The names of the unreachable voters.
-    pub missing: Vec<String>,
-    /// The tie-breaker, if it is unreachable and its return alone would restore the quorum.
-    pub tie_breaker: Option<String>,
-    /// The total number of voters.
-    pub voters: u32,
-    /// How to recover if the voters cannot return; `None` during an ordinary election.
-    pub advice: Option<Box<RecoveryAdvice>>,
-}
-
-impl core::fmt::Display for NoQuorum {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        if self.missing.is_empty() {
-            return write!(f, "an election among {} voters is in progress", self.voters);
-        }
-        let missing = self.missing.join(", ");
-        write!(f, "{} of {} voters are missing: {missing}", self.missing.len(), self.voters)?;
-        if let Some(tie) = &self.tie_breaker {
-            write!(f, "; the tie-breaker {tie} alone would be enough")?;
-        }
-        if let Some(advice) = &self.advice {
-            write!(f, ". {advice}")?;
-        }
-        Ok(())
-    }
-}
 
 /// A node's view of itself and its cluster, for operators.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -119,22 +90,4 @@ pub struct Status {
     pub backup: BackupStatus,
     /// Event counters.
     pub counters: Counters,
-}
-
-/// Event counters since the node started.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Counters {
-    /// Datagrams that were malformed or from another program.
-    pub datagrams_bad: u64,
-    /// Datagrams of other groups.
-    pub datagrams_other_group: u64,
-    /// Packets that could not be decoded.
-    pub packets_bad: u64,
-    /// Messages dropped because they were for another cluster or an unknown log, or the sender was
-    /// not accepted.
-    pub messages_dropped: u64,
-    /// Failed handshakes.
-    pub refused: u64,
-    /// Elections this node has started.
-    pub campaigns: u64,
 }

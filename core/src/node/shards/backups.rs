@@ -122,7 +122,7 @@ impl Backups {
         let Some(sent) = self.clock.raw() else { return };
         send(cx, link, BackupMessage::ReadClock { sent });
         if recipients::is_undecided(cx) {
-            send(cx, link, BackupMessage::Recipients(cx.config.backup_recipients.clone()));
+            send(cx, link, BackupMessage::Recipients(cx.node_config.backup_recipients.clone()));
         }
     }
 
@@ -159,7 +159,9 @@ impl Backups {
             BackupMessage::Clock { sent, wall } => {
                 // A machine that returns under a new identity must not vote twice.
                 self.forget_departed_clocks(&cx.view);
-                if let Some(settings) = cx.config.backup.as_ref().filter(|_| cx.is_server(peer)) {
+                if let Some(settings) =
+                    cx.node_config.backup.as_ref().filter(|_| cx.is_server(peer))
+                {
                     self.clock.on_reading(peer, sent, wall, settings);
                 }
             }
@@ -184,14 +186,14 @@ impl Backups {
 
     /// The wall clocks that differ from the time that this node goes by.
     pub(crate) fn wrong_clocks(&self, view: &View) -> Vec<WrongClock> {
-        let settings = view.config.backup.iter();
+        let settings = view.node_config.backup.iter();
         settings.flat_map(|settings| self.clock.wrong_clocks(view.id(), settings)).collect()
     }
 
     pub(crate) fn status(&self, view: &View) -> BackupStatus {
         let shards = self.reports.iter().map(|(log, report)| (*log, report.clone())).collect();
         BackupStatus {
-            enabled: view.config.backup.is_some(),
+            enabled: view.node_config.backup.is_some(),
             errors: self.errors,
             shards,
             time: self.clock.stamp().map(|stamp| stamp.time),
@@ -216,7 +218,7 @@ impl Backups {
 
     /// Runs the work that is due. Called after every input. Returns a command for the coordinator.
     pub(crate) fn drive(&mut self, cx: &mut Context) -> Option<ConfigCommand> {
-        let (settings, wall, mut command) = (cx.config.backup?, cx.shards.wall?, None);
+        let (settings, wall, mut command) = (cx.node_config.backup?, cx.shards.wall?, None);
         if self.recipients.has_news(cx) || self.next_reading.is_none_or(|at| at <= cx.now) {
             self.greet_servers(cx);
             command = self.recipients.first_setting(cx);
@@ -250,7 +252,8 @@ impl Backups {
     }
 
     fn find_overdue_calls(&mut self, cx: &mut Context, settings: BackupSettings) {
-        let (patience, slots) = (settings.store_patience, cx.config.node_limits.backup_uploads_max);
+        let (patience, slots) =
+            (settings.store_patience, cx.node_config.node_limits.backup_uploads_max);
         let overdue = self.calls.overdue(cx.now, patience, slots);
         if self.overdue.is_empty() && !overdue.is_empty() {
             sometimes!(BackupStoreHangs);
@@ -263,7 +266,7 @@ impl Backups {
     /// Why this coordinator cannot store the manifest, unless the report of a shard says so.
     pub(crate) fn unreported_manifest_error(&self, view: &View) -> Option<String> {
         let archiver = self.manifests.as_ref().filter(|_| self.archivers.is_empty())?;
-        let settings = view.config.backup.filter(|_| self.overdue.affects_manifests());
+        let settings = view.node_config.backup.filter(|_| self.overdue.affects_manifests());
         settings.map(unanswered).or_else(|| archiver.error().cloned())
     }
 
@@ -346,7 +349,7 @@ impl Backups {
         let has_lasted = |since| now.since(since) > settings.store_patience;
         let obstacle = obstacle.filter(|_| self.blocked_since.is_some_and(has_lasted));
         for (log, archiver) in &mut self.archivers {
-            let watermarks_max = cx.config.node_limits.backup_watermarks_max;
+            let watermarks_max = cx.node_config.node_limits.backup_watermarks_max;
             let Some(shard) = cx.shards.all.get_mut(log) else { continue };
             archiver.note_keys(keys, shard.log().commit());
             archiver.track_commit(wall, shard.log(), watermarks_max);
@@ -414,7 +417,7 @@ impl Backups {
     fn start_uploads(&mut self, cx: &mut Context, wall: WallTime) {
         let now = cx.now;
         while self.reading.len() + self.calls.count(|caller| matches!(caller, Caller::Upload(..)))
-            < cx.config.node_limits.backup_uploads_max
+            < cx.node_config.node_limits.backup_uploads_max
             && let Some(log) = self.uploads.pop()
         {
             let Some(archiver) = self.archivers.get_mut(&log) else { continue };
@@ -433,7 +436,7 @@ impl Backups {
     fn start_maintenance(&mut self, cx: &mut Context, wall: Stamp) {
         let now = cx.now;
         while self.calls.count(|caller| matches!(caller, Caller::Maintenance(..)))
-            < cx.config.node_limits.backup_maintenance_max
+            < cx.node_config.node_limits.backup_maintenance_max
             && let Some(log) = self.maintenance.pop()
         {
             if let Some(archiver) = self.archivers.get_mut(&log)
@@ -475,7 +478,7 @@ impl Backups {
         cx: &mut Context,
         BackupResult { id, mut outcome }: BackupResult,
     ) {
-        let (Some(caller), Some(settings)) = (self.calls.end(id), cx.config.backup) else {
+        let (Some(caller), Some(settings)) = (self.calls.end(id), cx.node_config.backup) else {
             return;
         };
         if let (Caller::Maintenance(log, _), Ok(BackupOutput::CorruptCopy(live, fault))) =

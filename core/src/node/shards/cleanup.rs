@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::engine::Fault;
-use crate::ids::{Generation, Index, LogId};
-use crate::node::context::{Context, context};
-use crate::node::persist::PersistQueue;
-use crate::node::{Node, Output};
+use crate::ids::{Index, LogId};
+use crate::node::context::Context;
+
+use crate::node::Output;
 use crate::storage::StorageOp;
 use crate::time::Time;
 use crate::transfer::CopyCall;
 
 /// The delay before retrying a failed archive. It is long because the cause, such as a full disk,
 /// usually needs an operator, and each attempt across file systems copies the files.
-const ARCHIVE_BACKOFF: Duration = Duration::from_secs(10);
+pub(super) const ARCHIVE_BACKOFF: Duration = Duration::from_secs(10);
 
 /// A dropped shard whose files or log still exist.
 #[derive(Debug)]
@@ -46,13 +46,18 @@ pub(crate) struct DroppedLogs {
 }
 
 impl DroppedLogs {
-    fn insert(&mut self, log: LogId, drop_index: Index, name: (String, String)) {
+    pub(super) fn insert(&mut self, log: LogId, drop_index: Index, name: (String, String)) {
         let files = ArchiveState::AwaitingDurableDrop;
         self.logs.insert(log, DroppedShard { drop_index, name, files });
     }
 
     /// Records the result of archiving the files of `log`. Returns whether the log is known.
-    fn on_archived(&mut self, log: LogId, result: Result<(), Fault>, retry: Time) -> bool {
+    pub(super) fn on_archived(
+        &mut self,
+        log: LogId,
+        result: Result<(), Fault>,
+        retry: Time,
+    ) -> bool {
         let Some(dropped) = self.logs.get_mut(&log) else { return false };
         dropped.files = result.map_or(ArchiveState::RetryAt(retry), |()| ArchiveState::Done);
         true
@@ -83,9 +88,9 @@ impl DroppedLogs {
         retries.min()
     }
 
-    /// Starts the next step of each drop. Returns whether any waits for a durable commit index.
-    fn advance_drops(&mut self, cx: &mut Context, persist: &mut PersistQueue) -> bool {
-        let durable = persist.commit;
+    /// Starts the next step of each drop. Returns whether any waits for a later commit index than
+    /// the `durable` one.
+    pub(super) fn advance_drops(&mut self, cx: &mut Context, durable: Index) -> bool {
         let in_state = |files| move |(_, dropped): &(&LogId, &DroppedShard)| dropped.files == files;
         let pending = self.logs.iter().filter(in_state(ArchiveState::AwaitingDurableDrop));
         let (ready, pending): (Vec<_>, Vec<_>) =
@@ -94,55 +99,9 @@ impl DroppedLogs {
         let ready: Vec<LogId> = ready.into_iter().map(|(log, _)| *log).collect();
         ready.into_iter().for_each(|log| self.archive_dropped(cx, log));
         for (log, _) in self.logs.extract_if(.., |_, dropped| dropped.files == ArchiveState::Done) {
-            persist.push(StorageOp::DropLog { log }, None);
+            cx.persist.write(StorageOp::DropLog { log });
         }
         waiting
-    }
-}
-
-impl Node {
-    /// Starts removing all local state of a shard that was dropped.
-    pub(crate) fn drop_log(&mut self, log: LogId) {
-        let name = self.shards.name_of(log);
-        self.copies.drop_copies(context!(self), log);
-        let ended = [self.restores.forget(log), self.verifications.forget(log)];
-        self.complete_owner_tasks(ended.into_iter().flatten());
-        self.shards.names.remove(&log);
-        let drop_index = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
-        self.copies.dropped.insert(log, drop_index, name);
-        self.advance_dropped_shards();
-    }
-
-    /// Handles the result of a file cleanup, either next to a `live` copy or for a dropped shard.
-    pub(crate) fn on_files_cleaned_up(
-        &mut self,
-        log: LogId,
-        live: Option<Generation>,
-        result: Result<(), Fault>,
-    ) {
-        let retry_at = self.now + ARCHIVE_BACKOFF;
-        if let Some(live) = live {
-            if result.is_err() {
-                self.copies.receiver.retry_cleanup(log, live, retry_at);
-            }
-            return;
-        }
-        if self.copies.dropped.on_archived(log, result, retry_at) {
-            self.advance_dropped_shards();
-        }
-    }
-
-    /// Archives the files of shards whose drop is durable, and deletes the logs of those already
-    /// archived.
-    pub(crate) fn advance_dropped_shards(&mut self) {
-        if self.copies.dropped.advance_drops(context!(self), &mut self.persist)
-            && let Some(raft) = &mut self.raft
-        {
-            // Persist the commit index now: the next write may be far off, and the disk space is
-            // needed.
-            raft.write_commit();
-            self.schedule.mark_dirty();
-        }
     }
 }
 
@@ -153,20 +112,19 @@ mod tests {
 
     #[test]
     fn files_are_archived_after_the_drop_is_durable_and_before_the_log_is_deleted() {
-        let (mut node, mut persist, log) = (Fixture::new(), PersistQueue::default(), LogId(1));
+        let (mut node, log) = (Fixture::new(), LogId(1));
         let mut dropped = DroppedLogs::default();
         dropped.insert(log, Index(5), Default::default());
-        assert!(dropped.advance_drops(&mut node.context(), &mut persist));
+        assert!(dropped.advance_drops(&mut node.context(), Index(4)));
         assert!(node.outputs().is_empty());
 
-        persist.commit = Index(5);
-        assert!(!dropped.advance_drops(&mut node.context(), &mut persist));
+        assert!(!dropped.advance_drops(&mut node.context(), Index(5)));
         let outputs = node.outputs();
         assert!(matches!(outputs[..], [Output::Copy { call: CopyCall::Cleanup { .. }, .. }]));
-        assert!(persist.is_empty());
+        assert!(node.context().persist.is_empty());
 
         assert!(dropped.on_archived(log, Ok(()), Time::ZERO));
-        dropped.advance_drops(&mut node.context(), &mut persist);
-        assert!(!persist.is_empty());
+        dropped.advance_drops(&mut node.context(), Index(5));
+        assert!(!node.context().persist.is_empty());
     }
 }

@@ -85,7 +85,7 @@ impl ShardDuties {
             let report = copies.report_of(cx, cx.shards, log, *node);
             let downgrade =
                 report.as_ref().and_then(|report| downgraded_status(&report.state, *status));
-            let rounds_max = cx.config.node_limits.catch_up_rounds_max;
+            let rounds_max = cx.node_config.node_limits.catch_up_rounds_max;
             let finished = caught_up
                 && copies.rounds.has_finished(cx.now, copy, committed, report, rounds_max);
             copies.rounds.start(cx.now, copy, committed, *status);

@@ -7,17 +7,14 @@
 //!
 //! [`ShardRegistry::touch`] wakes a shard, so every other change to it does. A component that keeps
 //! state about a shard elsewhere must touch the shard when that state calls for periodic work, and
-//! must keep it awake in [`Node::has_periodic_work`] until the work is done.
+//! must keep it awake in `ShardHost::find_idle_shards` until the work is done.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::duties;
 use super::registry::ShardRegistry;
+use crate::Timings;
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
-use crate::node::Node;
-use crate::node::context::view;
-use crate::node::control::coordinator::planned_shard_change;
 use crate::raft::{HeartbeatResponder, Message};
 use crate::shard::Shard;
 use crate::time::Time;
@@ -106,18 +103,19 @@ impl ShardRegistry {
     }
 }
 
-impl Node {
+impl ShardRegistry {
     /// Once per heartbeat interval: sends the heartbeats of idle shards, and wakes those whose
-    /// peers have fallen silent.
-    pub(super) fn tick_idle_shards(&mut self) {
-        let (now, ShardRegistry { all, idle, .. }) = (self.now, &mut self.shards);
+    /// peers have fallen silent. Returns the shards that are due to be revisited.
+    pub(super) fn tick_idle_shards(&mut self, timings: &Timings) -> Vec<LogId> {
+        let Self { now, all, idle, .. } = self;
+        let now = *now;
         if idle.next_tick.is_none_or(|at| now < at) {
-            return;
+            return Vec::new();
         }
-        let next = now.after_multiple(self.config.timings.heartbeat);
+        let next = now.after_multiple(timings.heartbeat);
         idle.next_tick = (!all.is_empty()).then_some(next);
         idle.ticks += 1;
-        let election_min = self.config.timings.election_min;
+        let election_min = timings.election_min;
         let followers = idle.followers.iter();
         let expiring =
             followers.filter(|(_, responder)| responder.earliest_election(election_min) <= next);
@@ -140,27 +138,31 @@ impl Node {
         }
         sometimes!(!disturbed.is_empty(), IdleShardPeerSilent);
         for log in disturbed {
-            if let Some(shard) = self.shards.touch(log) {
+            if let Some(shard) = self.touch(log) {
                 shard.tick(now);
             }
         }
-        self.refresh_policies(&revisited);
+        revisited
     }
 
     /// Marks the shards without any work as idle, if a search was requested.
-    pub(crate) fn find_idle_shards(&mut self) {
-        if !std::mem::take(&mut self.shards.idle.search_requested) {
+    pub(super) fn find_idle_shards(
+        &mut self,
+        timings: &Timings,
+        has_periodic_work: impl Fn(&Self, LogId, &Shard) -> bool,
+    ) {
+        if !std::mem::take(&mut self.idle.search_requested) {
             return;
         }
-        let (now, next_tick) = (self.now, self.now.after_multiple(self.config.timings.heartbeat));
-        let found = self.shards.awake_shards().filter(|(log, shard)| {
+        let (now, next_tick) = (self.now, self.now.after_multiple(timings.heartbeat));
+        let found = self.awake_shards().filter(|(log, shard)| {
             // An election timeout before the next tick needs the shard's own timer.
             (shard.log().is_leader() || shard.next_timeout() > next_tick)
                 && shard.is_quiescent(now)
-                && !self.has_periodic_work(*log, shard)
+                && !has_periodic_work(self, *log, shard)
         });
         for log in Vec::from_iter(found.map(|(log, _)| log)) {
-            let ShardRegistry { all, awake, idle, .. } = &mut self.shards;
+            let ShardRegistry { all, awake, idle, .. } = self;
             let Some(shard) = all.get_mut(&log) else { continue };
             match shard.become_idle(now) {
                 Some(responder) => _ = idle.followers.insert(log, responder),
@@ -169,20 +171,7 @@ impl Node {
             let was_awake = awake.remove(&log);
             assert!(was_awake, "the shard is already idle");
             idle.next_tick.get_or_insert(next_tick);
-            self.shards.clear_timer(log);
+            self.clear_timer(log);
         }
-    }
-
-    /// Whether the checks of copies or the leader's tasks have anything to do for a shard.
-    fn has_periodic_work(&self, log: LogId, local: &Shard) -> bool {
-        let cx = view!(self);
-        let Some(shard) = cx.latest_config().and_then(|config| cx.shard_index.find(config, log))
-        else {
-            return true;
-        };
-        !self.copies.is_settled(cx, &self.shards, log)
-            || local.log().is_leader()
-                && (duties::has_requests(cx, &self.shards, &self.copies, shard)
-                    || planned_shard_change(cx, &self.shards, &self.requests, shard).is_some())
     }
 }

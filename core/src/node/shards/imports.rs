@@ -7,7 +7,7 @@ use crate::configuration::ImportOrigin;
 use crate::engine;
 use crate::ids::{Generation, Index, LogId};
 use crate::node::context::{Context, View};
-use crate::node::persist::{AfterPersist, PersistQueue};
+
 use crate::node::{Event, Output, State};
 use crate::raft::{Entry, Payload, Snapshot};
 use crate::shard::CopyIdentity;
@@ -64,12 +64,7 @@ pub(crate) fn next_import(cx: &View, shards: &ShardRegistry) -> Option<Time> {
 }
 
 /// Handles the result of a file import. On success the copy is complete and durable.
-pub(crate) fn on_imported(
-    cx: &mut Context,
-    persist: &mut PersistQueue,
-    log: LogId,
-    result: Result<(), engine::Fault>,
-) {
+pub(crate) fn on_imported(cx: &mut Context, log: LogId, result: Result<(), engine::Fault>) {
     let (database, shard) = cx.shards.name_of(log);
     let Some(import) = cx.shards.importing.get_mut(&log) else { return };
     if let Err(fault) = result {
@@ -81,23 +76,23 @@ pub(crate) fn on_imported(
     let Some(PendingImport { first_entry, .. }) = cx.shards.importing.remove(&log) else {
         return;
     };
-    init_log_from_import(cx, persist, log, first_entry);
+    init_log_from_import(cx, log, first_entry);
     cx.emit(Event::ShardImported { database, shard });
 }
 
 /// Initializes the log with a snapshot at its first entry, backed by the imported copy. The
 /// snapshot is written last: a restart that finds only the hard state and the copy imports
 /// again.
-fn init_log_from_import(cx: &mut Context, persist: &mut PersistQueue, log: LogId, first: Entry) {
+fn init_log_from_import(cx: &mut Context, log: LogId, first: Entry) {
     let Payload::Membership(membership) = first.payload else { return };
     let (index, term) = (first.index, first.term);
     let snapshot = Snapshot { index, term, membership, data: bytes::Bytes::new() };
     let hard_state = HardState { term, vote: None, commit: Index::ZERO };
-    persist.push(StorageOp::HardState { log, state: hard_state }, None);
+    cx.persist.write(StorageOp::HardState { log, state: hard_state });
     let (generation, trust) = (IMPORTED_GENERATION, crate::CopyTrust::default());
-    persist.push(StorageOp::Copy { log, generation, trust }, None);
+    cx.persist.write(StorageOp::Copy { log, generation, trust });
     let op = StorageOp::Snapshot { log, snapshot: snapshot.clone(), reset: true };
-    persist.push(op, Some(AfterPersist::ShardLogInitialized(log)));
+    cx.persist.initialize(log, op);
     let copy = Some(IMPORTED_GENERATION);
     let recovered = RecoveredLog { hard_state, snapshot, copy, ..RecoveredLog::default() };
     let previous = cx.shards.initializing.insert(log, recovered);

@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
+use quorate_cluster::Cluster;
+
 use super::registry::ShardRegistry;
 use crate::configuration::{CopyStatus, ExecutionMode, ShardRef};
 use crate::feed::{FeedOrder, FeedSettings};
 use crate::ids::NodeId;
 use crate::node::context::View;
-use crate::node::control::requests::Requests;
-use crate::node::peers::sqlite_versions::SqliteVersions;
+
+use crate::node::shards::sqlite_versions::SqliteVersions;
 use crate::node::sync::reports::Reports;
 use crate::shard::{ShardPolicy, StaticOwner};
 use crate::space::SpaceLevel;
@@ -20,7 +22,7 @@ pub(super) struct PolicyInputs<'a> {
     pub cx: &'a View<'a>,
     pub shards: &'a ShardRegistry,
     pub reports: &'a Reports,
-    pub requests: &'a Requests,
+    pub cluster: &'a Cluster,
     pub sqlite_versions: &'a SqliteVersions,
 }
 
@@ -57,7 +59,7 @@ impl PolicyInputs<'_> {
 
     /// Whether `node` is not shutting down and could take over the shard immediately.
     fn may_lead(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
-        !self.requests.peer_is_leaving(self.cx, node) && !self.is_busy(shard, node)
+        !self.cluster.is_leaving(node) && !self.is_busy(shard, node)
     }
 
     /// Whether a copy is still opening or is applying a slow entry, which would delay it as the

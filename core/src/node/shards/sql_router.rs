@@ -113,9 +113,9 @@ impl<'a> DerefMut for SqlContext<'a, '_> {
 
 /// Borrows a [`SqlContext`] from a node.
 macro_rules! sql_context {
-    ($node:expr) => {
+    ($node:expr, $cluster:expr) => {
         &mut $crate::node::shards::sql_router::SqlContext {
-            cx: $crate::node::context::context!($node),
+            cx: $crate::node::context::context!($node, $cluster),
             copies: &$node.copies,
         }
     };
@@ -209,7 +209,7 @@ impl SqlRouter {
         log: LogId,
         (bytes, is_essential): (usize, bool),
     ) -> Option<Reservation> {
-        let limits = &cx.config.node_limits;
+        let limits = &cx.node_config.node_limits;
         // Each shard may always have one request, if it is tiny. Otherwise the requests that wait
         // for one shard could starve all others, and two full nodes could wait for each other.
         let is_exempt =
@@ -218,7 +218,7 @@ impl SqlRouter {
         if self.pending.len() >= limits.sql_requests_max + reserve && !is_exempt() {
             return None;
         }
-        let budget = &cx.config.request_memory;
+        let budget = &cx.node_config.request_memory;
         match requester {
             // A listener has admitted it, but this copy stays even if the client disconnects.
             SqlRequester::Local { .. } => Some(budget.charge(bytes)),
@@ -727,7 +727,7 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
         cx.shards.touch(log).ok_or(missing)?.request(now, request);
         return Ok(());
     }
-    let snapshots_max = cx.config.node_limits.snapshots_max;
+    let snapshots_max = cx.node_config.node_limits.snapshots_max;
     if cx.shards.all.values().map(|shard| shard.snapshot_count()).sum::<usize>() >= snapshots_max
         && !activity::reclaim_snapshot(cx, request.transaction.user())
     {
@@ -778,7 +778,7 @@ fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), Reque
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(RequestError::TooLarge { max: MESSAGE_BYTES_MAX });
     }
-    let limits = &cx.config.node_limits;
+    let limits = &cx.node_config.node_limits;
     if bytes.len() <= limits.unfragmented_bytes_max {
         cx.out.push_back(Output::Packet { link, bytes });
     } else {
@@ -826,7 +826,7 @@ fn serves_cluster(cx: &View, cluster: ClusterId) -> bool {
     cx.cluster_config.is_some_and(|config| config.cluster == cluster)
 }
 
-pub(super) fn shard_named<'a>(
+pub(crate) fn shard_named<'a>(
     cx: &View<'a>,
     database: &str,
     shard: Option<&str>,

@@ -10,7 +10,7 @@ use super::registry::ShardRegistry;
 use crate::configuration::CopyStatus;
 use crate::ids::{Index, LogId, NodeId};
 use crate::node::context::View;
-use crate::node::status::advice;
+
 use crate::node::sync::Copies;
 use crate::shard::{Obstacle, Shard};
 use crate::transfer::{CopyReport, CopyState};
@@ -137,7 +137,7 @@ pub(in crate::node) fn stuck_shard(
     let reports = reachable.into_iter().filter_map(|node| {
         let report = copies.report_of(cx, shards, log, node).map(|report| (node, report));
         // A server with a damaged log creates no copies, so its report may never come.
-        (report.is_some() || !advice::is_damaged(cx, node)).then_some(report)
+        (report.is_some() || !cx.is_damaged(node)).then_some(report)
     });
     let reports: Vec<(NodeId, CopyReport)> = reports.collect::<Option<_>>()?;
     let has_applied_log = |report: &CopyReport| {

@@ -13,29 +13,30 @@
 //!    servers. Whatever makes a shard refuse writes needs a condition whose subject is that shard.
 //! 4. Add its code to the table in `docs/operations/monitoring.md`.
 
-pub(crate) mod advice;
 pub(crate) mod cause;
 pub(crate) mod condition;
 pub(crate) mod departure;
 mod inspector;
 pub(crate) mod monitor;
 pub(crate) mod readiness;
-pub(crate) mod report;
+mod report;
 mod server_checks;
 mod shard_checks;
 pub(crate) mod stats;
 mod wording;
 
+use quorate_cluster::Cluster;
+
 use self::condition::Condition;
 use self::departure::{Departure, QuorumLoss};
 use self::inspector::Inspector;
 use self::readiness::{NotReady, ReadyFor};
-use super::context::{context, view};
-use super::{Node, Output, Status};
-use crate::ids::{Generation, LinkId, LogId, NodeId};
+use super::context::view;
+use super::host::ShardHost;
+use super::{Node, Status};
+use crate::ids::{Generation, LogId, NodeId};
 use crate::stats::{NodeStats, Traffic};
 use crate::time::Time;
-use crate::wire::Packet;
 
 impl Node {
     /// This node's status, for operators.
@@ -75,7 +76,7 @@ impl Node {
     /// The requests and transactions that this node is running.
     #[must_use]
     pub fn activity(&self, now: Time) -> Vec<crate::activity::Activity> {
-        self.sql.activity(now, &self.shards)
+        self.host.sql.activity(now, &self.host.shards)
     }
 
     /// The local copy to read for a backup. A copy that has stopped qualifies only while
@@ -84,65 +85,27 @@ impl Node {
     pub fn backup_source(&self, log: LogId) -> Option<Generation> {
         let local = self.shard(log)?;
         let is_offered = || self.inspector().stuck_shard(log).is_some();
-        local.generation().filter(|_| match local.trust_report(self.now).obstacle {
+        local.generation().filter(|_| match local.trust_report(self.host.now).obstacle {
             Some(_) => is_offered(),
             None => local.is_open(),
         })
     }
 
     pub(super) fn inspector(&self) -> Inspector<'_> {
+        self.host.inspector(&self.cluster)
+    }
+}
+
+impl ShardHost {
+    pub(super) fn inspector<'a>(&'a self, cluster: &'a Cluster) -> Inspector<'a> {
         Inspector {
-            view: *view!(self),
+            view: *view!(self, cluster),
+            cluster,
+            replicas: self,
             backups: &self.backups,
             copies: &self.copies,
-            counters: &self.counters,
-            detector: &self.detector,
-            dialer: &self.dialer,
-            lifecycle: &self.lifecycle,
             monitor: &self.monitor,
-            persist: &self.persist,
-            reported: &self.reported,
             shards: &self.shards,
-            witness: &self.witness,
-        }
-    }
-
-    /// Emits an event when the quorum is lost or restored, or the missing voters change.
-    pub(super) fn watch_quorum(&mut self) {
-        self.reported.track_leader(view!(self));
-        let lost = self.inspector().no_quorum();
-        self.out.extend(self.reported.update_quorum(lost).map(Output::Event));
-    }
-
-    /// Runs the checks, and tells the other servers what has changed.
-    pub(super) fn watch_conditions(&mut self) {
-        let own = self.inspector().own_conditions();
-        self.monitor.update(context!(self), own);
-    }
-
-    pub(super) fn send_info(&mut self, id: LinkId) {
-        let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
-        let info = self.inspector().info_for(id, link.peer, link.info.as_ref());
-        self.relay_config(id);
-        let Some(link) = self.links.all.get_mut(&id) else { return };
-        if link.info_sent.as_ref() != Some(&info) {
-            link.info_sent = Some(info.clone());
-            self.send_packet(id, &Packet::PeerInfo(info));
-        }
-        self.send_local_peers(id);
-    }
-
-    /// Sends a `PeerInfo` to every peer for which it has changed.
-    pub(super) fn send_infos(&mut self) {
-        for link in self.links.matching(|_| true) {
-            self.send_info(link);
-        }
-    }
-
-    /// Tells removed servers which logs no longer need them.
-    pub(super) fn notify_removed_peers(&mut self) {
-        for link in self.links.matching(|link| !view!(self).is_server(link.peer)) {
-            self.send_info(link);
         }
     }
 }

@@ -15,10 +15,10 @@ use super::inspector::Inspector;
 use crate::ids::{LinkId, NodeId};
 use crate::node::Output;
 use crate::node::context::{Context, View};
-use crate::node::peers::links::Link;
 use crate::raft::Raft;
 use crate::time::Time;
 use crate::wire::{self, CONDITIONS_BYTES_MAX, Packet};
+use quorate_cluster::Link;
 
 /// Identifies a condition while its details change.
 type Key = (&'static str, Subject);
@@ -65,7 +65,7 @@ impl Monitor {
     }
 
     /// Records the current result of the checks, and sends it to the servers that lack it.
-    pub(super) fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
+    pub(in crate::node) fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
         let (now, delay) = (cx.now, delay(cx));
         for condition in own.iter().filter(|condition| condition.kind().is_delayed) {
             self.since.entry(timer_key(condition)).or_insert((now, now)).1 = now;
@@ -143,7 +143,7 @@ impl Inspector<'_> {
     }
 
     /// The result of this node's checks, including conditions that have only just begun.
-    pub(super) fn own_conditions(&self) -> Vec<Condition> {
+    pub(in crate::node) fn own_conditions(&self) -> Vec<Condition> {
         let mut found = Vec::new();
         self.check_shards(&mut found);
         self.check_servers(&mut found);
@@ -153,8 +153,7 @@ impl Inspector<'_> {
     /// Adds what the reachable servers report, unless `all` already has it.
     pub(super) fn add_peer_conditions(&self, all: &mut Vec<Condition>) {
         let (cx, Some(config)) = (&self.view, self.cluster_config) else { return };
-        for peer in self.links.peers().keys().filter(|peer| self.detector.is_reachable(cx, **peer))
-        {
+        for peer in self.links.peers().keys().filter(|peer| self.cluster.is_reachable(**peer)) {
             let is_server = config.servers.contains_key(peer);
             let reported = self.monitor.of_peer(cx, *peer);
             if reported.is_empty() {

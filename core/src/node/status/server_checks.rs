@@ -3,34 +3,32 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::advice;
 use super::cause::Cause;
 use super::condition::{Condition, ShardName, Subject};
 use super::inspector::Inspector;
 use crate::backup::WrongClock;
 use crate::configuration::{Configuration, ServerStatus};
 use crate::ids::{LogId, NodeId};
-use crate::node::lifecycle::bootstrap_blocker;
-use crate::node::peers::links::Link;
 use crate::node::shards::backups::Backups;
 use crate::node::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState, State};
 use crate::raft::Latency;
 use crate::space::{Disk, SpaceLevel};
 use crate::wire::PeerInfo;
+use quorate_cluster::Link;
 
 impl Inspector<'_> {
     /// Adds the conditions that concern no single shard. Those of the shards are already in `found`.
     pub(super) fn check_servers(&self, found: &mut Vec<Condition>) {
         let mut own = Vec::new();
-        own.extend(advice::is_damaged(self, self.id()).then_some(Cause::LogDamaged));
-        let waited = self.persist.waiting_since().map(|since| self.now.since(since));
+        own.extend(self.is_damaged(self.id()).then_some(Cause::LogDamaged));
+        let waited = self.cluster.persist().waiting_since().map(|since| self.now.since(since));
         if let Some(waited) = waited.filter(|waited| self.is_long(*waited)) {
             own.push(Cause::DiskSlow { seconds: waited.as_secs() });
         }
         self.check_membership(&mut own);
         self.check_discovery(&mut own);
         own.extend(self.disk_shortage());
-        if self.config.backup.is_none() && self.backups.has_peer_that_backs_up(self.now) {
+        if self.node_config.backup.is_none() && self.backups.has_peer_that_backs_up(self.now) {
             own.push(Cause::BackupOff);
         }
         if Backups::has_other_recipients(self) {
@@ -41,7 +39,7 @@ impl Inspector<'_> {
         let subject = || Subject::Server(self.server_name());
         found.extend(own.into_iter().map(|cause| Condition { subject: subject(), cause }));
         self.check_cluster(found);
-        for conflict in self.witness.conflicts(self) {
+        for conflict in self.cluster.log_conflicts() {
             let (log, entry) = (self.name_of_log(conflict.log), conflict.index.0);
             let cause = Cause::LogConflict { seen_by: self.server_name(), log, entry };
             found.push(Condition { subject: Subject::Server(conflict.server.clone()), cause });
@@ -73,7 +71,7 @@ impl Inspector<'_> {
 
     /// Whether `node` is reachable and does not abstain, as far as this node knows.
     pub(super) fn can_vote(&self, node: NodeId) -> bool {
-        self.detector.is_reachable(self, node) && !advice::is_damaged(self, node)
+        self.cluster.is_reachable(node) && !self.is_damaged(node)
     }
 
     fn disk_shortage(&self) -> Option<Cause> {
@@ -93,8 +91,8 @@ impl Inspector<'_> {
 
     fn check_membership(&self, own: &mut Vec<Cause>) {
         if self.state != State::Member {
-            let advice = advice::join_advice(self, self.lifecycle.joining());
-            let refusal = self.lifecycle.joining().refused().cloned().filter(|_| advice.is_none());
+            let advice = self.cluster.join_advice();
+            let refusal = self.cluster.join_refusal().cloned().filter(|_| advice.is_none());
             own.extend(advice.map(|advice| Cause::JoinWithoutQuorum { advice }));
             own.push(match refusal {
                 Some(reason) => Cause::JoinRefused { reason },
@@ -102,12 +100,11 @@ impl Inspector<'_> {
             });
             return;
         }
-        if self.lifecycle.joining().was_expelled(self) {
+        if self.cluster.was_expelled() {
             own.push(Cause::Removed {
                 needed_by: self
-                    .lifecycle
-                    .joining()
-                    .needed_by(self, self.shards)
+                    .cluster
+                    .needed_by(self.replicas)
                     .into_iter()
                     .map(|log| self.name_of_log(log))
                     .collect(),
@@ -123,7 +120,9 @@ impl Inspector<'_> {
         match self.cluster_config.map(AsRef::as_ref).filter(is_current) {
             None => own.push(Cause::ConfigurationBehind),
             // With a coordinator, it is about to catch up.
-            Some(_) if self.peers_ahead().next().is_some() && self.no_quorum().is_some() => {
+            Some(_)
+                if self.peers_ahead().next().is_some() && self.cluster.no_quorum().is_some() =>
+            {
                 own.push(Cause::ConfigurationBehind);
             }
             Some(config) if self.may_archive_databases(config) => own.push(Cause::MergePending),
@@ -153,11 +152,11 @@ impl Inspector<'_> {
         self.config.join.auto_archive
             && config.never_had_other_members()
             && !config.databases.is_empty()
-            && self.lifecycle.may_merge_at_startup(self.now, has_join_target)
+            && self.cluster.may_merge_at_startup(has_join_target)
     }
 
     fn check_discovery(&self, own: &mut Vec<Cause>) {
-        let blocker = bootstrap_blocker(self, self.dialer);
+        let blocker = self.cluster.bootstrap_blocker();
         let failing = self.config.seed_sources.iter().filter_map(|source| match &source.state {
             SeedSourceState::Ok { .. } => None,
             SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),
@@ -172,7 +171,7 @@ impl Inspector<'_> {
         let blocks_bootstrap = blocker.is_some();
         let problems = failing.chain(unreachable);
         own.extend(problems.map(|problem| Cause::DiscoveryFailing { problem, blocks_bootstrap }));
-        let peers = self.dialer.refused(self.now);
+        let peers = self.cluster.refused_addresses(self.now);
         if !peers.is_empty() {
             own.push(Cause::HandshakeRefused { peers });
         }
@@ -180,10 +179,10 @@ impl Inspector<'_> {
 
     fn check_cluster(&self, found: &mut Vec<Condition>) {
         let mut add = |cause| found.push(Condition { subject: Subject::Cluster, cause });
-        if let Some(details) = self.no_quorum() {
+        if let Some(details) = self.cluster.no_quorum() {
             add(Cause::NoQuorum { details });
         }
-        for (other, obstacle) in self.lifecycle.splits() {
+        for (other, obstacle) in self.cluster.splits() {
             let (other, obstacle) = (*other, obstacle.clone());
             add(Cause::Split { other, obstacle, seen_by: self.server_name() });
         }
@@ -213,8 +212,8 @@ impl Inspector<'_> {
         let has_coordinator = self.raft.is_some_and(|raft| raft.leader().is_some());
         let is_removable = has_coordinator && !found.iter().any(lacks_servers);
         for (node, server) in config.servers.iter().filter(|(node, _)| **node != self.id()) {
-            let cause = match (server.status, self.detector.is_reachable(self, *node)) {
-                (_, true) if advice::is_damaged(self, *node) => Cause::LogDamaged,
+            let cause = match (server.status, self.cluster.is_reachable(*node)) {
+                (_, true) if self.is_damaged(*node) => Cause::LogDamaged,
                 (ServerStatus::Online, true) => continue,
                 (ServerStatus::Online, false) => {
                     Cause::ServerUnreachable { from: self.server_name() }
@@ -237,7 +236,7 @@ impl Inspector<'_> {
                 *total = total.combine(latency);
             }
         }
-        late.retain(|node, _| self.detector.is_reachable(self, *node));
+        late.retain(|node, _| self.cluster.is_reachable(*node));
         for (node, Latency { behind, waiting_us, .. }) in late {
             let (owner, seconds) =
                 (self.server_name(), Duration::from_micros(waiting_us).as_secs());

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use super::advice;
 use super::cause::{Cause, MissingVoters};
 use super::condition::{Condition, Subject};
 use super::inspector::Inspector;
@@ -20,7 +19,7 @@ impl Inspector<'_> {
     /// Adds the conditions of all shards in the configuration.
     pub(super) fn check_shards(&self, found: &mut Vec<Condition>) {
         let Some(config) = self.cluster_config else { return };
-        let is_reachable = |node: &NodeId| self.detector.is_reachable(self, *node);
+        let is_reachable = |node: &NodeId| self.cluster.is_reachable(*node);
         let reachable = config.servers.keys().copied().filter(is_reachable).collect();
         for shard in config.shards() {
             ShardCheck { node: self, shard, reachable: &reachable }.run(found);
@@ -150,7 +149,7 @@ impl ShardCheck<'_> {
         let Some(raft) = node.replica_of(self.shard).or_else(|| self.lingering_voter()) else {
             return self.estimated_quorum_loss();
         };
-        if raft.leader().is_some_and(|leader| node.detector.is_reachable(node, leader)) {
+        if raft.leader().is_some_and(|leader| node.cluster.is_reachable(leader)) {
             return None;
         }
         let (quorum, voters) = (Quorum::of(raft.membership()), raft.membership().voters());
@@ -287,7 +286,7 @@ impl ShardCheck<'_> {
     }
 
     fn incomplete_copy(&self, node: NodeId) -> Option<Cause> {
-        let abstains = || advice::is_damaged(self.node, node);
+        let abstains = || self.node.is_damaged(node);
         let CopyReport { state, trust, .. } = self.report(node)?;
         match state {
             CopyState::Healthy | CopyState::Opening => None,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::inspector::Inspector;
+use crate::ClusterError;
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::node::context::Context;
 use crate::node::{CommandError, Output, Reply};
@@ -54,8 +55,8 @@ impl StatsCollector {
         timeout: Duration,
         with_activity: bool,
     ) {
-        if self.collections.len() >= cx.config.node_limits.stats_collections_max {
-            cx.reply(id, Reply::Failed(CommandError::Busy));
+        if self.collections.len() >= cx.node_config.node_limits.stats_collections_max {
+            cx.reply(id, Reply::Failed(CommandError::Cluster(ClusterError::Busy)));
             return;
         }
         self.last_id += 1;
@@ -96,7 +97,7 @@ impl StatsCollector {
     fn queue(&mut self, cx: &mut Context, requester: StatsRequester, with_activity: bool) {
         self.needs_activity |= with_activity;
         // Requests above the limit are dropped and time out at the requester.
-        if self.waiters.len() < cx.config.node_limits.stats_waiters_max {
+        if self.waiters.len() < cx.node_config.node_limits.stats_waiters_max {
             self.waiters.push(requester);
             if self.waiters.len() == 1 {
                 cx.out.push_back(Output::CountTraffic);
@@ -167,7 +168,7 @@ impl StatsCollector {
 
 impl Inspector<'_> {
     /// See [`Node::stats`](crate::node::Node::stats).
-    pub(super) fn stats(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> NodeStats {
+    pub(in crate::node) fn stats(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> NodeStats {
         let peers_max = NodeStats::PEERS_MAX;
         let server_traffic = traffic.into_iter().filter(|(node, _)| self.is_server(*node));
         let mut followers: BTreeMap<NodeId, Latency> = BTreeMap::new();

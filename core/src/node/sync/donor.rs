@@ -106,9 +106,9 @@ impl Exports {
             donor.add_receiver(cx.now, to);
             return;
         }
-        let chunk = cx.config.shards.map_or(1, |limits| limits.chunk_bytes);
+        let chunk = cx.node_config.shards.map_or(1, |limits| limits.chunk_bytes);
         let mut donor = new(self.last_export + 1, chunk);
-        let limits = &cx.config.node_limits;
+        let limits = &cx.node_config.node_limits;
         let limit = match donor.is_upload() {
             true => limits.outgoing_uploads_max,
             false => limits.outgoing_transfers_max,
@@ -236,6 +236,6 @@ mod tests {
         for upload in 1..200 {
             exports.on_message(cx, NodeId(4), LogId(1), &request(upload, upload));
         }
-        assert_eq!(exports.outgoing.len(), cx.config.node_limits.outgoing_uploads_max);
+        assert_eq!(exports.outgoing.len(), cx.node_config.node_limits.outgoing_uploads_max);
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod restore;
 pub(crate) mod resync;
 mod scrubs;
 mod tally;
+mod tasks;
 pub(crate) mod verify;
 
 use std::time::Duration;
@@ -19,16 +20,15 @@ use self::receiver::Receiver;
 use self::reports::Reports;
 use self::restore::Restores;
 use self::scrubs::Scrubs;
-use super::context::{Context, View, context, view};
+use super::context::{Context, View};
 use super::shards::cleanup::DroppedLogs;
-use super::shards::imports;
+
+use super::SyncMethod;
 use super::shards::registry::ShardRegistry;
-use super::{Node, SyncMethod};
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
 use crate::time::Time;
-use crate::transfer::{CopyMessage, CopyReport, CopyResult, CopyState};
-use crate::wire::Content;
+use crate::transfer::{CopyMessage, CopyReport, CopyState};
 
 /// The interval between `RetainLog` messages, which keep peers from compacting their logs for five
 /// intervals and tell the donor that its file is still needed.
@@ -218,102 +218,5 @@ impl Copies {
             reports::send_reports(cx, cluster, &replies, Some(from));
         }
         busy_flips
-    }
-}
-
-impl Node {
-    /// Advances transfers, starts those that are needed, and reports local copies to peers.
-    pub(super) fn run_copies(&mut self) {
-        if self.shards.all.is_empty() && self.copies.exports.is_empty() {
-            return;
-        }
-        self.copies.receiver.watch_installed_copies(self.now, &self.shards);
-        if self.schedule.is_due(self.copies.receiver.next_check()) {
-            self.check_copies();
-        }
-        let cx = context!(self);
-        let Copies { receiver, exports, .. } = &mut self.copies;
-        receiver.run_transfers(cx, exports);
-        exports.run_exports(cx);
-    }
-
-    /// The periodic work: starts transfers and comparisons, removes unused files and sends reports.
-    fn check_copies(&mut self) {
-        let cx = context!(self);
-        let Copies { receiver, reports, scrubs, .. } = &mut self.copies;
-        receiver.begin_transfers(cx, reports);
-        scrubs.run(cx, (receiver, reports), &mut self.verifications);
-        receiver.clean_up_copy_files(cx);
-        self.restores.sweep_stages(cx);
-        self.broadcast_copy_reports();
-        let incomplete = |state: &CopyState| {
-            matches!(state, CopyState::Receiving(_) | CopyState::NeedsSnapshot(_))
-        };
-        // An idle copy is healthy.
-        let local = self.shards.awake_logs().into_iter();
-        let copies = self.copies.known_copies(view!(self), &self.shards, local, incomplete);
-        self.copies.reports.emit_transfer_progress(context!(self), copies);
-        self.shards.request_idle_search();
-    }
-
-    pub(super) fn on_copy_answer(&mut self, log: LogId, answer: CopyResult) {
-        match answer {
-            CopyResult::Damaged { .. }
-            | CopyResult::Exporting { .. }
-            | CopyResult::Exported { .. }
-            | CopyResult::Read { .. }
-            | CopyResult::ExportFailed { .. } => {
-                self.copies.exports.on_export_answer(context!(self), log, answer)
-            }
-            CopyResult::Receiving { .. }
-            | CopyResult::Written { .. }
-            | CopyResult::Finished { .. }
-            | CopyResult::ReceiveFailed { .. } => {
-                self.copies.receiver.on_answer(self.now, log, &answer);
-                self.restores.staging_answer(context!(self), log, answer);
-            }
-            CopyResult::RowsChecked { link, result } => {
-                let content = result.unwrap_or(Content::Unknown);
-                self.lifecycle.on_rows_checked(context!(self), link, log, content)
-            }
-            CopyResult::SpaceChecked { result } => {
-                self.lifecycle.on_disk_space_checked(context!(self), log, result)
-            }
-            CopyResult::Imported { result } => {
-                imports::on_imported(context!(self), &mut self.persist, log, result)
-            }
-            CopyResult::CleanedUp { live, result } => self.on_files_cleaned_up(log, live, result),
-            CopyResult::Staged { stage, result } => {
-                let failed = result.err().map(|fault| fault.to_string());
-                self.restores.staging_ended(context!(self), log, stage, failed);
-            }
-            CopyResult::Installed { stage, result } => {
-                if let Some(shard) = self.shards.touch(log) {
-                    shard.on_restore_installed(self.now, stage, result);
-                }
-            }
-        }
-    }
-
-    /// Marks the local copy as diverged, so that it is replaced.
-    #[cfg(test)]
-    pub(crate) fn distrust_copy(&mut self, log: LogId) {
-        if let Some(local) = self.shards.touch(log) {
-            let (at, reason) = (local.position(), "the copy has diverged".to_owned());
-            local.mark_untrusted(crate::engine::Fault::Conflict { at, reason });
-        }
-    }
-
-    /// Sends changed reports to all peers, and all reports periodically. A report can be lost with
-    /// its link, or arrive before the configuration that lists its shard.
-    fn broadcast_copy_reports(&mut self) {
-        let Some(cluster) = self.identity.known_cluster() else { return };
-        let Copies { receiver, reports, .. } = &mut self.copies;
-        let report = |log: LogId| Some((log, receiver.own_report(self.now, &self.shards, log)?));
-        let own = self.shards.awake_logs().into_iter().filter_map(report);
-        let (updates, busy_flips) = reports.update_own(self.now, own);
-        // The preferred owner depends on which copies are busy.
-        self.refresh_policies(&busy_flips);
-        reports::send_reports(context!(self), cluster, &updates, None);
     }
 }

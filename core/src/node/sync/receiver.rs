@@ -135,7 +135,7 @@ impl Receiver {
 
     /// Whether a local limit or backoff prevents starting a transfer from any donor.
     fn is_transfer_blocked(&self, cx: &View, log: LogId) -> bool {
-        self.incoming.len() >= cx.config.node_limits.incoming_transfers_max
+        self.incoming.len() >= cx.node_config.node_limits.incoming_transfers_max
             || self.local_backoffs.contains_key(&log)
     }
 
@@ -330,7 +330,7 @@ impl Receiver {
         let fetching = self.incoming.contains_key(&log);
         let keep_waiting = match max_applied {
             Some(index) => {
-                cx.config.shards.is_some_and(|limits| index.0 >= limits.full_sync_threshold)
+                cx.node_config.shards.is_some_and(|limits| index.0 >= limits.full_sync_threshold)
             }
             None => cx.now.since(*since) < REPORT_WAIT,
         };
@@ -436,7 +436,7 @@ impl Receiver {
             return;
         };
         let transfer = cx.rng.next_u64();
-        let limits = cx.config.shards.unwrap_or_default();
+        let limits = cx.node_config.shards.unwrap_or_default();
         let goal = TransferGoal::Copy { generation, at_least };
         let machine = SnapshotReceiver::new((transfer, donor), goal, &limits, now);
         let origin = reports.report(log, donor).and_then(|r| r.trust.donor).unwrap_or(donor);

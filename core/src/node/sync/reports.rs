@@ -147,7 +147,7 @@ pub(super) fn send_reports(
     }
     let packet = |chunk: &[_]| Packet::Copies { cluster, copies: chunk.to_vec() };
     let packets = updates
-        .chunks(cx.config.node_limits.packet_logs_max)
+        .chunks(cx.node_config.node_limits.packet_logs_max)
         .map(|chunk| wire::encode_packet(&packet(chunk)).into());
     let packets: Vec<Bytes> = packets.collect();
     for link in links {

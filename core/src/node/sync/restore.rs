@@ -333,7 +333,7 @@ impl Restores {
             cx.out.push_back(Output::Copy { log, call });
             None
         } else {
-            let limits = cx.config.shards.unwrap_or_default();
+            let limits = cx.node_config.shards.unwrap_or_default();
             let goal = TransferGoal::Stage { stage, upload: upload.number };
             let transfer = cx.rng.next_u64();
             Some(SnapshotReceiver::new((transfer, upload.node), goal, &limits, cx.now))
@@ -541,8 +541,8 @@ impl crate::node::Node {
     /// `Some` while this node leads a restore of the shard, with the entry's position once it is
     /// proposed.
     pub(crate) fn restore_progress(&self, log: LogId) -> Option<Option<crate::sql::Position>> {
-        let running = self.restores.running.get(&log)?;
-        let local = self.shards.all.get(&log)?;
+        let running = self.host.restores.running.get(&log)?;
+        let local = self.shard(log)?;
         Some(match local.restore_state(running.stage) {
             Some(RestoreState::Proposed(at)) => Some(*at),
             _ => None,

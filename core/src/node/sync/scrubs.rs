@@ -71,7 +71,7 @@ impl Scrubs {
         (receiver, reports): (&Receiver, &Reports),
         verify: &mut Verifications,
     ) {
-        let Some(limits) = cx.config.shards else { return };
+        let Some(limits) = cx.node_config.shards else { return };
         let (now, me) = (cx.now, cx.id());
         // A changed report wakes its shard.
         let logs: BTreeSet<LogId> =

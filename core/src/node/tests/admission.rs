@@ -43,6 +43,10 @@ fn a_cluster_on_another_host_is_not_merged_in_either_direction() {
         world.run(SECOND * 15);
         assert!(world.has_converged(&[0]) && world.has_converged(&[1]), "{world:?}");
         let events = &world[0].events;
-        assert!(events.iter().any(|event| matches!(event, Event::PeerNotAdmitted { .. })));
+        assert!(
+            events
+                .iter()
+                .any(|event| matches!(event, Event::Cluster(ClusterEvent::PeerNotAdmitted { .. })))
+        );
     }
 }

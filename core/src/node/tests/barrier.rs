@@ -46,6 +46,6 @@ fn a_demoted_server_has_lost_its_votes() {
     world.call(0, SECOND * 20, Command::SetRole { server: "n2".to_owned(), role: Role::Replica });
     assert_eq!(wait(&mut world, BarrierScope::Membership), []);
     let node = world.node(0);
-    let mut logs = node.shards.logs(node.configuration_log());
-    assert!(logs.all(|(_, raft)| !raft.membership().is_voter(world.id(2))));
+    let mut logs = node.shards().map(|(_, shard)| shard.log()).chain(node.configuration_log());
+    assert!(logs.all(|raft| !raft.membership().is_voter(world.id(2))));
 }

@@ -80,7 +80,7 @@ fn a_starting_server_archives_conflicts_and_imports_the_rest() {
     await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
     await_keys_everywhere(&mut world, "solo", "main", &rows(20..22));
     let mut events = world.machines.iter().flat_map(|machine| &machine.events);
-    assert!(!events.any(|event| matches!(event, Event::Split { .. })));
+    assert!(!events.any(|event| matches!(event, Event::Cluster(ClusterEvent::Split { .. }))));
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
     change(&mut world, 0, drop_database("demo"));
     fill(&mut world, 1, "demo", 5..6);
     world.run(SECOND * 3);
-    let changed = Reply::Failed(MergeError::DatabasesChanged.into());
+    let changed = Reply::Failed(ClusterError::Merge(MergeError::DatabasesChanged).into());
     assert_eq!(request_merge(&mut world, JOINER, 0), changed);
     assert_stays_split(&mut world, JOINER);
 }
@@ -339,14 +339,19 @@ fn opposite_requests_and_duplicate_server_names_are_refused() {
     request_merge(&mut world, JOINER, 0);
     request_merge(&mut world, 0, JOINER);
     assert_stays_split(&mut world, JOINER);
-    assert_eq!(request_merge(&mut world, JOINER, 0), Reply::Failed(MergeError::Opposed.into()));
+    assert_eq!(
+        request_merge(&mut world, JOINER, 0),
+        Reply::Failed(ClusterError::Merge(MergeError::Opposed).into())
+    );
 
     world[3].config.name = Some("n1".to_owned());
     world.restart(3);
     world.run(SECOND * 3);
     request_merge(&mut world, JOINER, 0);
     world.run(SECOND * 2);
-    let Reply::Failed(CommandError::Merge(error)) = request_merge(&mut world, JOINER, 0) else {
+    let Reply::Failed(CommandError::Cluster(ClusterError::Merge(error))) =
+        request_merge(&mut world, JOINER, 0)
+    else {
         panic!("{world:?}");
     };
     assert!(matches!(error, MergeError::Refused(Rejection::DuplicateName { .. })), "{error}");

@@ -181,7 +181,7 @@ fn deposed_owner_does_not_mark_a_copy_online() {
     let observed_version = node.configuration().unwrap().version;
     let grant =
         ConfigCommand::SetCopy { log, node: id, status: CopyStatus::Online, observed_version };
-    node.submit_shard_request(Request::Change(grant));
+    node.cluster.request_change(grant);
     let end = world.now + SECOND;
     while world.now < end {
         world.run(STEP);

@@ -32,7 +32,7 @@ fn damaged_node_rejoins_once_the_others_have_a_quorum() {
     world.kill(1);
     world.start(2);
     world.run(SECOND * 10);
-    assert!(world[2].events.contains(&Event::Damaged));
+    assert!(world[2].events.contains(&Event::Cluster(ClusterEvent::Damaged)));
     assert!(world.config_log(2).abstains() && world.shard(2, log).log().abstains());
     world.start(1);
     world.wait(SECOND * 10, |w| has_rejoined(w, 2));
@@ -172,5 +172,5 @@ fn node_with_a_corrupt_config_log_initializes_no_shard_log() {
     world.start(2);
     world.run(SECOND * 5);
     assert!(!world[2].disk.logs.contains_key(&log));
-    assert!(world[2].events.contains(&Event::Damaged));
+    assert!(world[2].events.contains(&Event::Cluster(ClusterEvent::Damaged)));
 }

@@ -1,7 +1,7 @@
 //! Databases on complete nodes: creation, routing, replication, failover and recovery.
 
 use super::*;
-use crate::node::context::view;
+use crate::RecoveredLog;
 use crate::sql::Reply;
 
 fn read(world: &mut World, at: usize, consistency: Consistency) -> Vec<Vec<Value>> {
@@ -339,7 +339,7 @@ fn read_executing_at_its_deadline_is_allowed_to_finish() {
 #[test]
 fn database_dropped_during_log_initialization_leaves_no_log() {
     let mut world = cluster(3, &Defaults::default());
-    let slow = (0..3).find(|at| !view!(world.node(*at)).is_coordinator()).unwrap();
+    let slow = (0..3).find(|at| !world.node(*at).cluster.view().is_coordinator()).unwrap();
     world[slow].sync_latency = SECOND;
     let has_db = |w: &World| w.config(slow).databases.contains_key("demo");
     world.command(slow, Command::Change(create_demo(DatabaseRules::default())));
@@ -729,7 +729,10 @@ fn comparison_forwarded_to_a_follower_leaves_no_state() {
     let link = world.link_between(other, owner).unwrap();
     let task = crate::wire::OwnerTask::Compare;
     let packet = crate::wire::Packet::OwnerTask { id: 1, log, task, timeout_ms: 5000 };
-    world.input(other, Input::Packet { link, bytes: encode_packet(&packet).into() });
+    world.input(
+        other,
+        Input::Cluster(ClusterInput::Packet { link, bytes: encode_packet(&packet).into() }),
+    );
     world.run(SECOND / 10);
     let result = compare(&mut world, owner);
     assert!(result.len() == 3 && result.values().all(Result::is_ok), "{result:?}");
@@ -743,7 +746,7 @@ fn comparisons_that_fail_to_start_leave_no_waiters() {
     // The successor hears nothing, so the leadership transfer stays in progress.
     world.block(owner, (owner + 1) % 3);
     let (now, node) = (world.now, world[owner].node.as_mut().unwrap());
-    node.shards.touch(log).unwrap().transfer_ownership(now, to);
+    node.host.shards.touch(log).unwrap().transfer_ownership(now, to);
     for _ in 0..40 {
         world.command(owner, compare_demo());
         world.run(SECOND / 1000);

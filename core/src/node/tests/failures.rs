@@ -192,7 +192,9 @@ fn restarted_server_without_a_quorum_names_the_missing_voters() {
     let id = world.command(3, remove("n0"));
     world.run(SECOND * 6);
     let reply = world[3].replies.get(&id);
-    let Some(Reply::Failed(CommandError::NoQuorum(reason))) = reply else { panic!("{reply:?}") };
+    let Some(Reply::Failed(CommandError::Cluster(ClusterError::NoQuorum(reason)))) = reply else {
+        panic!("{reply:?}")
+    };
     assert_eq!(reason.missing.len(), 3, "{reason:?}");
 }
 
@@ -279,8 +281,10 @@ fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
         world.kill(2);
         world.run(SECOND * 8);
         let reply = &world[1].replies[&id];
-        let possible =
-            matches!(reply, Reply::Done { .. } | Reply::Failed(CommandError::OutcomeUnknown));
+        let possible = matches!(
+            reply,
+            Reply::Done { .. } | Reply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown))
+        );
         // Within the first millisecond the request has not left the node.
         assert!(possible || first < 2, "{first} {second}: {reply:?}");
     }
@@ -299,7 +303,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
         loop {
             while let Some(output) = node.poll_output() {
                 if let Output::Persist { id, .. } = output {
-                    inputs.push(Input::Persisted { id });
+                    inputs.push(Input::Cluster(ClusterInput::Persisted { id }));
                 }
             }
             let Some(next) = (!inputs.is_empty()).then(|| inputs.remove(0)) else { return };
@@ -310,10 +314,11 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
     handle(&mut node, None);
     let local = node.status(Time::ZERO).start.expect("durable");
     let (first, second) = (LinkId(1), LinkId(2));
-    let packet =
-        |link, packet: &Packet| Some(Input::Packet { link, bytes: encode_packet(packet).into() });
+    let packet = |link, packet: &Packet| {
+        Some(Input::Cluster(ClusterInput::Packet { link, bytes: encode_packet(packet).into() }))
+    };
     let info = |cluster: Option<ClusterId>| {
-        Packet::PeerInfo(PeerInfo {
+        Packet::Cluster(ClusterPacket::PeerInfo(PeerInfo {
             cluster,
             seeking: cluster.is_none(),
             version: ConfigVersion(u64::from(cluster.is_some())),
@@ -329,10 +334,18 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             damaged: false,
             voucher: Default::default(),
             import_conflict: None,
-        })
+        }))
     };
     for link in [first, second] {
-        handle(&mut node, Some(Input::LinkUp { link, peer, dialed: None, same_host: true }));
+        handle(
+            &mut node,
+            Some(Input::Cluster(ClusterInput::LinkUp {
+                link,
+                peer,
+                dialed: None,
+                same_host: true,
+            })),
+        );
         let hello = Hello {
             name: "other".to_owned(),
             incarnation: Incarnation::new(1, 5),
@@ -344,13 +357,16 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             committed: None,
             addresses: config.addresses,
         };
-        handle(&mut node, packet(link, &Packet::Hello(hello)));
-        handle(&mut node, packet(link, &Packet::Welcome { incarnation: local }));
+        handle(&mut node, packet(link, &Packet::Cluster(ClusterPacket::Hello(hello))));
+        handle(
+            &mut node,
+            packet(link, &Packet::Cluster(ClusterPacket::Welcome { incarnation: local })),
+        );
         handle(&mut node, packet(link, &info(None)));
     }
     // The peer bootstraps, reports that on the link it keeps, and closes the other.
     handle(&mut node, packet(first, &info(Some(ClusterId(9)))));
-    handle(&mut node, Some(Input::LinkDown { link: second }));
-    handle(&mut node, Some(Input::Timer));
+    handle(&mut node, Some(Input::Cluster(ClusterInput::LinkDown { link: second })));
+    handle(&mut node, Some(Input::Cluster(ClusterInput::Timer)));
     assert_eq!(node.state(), State::Joining);
 }

@@ -247,7 +247,10 @@ pub(super) fn forward(
 ) -> LinkId {
     let link = world.link_between(to, from).expect("the nodes are connected");
     let packet = Packet::Sql { id: 1, log, op, transaction, timeout_ms, caller: None };
-    world.input(to, Input::Packet { link, bytes: encode_packet(&packet).into() });
+    world.input(
+        to,
+        Input::Cluster(ClusterInput::Packet { link, bytes: encode_packet(&packet).into() }),
+    );
     link
 }
 
@@ -486,7 +489,9 @@ pub(super) fn await_single_cluster(world: &mut World, seconds: u32) -> bool {
 }
 
 pub(super) fn any_has_stopped(world: &World, numbers: &[usize]) -> bool {
-    numbers.iter().any(|n| world[*n].events.contains(&Event::State(State::Left)))
+    numbers
+        .iter()
+        .any(|n| world[*n].events.contains(&Event::Cluster(ClusterEvent::State(State::Left))))
 }
 
 pub(super) fn recover(world: &mut World, number: usize) {

@@ -372,7 +372,7 @@ fn reservation_is_kept_until_the_importer_joins() {
         server: "n3".to_owned(),
         cluster: world.config(0).reservation_for("solo").unwrap().0,
     };
-    assert_eq!(refused, Reply::Failed(CommandError::Refused(rejection)));
+    assert_eq!(refused, Reply::Failed(CommandError::Cluster(ClusterError::Refused(rejection))));
     // The offer stays open, so the target cannot dissolve meanwhile.
     assert!(world.config(0).absorbed.values().any(|a| *a == Absorption::Offered));
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
@@ -610,7 +610,10 @@ fn importer_cannot_be_removed_before_its_import_finishes() {
         |e: &Event| matches!(e, Event::ImportFailed { database, .. } if database == "solo");
     world.wait(SECOND * 5, |w| w[SOLO].events.iter().any(reported));
     let reply = world.call(0, SECOND * 5, remove("n3"));
-    assert_matches!(reply, Reply::Failed(CommandError::Refused(Rejection::LastCopy { .. })));
+    assert_matches!(
+        reply,
+        Reply::Failed(CommandError::Cluster(ClusterError::Refused(Rejection::LastCopy { .. })))
+    );
     let write = insert_into(&mut world, 0, "solo", 700);
     assert!(!is_success(&write), "a shard must not accept writes before its import: {write:?}");
     assert!(!matches!(write, SqlReply::Failed(RequestError::UnknownDatabase { .. })));
@@ -650,7 +653,7 @@ fn assert_unusable_database_blocks_import(corrupt: impl Fn(&mut Machine, LogId))
     world.start(SOLO);
     world.heal();
     let is_blocked = |e: &Event| {
-        matches!(e, Event::Split { conflict: Some(Rejection::CopyUnusable { database, .. }), .. }
+        matches!(e, Event::Cluster(ClusterEvent::Split { conflict: Some(Rejection::CopyUnusable { database, .. }), .. })
             if database == "solo")
     };
     world.wait(SECOND * 10, |w| w[SOLO].events.iter().any(is_blocked));
@@ -695,7 +698,7 @@ fn imported_shard_is_always_pending_or_has_a_complete_copy() {
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
     await_keys_everywhere(&mut world, "solo", "main", &rows(0..20));
     let databases = world[0].events.iter().filter_map(|event| match event {
-        Event::Configuration(config) => config.databases.get("solo"),
+        Event::Cluster(ClusterEvent::Configuration(config)) => config.databases.get("solo"),
         _ => None,
     });
     let shards: Vec<_> = databases.map(|database| &database.shards["main"]).collect();

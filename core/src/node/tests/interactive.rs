@@ -140,7 +140,7 @@ fn orphaned_transaction_does_not_block_writes() {
     let begin = world.begin_op(Immediate);
     let link = forward(&mut world, other, owner, (log, Transaction::default(), begin), 5000);
     // The forwarding node disconnects before it receives the transaction id.
-    world.input(owner, Input::LinkDown { link });
+    world.input(owner, Input::Cluster(ClusterInput::LinkDown { link }));
     let id = world.sql(owner, "demo", Op::Write, insert(1));
     let answered = |w: &World| w[owner].sql_replies.contains_key(&id);
     assert!(world.until(SECOND / 2, answered), "the write is blocked by an orphaned transaction");

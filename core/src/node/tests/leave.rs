@@ -6,7 +6,7 @@ use super::*;
 /// The configuration versions that a machine has applied, oldest first.
 fn configs(world: &World, at: usize) -> impl DoubleEndedIterator<Item = &Arc<Configuration>> {
     world[at].events.iter().filter_map(|event| match event {
-        Event::Configuration(config) => Some(config),
+        Event::Cluster(ClusterEvent::Configuration(config)) => Some(config),
         _ => None,
     })
 }
@@ -84,11 +84,11 @@ fn removal_that_leaves_only_dead_servers_is_rejected() {
     let id = world.command(0, remove("n0"));
     world.run(SECOND * 2);
     let reply = world[0].replies.get(&id);
-    assert_matches!(reply, Some(Reply::Failed(CommandError::Refused(_))));
+    assert_matches!(reply, Some(Reply::Failed(CommandError::Cluster(ClusterError::Refused(_)))));
     let id = world.command(0, Command::SetRole { server: "n0".to_owned(), role: Role::Replica });
     world.run(SECOND * 2);
     let reply = world[0].replies.get(&id);
-    assert_matches!(reply, Some(Reply::Failed(CommandError::Refused(_))));
+    assert_matches!(reply, Some(Reply::Failed(CommandError::Cluster(ClusterError::Refused(_)))));
     // The dead server can be removed.
     world.command(0, remove("n1"));
     world.converge(SECOND * 3, &[0]);
@@ -111,7 +111,7 @@ fn the_last_server_cannot_be_removed() {
     let id = world.command(0, remove("n0"));
     world.run(SECOND);
     let refused = Rejection::LastMaster { name: "n0".to_owned() };
-    let refused = Reply::Failed(CommandError::Refused(refused));
+    let refused = Reply::Failed(CommandError::Cluster(ClusterError::Refused(refused)));
     assert_eq!(world[0].replies.get(&id), Some(&refused));
 }
 
@@ -134,7 +134,9 @@ fn five_static_servers_with_three_down_name_the_missing_voters() {
     world.run(SECOND * 10);
     let id = world.command(1, remove("n0"));
     world.run(SECOND * 6);
-    let Some(Reply::Failed(CommandError::NoQuorum(reason))) = world[1].replies.get(&id) else {
+    let Some(Reply::Failed(CommandError::Cluster(ClusterError::NoQuorum(reason)))) =
+        world[1].replies.get(&id)
+    else {
         panic!("{:?}", world[1].replies)
     };
     assert_eq!(reason.missing, ["n0", "n2", "n4"].map(str::to_owned).to_vec());

@@ -7,7 +7,7 @@ fn pause(world: &mut World, at: usize, duration: Duration) {
     let node = world[at].node.take().unwrap();
     world.run(duration);
     world[at].node = Some(node);
-    world.input(at, Input::Timer);
+    world.input(at, Input::Cluster(ClusterInput::Timer));
 }
 
 #[test]
@@ -112,7 +112,10 @@ fn minority_never_removes_a_server() {
     let refused = &world[0].replies[&id];
     assert_matches!(
         refused,
-        Reply::Failed(CommandError::NoQuorum(_) | CommandError::OutcomeUnknown)
+        Reply::Failed(
+            CommandError::Cluster(ClusterError::NoQuorum(_))
+                | CommandError::Cluster(ClusterError::OutcomeUnknown)
+        )
     );
     world.heal();
     world.converge(SECOND * 10, &[0, 1, 2]);
@@ -285,7 +288,9 @@ fn wrong_password_is_refused_without_affecting_the_cluster() {
     assert!(world.node(2).cluster().is_none(), "the node must not bootstrap its own cluster");
     assert!(!world.status(2).refused.is_empty());
     assert_eq!(world.config(0).version, version);
-    assert!(world[2].events.iter().any(|e| matches!(e, Event::Refused { .. })));
+    assert!(
+        world[2].events.iter().any(|e| matches!(e, Event::Cluster(ClusterEvent::Refused { .. })))
+    );
     world.kill(2);
     world[2].password = "secret";
     world.start(2);
@@ -316,7 +321,10 @@ fn expect_rejects_the_first_database_until_enough_servers_joined() {
     let id = world.command(0, create("demo"));
     world.run(SECOND);
     let refused =
-        Reply::Failed(CommandError::Refused(Rejection::ExpectNotMet { expected: 3, present: 2 }));
+        Reply::Failed(CommandError::Cluster(ClusterError::Refused(Rejection::ExpectNotMet {
+            expected: 3,
+            present: 2,
+        })));
     assert_eq!(world[0].replies.get(&id), Some(&refused));
     assert_eq!(world.status(0).expect, Some((1, 3)));
     world.launch("n2", Defaults::default());

@@ -183,7 +183,7 @@ fn old_members_with_databases_stay_separate_from_a_recovered_cluster() {
     let recovered = world.node(2).cluster();
     world.start(1);
     world.run(SECOND * 10);
-    assert!(!world[1].events.contains(&Event::State(State::Left)));
+    assert!(!world[1].events.contains(&Event::Cluster(ClusterEvent::State(State::Left))));
     let reason = world.status(1).no_quorum.expect("two of three are missing");
     assert_eq!(reason.missing, vec!["n0".to_owned(), "n2".to_owned()]);
     world.start(0);
@@ -247,7 +247,7 @@ fn server_unaware_of_its_admission_does_not_count_for_expect() {
     world.run(SECOND);
     let refused = &world[0].replies[&ids[0]];
     let not_met = Rejection::ExpectNotMet { expected: 3, present: 2 };
-    assert_eq!(*refused, Reply::Failed(CommandError::Refused(not_met)));
+    assert_eq!(*refused, Reply::Failed(CommandError::Cluster(ClusterError::Refused(not_met))));
     assert!(matches!(world[2].replies[&ids[1]], Reply::Done { .. }));
 }
 

@@ -83,4 +83,7 @@ use crate::sql::{
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
 use crate::transfer::CopyState;
 use crate::versions::SqliteVersion;
-use crate::wire::{BarrierScope, Hello, Request, StaleReason, encode_packet};
+use crate::wire::{
+    BarrierScope, ClusterPacket, Hello, Packet, PeerInfo, StaleReason, encode_packet,
+};
+use crate::{ClusterError, ClusterEvent, ClusterInput};

@@ -188,7 +188,13 @@ fn node_of_another_cluster_does_not_hold_the_writes_of_a_snapshot_against_its_or
     world.wait(SECOND * 10, |w| w.link_between(copy, others[0]).is_some());
     world.run(SECOND);
     let link = world.link_between(copy, others[0]).unwrap();
-    world.input(copy, Input::Packet { link, bytes: encode_packet(&Packet::Challenge).into() });
+    world.input(
+        copy,
+        Input::Cluster(ClusterInput::Packet {
+            link,
+            bytes: encode_packet(&Packet::Cluster(ClusterPacket::Challenge)).into(),
+        }),
+    );
     world.run(SECOND * 3);
     world.kill(copy);
     world.heal();

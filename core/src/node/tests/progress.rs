@@ -94,6 +94,6 @@ fn progress_of_an_unknown_request_is_answered_with_a_cancellation() {
     world.run(SECOND * 5);
     let (link, sent) = (world.link_between(0, 1).unwrap(), world.packets);
     let bytes = wire::encode_packet(&Packet::SqlProgress { id: 1 }).into();
-    world.input(0, Input::Packet { link, bytes });
+    world.input(0, Input::Cluster(ClusterInput::Packet { link, bytes }));
     assert_eq!(world.packets - sent, 1);
 }

@@ -26,7 +26,10 @@ fn report(world: &mut World, number: usize, state: SeedSourceState, seeds: &[usi
     let addrs = seeds.iter().map(|seed| world[*seed].config.addresses.node).collect();
     let mut sources = world[number].config.seed_sources.clone();
     sources[0].state = state;
-    world.input(number, Input::Seeds { addrs, sources, join_targets: Vec::new() });
+    world.input(
+        number,
+        Input::Cluster(ClusterInput::Seeds { addrs, sources, join_targets: Vec::new() }),
+    );
 }
 
 fn bootstraps(world: &mut World, number: usize) -> bool {

@@ -103,7 +103,7 @@ fn too_many_concurrent_collections_are_rejected_as_busy() {
         (0..17).map(|_| world.command(0, Command::CollectStats { timeout: SECOND })).collect();
     world.run(Duration::from_millis(1));
     let last = world[0].replies.get(&ids[16]);
-    assert_eq!(last, Some(&Reply::Failed(CommandError::Busy)));
+    assert_eq!(last, Some(&Reply::Failed(CommandError::Cluster(ClusterError::Busy))));
     world.run(SECOND * 2);
     assert!(ids.iter().all(|id| world[0].replies.contains_key(id)));
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::backups::TestStore;
+use crate::ClusterInput;
 use crate::backup::BackupCall;
 use crate::configuration::{Defaults, ImportOrigin};
 use crate::engine::memory::MemoryEngine;
@@ -470,8 +471,10 @@ impl World {
     /// Marks a machine's copy as diverged from the others.
     pub(super) fn mark_diverged(&mut self, number: usize, log: LogId) {
         let node = self.machines[number].node.as_mut().expect("the node is running");
-        node.distrust_copy(log);
-        self.input(number, Input::Timer);
+        let local = node.host.shards.touch(log).unwrap();
+        let (at, reason) = (local.position(), "the copy has diverged".to_owned());
+        local.mark_untrusted(crate::engine::Fault::Conflict { at, reason });
+        self.input(number, Input::Cluster(ClusterInput::Timer));
     }
 
     pub(super) fn node(&self, number: usize) -> &Node {
@@ -523,28 +526,32 @@ impl World {
             from.is_some_and(|from| self.can_deliver(from, due.to))
         };
         let input = match due.event {
-            WorldEvent::Wake => Input::Timer,
+            WorldEvent::Wake => Input::Cluster(ClusterInput::Timer),
             WorldEvent::Durable(id) => {
                 let machine = &mut self.machines[due.to];
                 if let Some((first, ops)) = machine.unsynced.pop_front() {
                     assert_eq!(first, id, "batches become durable in order");
                     ops.iter().for_each(|op| machine.disk.apply(op));
                 }
-                Input::Persisted { id }
+                Input::Cluster(ClusterInput::Persisted { id })
             }
             WorldEvent::Packet(link, _) if !reachable(&link) => return,
-            WorldEvent::Packet(link, bytes) => Input::Packet { link, bytes },
-            WorldEvent::Datagram(from, bytes) => Input::Datagram { from, bytes },
-            WorldEvent::Down(link) => Input::LinkDown { link },
+            WorldEvent::Packet(link, bytes) => Input::Cluster(ClusterInput::Packet { link, bytes }),
+            WorldEvent::Datagram(from, bytes) => {
+                Input::Cluster(ClusterInput::Datagram { from, bytes })
+            }
+            WorldEvent::Down(link) => Input::Cluster(ClusterInput::LinkDown { link }),
             WorldEvent::Up(link, peer, dialed) => {
                 let host = |machine: &Machine| machine.config.addresses.node.ip();
                 let here = host(&self.machines[due.to]);
                 let same_host =
                     self.machines.iter().any(|m| m.disk.identity.node == peer && host(m) == here);
-                Input::LinkUp { link, peer, dialed, same_host }
+                Input::Cluster(ClusterInput::LinkUp { link, peer, dialed, same_host })
             }
-            WorldEvent::Failed(addr, error) => Input::DialFailed { addr, error },
-            WorldEvent::Refused(from) => Input::PeerRefused { from },
+            WorldEvent::Failed(addr, error) => {
+                Input::Cluster(ClusterInput::DialFailed { addr, error })
+            }
+            WorldEvent::Refused(from) => Input::Cluster(ClusterInput::PeerRefused { from }),
             WorldEvent::SpaceReclaimed => {
                 Input::SpaceReclaimed(self.machines[due.to].disk_space().unwrap())
             }

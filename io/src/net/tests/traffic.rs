@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_core::NodeId;
 use quorate_core::stats::{PacketCount, Traffic};
-use quorate_core::wire::{LastHeard, Packet, PacketKind, Request, encode_packet};
+use quorate_core::wire::ClusterPacket;
+use quorate_core::wire::{CoordinatorRequest, LastHeard, Packet, PacketKind, encode_packet};
 use tokio::time::timeout;
 
 use super::{Peer, link_to_stalled_peer, linked_pair};
@@ -17,13 +18,20 @@ fn traffic_to(peer: &Peer, other: u128) -> Traffic {
 }
 
 fn alive() -> Bytes {
-    encode_packet(&Packet::Alive { heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }] }).into()
+    encode_packet(&Packet::Cluster(ClusterPacket::Alive {
+        heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }],
+    }))
+    .into()
 }
 
 #[tokio::test]
 async fn both_sides_count_by_kind_across_reconnects() {
     let (mut a, link_a, mut b, link_b) = linked_pair().await;
-    let request: Bytes = encode_packet(&Packet::Request { id: 1, request: Request::Leave }).into();
+    let request: Bytes = encode_packet(&Packet::Cluster(ClusterPacket::Request {
+        id: 1,
+        request: CoordinatorRequest::Leave,
+    }))
+    .into();
     for _ in 0..10 {
         a.net.send(link_a, alive());
         b.packet().await;

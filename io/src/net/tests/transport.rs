@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::sql::RequestError;
+use quorate_core::wire::ClusterPacket;
 use quorate_core::wire::{PACKET_BYTES_MAX, Packet};
 use quorate_core::{DialError, NodeId, wire};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -316,7 +317,8 @@ async fn burst_of_large_responses_neither_closes_nor_blocks_the_link() {
     for _ in 0..40 {
         a.net.send(link_a, answer.clone());
     }
-    let alive = Bytes::from(wire::encode_packet(&Packet::Alive { heard: vec![] }));
+    let alive =
+        Bytes::from(wire::encode_packet(&Packet::Cluster(ClusterPacket::Alive { heard: vec![] })));
     a.net.send(link_a, alive.clone());
     let mut received = Vec::new();
     while received.len() < 41 {

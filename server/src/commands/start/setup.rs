@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_core::NodeConfig;
 use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
+use quorate_core::node::{ClusterLimits, ClusterOptions};
 use quorate_core::shard::ShardLimits;
 use quorate_io::backup::BackupStore;
 use quorate_io::config::{
@@ -71,15 +72,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         .max_transaction_size
         .map_or(ShardLimits::default().transaction_bytes_max, |megabytes| megabytes * 1_000_000);
     let (backup_settings, backup) = args.backup.prepare()?.unzip();
-    let node = NodeConfig {
-        limits: quorate_core::Limits::default(),
-        node_limits: quorate_core::node::NodeLimits::default(),
-        shards: Some(ShardLimits {
-            copy_rate_max,
-            transaction_bytes_max,
-            ..args.timeouts.shard_limits()
-        }),
-        request_memory: crate::admission::budget().clone(),
+    let cluster = ClusterOptions {
         name: args.name.clone(),
         group: settings.group.clone(),
         default_password: settings.password_is_public(),
@@ -92,9 +85,21 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         multicast: settings.multicast.is_some(),
         defaults: settings.defaults.clone(),
         timings: settings.timings.clone(),
-        sqlite_version: quorate_io::sqlite::sqlite_version(),
+        limits: quorate_core::Limits::default(),
         import_target: None,
         join: args.membership.join_options(),
+        cluster_limits: ClusterLimits::default(),
+    };
+    let node = NodeConfig {
+        cluster,
+        node_limits: quorate_core::node::NodeLimits::default(),
+        shards: Some(ShardLimits {
+            copy_rate_max,
+            transaction_bytes_max,
+            ..args.timeouts.shard_limits()
+        }),
+        request_memory: crate::admission::budget().clone(),
+        sqlite_version: quorate_io::sqlite::sqlite_version(),
         backup: backup_settings,
         backup_recipients: args.backup.recipients()?,
     };

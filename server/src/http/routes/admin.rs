@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use quorate_core::ClusterError;
 use quorate_core::configuration::{ConfigCommand, RecipientSource, Registration, Role};
 use quorate_core::node::Departure;
 use quorate_core::wire::BarrierScope;
@@ -80,7 +81,9 @@ pub(crate) async fn merge(
         return Json(ChangeResponse::Refused { error });
     };
     let reply = app.handle.command(Command::Merge { into }).await;
-    Json(change_response(reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown))))
+    Json(change_response(
+        reply.unwrap_or(Reply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown))),
+    ))
 }
 
 pub(crate) async fn archives(State(app): State<App>) -> Response {
@@ -91,10 +94,10 @@ pub(crate) async fn archives(State(app): State<App>) -> Response {
 pub(crate) fn change_response(reply: Reply) -> ChangeResponse {
     match reply {
         Reply::Done { version } => ChangeResponse::done(version.0, Vec::new()),
-        Reply::Failed(error @ CommandError::NoQuorum(_)) => {
+        Reply::Failed(error @ CommandError::Cluster(ClusterError::NoQuorum(_))) => {
             ChangeResponse::NoQuorum { error: error.to_string() }
         }
-        Reply::Failed(error @ CommandError::OutcomeUnknown) => {
+        Reply::Failed(error @ CommandError::Cluster(ClusterError::OutcomeUnknown)) => {
             ChangeResponse::OutcomeUnknown { error: error.to_string() }
         }
         Reply::Failed(error) => ChangeResponse::Refused { error: error.to_string() },

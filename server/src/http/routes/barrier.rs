@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_core::ClusterError;
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandError, ConfigVersion, Reply};
 
@@ -19,7 +20,9 @@ pub(crate) async fn commit(app: &App, command: Command, scope: BarrierScope) -> 
             ChangeResponse::done(version.0, wait(app, version, scope).await)
         }
         Ok(reply) => change_response(reply),
-        Err(_) => change_response(Reply::Failed(CommandError::OutcomeUnknown)),
+        Err(_) => {
+            change_response(Reply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown)))
+        }
     }
 }
 

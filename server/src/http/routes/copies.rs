@@ -9,6 +9,7 @@ use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures_util::stream;
+use quorate_core::ClusterError;
 use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::sql::{Consistency, Position};
 use quorate_core::{Command, CommandError, Reply, Status, sql};
@@ -71,12 +72,12 @@ pub(crate) async fn sync(
     app.auth.audit.action(&principal, "sync requested", detail);
     let command = Command::Sync { database, shard, full, force };
     let reply = app.handle.command(command).await;
-    match reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown)) {
+    match reply.unwrap_or(Reply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown))) {
         Reply::Syncing { shards } => {
             let started = shards.into_iter().map(|(shard, start)| SyncStarted { shard, start });
             Json(started.collect::<Vec<_>>()).into_response()
         }
-        Reply::Failed(error @ CommandError::Refused(_)) => {
+        Reply::Failed(error @ CommandError::Cluster(ClusterError::Refused(_))) => {
             error_response(StatusCode::NOT_FOUND, &error.to_string())
         }
         Reply::Failed(error) => unavailable(error),

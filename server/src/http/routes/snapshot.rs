@@ -6,6 +6,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use quorate_core::ClusterError;
 use quorate_core::backup::SnapshotFailure;
 use quorate_core::configuration::MAIN;
 use quorate_core::{Command, CommandError, Reply};
@@ -36,7 +37,7 @@ pub(crate) async fn snapshot(
             let (lsn, time) = (name.at.index.0, format_time(name.taken.time));
             Json(SnapshotView { shard, lsn, time }).into_response()
         }
-        Ok(Reply::Failed(error @ CommandError::Refused(_))) => {
+        Ok(Reply::Failed(error @ CommandError::Cluster(ClusterError::Refused(_)))) => {
             error_response(StatusCode::NOT_FOUND, &error.to_string())
         }
         Ok(Reply::Failed(error @ CommandError::BackupSnapshot(SnapshotFailure::Disabled))) => {
@@ -51,6 +52,6 @@ pub(crate) async fn snapshot(
             )
         }
         Ok(Reply::Failed(error)) => unavailable(error),
-        _ => unavailable(CommandError::Stopping),
+        _ => unavailable(CommandError::Cluster(ClusterError::Stopping)),
     }
 }

@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, STANDARD_NO_PAD};
+use quorate_core::ClusterError;
 use quorate_core::CommandError;
 use quorate_core::configuration::UserRole;
 use quorate_core::spool::INLINE_BYTES;
@@ -277,7 +278,9 @@ pub(crate) fn shard_error_response(app: &App, error: &RequestError) -> Response 
 pub(crate) fn command_error_response(app: &App, error: &CommandError) -> Response {
     let (code, kind) = match error {
         CommandError::Shard(error) => return shard_error_response(app, error),
-        CommandError::Busy => return shard_error_response(app, &RequestError::Busy),
+        CommandError::Cluster(ClusterError::Busy) => {
+            return shard_error_response(app, &RequestError::Busy);
+        }
         CommandError::Restoring => (StatusCode::CONFLICT, "restoring"),
         CommandError::NotStaged(_) => (StatusCode::BAD_GATEWAY, "not-staged"),
         _ => return shard_error_response(app, &RequestError::OutcomeUnknown),

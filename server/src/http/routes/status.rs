@@ -16,6 +16,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use quorate_core::ClusterError;
 use quorate_core::stats::{NodeStats, StatsUnavailable};
 use quorate_core::{Command, CommandError, NodeId, Reply};
 use serde::Deserialize;
@@ -89,7 +90,7 @@ pub(super) async fn collect(
 ) -> Result<Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>, Response> {
     match app.handle.command(command).await {
         Ok(Reply::Stats { servers }) => Ok(servers),
-        Ok(Reply::Failed(CommandError::Busy)) => {
+        Ok(Reply::Failed(CommandError::Cluster(ClusterError::Busy))) => {
             Err(unavailable("too many concurrent statistics requests; try again shortly"))
         }
         _ => Err(unavailable("the node has stopped")),

@@ -89,11 +89,11 @@ impl Backups {
         audit: Audit,
     ) {
         let known = cx.identity.known_cluster().zip(cx.view.listed_shard(log));
-        let Some((cluster, shard)) = known.filter(|_| cx.config.backup.is_some()) else {
+        let Some((cluster, shard)) = known.filter(|_| cx.node_config.backup.is_some()) else {
             return self.answer_audit(cx, link, id, None);
         };
         let running = self.calls.count(|caller| matches!(caller, Caller::Audit(..)));
-        if running >= cx.config.node_limits.backup_audits_max {
+        if running >= cx.node_config.node_limits.backup_audits_max {
             // A burst of audits says nothing about the store, so the owner asks again later.
             let hangs = cx.now.since(self.audits.last_call) > TIMEOUT_MIN;
             let error = || Err("earlier requests to the store have not returned".to_owned());
@@ -129,7 +129,8 @@ impl Backups {
         outcome: AuditOutcome,
     ) {
         let running = self.audits.running.get(&id).filter(|running| running.link == link);
-        let (Some(&Running { log, term, lane, .. }), Some(settings)) = (running, cx.config.backup)
+        let (Some(&Running { log, term, lane, .. }), Some(settings)) =
+            (running, cx.node_config.backup)
         else {
             return;
         };

@@ -14,7 +14,7 @@ use crate::configuration::{
 use crate::ids::{ConfigVersion, NodeId};
 use crate::node::State;
 use crate::node::context::View;
-use crate::node::control::config_log::unapplied_commands;
+use quorate_cluster::unapplied_commands;
 
 /// The keys that the servers were started with, as far as this node knows.
 #[derive(Default, Debug)]
@@ -39,9 +39,9 @@ pub(super) fn is_undecided(view: &View) -> bool {
 
 /// Whether this node backs up, and was started with other keys than the cluster has set.
 pub(super) fn differs(view: &View) -> bool {
-    view.config.backup.is_some()
+    view.node_config.backup.is_some()
         && !is_undecided(view)
-        && current(view).keys != view.config.backup_recipients
+        && current(view).keys != view.node_config.backup_recipients
 }
 
 impl RecipientChoice {
@@ -62,7 +62,7 @@ impl RecipientChoice {
         };
         let mut votes = BTreeMap::new();
         for (node, server) in &config.servers {
-            let own = (*node == view.id()).then_some(&view.config.backup_recipients);
+            let own = (*node == view.id()).then_some(&view.node_config.backup_recipients);
             if let Some(keys) = own.or(self.offers.get(node)).filter(|keys| !keys.is_empty()) {
                 let (count, joined) = votes.entry(keys).or_insert((0, server.joined));
                 (*count, *joined) = (*count + 1, server.joined.min(*joined));
@@ -105,7 +105,7 @@ impl RecipientChoice {
         // A restarted node may have forgotten that the last change was committed.
         let is_changing = unapplied_commands(view)
             .any(|command| matches!(command, Some(ConfigCommand::SetBackupRecipients(..))));
-        let has_own_keys = !view.config.backup_recipients.is_empty();
+        let has_own_keys = !view.node_config.backup_recipients.is_empty();
         let is_awaited = is_undecided(view) && (has_own_keys || !self.expected(view).is_empty());
         if is_changing || is_awaited || view.latest_config().is_none() {
             Some("the cluster has not committed the keys of its backup yet")

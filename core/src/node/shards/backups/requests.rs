@@ -25,10 +25,10 @@ impl Backups {
         requester: Requester,
         log: LogId,
     ) -> Result<(), OwnerOutcome> {
-        if cx.config.backup.is_none() {
+        if cx.node_config.backup.is_none() {
             return Err(OwnerOutcome::BackupSnapshot(Err(SnapshotFailure::Disabled)));
         }
-        if self.requests.len() >= cx.config.node_limits.commands_max {
+        if self.requests.len() >= cx.node_config.cluster_limits.commands_max {
             return Err(OwnerOutcome::BackupSnapshot(Err(SnapshotFailure::Busy)));
         }
         let (Some(archiver), Some(shard)) = (self.archivers.get_mut(&log), cx.shards.shard(log))

@@ -9,10 +9,10 @@ use std::time::Duration;
 use super::{SqlContext, SqlRequester, SqlRouter};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
-use crate::node::peers::links::Link;
 use crate::shard::RequestId;
 use crate::sql::{Op, RequestError, ServerProcess, Suspects, Transaction};
 use crate::time::Time;
+use quorate_cluster::Link;
 
 /// How long a request waits for its suspects to show signs of life: two keepalive intervals.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -1,0 +1,78 @@
+//! Carries out the actions of the lifecycle, which change the node's state and identity.
+
+use crate::cluster::Cluster;
+use crate::context::view;
+use crate::control::requests::Purpose;
+use crate::host::{Host, Notice};
+use crate::ids::{ClusterId, LogId};
+use crate::lifecycle::Action;
+use crate::lifecycle::state::Transition;
+use crate::persist::AfterPersist;
+use crate::raft::Entry;
+use crate::storage::{HardState, RecoveredLog, StorageOp};
+use crate::wire::CoordinatorRequest;
+
+impl Cluster {
+    pub(super) fn carry_out(
+        &mut self,
+        host: &mut dyn Host,
+        actions: impl IntoIterator<Item = Action>,
+    ) {
+        for action in actions {
+            match action {
+                Action::Transition(transition) => self.transition(host, transition),
+                Action::Stop(reason) => self.stop(host, reason),
+                Action::Bootstrap { cluster, hard_state, entries } => {
+                    self.bootstrap(host, cluster, hard_state, entries)
+                }
+                Action::Join(cluster) => self.join(host, cluster),
+                Action::GiveUpShards => host.notify(self, Notice::ServerLeaving),
+                Action::RequestLeave => {
+                    self.submit_request(CoordinatorRequest::Leave, Purpose::Leave)
+                }
+                Action::RequestChange(command) => self.submit_background_request(command),
+                Action::RunCoordinator => self.coordinator.schedule_now(),
+                Action::SendInfo(link) => self.send_info(host, link),
+            }
+        }
+    }
+
+    fn bootstrap(
+        &mut self,
+        host: &mut dyn Host,
+        cluster: ClusterId,
+        state: HardState,
+        entries: Vec<Entry>,
+    ) {
+        self.transition(host, Transition::Bootstrap);
+        self.identity.enter_cluster(cluster, view!(self).name());
+        let log = LogId::CONFIGURATION;
+        // Discard entries left by an earlier bootstrap that crashed.
+        self.persist.push(StorageOp::DropLog { log }, None);
+        self.persist.push(StorageOp::Append { log, entries }, None);
+        self.persist.push(StorageOp::HardState { log, state }, None);
+        // Write the identity last, so that a directory with a cluster id always has the first
+        // entries.
+        self.persist.push(self.identity.storage_op(), Some(AfterPersist::Bootstrapped));
+    }
+
+    /// Completes the bootstrap once it is durable. From here on the cluster exists.
+    pub(super) fn on_bootstrapped(&mut self, host: &mut dyn Host) {
+        let Some(recovered) = self.lifecycle.finish_bootstrap(self.now) else { return };
+        self.identity.mark_cluster_durable();
+        self.open_log(recovered);
+        self.transition(host, Transition::Bootstrapped);
+    }
+
+    fn join(&mut self, host: &mut dyn Host, cluster: ClusterId) {
+        self.identity.enter_cluster(cluster, view!(self).name());
+        // Discard entries left by a bootstrap that crashed. Recovered under this cluster's
+        // identity, they would let the node elect itself.
+        self.persist.push(StorageOp::DropLog { log: LogId::CONFIGURATION }, None);
+        self.persist.push(self.identity.storage_op(), Some(AfterPersist::Joined));
+        // Open the log now, so that no message from the coordinator is missed. Outgoing messages
+        // wait until the identity is durable.
+        self.open_log(RecoveredLog::default());
+        self.transition(host, Transition::Admitted);
+    }
+}

@@ -1,0 +1,216 @@
+//! Runs after every input: lets each component do its due work, then emits writes and messages.
+//!
+//! Most inputs affect only the host. All other work is *cluster-level*: it depends on the
+//! configuration log, the links, the coordinator requests, the lifecycle state and time. It is
+//! skipped while the node is *idle*, meaning that it is a member with a known leader, none of that
+//! state has changed, and no cluster-level timer is due. Every change to that state must set
+//! the dirty flag. Debug builds run the skipped work anyway and assert that it had no effect.
+
+use std::time::Duration;
+
+use crate::api::Output;
+use crate::cluster::Cluster;
+use crate::context::{context, view};
+use crate::host::{Host, Notice};
+use crate::ids::LogId;
+use crate::lifecycle::state::State;
+use crate::lifecycle::{self, lifecycle_context};
+use crate::persist::LogBatch;
+use crate::time::Time;
+use crate::wire::Packet;
+
+impl Cluster {
+    /// Ends an input: runs all due work, and emits the resulting outputs.
+    pub fn finish_input(&mut self, host: &mut dyn Host) {
+        let idle = self.is_idle();
+        self.schedule.clear_dirty();
+        if !idle {
+            self.run_cluster_tasks(host);
+        } else if cfg!(debug_assertions) {
+            self.assert_cluster_idle(host);
+        }
+        if !self.stopped {
+            host.advance(self);
+        }
+        self.flush_logs(host, idle);
+        if !idle || self.schedule.is_dirty() {
+            self.update_idle_deadline();
+        }
+        self.schedule.set_due((!self.stopped).then(|| self.next_deadline(host)));
+        if let Some(reason) = self.stopping.take() {
+            assert!(self.stopped, "a stop was reported, but the node keeps running");
+            self.out.push_back(Output::Stop(reason));
+        }
+    }
+
+    /// Whether the work of the lifecycle can be skipped until its next timer or a change.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        !self.stopped && self.schedule.is_idle()
+    }
+
+    /// Computes until when cluster-level work can be skipped, if at all.
+    fn update_idle_deadline(&mut self) {
+        // In any other state, or without a leader, the passage of time alone can create work.
+        let is_member = self.state() == State::Member
+            && self.identity.incarnation_durable()
+            && self.identity.known_cluster().is_some();
+        let has_leader = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
+        let stays = !self.lifecycle.has_dissolved()
+            && !self.coordinator.inputs_changed(view!(self))
+            && !self.lifecycle.joining().was_expelled(view!(self));
+        let idle = is_member && has_leader && self.reported.has_quorum() && stays;
+        self.schedule.set_cluster_due(self.cluster_due(), idle);
+    }
+
+    /// Debug builds only: asserts that the skipped cluster-level work has no effect.
+    fn assert_cluster_idle(&mut self, host: &mut dyn Host) {
+        let (outputs, due) = (self.out.len(), self.schedule.cluster_due());
+        self.run_cluster_tasks(host);
+        assert_eq!(self.out.len(), outputs, "skipped cluster-level work produced output");
+        let unchanged = !self.schedule.is_dirty() && !self.stopped;
+        assert!(unchanged, "skipped cluster-level work changed state");
+        assert_eq!(self.cluster_due(), due, "skipped cluster-level work changed its deadline");
+    }
+
+    fn run_cluster_tasks(&mut self, host: &mut dyn Host) {
+        if let Some(raft) = &mut self.raft
+            && self.now >= raft.next_timeout()
+        {
+            raft.tick(self.now);
+        }
+        if self.identity.incarnation_durable() && !self.stopped {
+            self.run_timers(host);
+        }
+        if !self.stopped {
+            self.advance_config_log(host);
+        }
+    }
+
+    fn run_timers(&mut self, host: &mut dyn Host) {
+        let now = self.now;
+        if self.schedule.take_keepalive(now + self.config.timings.keepalive_interval()) {
+            self.announce_marks();
+            if !host.is_disk_full() {
+                self.witness.save(&mut self.persist);
+            }
+            self.review_links(host);
+            self.detector.send_keepalives(context!(self));
+            self.close_timed_out_links(host);
+            self.duplicates.close_old(context!(self));
+            let actions = self.lifecycle.on_keepalive(lifecycle_context!(self, host));
+            self.carry_out(host, actions);
+            host.notify(self, Notice::Keepalive);
+        }
+        if self.schedule.is_due(self.lifecycle.discovery().next()) {
+            self.lifecycle.announce(context!(self));
+        }
+        if self.schedule.dial_is_due() {
+            let missing = self.dialer.dial_missing(context!(self), self.lifecycle.discovery());
+            // A fully connected member can poll slowly, because any disconnect triggers a dial
+            // immediately.
+            let fully_connected = self.state() == State::Member && !missing;
+            self.schedule
+                .dial_at(now + self.config.timings.redial * if fully_connected { 10 } else { 1 });
+        }
+        let action = self.lifecycle.check_for_cluster(view!(self));
+        self.carry_out(host, action);
+        let action = self.lifecycle.maybe_bootstrap(context!(self), &self.dialer);
+        self.carry_out(host, action);
+        let action = self.lifecycle.request_join(lifecycle_context!(self, host));
+        self.carry_out(host, action);
+    }
+
+    /// Applies the configuration log and runs the tasks that depend on it.
+    fn advance_config_log(&mut self, host: &mut dyn Host) {
+        self.apply_committed(host);
+        if self.stopped {
+            return;
+        }
+        self.coordinator.track_leadership(context!(self), &mut self.requests);
+        self.carry_out(host, lifecycle::confirm_return(view!(self)));
+        self.coordinate(host);
+        self.drive_requests(host);
+        // A single-server cluster commits what was just proposed as soon as it is durable.
+        let action = self.lifecycle.drive_leave(lifecycle_context!(self, host));
+        self.carry_out(host, action);
+        if !self.stopped {
+            let action = self.lifecycle.check_removal(lifecycle_context!(self, host));
+            self.carry_out(host, action);
+        }
+        if !self.stopped {
+            let action = self.lifecycle.stop_if_dissolved(lifecycle_context!(self, host));
+            self.carry_out(host, action);
+        }
+        if self.stopped {
+            return;
+        }
+        self.watch_quorum();
+        if self.reported.info_changed(view!(self), self.lifecycle.import_conflicts()) {
+            self.send_infos(host);
+        }
+    }
+
+    /// Emits the writes and messages of all logs. An idle node has already drained its
+    /// configuration log.
+    fn flush_logs(&mut self, host: &mut dyn Host, idle: bool) {
+        let poll_config_log = !idle || cfg!(debug_assertions);
+        let configuration = poll_config_log.then(|| self.configuration_batch()).flatten();
+        debug_assert!(!idle || configuration.is_none(), "an idle node has configuration writes");
+        let mut batches = Vec::from_iter(configuration);
+        host.take_batches(&mut batches);
+        let is_empty = batches.is_empty() && self.persist.is_empty();
+        if !is_empty
+            && let Some((id, ops)) = self.persist.take(self.now, batches)
+            && !self.stopped
+        {
+            self.out.push_back(Output::Persist { id, ops });
+        }
+        host.flush(self);
+        if poll_config_log {
+            let sent = self.send_configuration_messages();
+            debug_assert!(!idle || sent == 0, "an idle node has configuration messages");
+        }
+    }
+
+    fn configuration_batch(&mut self) -> Option<LogBatch> {
+        let (now, log) = (self.now, LogId::CONFIGURATION);
+        let raft = self.raft.as_mut()?;
+        raft.flush(now);
+        let (ticket, ops) = raft.take_batch(now)?;
+        Some(LogBatch { log, ticket, ops })
+    }
+
+    /// Returns the number of messages taken from the configuration log.
+    fn send_configuration_messages(&mut self) -> usize {
+        let mut count = 0;
+        let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
+        let Some(cluster) = cluster else { return count };
+        while let Some((to, message)) = self.raft.as_mut().and_then(|raft| raft.next_message()) {
+            count += 1;
+            // Without a usable link the message is dropped, and Raft retransmits it.
+            if let Some(link) = self.links.usable(to) {
+                let (log, writes) = (LogId::CONFIGURATION, self.persist.synced());
+                self.send_packet(link, &Packet::Raft { cluster, log, message, writes });
+            }
+        }
+        count
+    }
+
+    fn cluster_due(&self) -> Time {
+        let mut due = self.raft.as_ref().map_or(Time(u64::MAX), |raft| raft.next_timeout());
+        if self.identity.incarnation_durable() {
+            due = due.min(self.schedule.next_periodic());
+        }
+        let deadlines =
+            [self.coordinator.next(), self.requests.next(), self.lifecycle.next(view!(self))];
+        deadlines.into_iter().flatten().fold(due, Time::min)
+    }
+
+    fn next_deadline(&self, host: &dyn Host) -> Time {
+        let own = self.schedule.cluster_due();
+        let due = host.next_timeout(self).map_or(own, |due| due.min(own));
+        // Never return a time in the past: a component that could not act now is retried shortly.
+        due.max(self.now + Duration::from_millis(1))
+    }
+}

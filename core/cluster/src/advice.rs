@@ -1,0 +1,80 @@
+//! Advice for an operator whose cluster has lost its quorum.
+
+use std::cmp::Reverse;
+
+use crate::api::RecoveryAdvice;
+use crate::configuration::Absorption;
+use crate::context::View;
+use crate::ids::NodeId;
+use crate::lifecycle::JoinState;
+use crate::lifecycle::state::State;
+
+/// Advice from a member that cannot reach the voters in `missing`.
+pub(crate) fn recovery_advice(
+    cx: &View,
+    joining: &JoinState,
+    missing: &[NodeId],
+) -> Option<RecoveryAdvice> {
+    let config = cx.latest_config().filter(|_| !missing.is_empty())?;
+    let (membership, peers) = (cx.raft?.membership(), cx.links.peers());
+    let mut members = peers.values().filter(|(_, info)| info.cluster == Some(config.cluster));
+    if members.any(|(_, info)| info.coordinator.is_some()) {
+        return None; // Only this node is cut off; recovering would create a second cluster.
+    }
+    let is_survivor = |node: &NodeId| match peers.get(node) {
+        Some((_, info)) => {
+            info.cluster == Some(config.cluster) && (info.damaged || !missing.contains(node))
+        }
+        None => *node == cx.id() && !joining.is_known_removed(cx),
+    };
+    let mut survivors: Vec<NodeId> = config.servers.keys().copied().filter(is_survivor).collect();
+    let damaged: Vec<NodeId> = survivors.iter().copied().filter(|n| cx.is_damaged(*n)).collect();
+    // A damaged server is the last resort, because it may have lost what it acknowledged.
+    if damaged.len() < survivors.len() {
+        survivors.retain(|node| !damaged.contains(node));
+    }
+    // Only replicated facts are used, so that all survivors name the same server.
+    survivors.sort_by_cached_key(|node| {
+        let copies = config.shards().filter_map(|shard| shard.shard.copies.get(node));
+        Reverse((copies.filter(|copy| copy.is_complete()).count(), membership.is_voter(*node)))
+    });
+    let empty_peers = || {
+        let empty = peers
+            .iter()
+            .filter(|(_, (_, info))| info.cluster != Some(config.cluster) && info.databases == 0);
+        empty.filter_map(|(node, _)| cx.links.hello(*node))
+    };
+    let wiped = missing.iter().filter_map(|node| config.servers.get(node)).filter(|server| {
+        empty_peers()
+            .any(|peer| peer.name == server.name || peer.addresses.node == server.addresses.node)
+    });
+    let successor =
+        peers.values().find(|(_, info)| info.your_cluster == Some(Absorption::Abandoned));
+    Some(RecoveryAdvice {
+        cluster: config.cluster.short(),
+        survivors: survivors.into_iter().map(|node| config.name_of(node)).collect(),
+        wiped: wiped.map(|server| server.name.clone()).collect(),
+        damaged: damaged.into_iter().map(|node| config.name_of(node)).collect(),
+        recovered_as: successor.and_then(|(_, info)| info.cluster).map(|id| id.to_string()),
+        adviser: cx.name(),
+    })
+}
+
+/// Advice from a new node that cannot join because the cluster it found has no coordinator.
+pub(crate) fn join_advice(cx: &View, joining: &JoinState) -> Option<RecoveryAdvice> {
+    let peers = cx.links.peers();
+    let leaderless = peers.values().all(|(_, info)| info.coordinator.is_none());
+    if cx.state != State::Joining || cx.raft.is_some() || !leaderless || !joining.is_stalled() {
+        return None;
+    }
+    let members = peers.iter().filter_map(|(node, (_, info))| {
+        let hello = cx.links.hello(*node)?;
+        Some((Reverse((info.version, hello.last_index)), *node, info.cluster?, &hello.name))
+    });
+    let mut members: Vec<_> = members.collect();
+    members.sort();
+    let (_, _, cluster, _) = *members.first()?;
+    members.retain(|(_, _, id, _)| *id == cluster);
+    let survivors = members.into_iter().map(|(.., name)| name.clone()).collect();
+    Some(RecoveryAdvice { cluster: cluster.short(), survivors, ..RecoveryAdvice::default() })
+}

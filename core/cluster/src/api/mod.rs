@@ -1,0 +1,13 @@
+//! The inputs, outputs and options of a [`crate::Cluster`].
+
+mod event;
+mod input;
+mod options;
+mod output;
+mod status;
+
+pub use self::event::Event;
+pub use self::input::{Command, DialError, Input};
+pub use self::options::{ClusterLimits, ClusterOptions, JoinOptions, Timings};
+pub use self::output::{ArchivedShard, CommandError, MergeError, Output, Reply, StopReason};
+pub use self::status::{Counters, NoQuorum, RecoveryAdvice};

@@ -1,0 +1,198 @@
+//! The outputs of the lifecycle: actions for the driver, replies and the reasons to stop.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use thiserror::Error;
+
+use super::event::Event;
+use super::status::NoQuorum;
+use crate::configuration::Rejection;
+use crate::ids::{
+    ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
+};
+use crate::lifecycle::state::State;
+use crate::storage::StorageOp;
+use crate::wire::StaleReason;
+
+/// An action for the driver. The outputs of one input must be executed in order.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// Write a batch durably, then send [`Input::Persisted`](super::Input::Persisted).
+    Persist {
+        /// Echoed in the input.
+        id: PersistId,
+        /// The operations, to be applied in order.
+        ops: Vec<StorageOp>,
+    },
+    /// Send these bytes to the multicast group.
+    Datagram(Bytes),
+    /// Connect to this address, then send [`Input::LinkUp`](super::Input::LinkUp) or
+    /// [`Input::DialFailed`](super::Input::DialFailed).
+    Dial(SocketAddr),
+    /// Close this link. No [`Input::LinkDown`](super::Input::LinkDown) follows.
+    Close(LinkId),
+    /// Send an encoded packet. Packets must arrive in order or the link must close.
+    Packet(LinkId, Bytes),
+    /// Reply to the [`Input::Command`](super::Input::Command) with this id.
+    Reply(CommandId, Reply),
+    /// Check that the disk can hold these replicas a second time, as an import needs. Then send
+    /// [`Input::SpaceChecked`](super::Input::SpaceChecked). The list is never empty.
+    CheckSpace(Vec<(LogId, Generation)>),
+    /// Examine a replica that has been written, for another cluster that considers a merge. Then
+    /// send [`Input::ContentChecked`](super::Input::ContentChecked).
+    CheckContent {
+        /// Echoed in the input.
+        link: LinkId,
+        /// The replica's log.
+        log: LogId,
+        /// Its files.
+        live: Generation,
+    },
+    /// An event for logs and clients.
+    Event(Event),
+    /// The node has stopped and emits nothing more.
+    Stop(StopReason),
+}
+
+/// The result of a command: a configuration version that includes its change, or why it failed.
+pub type Reply = Result<ConfigVersion, CommandError>;
+
+/// Why a command failed.
+#[derive(Clone, PartialEq, Debug, Error)]
+pub enum CommandError {
+    /// The cluster rejected the command.
+    #[error(transparent)]
+    Refused(#[from] Rejection),
+    /// A merge could not start or was cancelled.
+    #[error("clusters were not merged and no database was archived: {0}")]
+    Merge(#[from] MergeError),
+    /// The configuration log has no leader. Nothing was changed.
+    #[error("no quorum: {0}")]
+    NoQuorum(NoQuorum),
+    /// The node is not a cluster member.
+    #[error("this node is not a cluster member yet (state: {state})")]
+    NotMember {
+        /// The node's current state.
+        state: State,
+    },
+    /// The command timed out and may or may not have been applied.
+    #[error(
+        "the command timed out and may have been applied; check `quorate status` before retrying"
+    )]
+    OutcomeUnknown,
+    /// Too many commands are pending.
+    #[error("too many commands are pending; try again later")]
+    Busy,
+    /// The node is shutting down.
+    #[error("this node is shutting down")]
+    Stopping,
+}
+
+/// Why a merge that an operator requested did not happen. No database was archived.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum MergeError {
+    /// The target cluster or its coordinator is unreachable.
+    #[error(
+        "the other cluster is unreachable, has no quorum, or is excluded by the default cluster \
+         password; check `quorate status` on both sides"
+    )]
+    Unreachable,
+    /// The target would itself dissolve into this cluster.
+    #[error("the other cluster has no databases; run the command there instead")]
+    EmptyTarget,
+    /// Only a voter can become the coordinator.
+    #[error("this server does not vote; run the command on a master")]
+    NotVoter,
+    /// An operator requested the merge on both sides.
+    #[error("the other cluster is being merged into this one; run the command on one side only")]
+    Opposed,
+    /// The conflicting databases changed after the request was accepted.
+    #[error("a conflicting database was created or dropped meanwhile; check both and try again")]
+    DatabasesChanged,
+    /// One of the clusters refused a step.
+    #[error(transparent)]
+    Refused(#[from] Rejection),
+}
+
+/// Why a node stopped.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum StopReason {
+    /// Graceful shutdown completed.
+    #[error("shut down gracefully")]
+    Left,
+    /// Graceful shutdown could not hand over in time, usually for lack of a quorum.
+    #[error(
+        "stopped without a graceful handover because there was no quorum; the other servers will \
+         detect that this one is down"
+    )]
+    LeftUnacknowledged,
+    /// The data directory is an outdated backup or a clone. The node can rejoin only with a new id.
+    #[error("StaleDisk: {0}")]
+    StaleDisk(StaleReason),
+    /// The other servers have lost an entry that is committed here, because their data directories
+    /// were rolled back. This directory may hold the only copy of the entry and must be kept.
+    #[error(
+        "entry {} of log {} is committed on this server, but the other servers have a different \
+         entry at that index; their data directories were probably restored from a backup. Keep \
+         this data directory: it may hold the only copy of committed data",
+        .index.0, .log.0
+    )]
+    CommittedEntryLost {
+        /// The log.
+        log: LogId,
+        /// The index of the first conflicting entry.
+        index: Index,
+    },
+    /// The cluster dissolved into another. The adapter must archive the data directory, deleting
+    /// nothing, and start a node with a new id that joins the other cluster.
+    #[error("cluster {from} has dissolved into cluster {into}")]
+    Dissolved {
+        /// The dissolved cluster.
+        from: ClusterId,
+        /// The cluster to join.
+        into: ClusterId,
+        /// The addresses of the servers to join.
+        addresses: Vec<SocketAddr>,
+        /// Whether the dissolution was committed, which the new node reports when it joins
+        /// ([`crate::storage::Recovered::after_dissolve`]). `false` if the cluster was abandoned by `recover
+        /// --unsafe`.
+        committed: bool,
+        /// This node's id, if the new node must import its databases
+        /// ([`crate::storage::Recovered::importing_from`]).
+        importer_id: Option<NodeId>,
+        /// The copies to archive before the directory is moved.
+        archived: Vec<ArchivedShard>,
+    },
+    /// The log is damaged, and the other servers have a quorum and a copy for every log. The adapter
+    /// must archive the data directory, deleting nothing, and start a node with a new id and the
+    /// same name.
+    #[error("the log is damaged; rejoining under a new identity")]
+    Rejoining {
+        /// The addresses of the servers to join.
+        addresses: Vec<SocketAddr>,
+    },
+    /// An operator removed the server. If restarted, it requests to join again.
+    #[error("an operator removed this server from the cluster")]
+    Removed,
+    /// Writing to the data directory failed.
+    #[error("the data directory can no longer be written: {0}")]
+    StorageFailed(String),
+    /// The configuration log contains data that only a newer release can decode. Skipping it would
+    /// make this node diverge.
+    #[error("the cluster configuration was written by a newer release; upgrade this node")]
+    NewerRelease,
+}
+
+/// A sealed copy that the adapter must archive permanently: another cluster's database replaces it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ArchivedShard {
+    /// The name of the database.
+    pub database: String,
+    /// The name of the shard.
+    pub shard: String,
+    /// The shard's log.
+    pub log: LogId,
+    /// The live copy.
+    pub generation: Generation,
+}

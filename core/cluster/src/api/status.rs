@@ -1,0 +1,123 @@
+//! What the lifecycle reports to operators.
+
+use serde::{Deserialize, Serialize};
+
+/// Describes the voters that the configuration log lacks for a quorum.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NoQuorum {
+    /// The names of the unreachable voters.
+    pub missing: Vec<String>,
+    /// The tie-breaker, if it is unreachable and its return alone would restore the quorum.
+    pub tie_breaker: Option<String>,
+    /// The total number of voters.
+    pub voters: u32,
+    /// How to recover if the voters cannot return; `None` during an ordinary election.
+    pub advice: Option<Box<RecoveryAdvice>>,
+}
+
+impl core::fmt::Display for NoQuorum {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        if self.missing.is_empty() {
+            return write!(f, "an election among {} voters is in progress", self.voters);
+        }
+        let missing = self.missing.join(", ");
+        write!(f, "{} of {} voters are missing: {missing}", self.missing.len(), self.voters)?;
+        if let Some(tie) = &self.tie_breaker {
+            write!(f, "; the tie-breaker {tie} alone would be enough")?;
+        }
+        if let Some(advice) = &self.advice {
+            write!(f, ". {advice}")?;
+        }
+        Ok(())
+    }
+}
+
+/// Event counters since the node started.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Counters {
+    /// Datagrams that were malformed or from another program.
+    pub datagrams_bad: u64,
+    /// Datagrams of other groups.
+    pub datagrams_other_group: u64,
+    /// Packets that could not be decoded.
+    pub packets_bad: u64,
+    /// Messages dropped because they were for another cluster or an unknown log, or the sender was
+    /// not accepted.
+    pub messages_dropped: u64,
+    /// Failed handshakes.
+    pub refused: u64,
+    /// Elections this node has started.
+    pub campaigns: u64,
+}
+
+/// How to restore service if the missing voters cannot return.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RecoveryAdvice {
+    /// The short id of the cluster, which `quorate recover` takes as confirmation.
+    pub cluster: String,
+    /// The reachable servers that hold the cluster's data, the best one to recover first.
+    pub survivors: Vec<String>,
+    /// Missing voters whose name or address now belongs to a node without data.
+    pub wiped: Vec<String>,
+    /// Reachable servers that cannot vote because their log is damaged.
+    pub damaged: Vec<String>,
+    /// The id of the cluster that this one has already been recovered as.
+    pub recovered_as: Option<String>,
+    /// The server that gives the advice.
+    pub adviser: String,
+}
+
+impl RecoveryAdvice {
+    /// The server on which to run the command.
+    #[must_use]
+    pub fn run_on(&self) -> Option<&str> {
+        match self.recovered_as {
+            Some(_) => Some(&self.adviser),
+            None => self.survivors.first().map(String::as_str),
+        }
+    }
+}
+
+impl core::fmt::Display for RecoveryAdvice {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        let Self { cluster, survivors, wiped, damaged, recovered_as, .. } = self;
+        if let Some(into) = recovered_as {
+            return write!(
+                f,
+                "This cluster has already been recovered as cluster {into:.8}; do not recover it again. \
+                 To move this node's data to backup/clusters and rejoin, run on this node: \
+                 `quorate merge --into {into:.8} --data DIR`"
+            );
+        }
+        let condition = if !damaged.is_empty() {
+            format!(
+                "The log is damaged on {}. Start any servers that are down. If that does not \
+                 restore the quorum",
+                damaged.join(", ")
+            )
+        } else if wiped.is_empty() {
+            "Restart the missing servers. If their data is permanently lost".to_owned()
+        } else {
+            format!(
+                "{} restarted with an empty data directory and cannot vote. Unless enough voters \
+                 return with their original data",
+                wiped.join(", ")
+            )
+        };
+        let node = survivors.first().map_or("the server with the newest data", String::as_str);
+        let comparison = match survivors.len() {
+            0 | 1 => String::new(),
+            _ => format!(
+                ". First stop {} and run it on each without --confirm: if another's logs end later, \
+                 recover that server instead",
+                survivors.join(", ")
+            ),
+        };
+        write!(
+            f,
+            "{condition}, stop {node}, run `quorate recover --unsafe --data DIR --confirm \
+             {cluster}` on {node} only, and start it again; writes that only the missing servers \
+             held are lost{comparison}"
+        )
+    }
+}

@@ -1,0 +1,497 @@
+//! One node's part in a cluster: routes each input to the component that handles it.
+//!
+//! A component owns private state and never sees the `Cluster`: it borrows what it needs through
+//! `context`, and returns whatever another component must act on. The `impl Cluster` blocks connect
+//! the components, and hold the logic that spans several of them, such as the link handshake.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng as _, SeedableRng as _};
+
+use crate::api::{ClusterOptions, Counters, Event, Input, Output, StopReason};
+use crate::configuration::Configuration;
+use crate::context::{View, context, view};
+use crate::control::coordinator::CoordinatorState;
+use crate::control::requests::Requests;
+use crate::history::LOST_WRITES_GAP;
+use crate::host::{Host, Notice};
+use crate::identity::LocalIdentity;
+use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, PersistId};
+use crate::lifecycle::state::{CurrentState, State, Transition};
+use crate::lifecycle::{self, Lifecycle, lifecycle_context};
+use crate::local_peers::LocalPeers;
+use crate::peers::admission;
+use crate::peers::dialer::Dialer;
+use crate::peers::duplicate_id::DuplicateLinks;
+use crate::peers::failure_detector::FailureDetector;
+use crate::peers::links::{Link, Links};
+use crate::peers::witness::Witness;
+use crate::persist::{AfterPersist, PersistQueue};
+use crate::raft::{Raft, RaftSettings, SnapshotData};
+use crate::reported::Reported;
+use crate::schedule::Schedule;
+use crate::shard_index::ShardIndex;
+use crate::storage::{Recovered, RecoveredLog};
+use crate::time::Time;
+use crate::wire::{self, Packet, PeerInfo, WireError};
+
+/// One node's part in a cluster. See the crate's documentation for the contract.
+#[derive(Debug)]
+pub struct Cluster {
+    pub(crate) config: ClusterOptions,
+    pub(crate) rng: ChaCha8Rng,
+    pub(crate) now: Time,
+    pub(crate) out: VecDeque<Output>,
+    pub(crate) stopped: bool,
+    /// The stop reason, held back so that [`Output::Stop`] is the last output of the current input.
+    pub(crate) stopping: Option<StopReason>,
+    pub(crate) schedule: Schedule,
+    pub(crate) counters: Counters,
+
+    pub(crate) identity: LocalIdentity,
+    pub(crate) state: CurrentState,
+    pub(crate) persist: PersistQueue,
+    pub(crate) lifecycle: Lifecycle,
+
+    pub(crate) raft: Option<Raft>,
+    pub(crate) cluster_config: Option<Arc<Configuration>>,
+    /// The configuration that peers relayed after this node's removal: see [`View::latest_config`].
+    pub(crate) relayed_config: Option<Arc<Configuration>>,
+    pub(crate) shard_index: ShardIndex,
+    pub(crate) coordinator: CoordinatorState,
+    pub(crate) requests: Requests,
+
+    pub(crate) links: Links,
+    pub(crate) dialer: Dialer,
+    pub(crate) detector: FailureDetector,
+    pub(crate) witness: Witness,
+    pub(crate) duplicates: DuplicateLinks,
+    pub(crate) local_peers: LocalPeers,
+    pub(crate) reported: Reported,
+}
+
+impl Cluster {
+    /// Starts a node on the `recovered` storage state. All its randomness derives from `seed`. The
+    /// first outputs are available immediately.
+    #[must_use]
+    pub fn new(
+        config: ClusterOptions,
+        recovered: Recovered,
+        seed: [u8; 32],
+        now: Time,
+        host: &mut dyn Host,
+    ) -> Self {
+        let mut rng = ChaCha8Rng::from_seed(seed);
+        let Recovered { identity, write_count, peers: records, mut logs } = recovered;
+        let is_damaged = logs.values().any(|log| log.damaged);
+        let began_at = identity.incarnations.last().map_or(0, |last| last.writes_before);
+        let gap = if is_damaged { LOST_WRITES_GAP } else { 0 };
+        let writes = write_count.max(began_at).saturating_add(gap);
+        let identity = LocalIdentity::new(identity, &config, rng.next_u64(), writes);
+        let (member, number) = (identity.cluster.is_some(), identity.incarnation().number);
+        let local_peers = LocalPeers::new(identity.node, number, config.local_access);
+        let stored = logs.get(&LogId::CONFIGURATION).filter(|_| member);
+        let commit =
+            stored.map_or(Index::ZERO, |log| log.hard_state.commit.max(log.snapshot.index));
+        let mut cluster = Self {
+            config,
+            rng,
+            now,
+            out: VecDeque::new(),
+            stopped: false,
+            stopping: None,
+            schedule: Schedule::new(now),
+            counters: Counters::default(),
+            identity,
+            state: CurrentState::at_start(member),
+            persist: PersistQueue::new(writes, commit),
+            lifecycle: Lifecycle::new(now, logs.keys().copied().collect()),
+            raft: None,
+            cluster_config: None,
+            relayed_config: None,
+            shard_index: ShardIndex::default(),
+            coordinator: CoordinatorState::default(),
+            requests: Requests::default(),
+            links: Links::default(),
+            dialer: Dialer::default(),
+            detector: FailureDetector::default(),
+            witness: Witness::new(records),
+            duplicates: DuplicateLinks::default(),
+            local_peers,
+            reported: Reported::default(),
+        };
+        cluster.out.push_back(Output::Event(Event::State(cluster.state())));
+        cluster.persist.push(cluster.identity.storage_op(), Some(AfterPersist::IncarnationDurable));
+        if member {
+            let mut configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
+            // A node abstains in all logs or in none, so that replacing it changes no quorum.
+            if is_damaged {
+                logs.values_mut().chain([&mut configuration]).for_each(|log| log.damaged = true);
+                // Apply nothing more: a lost record may have overwritten entries that remain.
+                logs.values_mut().for_each(|log| log.hard_state.commit = Index::ZERO);
+                cluster.out.push_back(Output::Event(Event::Damaged));
+            }
+            host.notify(&mut cluster, Notice::Recovered(logs));
+            cluster.open_log(configuration);
+        }
+        cluster.finish_input(host);
+        cluster
+    }
+
+    /// Processes one input at time `now`. The caller must drain [`Cluster::poll_output`] afterwards.
+    pub fn handle(&mut self, now: Time, input: Input, host: &mut dyn Host) {
+        if self.stopped {
+            return;
+        }
+        // Periodic work that is almost due shares the wakeup of a timer.
+        let slack = match &input {
+            Input::Timer => self.config.timings.heartbeat / 4,
+            _ => Duration::ZERO,
+        };
+        self.advance_clock(host, now, slack);
+        self.process(host, input);
+        self.finish_input(host);
+    }
+
+    /// The next output, or `None` when all are drained.
+    #[inline]
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.out.pop_front()
+    }
+
+    /// When [`Input::Timer`] is due; `None` once stopped.
+    #[inline]
+    #[must_use]
+    pub fn next_timeout(&self) -> Option<Time> {
+        self.schedule.due()
+    }
+
+    /// The node id.
+    #[inline]
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.identity.node
+    }
+
+    /// The lifecycle state.
+    #[inline]
+    #[must_use]
+    pub fn state(&self) -> State {
+        self.state.into()
+    }
+
+    /// Whether the node has stopped, and so ignores all inputs.
+    #[inline]
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.stopped
+    }
+
+    /// The cluster's id, once it is durable.
+    #[inline]
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.identity.known_cluster()
+    }
+
+    /// The applied cluster configuration.
+    #[inline]
+    #[must_use]
+    pub fn configuration(&self) -> Option<&Arc<Configuration>> {
+        self.cluster_config.as_ref()
+    }
+
+    /// The time, the options, the links and the configuration log.
+    #[inline]
+    #[must_use]
+    pub fn view(&self) -> View<'_> {
+        *view!(self)
+    }
+
+    /// Begins an input of the host's own at time `now`. [`Cluster::finish_input`] must follow. The
+    /// node must not have stopped.
+    pub fn begin_input(&mut self, host: &mut dyn Host, now: Time) {
+        self.advance_clock(host, now, Duration::ZERO);
+    }
+
+    fn advance_clock(&mut self, host: &mut dyn Host, now: Time, slack: Duration) {
+        debug_assert!(self.out.is_empty(), "drain all outputs before the next input");
+        self.now = self.now.max(now);
+        self.schedule.begin_input(self.now, slack);
+        self.detect_pause(host);
+    }
+
+    /// Processes `input` as part of one that [`Cluster::begin_input`] has begun.
+    pub fn process(&mut self, host: &mut dyn Host, input: Input) {
+        // These inputs usually affect only the host. Their handlers set the flag when needed.
+        if !matches!(input, Input::Timer | Input::Packet { .. } | Input::Persisted { .. }) {
+            self.schedule.mark_dirty();
+        }
+        match input {
+            Input::Timer => {}
+            Input::Datagram { from, bytes } => {
+                if self.lifecycle.on_datagram(context!(self), &self.dialer, from, &bytes) {
+                    self.schedule.dial_at(self.now);
+                }
+            }
+            Input::LinkUp { link, peer, dialed, same_host } => {
+                self.on_link_up(host, link, peer, dialed, same_host)
+            }
+            Input::LinkDown { link } => self.on_link_down(host, link),
+            Input::DialFailed { addr, error } => {
+                self.dialer.on_dial_failed(context!(self), addr, error)
+            }
+            Input::PeerRefused { from } => self.dialer.on_peer_refused(context!(self), from),
+            Input::Packet { link, bytes } => self.on_bytes(host, link, &bytes),
+            Input::Persisted { id } => self.on_persisted(host, id),
+            Input::StorageFailed { reason } => self.stop(host, StopReason::StorageFailed(reason)),
+            Input::AddressesChanged { addresses } => self.on_addresses_changed(addresses),
+            Input::Seeds { addrs, sources, join_targets } => {
+                self.config.join.targets = join_targets;
+                self.config.seed_sources = sources;
+                self.config.seeds = addrs;
+                self.schedule.dial_at(self.now);
+            }
+            Input::Command { id, command } => self.on_command(host, id, command),
+            Input::SpaceChecked { is_sufficient } => {
+                self.lifecycle.on_disk_space_checked(self.now, is_sufficient)
+            }
+            Input::ContentChecked { link, log, content } => {
+                self.lifecycle.on_rows_checked(context!(self), link, log, content)
+            }
+        }
+    }
+
+    fn on_bytes(&mut self, host: &mut dyn Host, link: LinkId, bytes: &[u8]) {
+        if self.duplicates.contains(link) {
+            let writes = self.persist.synced();
+            if let Some(reason) = self.duplicates.on_packet(context!(self), writes, link, bytes) {
+                self.stop(host, reason);
+            }
+            return;
+        }
+        match wire::decode_packet(bytes) {
+            Ok(packet) => self.on_packet(host, link, packet),
+            Err(WireError::Foreign) => host.on_packet(self, link, bytes),
+            Err(_) => self.reject_packet(host, link),
+        }
+    }
+
+    /// Records that a valid packet has arrived on `link`. Returns the link, if it is open.
+    #[inline]
+    pub fn record_packet(&mut self, link: LinkId) -> Option<&Link> {
+        self.hear(link).map(|link| &*link)
+    }
+
+    fn hear(&mut self, link: LinkId) -> Option<&mut Link> {
+        let link = self.links.all.get_mut(&link)?;
+        link.last_heard = self.now;
+        let cluster = link.info.as_ref().and_then(|info| info.cluster);
+        // A peer that has moved to another cluster does not count as alive in this one.
+        let foreign = cluster.is_some() && self.raft.is_some() && cluster != self.identity.cluster;
+        if link.accepted && !foreign {
+            self.detector.record_heard(link.peer, self.now);
+        }
+        Some(link)
+    }
+
+    /// Records that an invalid packet has arrived on `link`.
+    pub fn reject_packet(&mut self, host: &mut dyn Host, link: LinkId) {
+        let Some(state) = self.links.all.get(&link) else { return };
+        self.counters.packets_bad += 1;
+        // Keep an accepted link, so that its other packets are not lost.
+        if !state.accepted {
+            self.close(host, link);
+        }
+    }
+
+    fn on_packet(&mut self, host: &mut dyn Host, link: LinkId, packet: Packet) {
+        let Some(link_state) = self.hear(link) else { return };
+        let (peer, accepted) = (link_state.peer, link_state.accepted);
+        if let Packet::Raft { writes, .. }
+        | Packet::Logs { writes, .. }
+        | Packet::Witnessed { writes, .. } = packet
+        {
+            link_state.writes = link_state.writes.max(writes);
+        }
+        // Routine packets are most of the traffic. They change nothing that the coordinator must
+        // react to before its next timer.
+        let routine = match &packet {
+            Packet::Alive { .. } | Packet::Witnessed { .. } | Packet::Logs { .. } => true,
+            Packet::Raft { .. } => {
+                self.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(peer))
+            }
+            _ => false,
+        };
+        if !routine {
+            self.wake();
+        } else if matches!(packet, Packet::Raft { log: LogId::CONFIGURATION, .. }) {
+            self.schedule.mark_dirty();
+        }
+        let own_cluster = self.identity.cluster;
+        match packet {
+            Packet::Hello(hello) => self.on_hello(host, link, hello),
+            Packet::Welcome { incarnation } => self.on_welcome(host, link, incarnation),
+            Packet::Stale(reason) => self.on_stale(host, link, reason),
+            Packet::Witnessed { reports, .. } => self.on_witnessed(host, link, &reports),
+            Packet::Challenge => self.on_challenge(),
+            Packet::Conflict { log, index } => self.on_conflict(host, link, log, index),
+            // All other packets require that the peer's incarnation is durably recorded.
+            _ if !accepted => self.counters.messages_dropped += 1,
+            Packet::PeerInfo(info) => self.on_peer_info(host, link, peer, &info),
+            Packet::LocalPeers(peers) => self.on_local_peers(host, link, peers),
+            Packet::Merge(message) => {
+                self.lifecycle.on_merge_message(lifecycle_context!(self, host), link, peer, message)
+            }
+            Packet::RelayedConfig(config) => self.on_relayed_config(host, *config),
+            Packet::Raft { cluster, log, message, .. } => match &mut self.raft {
+                Some(raft) if Some(cluster) == own_cluster => match log {
+                    LogId::CONFIGURATION => raft.receive(self.now, peer, message),
+                    _ => host.receive(self, log, peer, message),
+                },
+                _ => self.counters.messages_dropped += 1,
+            },
+            Packet::Logs { cluster, .. } if Some(cluster) != own_cluster => {}
+            Packet::Logs { messages, .. } => {
+                for (log, message) in messages {
+                    host.receive(self, log, peer, message);
+                }
+            }
+            Packet::Alive { heard } => self.detector.record_report(peer, &heard, self.now),
+            Packet::Request { id, request } => self.on_peer_request(host, link, peer, id, request),
+            Packet::Response { id, response } => self.on_response(host, link, peer, id, response),
+        }
+    }
+
+    fn on_peer_info(&mut self, host: &mut dyn Host, link: LinkId, peer: NodeId, info: &PeerInfo) {
+        if let Some(link_state) = self.links.all.get_mut(&link) {
+            link_state.info = Some(info.clone());
+        }
+        if info.leaving {
+            host.notify(self, Notice::ServerLeaving);
+        }
+        self.schedule.dial_at(self.now);
+        admission::report_untrusted(context!(self), link);
+        let action = self.lifecycle.on_peer_info(view!(self), info);
+        self.carry_out(host, action);
+        if !self.stopped {
+            let action = lifecycle::follow_dissolution(lifecycle_context!(self, host), peer);
+            self.carry_out(host, action);
+            self.send_info(host, link);
+            host.notify(self, Notice::PeerInfo(link));
+        }
+    }
+
+    fn on_persisted(&mut self, host: &mut dyn Host, id: PersistId) {
+        let (tickets, actions) = self.persist.complete(id);
+        // A batch begins with the configuration log, if it has writes of that.
+        let is_own = |(log, _): &(LogId, _)| *log == LogId::CONFIGURATION;
+        let (own, hosted) = tickets.split_at(tickets.first().is_some_and(is_own).into());
+        host.notify(self, Notice::Persisted(hosted));
+        if !actions.is_empty() || !own.is_empty() {
+            self.schedule.mark_dirty();
+        }
+        if let (Some(raft), [(_, ticket)]) = (&mut self.raft, own) {
+            raft.persisted(self.now, *ticket);
+        }
+        for action in actions {
+            match action {
+                AfterPersist::IncarnationDurable => {
+                    self.identity.mark_incarnation_durable();
+                    self.lifecycle.begin_discovery(self.now);
+                    self.schedule.dial_at(self.now);
+                    self.send_hellos();
+                    self.review_links(host);
+                }
+                AfterPersist::PeerIncarnationDurable(peer) => {
+                    self.on_incarnation_persisted(host, peer)
+                }
+                AfterPersist::MarksSaved => self.witness.on_saved(),
+                AfterPersist::ChallengeAnswered => self.send_hellos(),
+                AfterPersist::Bootstrapped => self.on_bootstrapped(host),
+                AfterPersist::Joined => self.identity.mark_cluster_durable(),
+                AfterPersist::ShardLogInitialized(log) => {
+                    host.notify(self, Notice::LogInitialized(log))
+                }
+            }
+        }
+    }
+
+    /// Detects a pause of the process from a late input, and keeps it from counting as silence of
+    /// the peers.
+    fn detect_pause(&mut self, host: &mut dyn Host) {
+        let now = self.now;
+        let late = self.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
+        if late <= self.config.timings.pause {
+            return;
+        }
+        self.schedule.mark_dirty();
+        let ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
+        self.out.push_back(Output::Event(Event::Paused { ms }));
+        self.detector.discount_pause(now, late);
+        self.coordinator.discount_pause(now, late);
+        for link in self.links.all.values_mut() {
+            link.last_heard = now;
+        }
+        if let Some(raft) = &mut self.raft {
+            raft.paused(now);
+        }
+        host.notify(self, Notice::Paused);
+        if self.state() == State::Discovering {
+            self.lifecycle.begin_discovery(now);
+        }
+    }
+
+    pub(crate) fn open_log(&mut self, recovered: RecoveredLog) {
+        assert!(self.raft.is_none(), "the configuration log is already open");
+        assert!(self.identity.cluster.is_some(), "a configuration log needs a cluster");
+        self.raft = Some(self.new_raft(LogId::CONFIGURATION, recovered));
+    }
+
+    /// Creates the Raft instance of a log with this node's settings.
+    pub fn new_raft(&mut self, log: LogId, recovered: RecoveredLog) -> Raft {
+        let timings = &self.config.timings;
+        let settings = RaftSettings {
+            node: self.id(),
+            log,
+            snapshot_data: match log {
+                LogId::CONFIGURATION => SnapshotData::Inline,
+                _ => SnapshotData::External,
+            },
+            heartbeat: timings.heartbeat,
+            election_min: timings.election_min,
+            election_max: timings.election_max,
+            limits: self.config.limits,
+        };
+        let mut seed = [0; 32];
+        self.rng.fill_bytes(&mut seed);
+        Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), self.now)
+    }
+
+    /// The only place where the state changes.
+    pub(crate) fn transition(&mut self, host: &mut dyn Host, transition: Transition) {
+        let state = self.state.take(transition);
+        assert!(state != State::Member || self.raft.is_some(), "a member needs a log");
+        self.schedule.mark_dirty();
+        host.notify(self, Notice::StateChanged);
+        self.out.push_back(Output::Event(Event::State(state)));
+    }
+
+    /// Stops the node at once. [`Output::Stop`] follows at the end of the current input.
+    pub fn stop(&mut self, host: &mut dyn Host, reason: StopReason) {
+        if self.stopped {
+            return;
+        }
+        if let StopReason::CommittedEntryLost { log, index } = reason {
+            for link in self.links.matching(|link| link.usable()) {
+                self.send_packet(link, &Packet::Conflict { log, index });
+            }
+        }
+        self.transition(host, Transition::Stop);
+        self.stopped = true;
+        self.stopping = Some(reason);
+    }
+}

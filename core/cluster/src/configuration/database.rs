@@ -1,0 +1,335 @@
+//! The configuration types for databases, shards and copies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::server::{Role, Server};
+
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId};
+use crate::raft::Membership;
+
+/// The shard that every database has.
+pub const MAIN: &str = "main";
+/// The name `*`. As a shard name it sets the defaults for all shards, including [`MAIN`].
+pub const WILDCARD: &str = "*";
+/// Names of OrientDB's internal clusters. Configuration files may list them, but they never become
+/// shards.
+pub const IGNORED_SHARD_NAMES: [&str; 2] = ["internal", "index"];
+
+/// How many copies must take part in a write or a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum QuorumRule {
+    /// A fixed number; 0 counts as 1.
+    Count(u32),
+    /// N/2+1 of the voters. With an even N this is one more than Raft needs with the tie-breaker.
+    #[default]
+    Majority,
+    /// All voters.
+    All,
+}
+
+impl QuorumRule {
+    /// The number of copies required when there are `voters` voters. Never 0; a fixed count may
+    /// exceed `voters`.
+    #[must_use]
+    pub fn copies(self, voters: usize) -> usize {
+        match self {
+            Self::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).max(1),
+            Self::Majority => voters / 2 + 1,
+            Self::All => voters.max(1),
+        }
+    }
+}
+
+/// `executionMode`: when a write is acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum ExecutionMode {
+    /// Like [`ExecutionMode::Synchronous`], unless the client requests otherwise.
+    #[default]
+    Undefined,
+    /// Once the write is durable on `writeQuorum` copies.
+    Synchronous,
+    /// Once Raft commits the write, without waiting for a larger write quorum.
+    Asynchronous,
+}
+
+/// An entry in a shard's server list, as written by an operator.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum PlacementRule {
+    /// The server of this name, even if it is not in the cluster yet.
+    Server(String),
+    /// `<NEW_NODE>`: every server that is not listed by name.
+    NewNode,
+}
+
+/// The settings of a database. Shards may override the quorums and `readYourWrites`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Settings {
+    /// How many copies must have a write on disk before it is acknowledged.
+    pub write_quorum: QuorumRule,
+    /// The read quorum. With 1, reads use the local copy; with more, they are linearizable.
+    pub read_quorum: QuorumRule,
+    /// Whether a client sees its own writes on every server.
+    pub read_your_writes: bool,
+    /// Whether `BEGIN` and `BEGIN IMMEDIATE` act as `BEGIN CONCURRENT`.
+    pub concurrent_transactions: bool,
+    /// The size quota of each shard, in megabytes of used pages.
+    pub max_megabytes: Option<u32>,
+    /// How long the statements of one request may run, in milliseconds, instead of the limit of the
+    /// node that runs them.
+    pub statement_timeout_ms: Option<u32>,
+    /// The change feed of each shard, if it is on.
+    pub change_feed: Option<FeedSettings>,
+    /// When a write is acknowledged.
+    pub execution_mode: ExecutionMode,
+    /// Whether a server automatically fetches a copy of each shard placed on it.
+    pub auto_deploy: bool,
+    /// Roles in this database by server name, with `*` for all others. A replica of the cluster is
+    /// always a replica here too.
+    pub roles: BTreeMap<String, Role>,
+    /// `servers` of `*`: the placement of shards that have none of their own.
+    #[serde(rename = "places")]
+    pub placements: Vec<PlacementRule>,
+    /// `owner` of `*`: the static owner of those shards.
+    pub owner: Option<String>,
+    /// `dataCenters`: server names by data centre. Clients prefer servers in their own.
+    pub data_centers: BTreeMap<String, Vec<String>>,
+}
+
+impl Settings {
+    /// Renames a server in the placement, the owner, the roles and the data centre lists.
+    pub(super) fn rename_server(&mut self, from: &str, to: &str) {
+        rename_in(&mut self.placements, from, to, PlacementRule::Server);
+        rename_owner(&mut self.owner, from, to);
+        match self.roles.remove(from) {
+            Some(role) => self.roles.insert(to.to_owned(), role),
+            None => self.roles.remove(to),
+        };
+        self.data_centers.values_mut().for_each(|names| rename_in(names, from, to, |name| name));
+    }
+}
+
+/// If `list` has an entry for the server `from`, renames it and drops any previous entry for `to`.
+pub(super) fn rename_in<T: PartialEq>(
+    list: &mut Vec<T>,
+    from: &str,
+    to: &str,
+    entry: fn(String) -> T,
+) {
+    let (old, new) = (entry(from.to_owned()), entry(to.to_owned()));
+    if list.contains(&old) {
+        list.retain(|item| *item != new);
+        list.iter_mut().filter(|item| **item == old).for_each(|item| *item = entry(to.to_owned()));
+    }
+}
+
+pub(super) fn rename_owner(owner: &mut Option<String>, from: &str, to: &str) {
+    if owner.as_deref() == Some(from) {
+        *owner = Some(to.to_owned());
+    }
+}
+
+impl Default for Settings {
+    /// The defaults of OrientDB 2.2: every shard on every server, majority writes and local reads.
+    fn default() -> Self {
+        Self {
+            write_quorum: QuorumRule::Majority,
+            read_quorum: QuorumRule::Count(1),
+            read_your_writes: true,
+            concurrent_transactions: false,
+            max_megabytes: None,
+            statement_timeout_ms: None,
+            change_feed: None,
+            execution_mode: ExecutionMode::Undefined,
+            auto_deploy: true,
+            roles: BTreeMap::from([(WILDCARD.to_owned(), Role::Master)]),
+            placements: vec![PlacementRule::NewNode],
+            owner: None,
+            data_centers: BTreeMap::new(),
+        }
+    }
+}
+
+/// A named set of shards.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Database {
+    /// The unique id. A database recreated under the same name gets a new one.
+    pub id: DatabaseId,
+    /// The configuration version that created it.
+    pub created: ConfigVersion,
+    /// The settings for all shards.
+    pub settings: Settings,
+    /// The configuration version that last changed [`Settings::change_feed`], unless that has always
+    /// been off.
+    pub feed_version: Option<ConfigVersion>,
+    /// The shards by name, always including [`MAIN`]. Unchanged shards are shared between
+    /// configuration versions.
+    pub shards: BTreeMap<String, Arc<Shard>>,
+}
+
+impl Database {
+    /// The role of `server` in this database: master only if both the cluster and the database say
+    /// so.
+    #[must_use]
+    pub fn role_of(&self, server: &Server) -> Role {
+        match server.role {
+            Role::Replica => Role::Replica,
+            Role::Master => role_of_name(&self.settings, &server.name),
+        }
+    }
+}
+
+/// The role that `settings` give to a server name, ignoring its role in the cluster.
+pub(super) fn role_of_name(settings: &Settings, name: &str) -> Role {
+    let listed = settings.roles.get(name).or_else(|| settings.roles.get(WILDCARD));
+    listed.copied().unwrap_or(Role::Master)
+}
+
+/// An entry in a shard's server list, as stored in the configuration.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum PlacementEntry {
+    /// A server listed by name. The entry stays while that server is away, removed or not yet
+    /// joined.
+    Named(String),
+    /// A server added through `<NEW_NODE>`. The entry is deleted when the server is removed.
+    Joined(NodeId),
+    /// The `<NEW_NODE>` marker. Joining servers are inserted before it.
+    NewNode,
+}
+
+/// The status of one server's copy of a shard.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum CopyStatus {
+    /// The copy cannot serve: its server is away, it is not initialized, or it has failed.
+    NotAvailable,
+    /// The copy is catching up or receiving a snapshot.
+    Synchronizing,
+    /// The copy serves requests. The shard's leader grants this once the copy has caught up.
+    Online,
+    /// The copy is being backed up. It replicates the log, but neither serves nor owns the shard.
+    Backup,
+    /// An operator took the copy out of service. Only an operator ends this; it survives restarts.
+    Offline,
+}
+
+impl fmt::Display for CopyStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NotAvailable => "NOT_AVAILABLE",
+            Self::Synchronizing => "SYNCHRONIZING",
+            Self::Online => "ONLINE",
+            Self::Backup => "BACKUP",
+            Self::Offline => "OFFLINE",
+        })
+    }
+}
+
+impl CopyStatus {
+    /// Whether the shard's leader may change a copy from this status to `to`.
+    ///
+    /// `Backup` can be entered only from `Online`, and any active copy may become `NotAvailable`.
+    /// Only an operator moves a copy into or out of `Offline`.
+    #[must_use]
+    pub fn may_become(self, to: Self) -> bool {
+        use CopyStatus::{Backup, NotAvailable, Offline, Online, Synchronizing};
+        match (self, to) {
+            (Offline, _) | (_, Offline) => false,
+            (NotAvailable, Synchronizing | Online) => true,
+            (Synchronizing, Online | NotAvailable) => true,
+            (Online, Synchronizing | Backup | NotAvailable) => true,
+            (Backup, Online | NotAvailable) => true,
+            (NotAvailable, _) | (Synchronizing, _) | (Online, _) | (Backup, _) => false,
+        }
+    }
+
+    /// Whether the copy is known to hold all committed entries, apart from those in flight.
+    #[must_use]
+    pub fn is_complete(self) -> bool {
+        matches!(self, Self::Online | Self::Backup)
+    }
+}
+
+/// The unit of placement and replication: one SQLite file with its own Raft log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Shard {
+    /// The log id, which is never reused in this cluster.
+    pub log: LogId,
+    /// The servers that should hold a copy, in order. Each server and the `<NEW_NODE>` marker
+    /// appear at most once.
+    pub placements: Vec<PlacementEntry>,
+    /// The name of the static owner, which is always in `placements`. While that server is away,
+    /// the shard has no owner.
+    pub owner: Option<String>,
+    /// Overrides [`Settings::write_quorum`].
+    pub write_quorum: Option<QuorumRule>,
+    /// Overrides [`Settings::read_quorum`].
+    pub read_quorum: Option<QuorumRule>,
+    /// Overrides [`Settings::read_your_writes`].
+    pub read_your_writes: Option<bool>,
+    /// The status of the copy on each server in `placements`.
+    pub copies: BTreeMap<NodeId, CopyStatus>,
+    /// The configuration version that last changed `copies`. Status requests based on an earlier
+    /// version are rejected.
+    pub revised: ConfigVersion,
+    /// How the log is bootstrapped. `None` once no initial voter may still initialize it.
+    pub bootstrap: Option<ShardBootstrap>,
+}
+
+/// The location of an imported shard's content in the importer's former data directory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct ImportOrigin {
+    /// The dissolved source cluster.
+    pub cluster: ClusterId,
+    /// The importer's id in the source cluster.
+    pub node: NodeId,
+    /// The shard's log in the source cluster.
+    pub log: LogId,
+}
+
+/// The bootstrap state of a shard's log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardBootstrap {
+    /// The membership in the log's first entry. It never changes.
+    pub first: Membership,
+    /// The initial voters that may still write the first entry. The set only shrinks, and the
+    /// bootstrap state is deleted when it becomes empty.
+    pub pending_voters: BTreeSet<NodeId>,
+    /// Whether the log has had a leader, which implies that a quorum of the initial voters holds
+    /// it.
+    pub led: bool,
+    /// The imported content that the log starts from, held by the only initial voter. `None` for an
+    /// empty shard.
+    pub origin: Option<ImportOrigin>,
+}
+
+/// `changeFeed`: what a database's feeds capture and keep.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FeedSettings {
+    /// The captured tables, or all if this is empty. Changing the list begins a new feed.
+    pub tables: Vec<String>,
+    /// How long events are kept, in seconds.
+    pub max_age_seconds: u32,
+    /// The most that each shard keeps, in bytes.
+    pub max_bytes: u64,
+}
+
+impl FeedSettings {
+    /// The most names in [`Self::tables`].
+    pub const TABLES_MAX: usize = 256;
+
+    /// Whether changes to `table` are captured. The case of ASCII letters is ignored.
+    #[must_use]
+    pub fn captures(&self, table: &str) -> bool {
+        self.tables.is_empty() || self.tables.iter().any(|name| name.eq_ignore_ascii_case(table))
+    }
+}
+
+impl Default for FeedSettings {
+    fn default() -> Self {
+        Self { tables: Vec::new(), max_age_seconds: 24 * 3600, max_bytes: 1_000_000_000 }
+    }
+}

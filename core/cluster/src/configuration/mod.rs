@@ -1,0 +1,62 @@
+//! The cluster configuration, the commands that change it, and the planning of Raft membership
+//! changes that follow from it.
+//!
+//! The files form layers, and each imports only from its own layer or an earlier one: types,
+//! validation, transitions, dispatch.
+
+mod access;
+mod archiving;
+mod bootstrap;
+mod cluster;
+mod command;
+mod database;
+mod databases;
+mod diff;
+mod dispatch;
+mod grants;
+mod import;
+mod merge;
+mod moves;
+mod ownership;
+mod placement;
+mod plan;
+mod problems;
+mod recipients;
+mod rejection;
+mod reservation;
+mod restoration;
+mod rotation;
+mod rules;
+mod server;
+mod servers;
+mod signing;
+#[cfg(test)]
+mod tests;
+mod user;
+mod users;
+mod validation;
+
+pub use access::{Caller, Rights};
+pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
+pub use command::{Applied, ConfigCommand, OperatorChange, RemoveReason};
+pub use database::{
+    CopyStatus, Database, ExecutionMode, FeedSettings, IGNORED_SHARD_NAMES, ImportOrigin, MAIN,
+    PlacementEntry, PlacementRule, QuorumRule, Settings, Shard, ShardBootstrap, WILDCARD,
+};
+pub use diff::DatabaseChange;
+pub use dispatch::apply;
+pub use grants::Grants;
+pub use merge::take_over;
+pub use moves::{ShardChange, ShardPresence, placement_changes, preview};
+pub use ownership::ShardRef;
+pub use plan::{PeerHealth, plan, plan_shard};
+pub use problems::problems;
+pub use recipients::{BackupRecipients, RecipientKeys, RecipientSource};
+pub use rejection::{Rejection, check_server_name};
+pub use reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
+pub use restoration::{Credentials, Restoration, RestorationStep};
+pub use rules::{DatabaseRules, ShardRules};
+pub use server::{Addresses, Registration, Role, Server, ServerStatus};
+pub use signing::{PublicKey, SignedTokens, SigningChange};
+pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};
+pub use users::check_user_name;

@@ -1,0 +1,211 @@
+//! Tests of configuration commands and membership planning, and their shared helpers.
+
+mod access;
+mod bootstrap;
+mod bounds;
+mod configure;
+mod copies;
+mod databases;
+mod import;
+mod invariants;
+mod ownership;
+mod plan;
+mod shard_plan;
+mod sharded;
+mod transitions;
+mod users;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::*;
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
+
+fn node(number: u128) -> NodeId {
+    NodeId(number)
+}
+
+fn nodes(numbers: &[u128]) -> BTreeSet<NodeId> {
+    numbers.iter().map(|n| NodeId(*n)).collect()
+}
+
+fn addresses(number: u16) -> Addresses {
+    let node = SocketAddr::from(([127, 0, 0, 1], 2434 + number));
+    Addresses { node, client: None, http: None }
+}
+
+fn join(number: u128, name: &str) -> ConfigCommand {
+    join_as(node(number), name, addresses(u16::try_from(number).unwrap()))
+}
+
+fn join_as(node: NodeId, name: &str, addresses: Addresses) -> ConfigCommand {
+    let (name, incarnation, dissolved_from, importer_id) = (name.to_owned(), None, None, None);
+    ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
+}
+
+/// A cluster of servers 1 to `count`, named `n1` and so on.
+fn bootstrapped(count: u128, defaults: Defaults) -> Configuration {
+    let mut config = None;
+    let bootstrap = ConfigCommand::Bootstrap {
+        secret: crate::ids::ClusterSecret::default(),
+        cluster: ClusterId(1),
+        group: "demo".to_owned(),
+        node: node(1),
+        name: "n1".to_owned(),
+        addresses: addresses(1),
+        incarnation: crate::ids::Incarnation::new(1, 1),
+        defaults: Box::new(defaults),
+    };
+    apply(&mut config, &bootstrap).unwrap();
+    for number in 2..=count {
+        apply(&mut config, &join(number, &format!("n{number}"))).unwrap();
+    }
+    config.unwrap()
+}
+
+/// The configuration after applying `command`.
+fn after(config: &Configuration, command: &ConfigCommand) -> Configuration {
+    let mut config = Some(config.clone());
+    apply(&mut config, command).unwrap();
+    config.unwrap()
+}
+
+/// The configuration after applying `command`, which may be rejected.
+fn after_or_same(config: &Configuration, command: &ConfigCommand) -> Configuration {
+    let mut state = Some(config.clone());
+    let _ = apply(&mut state, command);
+    state.unwrap()
+}
+
+/// Asserts that `command` is accepted and changes nothing.
+#[track_caller]
+fn assert_unchanged(config: &Configuration, command: &ConfigCommand) {
+    let mut state = Some(config.clone());
+    assert_eq!(apply(&mut state, command), Ok(Applied::Unchanged));
+    assert_eq!(state.as_ref(), Some(config));
+}
+
+/// The rejection of `command`. Asserts that the configuration is unchanged.
+fn refused(config: &Configuration, command: &ConfigCommand) -> Rejection {
+    let mut changed = Some(config.clone());
+    let reason = apply(&mut changed, command).unwrap_err();
+    assert_eq!(changed.as_ref(), Some(config), "a refused command changes nothing");
+    reason
+}
+
+/// A dynamic cluster of servers with these names, numbered from 1.
+fn cluster(names: &[&str]) -> Configuration {
+    cluster_of(names, Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() })
+}
+
+fn cluster_of(names: &[&str], defaults: Defaults) -> Configuration {
+    let founder = bootstrapped(1, defaults);
+    let mut config = after(&founder, &join(1, names[0]));
+    for (name, number) in names[1..].iter().zip(2..) {
+        config = after(&config, &join(number, name));
+    }
+    config
+}
+
+fn away(number: u128) -> ConfigCommand {
+    status(number, ServerStatus::Away)
+}
+
+fn online(number: u128) -> ConfigCommand {
+    status(number, ServerStatus::Online)
+}
+
+fn status(number: u128, status: ServerStatus) -> ConfigCommand {
+    ConfigCommand::SetStatus { node: node(number), status, addresses: None, incarnation: None }
+}
+
+fn remove(number: u128, reason: RemoveReason) -> ConfigCommand {
+    ConfigCommand::Remove { node: node(number), reason }
+}
+
+fn role(number: u128, role: Role) -> ConfigCommand {
+    ConfigCommand::SetRole { node: node(number), role }
+}
+
+/// The id of the database that tests create.
+const DEMO: DatabaseId = DatabaseId(1 << 100);
+
+fn create(rules: &DatabaseRules) -> ConfigCommand {
+    ConfigCommand::CreateDatabase { name: "demo".into(), id: DEMO, rules: Box::new(rules.clone()) }
+}
+
+fn configure(rules: &DatabaseRules) -> ConfigCommand {
+    let (rules, drop) = (Box::new(rules.clone()), BTreeSet::new());
+    ConfigCommand::Configure { name: "demo".into(), id: DEMO, rules, drop }
+}
+
+fn set_owner(shard: &str, owner: Option<&str>) -> ConfigCommand {
+    let owner = owner.map(str::to_owned);
+    ConfigCommand::SetOwner { name: "demo".into(), id: DEMO, shard: shard.into(), owner }
+}
+
+fn add_shard(shard: &str, rules: &ShardRules) -> ConfigCommand {
+    let rules = Box::new(rules.clone());
+    ConfigCommand::AddShard { name: "demo".into(), id: DEMO, shard: shard.into(), rules }
+}
+
+fn drop_shard(shard: &str) -> ConfigCommand {
+    ConfigCommand::DropShard { name: "demo".into(), id: DEMO, shard: shard.into() }
+}
+
+/// Parses a space-separated server list in which `+` stands for `<NEW_NODE>`.
+fn places(text: &str) -> Vec<PlacementRule> {
+    let place = |name: &str| match name {
+        "+" => PlacementRule::NewNode,
+        name => PlacementRule::Server(name.to_owned()),
+    };
+    text.split_whitespace().map(place).collect()
+}
+
+fn on(text: &str) -> ShardRules {
+    ShardRules { placements: Some(places(text)), ..ShardRules::default() }
+}
+
+/// Rules for these shards, each given as a name and a server list.
+fn rules(shards: &[(&str, &str)]) -> DatabaseRules {
+    let shards = shards.iter().map(|(name, servers)| ((*name).to_owned(), on(servers))).collect();
+    DatabaseRules { shards, ..DatabaseRules::default() }
+}
+
+fn shard<'a>(config: &'a Configuration, name: &str) -> ShardRef<'a> {
+    config.shard("demo", name).unwrap()
+}
+
+/// A copy status request based on the current configuration version.
+fn set_copy(config: &Configuration, name: &str, number: u128, status: CopyStatus) -> ConfigCommand {
+    let log = shard(config, name).shard.log;
+    ConfigCommand::SetCopy { log, node: node(number), status, observed_version: config.version }
+}
+
+/// The configuration after bringing every eligible copy of the shard online.
+fn caught_up(config: &Configuration, name: &str) -> Configuration {
+    shard(config, name).shard.copies.keys().fold(config.clone(), |config, id| {
+        after_or_same(&config, &set_copy(&config, name, id.0, CopyStatus::Online))
+    })
+}
+
+fn log_initialized(config: &Configuration, name: &str, numbers: &[u128]) -> ConfigCommand {
+    ConfigCommand::LogInitialized { log: shard(config, name).shard.log, nodes: nodes(numbers) }
+}
+
+/// Formats a shard's placement. `+` is the `<NEW_NODE>` marker, and a name without a server is in
+/// brackets.
+fn placed(config: &Configuration, name: &str) -> String {
+    let shard = shard(config, name);
+    let word = |place: &PlacementEntry| match place {
+        PlacementEntry::NewNode => "+".to_owned(),
+        PlacementEntry::Joined(id) => config.servers[id].name.clone(),
+        PlacementEntry::Named(name) if config.by_name(name).is_some() => name.clone(),
+        PlacementEntry::Named(name) => format!("[{name}]"),
+    };
+    shard.shard.placements.iter().map(word).collect::<Vec<_>>().join(" ")
+}
+
+fn logs(config: &Configuration) -> Vec<LogId> {
+    config.shards().map(|shard| shard.shard.log).collect()
+}

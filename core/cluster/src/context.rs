@@ -1,0 +1,245 @@
+//! The state that a cluster lends to its components and to its host.
+//!
+//! A component owns its state and never sees the `Cluster`. It reads shared state through a [`View`]
+//! and emits outputs through a [`Context`]. Any other dependency is an explicit parameter.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use rand_core::Rng as _;
+
+use crate::api::{ClusterOptions, Counters, Event, Output, Reply};
+use crate::configuration::{Configuration, ShardRef};
+use crate::identity::LocalIdentity;
+use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
+use crate::lifecycle::state::State;
+use crate::peers::links::Links;
+use crate::raft::Raft;
+use crate::shard_index::ShardIndex;
+use crate::time::Time;
+use crate::wire::{self, Committed, Hello, Packet};
+
+/// Read-only access to the time, the settings, the links and the cluster configuration.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    /// The time of the current input.
+    pub now: Time,
+    /// The options, with the current addresses and seeds.
+    pub config: &'a ClusterOptions,
+    /// This node's id, incarnation and cluster.
+    pub identity: &'a LocalIdentity,
+    /// The lifecycle state.
+    pub state: State,
+    /// The open links.
+    pub links: &'a Links,
+    /// The local replica of the configuration log.
+    pub raft: Option<&'a Raft>,
+    /// The applied cluster configuration.
+    pub cluster_config: Option<&'a Arc<Configuration>>,
+    /// A configuration relayed by a peer. Read it through [`View::latest_config`].
+    pub relayed_config: Option<&'a Arc<Configuration>>,
+    /// Finds shards in the configuration by their log.
+    pub shard_index: &'a ShardIndex,
+}
+
+impl<'a> View<'a> {
+    /// This node's id.
+    pub fn id(&self) -> NodeId {
+        self.identity.node
+    }
+
+    /// The newest committed configuration that this node knows: the applied one, or a newer one
+    /// relayed after the node's removal.
+    pub fn latest_config(&self) -> Option<&'a Arc<Configuration>> {
+        let applied = self.cluster_config;
+        let newer = |relayed: &&Arc<Configuration>| {
+            Some(relayed.cluster) == self.identity.cluster
+                && applied.is_none_or(|applied| applied.version < relayed.version)
+        };
+        self.relayed_config.filter(newer).or(applied)
+    }
+
+    /// The version of the applied configuration; zero without one.
+    pub fn config_version(&self) -> ConfigVersion {
+        self.cluster_config.map(|config| config.version).unwrap_or_default()
+    }
+
+    /// The shard with this log in the applied configuration.
+    pub fn listed_shard(&self, log: LogId) -> Option<ShardRef<'a>> {
+        self.shard_index.find(self.cluster_config?, log)
+    }
+
+    /// The servers on which the shard with this log is placed, in order of id.
+    pub fn placed_on(&self, log: LogId) -> Vec<NodeId> {
+        self.listed_shard(log).iter().flat_map(|shard| shard.shard.copies.keys()).copied().collect()
+    }
+
+    /// Whether `node` is this node or has a usable link to it.
+    pub fn is_connected(&self, node: NodeId) -> bool {
+        node == self.id() || self.links.usable(node).is_some()
+    }
+
+    /// Whether `node` is this node or a connected peer, and abstains because its log is damaged.
+    pub fn is_damaged(&self, node: NodeId) -> bool {
+        match node == self.id() {
+            true => self.raft.is_some_and(|raft| raft.abstains()),
+            false => self.links.info(node).is_some_and(|info| info.damaged),
+        }
+    }
+
+    /// Whether the latest known configuration lists `node`.
+    pub fn is_server(&self, node: NodeId) -> bool {
+        self.latest_config().is_some_and(|config| config.servers.contains_key(&node))
+    }
+
+    /// Whether the latest known configuration has dropped the shard with this log.
+    pub fn is_dropped(&self, log: LogId) -> bool {
+        self.latest_config().is_some_and(|config| {
+            log <= config.last_log && self.shard_index.find(config, log).is_none()
+        })
+    }
+
+    /// Whether this node belongs to a cluster and so may serve from its copies.
+    pub fn accepts_requests(&self) -> bool {
+        matches!(self.state, State::Member | State::Returning) && self.cluster_config.is_some()
+    }
+
+    /// Whether this node leads the configuration log and has applied everything committed in it.
+    pub fn is_coordinator(&self) -> bool {
+        self.raft.is_some_and(|raft| {
+            raft.is_established_leader()
+                && !raft.is_transferring()
+                && raft.applied() == raft.commit()
+        }) && self.cluster_config.is_some()
+    }
+
+    /// The leader of the configuration log and its address, if both are known.
+    pub fn known_coordinator(&self) -> Option<(NodeId, SocketAddr)> {
+        let node = self.raft?.leader()?;
+        if node == self.id() {
+            return Some((node, self.config.addresses.node));
+        }
+        let advertised = self.links.address(node);
+        let listed = self.cluster_config.and_then(|c| c.servers.get(&node));
+        Some((node, advertised.or(listed.map(|s| s.addresses.node))?))
+    }
+
+    /// Whether an entry that this node proposed in the current term is still unapplied.
+    pub(super) fn is_entry_pending(&self, (index, term): (Index, Term)) -> bool {
+        self.raft.is_some_and(|r| r.term() == term && r.applied() < index)
+    }
+
+    pub(super) fn is_seeking(&self) -> bool {
+        matches!(self.state, State::Discovering | State::Joining | State::Returning)
+    }
+
+    /// This node's name: the configured one, else the previous one, else one made from its id.
+    pub fn name(&self) -> String {
+        let previous = || self.identity.name.clone();
+        let generated = || format!("node-{}", self.identity.node.short());
+        self.config.name.clone().or_else(previous).unwrap_or_else(generated)
+    }
+
+    /// Whether this node is a member and knows a coordinator.
+    pub(super) fn is_active_member(&self) -> bool {
+        self.state == State::Member && self.raft.is_some_and(|raft| raft.leader().is_some())
+    }
+
+    /// This node's hello, with the write count at which it started.
+    pub(super) fn hello(&self) -> Hello {
+        let count = self.identity.incarnations.len();
+        let raft = self.raft;
+        let intact = raft.filter(|raft| !raft.abstains()).zip(self.identity.known_cluster());
+        let committed = intact.and_then(|(raft, cluster)| {
+            let index = raft.commit();
+            Some(Committed { cluster, term: raft.term_at(index)?, index })
+        });
+        Hello {
+            name: self.name(),
+            incarnation: self.identity.incarnation(),
+            recent: self.identity.incarnations[count.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
+            writes: self.identity.incarnation().writes_before,
+            is_active: self.is_active_member(),
+            last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
+            term: raft.map(|r| r.term()).unwrap_or_default(),
+            committed,
+            addresses: self.config.addresses,
+        }
+    }
+}
+
+/// A [`View`] plus the node's outbox, random number generator and counters.
+pub(crate) struct Context<'a> {
+    pub view: View<'a>,
+    pub out: &'a mut VecDeque<Output>,
+    pub rng: &'a mut ChaCha8Rng,
+    pub counters: &'a mut Counters,
+}
+
+impl<'a> Deref for Context<'a> {
+    type Target = View<'a>;
+
+    fn deref(&self) -> &View<'a> {
+        &self.view
+    }
+}
+
+impl Context<'_> {
+    pub(super) fn send_packet(&mut self, link: LinkId, packet: &Packet) {
+        self.out.push_back(Output::Packet(link, wire::encode_packet(packet).into()));
+    }
+
+    pub(super) fn reply(&mut self, id: CommandId, reply: Reply) {
+        self.out.push_back(Output::Reply(id, reply));
+    }
+
+    pub(super) fn emit(&mut self, event: Event) {
+        self.out.push_back(Output::Event(event));
+    }
+
+    pub(super) fn random_id(&mut self) -> u128 {
+        u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64())
+    }
+
+    /// A random duration between zero and `max`.
+    pub(super) fn random_duration(&mut self, max: Duration) -> Duration {
+        let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX).max(1);
+        Duration::from_nanos(self.rng.next_u64() % nanos)
+    }
+}
+
+/// Borrows a [`View`] from a cluster. Unlike a method, a macro borrows only the fields that it names,
+/// so a component of the same cluster can be borrowed mutably in the same call.
+macro_rules! view {
+    ($node:expr) => {
+        &$crate::context::View {
+            now: $node.now,
+            config: &$node.config,
+            identity: &$node.identity,
+            state: $node.state.into(),
+            links: &$node.links,
+            raft: $node.raft.as_ref(),
+            cluster_config: $node.cluster_config.as_ref(),
+            relayed_config: $node.relayed_config.as_ref(),
+            shard_index: &$node.shard_index,
+        }
+    };
+}
+
+/// Borrows a [`Context`] from a cluster, like [`view!`].
+macro_rules! context {
+    ($node:expr) => {
+        &mut $crate::context::Context {
+            view: *$crate::context::view!($node),
+            out: &mut $node.out,
+            rng: &mut $node.rng,
+            counters: &mut $node.counters,
+        }
+    };
+}
+
+pub(super) use {context, view};

@@ -1,0 +1,95 @@
+//! Applies the configuration log to its state machine, the cluster configuration.
+
+use std::sync::Arc;
+
+use super::config_log::{decode_command, decode_exact, dry_run};
+use crate::api::{Event, Output, StopReason};
+use crate::cluster::Cluster;
+use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
+use crate::context::{context, view};
+use crate::host::{Host, Notice};
+use crate::ids::LogId;
+use crate::raft::{Entry, Payload};
+
+impl Cluster {
+    /// Applies committed entries and compacts the log.
+    pub(crate) fn apply_committed(&mut self, host: &mut dyn Host) {
+        let before = self.cluster_config.clone();
+        let was_relayed = self.relayed_config.is_some();
+        let Some(raft) = &mut self.raft else { return };
+        if let Some(index) = raft.committed_conflict() {
+            return self
+                .stop(host, StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
+        }
+        if let Some(snapshot) = raft.take_restored() {
+            match decode_exact::<Option<Configuration>>(&snapshot.data) {
+                Some(config) => {
+                    self.set_config(config);
+                    self.on_config_changed(host);
+                }
+                None => return self.stop(host, StopReason::NewerRelease),
+            }
+        }
+        while let Some(entry) = self.raft.as_mut().and_then(|raft| raft.take_committed()) {
+            self.apply_entry(host, &entry);
+            if self.stopped {
+                return;
+            }
+        }
+        // Notify the host only after all committed entries are applied. Replay after a restart passes
+        // through versions that would initialize shards which were dropped later.
+        if let Some(config) = &self.cluster_config
+            && Some(config.version) != before.as_ref().map(|before| before.version)
+        {
+            host.notify(self, Notice::ConfigChanged { before: before.as_deref(), was_relayed });
+            let actions = self.lifecycle.apply_join_options(view!(self));
+            self.carry_out(host, actions);
+        }
+        let Some(raft) = &mut self.raft else { return };
+        if raft.applied().0 >= raft.snapshot().index.0 + self.config.limits.entries_before_snapshot
+        {
+            let data = postcard::to_allocvec(&self.cluster_config);
+            let data = data.unwrap_or_else(|e| unreachable!("encoding cannot fail: {e}"));
+            raft.compact(data.into());
+        }
+    }
+
+    fn set_config(&mut self, config: Option<Configuration>) {
+        self.shard_index.update(self.cluster_config.as_deref(), config.as_ref());
+        self.cluster_config = config.map(Arc::new);
+        self.out.extend(self.cluster_config.clone().map(Event::Configuration).map(Output::Event));
+    }
+
+    fn apply_entry(&mut self, host: &mut dyn Host, entry: &Entry) {
+        let outcome = match &entry.payload {
+            Payload::Data(data) => match decode_command(data) {
+                Some(command) => Some(self.apply_command(&command)),
+                None => return self.stop(host, StopReason::NewerRelease),
+            },
+            Payload::Empty | Payload::Membership(_) => None,
+        };
+        let changed = outcome == Some(Ok(Applied::Changed));
+        self.requests.resolve_waiters(context!(self), entry.index, entry.term, outcome);
+        if changed {
+            self.on_config_changed(host);
+        }
+    }
+
+    /// Applies a command to the configuration, and emits an event if it changed.
+    fn apply_command(&mut self, command: &ConfigCommand) -> Result<Applied, Rejection> {
+        let (applied, config) = dry_run(view!(self), command)?;
+        if applied == Applied::Changed {
+            self.set_config(config);
+        }
+        Ok(applied)
+    }
+
+    fn on_config_changed(&mut self, host: &mut dyn Host) {
+        let Some(config) = self.cluster_config.clone() else { return };
+        self.relayed_config.take_if(|relayed| relayed.version <= config.version);
+        self.schedule.dial_at(self.now);
+        self.review_links(host);
+        let action = self.lifecycle.on_config_changed(view!(self));
+        self.carry_out(host, action);
+    }
+}

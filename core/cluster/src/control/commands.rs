@@ -1,0 +1,352 @@
+//! Carries operator commands and other requests to the coordinator, and serves them there.
+
+use super::config_log::{dry_run, encode_command, propose};
+use super::coordinator::{is_membership_settled, mark_away, planned_change};
+use super::request_checks::{
+    is_authorized, reject_below_expected, reject_join_during_merge, reject_last_copy,
+    reject_name_in_use, reject_quorum_loss, reject_too_large,
+};
+use super::requests::{PendingReply, Purpose, Step, Waiter, deduplication_key};
+use crate::api::{Command, CommandError};
+use crate::cluster::Cluster;
+use crate::configuration::{self, Applied, ConfigCommand, OperatorChange, Rejection, RemoveReason};
+use crate::context::{View, context, view};
+use crate::host::Host;
+use crate::ids::{CommandId, LinkId, NodeId};
+use crate::lifecycle::state::{State, Transition};
+use crate::lifecycle::{self, lifecycle_context};
+use crate::peers::admission;
+use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet, PeerInfo};
+
+impl Cluster {
+    pub(crate) fn on_command(&mut self, host: &mut dyn Host, id: CommandId, command: Command) {
+        if let Err(error) = self.start_command(host, id, command) {
+            context!(self).reply(id, Err(error));
+        }
+    }
+
+    fn start_command(
+        &mut self,
+        host: &mut dyn Host,
+        id: CommandId,
+        command: Command,
+    ) -> Result<(), CommandError> {
+        match command {
+            Command::AnnounceStop { is_intended } => {
+                self.reported.announce_stop(is_intended);
+                self.send_infos(host);
+                let version = view!(self).config_version();
+                context!(self).reply(id, Ok(version));
+            }
+            Command::Merge { into } => {
+                let action = self.lifecycle.accept_merge(view!(self), into, self.no_quorum())?;
+                self.carry_out(host, action);
+                let action = self.lifecycle.request_merge(lifecycle_context!(self, host), into)?;
+                self.carry_out(host, [action]);
+                let version = view!(self).config_version();
+                context!(self).reply(id, Ok(version));
+            }
+            Command::Stop if self.state() == State::Leaving => return Err(CommandError::Stopping),
+            Command::Stop => {
+                let actions = self.lifecycle.leave(view!(self), id);
+                self.carry_out(host, actions);
+            }
+            Command::ChangeServer { server, change } => {
+                self.check_available()?;
+                let change = server_change(view!(self), server, change)?;
+                self.submit_request(CoordinatorRequest::Change(change), Purpose::Command(id));
+            }
+            Command::Change(change) => {
+                self.check_available()?;
+                self.submit_request(CoordinatorRequest::Change(change), Purpose::Command(id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that this node can send a request to the coordinator.
+    ///
+    /// # Errors
+    /// It is not a member, is shutting down or has too many requests pending.
+    pub fn check_available(&self) -> Result<(), CommandError> {
+        match self.state() {
+            State::Leaving => Err(CommandError::Stopping),
+            state if self.cluster_config.is_none() || state != State::Member => {
+                let no_quorum = self.no_quorum().filter(|_| state == State::Returning);
+                Err(no_quorum.map_or(CommandError::NotMember { state }, CommandError::NoQuorum))
+            }
+            _ if self.requests.is_full(view!(self)) => Err(CommandError::Busy),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn submit_request(&mut self, request: CoordinatorRequest, purpose: Purpose) {
+        self.requests.submit(view!(self), request, purpose);
+        self.schedule.mark_dirty();
+    }
+
+    pub(crate) fn submit_background_request(&mut self, command: ConfigCommand) {
+        if !self.requests.is_full(view!(self)) {
+            self.submit_request(CoordinatorRequest::Change(command), Purpose::ShardLeaderTask);
+        }
+    }
+
+    /// Sends or retries pending requests, and fails those past their deadline.
+    pub(crate) fn drive_requests(&mut self, host: &mut dyn Host) {
+        for id in self.requests.poll(context!(self)) {
+            match self.requests.next_step(view!(self), host, id) {
+                Step::Wait => {}
+                Step::Fail => {
+                    let no_quorum = self.no_quorum();
+                    self.requests.fail(context!(self), id, no_quorum);
+                }
+                Step::Send(request) => self.send_pending(host, id, *request),
+            }
+        }
+        if let Some(reply) = self.requests.take_leave_reply() {
+            self.lifecycle.on_left(view!(self), &reply);
+        }
+    }
+
+    fn send_pending(&mut self, host: &mut dyn Host, id: u64, request: CoordinatorRequest) {
+        if matches!(request, CoordinatorRequest::Leave)
+            && lifecycle::must_leave_last(view!(self), &self.requests)
+        {
+            return;
+        }
+        if view!(self).is_coordinator() {
+            self.requests.mark_sent(self.now, id, None);
+            self.on_request(host, self.id(), Waiter::Local(id), request);
+            return;
+        }
+        // A removed node hears from no leader, so it uses the coordinator that peers report.
+        let reported = || {
+            let removed =
+                |info: &&PeerInfo| self.lifecycle.joining().peer_reports_removal(view!(self), info);
+            self.links.infos().filter(removed).find_map(|info| Some(info.coordinator?.0))
+        };
+        let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(reported);
+        let link = coordinator.and_then(|node| self.links.usable(node));
+        if let Some(link) = link {
+            self.requests.mark_sent(self.now, id, Some(link));
+            self.send_packet(link, &Packet::Request { id, request });
+        }
+    }
+
+    pub(crate) fn on_response(
+        &mut self,
+        host: &mut dyn Host,
+        link: LinkId,
+        from: NodeId,
+        id: u64,
+        response: CoordinatorResponse,
+    ) {
+        // Request ids are unique, so at most one of the two knows this one.
+        let action =
+            self.lifecycle.on_response(lifecycle_context!(self, host), from, id, &response);
+        self.carry_out(host, action);
+        self.requests.on_response(context!(self), Some(link), id, response);
+    }
+
+    pub(crate) fn on_peer_request(
+        &mut self,
+        host: &mut dyn Host,
+        link: LinkId,
+        from: NodeId,
+        id: u64,
+        request: CoordinatorRequest,
+    ) {
+        let waiter = Waiter::Peer { link, id };
+        if !view!(self).is_coordinator() {
+            let coordinator = view!(self).known_coordinator();
+            return self.respond(waiter, CoordinatorResponse::NotCoordinator { coordinator });
+        }
+        if !admission::admits(view!(self), link, &request) {
+            return self.respond(waiter, CoordinatorResponse::Refused(Rejection::DefaultPassword));
+        }
+        self.on_request(host, from, waiter, request);
+    }
+
+    fn on_request(
+        &mut self,
+        host: &mut dyn Host,
+        from: NodeId,
+        waiter: Waiter,
+        request: CoordinatorRequest,
+    ) {
+        if let Err(rejection) = self.serve_request(host, from, waiter, request) {
+            self.respond(waiter, CoordinatorResponse::Refused(rejection));
+        }
+    }
+
+    fn respond(&mut self, waiter: Waiter, response: CoordinatorResponse) {
+        self.requests.respond(context!(self), waiter, response);
+    }
+
+    fn serve_request(
+        &mut self,
+        host: &mut dyn Host,
+        from: NodeId,
+        waiter: Waiter,
+        request: CoordinatorRequest,
+    ) -> Result<(), Rejection> {
+        let Some(config) = &self.cluster_config else {
+            self.respond(waiter, CoordinatorResponse::NotCoordinator { coordinator: None });
+            return Ok(());
+        };
+        if !is_authorized(view!(self), from, &request) {
+            return Err(Rejection::UnknownServer { server: from.short() });
+        }
+        let leaver = matches!(request, CoordinatorRequest::Leave).then_some(from);
+        let gives_way = matches!(request, CoordinatorRequest::Yield { .. });
+        let command = match request {
+            CoordinatorRequest::Join {
+                name,
+                addresses,
+                dissolved_from,
+                imports_from: importer_id,
+            } => {
+                let node = from;
+                let incarnation = self.links.hello(from).map(|hello| hello.incarnation);
+                ConfigCommand::Join {
+                    node,
+                    name,
+                    addresses,
+                    incarnation,
+                    dissolved_from,
+                    importer_id,
+                }
+            }
+            CoordinatorRequest::Leave => match config.servers.get(&from).map(|s| s.registration) {
+                Some(configuration::Registration::Dynamic) | None
+                    if config.is_auto_removable(from) =>
+                {
+                    ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
+                }
+                _ => mark_away(from),
+            },
+            CoordinatorRequest::Change(command) => command,
+            CoordinatorRequest::ReserveImport { cluster, reservation }
+            | CoordinatorRequest::Yield { cluster, reservation } => {
+                self.lifecycle.check_import_request(
+                    view!(self),
+                    from,
+                    cluster,
+                    &reservation,
+                    gives_way,
+                )?;
+                ConfigCommand::Reserve { cluster, reservation }
+            }
+            CoordinatorRequest::CancelImport { cluster, .. }
+                if !config.reservations.contains_key(&cluster) =>
+            {
+                // There is no reservation to release, so repeated requests need no log entry.
+                self.requests.respond_done(context!(self), waiter);
+                return Ok(());
+            }
+            CoordinatorRequest::CancelImport { cluster, attempt } => {
+                ConfigCommand::Release { cluster, attempt }
+            }
+            CoordinatorRequest::Dissolve { into, addresses } => {
+                self.lifecycle.check_dissolve_request(lifecycle_context!(self, host), into)?;
+                ConfigCommand::Dissolve { into, addresses }
+            }
+        };
+        self.propose_for(PendingReply { to: waiter, leaver }, &command)
+    }
+
+    /// Proposes a command for a requester. Rejects it immediately if the current configuration
+    /// would.
+    fn propose_for(
+        &mut self,
+        pending_reply: PendingReply,
+        command: &ConfigCommand,
+    ) -> Result<(), Rejection> {
+        let waiter = pending_reply.to;
+        let (applied, after) = dry_run(view!(self), command)?;
+        // Joins and reservations are retried faster than a slow disk commits them. The
+        // configuration holds only committed state, so a repeat needs no new entry.
+        let retried = matches!(command, ConfigCommand::Join { .. } | ConfigCommand::Reserve { .. });
+        if retried && applied == Applied::Unchanged {
+            self.requests.respond_done(context!(self), waiter);
+            return Ok(());
+        }
+        let (cx, encoded) = (view!(self), encode_command(command));
+        let is_leaving = |node| self.requests.peer_is_leaving(cx, node);
+        reject_below_expected(cx, command)
+            .or_else(|| reject_join_during_merge(command, self.lifecycle.is_giving_way()))
+            .or_else(|| reject_name_in_use(cx, command))
+            .or_else(|| reject_last_copy(cx, command))
+            .or_else(|| reject_too_large(&encoded))
+            .or_else(|| reject_quorum_loss(cx, command, after.as_ref()?, is_leaving))
+            .map_or(Ok(()), Err)?;
+        if !self.requests.may_await_entry(view!(self)) {
+            self.respond(waiter, CoordinatorResponse::Unknown);
+            return Ok(());
+        }
+        let key = deduplication_key(command);
+        let earlier = key.as_ref().and_then(|key| self.requests.find_proposal(cx, key));
+        match earlier.or_else(|| propose(self.raft.as_mut(), &mut self.schedule, encoded)) {
+            Some(entry) => {
+                if let Some(key) = key {
+                    self.requests.record_proposal(key, entry);
+                }
+                self.requests.await_entry(entry, pending_reply);
+            }
+            None => self.respond(waiter, CoordinatorResponse::NotCoordinator { coordinator: None }),
+        }
+        Ok(())
+    }
+
+    /// Runs the coordinator's tasks. Cheap when none is due.
+    pub(crate) fn coordinate(&mut self, host: &mut dyn Host) {
+        if !self.coordinator.begin_run(view!(self), &self.schedule) {
+            return;
+        }
+        let Some(config) = self.cluster_config.clone() else { return };
+        if self.state() == State::Returning && config.servers.contains_key(&self.id()) {
+            // The coordinator confirms its own membership.
+            self.transition(host, Transition::Confirmed);
+        }
+        for (node, server) in &config.servers {
+            let Self { coordinator, detector, requests, .. } = self;
+            if let Some(command) =
+                coordinator.reconcile_server(view!(self), detector, requests, (*node, server))
+                && dry_run(view!(self), &command).is_ok()
+                && let Some((index, _)) =
+                    propose(self.raft.as_mut(), &mut self.schedule, encode_command(&command))
+            {
+                self.coordinator.on_proposed(*node, index);
+            }
+        }
+        if let Some(change) = planned_change(view!(self), &self.requests)
+            && let Some(raft) = &mut self.raft
+        {
+            // Fails while another change is in progress; the next run plans it again.
+            let _ = raft.change(self.now, change);
+        }
+        // Respond to leave requests once the resulting membership changes are committed.
+        let cx = view!(self);
+        if self.requests.has_leavers()
+            && cx.is_coordinator()
+            && is_membership_settled(cx, &self.requests)
+        {
+            self.requests.release_leavers(context!(self));
+        }
+        self.lifecycle.coordinate(lifecycle_context!(self, host));
+    }
+}
+
+/// The command that changes the server with this name or id.
+fn server_change(
+    cx: &View,
+    server: String,
+    change: OperatorChange,
+) -> Result<ConfigCommand, Rejection> {
+    let named = cx.cluster_config.and_then(|c| c.by_name(&server).map(|(id, _)| id));
+    if let Some(node) = named {
+        return Ok(ConfigCommand::Operator { node, name: Some(server), change });
+    }
+    let node = NodeId::parse(&server).ok_or(Rejection::UnknownServer { server })?;
+    Ok(ConfigCommand::Operator { node, name: None, change })
+}

@@ -1,0 +1,62 @@
+//! Encodes, proposes and inspects the commands in the configuration log.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::configuration;
+use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
+use crate::context::View;
+use crate::ids::{Index, Term};
+use crate::raft::{Payload, Raft};
+use crate::schedule::Schedule;
+
+/// Encodes a command as the data of a log entry.
+#[must_use]
+pub fn encode_command(command: &ConfigCommand) -> Bytes {
+    let bytes = postcard::to_allocvec(command);
+    bytes.unwrap_or_else(|e| unreachable!("encoding a command cannot fail: {e}")).into()
+}
+
+/// Decodes the command in a configuration log entry. Returns `None` if this release does not know
+/// it.
+#[must_use]
+pub fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
+    decode_exact(data)
+}
+
+/// Also fails on trailing bytes, which a newer release may have appended.
+pub(super) fn decode_exact<T: serde::de::DeserializeOwned>(data: &[u8]) -> Option<T> {
+    postcard::take_from_bytes(data).ok().filter(|(_, rest)| rest.is_empty()).map(|(value, _)| value)
+}
+
+/// Appends an encoded command to the configuration log if this node leads it.
+pub(crate) fn propose(
+    raft: Option<&mut Raft>,
+    schedule: &mut Schedule,
+    command: Bytes,
+) -> Option<(Index, Term)> {
+    let entry = raft?.propose(command).ok()?;
+    schedule.mark_dirty();
+    Some(entry)
+}
+
+/// Applies `command` to a copy of the configuration, and returns the outcome and that copy.
+pub(crate) fn dry_run(
+    cx: &View,
+    command: &ConfigCommand,
+) -> Result<(Applied, Option<Configuration>), Rejection> {
+    let mut config = cx.cluster_config.map(Arc::as_ref).cloned();
+    Ok((configuration::apply(&mut config, command)?, config))
+}
+
+/// The commands in entries that are not applied yet; `None` for one of a newer release.
+pub fn unapplied_commands(cx: &View) -> impl Iterator<Item = Option<ConfigCommand>> {
+    let entries = cx.raft.into_iter().flat_map(|raft| {
+        (raft.applied().0 + 1..=raft.last_index().0).filter_map(|index| raft.entry(Index(index)))
+    });
+    entries.filter_map(|entry| match &entry.payload {
+        Payload::Data(data) => Some(decode_command(data)),
+        Payload::Empty | Payload::Membership(_) => None,
+    })
+}

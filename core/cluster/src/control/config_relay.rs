@@ -1,0 +1,51 @@
+//! Relays the cluster configuration to removed servers.
+//!
+//! Only members of the configuration log receive its entries, but a removed server may still vote
+//! in shards or even lead them. It needs the current configuration to remove itself from those
+//! shards, to send snapshots to newer servers, and to learn of dropped databases. Every connected
+//! peer therefore sends it the configuration.
+
+use std::sync::Arc;
+
+use crate::cluster::Cluster;
+use crate::configuration::Configuration;
+use crate::context::view;
+use crate::host::{Host, Notice};
+use crate::ids::LinkId;
+use crate::wire::{Packet, PeerInfo};
+
+impl Cluster {
+    /// Sends the configuration to a removed peer, once per version.
+    pub(crate) fn relay_config(&mut self, id: LinkId) {
+        let (Some(config), Some(cluster)) = (&self.cluster_config, self.identity.known_cluster())
+        else {
+            return;
+        };
+        let Some(link) = self.links.all.get_mut(&id).filter(|link| link.usable()) else { return };
+        let is_behind =
+            |info: &PeerInfo| info.cluster == Some(cluster) && info.version < config.version;
+        if config.servers.contains_key(&link.peer)
+            || !link.info.as_ref().is_some_and(is_behind)
+            || link.config_sent >= config.version
+        {
+            return;
+        }
+        link.config_sent = config.version;
+        let config = Box::new(Configuration::clone(config));
+        self.send_packet(id, &Packet::RelayedConfig(config));
+    }
+
+    pub(crate) fn on_relayed_config(&mut self, host: &mut dyn Host, config: Configuration) {
+        let known = view!(self).latest_config().map(|known| known.version).unwrap_or_default();
+        if Some(config.cluster) != self.identity.cluster
+            || config.dissolved_into.is_some()
+            || config.version <= known
+            || config.servers.contains_key(&self.id())
+        {
+            return;
+        }
+        let config = Arc::new(config);
+        self.relayed_config = Some(Arc::clone(&config));
+        host.notify(self, Notice::ConfigRelayed(&config));
+    }
+}

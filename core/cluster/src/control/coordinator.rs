@@ -1,0 +1,252 @@
+//! The coordinator's tasks: recording servers as away or online, removing failed dynamic servers,
+//! and reconciling the configuration log's membership with the cluster configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::requests::Requests;
+use crate::api::Event;
+use crate::configuration::{
+    AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason, Server,
+    ServerStatus, ShardRef, plan, plan_shard,
+};
+use crate::context::{Context, View};
+use crate::ids::{ConfigVersion, Index, NodeId, Term};
+use crate::lifecycle::state::State;
+use crate::peers::failure_detector::FailureDetector;
+use crate::raft::{MembershipChange, Raft};
+use crate::schedule::Schedule;
+use crate::time::Time;
+use crate::wire::Hello;
+
+/// Volatile state of the coordinator role.
+#[derive(Default, Debug)]
+pub(crate) struct CoordinatorState {
+    /// The term and time at which this node became a leader with a committed entry of its own term.
+    leader_since: Option<(Term, Time)>,
+    /// The leader and term last reported in an [`Event::Coordinator`].
+    last_reported: Option<(Option<NodeId>, Term)>,
+    /// The unapplied proposal about each server.
+    proposed: BTreeMap<NodeId, Index>,
+    /// When this coordinator first considered each server unreachable.
+    away_since: BTreeMap<NodeId, Time>,
+    /// Renames that servers requested in their hello and that were rejected.
+    rejected_renames: BTreeSet<(NodeId, String)>,
+    next: Time,
+    /// The commit index, membership index and configuration version at the last run.
+    last_inputs: (Index, Index, ConfigVersion),
+}
+
+impl CoordinatorState {
+    pub(crate) fn next(&self) -> Option<Time> {
+        self.leader_since.map(|_| self.next)
+    }
+
+    pub(crate) fn schedule_now(&mut self) {
+        self.next = Time::ZERO;
+    }
+
+    /// Excludes a pause of this process from both its time as leader and the absence of other
+    /// servers.
+    pub(crate) fn discount_pause(&mut self, now: Time, pause: Duration) {
+        let since = self.leader_since.iter_mut().map(|(_, since)| since);
+        for at in since.chain(self.away_since.values_mut()) {
+            *at = (*at + pause).min(now);
+        }
+    }
+
+    /// Starts a run of the coordinator's tasks, if this node is the coordinator and one is due.
+    pub(super) fn begin_run(&mut self, cx: &View, schedule: &Schedule) -> bool {
+        let Some(inputs) = coordinator_inputs(cx).filter(|_| cx.is_coordinator()) else {
+            return false;
+        };
+        let changed = std::mem::replace(&mut self.last_inputs, inputs) != inputs;
+        if !changed && !schedule.is_due(self.next) {
+            return false;
+        }
+        self.next = cx.now + cx.config.timings.heartbeat;
+        let applied = cx.raft.map(|raft| raft.applied()).unwrap_or_default();
+        self.proposed.retain(|_, index| *index > applied);
+        true
+    }
+
+    /// Records the entry proposed as a result of [`Self::reconcile_server`].
+    pub(super) fn on_proposed(&mut self, node: NodeId, index: Index) {
+        let previous = self.proposed.insert(node, index);
+        assert!(previous.is_none(), "two proposals about one server are in flight");
+    }
+
+    /// Proposes a configuration change if a server failed, returned, moved or was renamed.
+    pub(super) fn reconcile_server(
+        &mut self,
+        cx: &View,
+        detector: &FailureDetector,
+        requests: &Requests,
+        (node, server): (NodeId, &Server),
+    ) -> Option<ConfigCommand> {
+        if self.proposed.contains_key(&node) {
+            return None;
+        }
+        if node == cx.id() {
+            let local_hello = (cx.state != State::Leaving).then(|| cx.hello())?;
+            return self.update_server_entry(cx, node, server, &local_hello);
+        }
+        let config = cx.cluster_config?;
+        let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat);
+        let (_, since) = self.leader_since?;
+        let voters = cx.raft.map(|r| r.membership().voters()).unwrap_or_default();
+        let reporters = voters.into_iter().filter(|v| *v != node);
+        let heard = detector.last_heard_by_any(node, reporters);
+        let silent = now.since(heard.unwrap_or(Time::ZERO).max(since)) > limit;
+        if !silent {
+            self.away_since.remove(&node);
+            let hello = cx.links.hello(node).filter(|_| !requests.peer_is_leaving(cx, node))?;
+            let active = cx.raft?.is_active(now, node);
+            return active.then(|| self.update_server_entry(cx, node, server, hello))?;
+        }
+        let away_at = *self.away_since.entry(node).or_insert(now);
+        let remove = ConfigCommand::Remove { node, reason: RemoveReason::Unreachable };
+        let online = server.status == ServerStatus::Online;
+        let due = match (server.registration, config.defaults.auto_remove) {
+            (Registration::Dynamic, AutoRemove::Immediately) => true,
+            (Registration::Dynamic, AutoRemove::AfterMs(ms)) => {
+                now.since(away_at).as_millis() >= u128::from(ms) && !online
+            }
+            _ => false,
+        };
+        match due && config.is_auto_removable(node) {
+            true => Some(remove),
+            false => online.then_some(mark_away(node)),
+        }
+    }
+
+    /// Updates the entry of a connected server whose recorded status, name or address is outdated.
+    fn update_server_entry(
+        &mut self,
+        cx: &View,
+        node: NodeId,
+        server: &Server,
+        hello: &Hello,
+    ) -> Option<ConfigCommand> {
+        let (name, addresses, incarnation) =
+            (&hello.name, hello.addresses, Some(hello.incarnation));
+        if server.name != *name && !self.rejected_renames.contains(&(node, name.clone())) {
+            let join = join_command(node, hello);
+            let mut trial = cx.cluster_config.map(Arc::as_ref).cloned();
+            if crate::configuration::apply(&mut trial, &join).is_ok() {
+                return Some(join);
+            }
+            // The new name is taken, so the server keeps its old one.
+            self.rejected_renames.insert((node, name.clone()));
+        }
+        let is_new_incarnation =
+            server.incarnation.is_none_or(|old| hello.incarnation.number > old.number);
+        let outdated = server.status == ServerStatus::Away
+            || server.addresses != addresses
+            || is_new_incarnation;
+        let (status, addresses) = (ServerStatus::Online, Some(addresses));
+        outdated.then_some(ConfigCommand::SetStatus { node, status, addresses, incarnation })
+    }
+
+    /// Reports a change of coordinator, and resets the state when this node gains or loses
+    /// leadership.
+    pub(crate) fn track_leadership(&mut self, cx: &mut Context, requests: &mut Requests) {
+        let Some(raft) = cx.raft else { return };
+        let (leader, term, established) =
+            (raft.leader(), raft.term(), raft.is_established_leader());
+        if self.last_reported != Some((leader, term)) {
+            let still_unknown =
+                leader.is_none() && self.last_reported.is_none_or(|t| t.0.is_none());
+            self.last_reported = Some((leader, term));
+            if !still_unknown {
+                cx.emit(Event::Coordinator { node: leader, term });
+            }
+            requests.retry(cx.now);
+        }
+        let was_leader = self.leader_since.is_some_and(|(since, _)| since == term) && established;
+        if established && !was_leader {
+            requests.abort_waiters(cx);
+            self.leader_since = Some((term, cx.now));
+            self.next = cx.now;
+            self.proposed.clear();
+            self.away_since.clear();
+            self.rejected_renames.clear();
+        } else if !established && self.leader_since.is_some() {
+            self.leader_since = None;
+            requests.abort_waiters(cx);
+        }
+    }
+
+    /// Whether the inputs of the coordinator's tasks changed since their last run, possibly as a
+    /// result of that run.
+    pub(crate) fn inputs_changed(&self, cx: &View) -> bool {
+        cx.is_coordinator() && coordinator_inputs(cx) != Some(self.last_inputs)
+    }
+}
+
+/// Whether the configuration log's membership is committed and needs no further change.
+pub(crate) fn is_membership_settled(cx: &View, requests: &Requests) -> bool {
+    cx.raft.is_some_and(membership_is_committed) && planned_change(cx, requests).is_none()
+}
+
+pub(super) fn planned_change(cx: &View, requests: &Requests) -> Option<MembershipChange> {
+    let (raft, config) = (cx.raft?, cx.cluster_config?);
+    let is_available = |node: NodeId| is_available_member(cx, requests, raft, config, node);
+    let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
+    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+    plan(config, raft.membership(), &health)
+}
+
+/// The next membership change for a shard that this node leads.
+pub(crate) fn planned_shard_change(
+    cx: &View,
+    requests: &Requests,
+    shard: ShardRef<'_>,
+    raft: &Raft,
+) -> Option<MembershipChange> {
+    let is_available = |node: NodeId| is_available_member(cx, requests, raft, shard.config, node);
+    let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
+    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+    plan_shard(shard, raft.membership(), &health)
+}
+
+/// Whether membership planning may rely on `node`: it responds, is not recorded as away, and is
+/// not shutting down.
+fn is_available_member(
+    cx: &View,
+    requests: &Requests,
+    raft: &Raft,
+    config: &Configuration,
+    node: NodeId,
+) -> bool {
+    let listed = config.servers.get(&node);
+    node == cx.id()
+        || raft.is_active(cx.now, node)
+            && listed.is_none_or(|s| s.status == ServerStatus::Online)
+            && !requests.peer_is_leaving(cx, node)
+}
+
+/// Whether the log's membership is committed and not joint.
+pub fn membership_is_committed(raft: &Raft) -> bool {
+    !raft.membership().is_joint() && raft.membership_index() <= raft.commit()
+}
+
+/// The command that records `node` as away.
+pub(crate) fn mark_away(node: NodeId) -> ConfigCommand {
+    let status = ServerStatus::Away;
+    ConfigCommand::SetStatus { node, status, addresses: None, incarnation: None }
+}
+
+/// The command that lists `node` under the name and addresses in its hello.
+pub(crate) fn join_command(node: NodeId, hello: &Hello) -> ConfigCommand {
+    let (name, addresses, incarnation) =
+        (hello.name.clone(), hello.addresses, Some(hello.incarnation));
+    let (dissolved_from, importer_id) = (None, None);
+    ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
+}
+
+fn coordinator_inputs(cx: &View) -> Option<(Index, Index, ConfigVersion)> {
+    let (raft, config) = cx.raft.zip(cx.cluster_config)?;
+    Some((raft.commit(), raft.membership_index(), config.version))
+}

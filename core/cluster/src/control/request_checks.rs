@@ -1,0 +1,126 @@
+//! Checks that the coordinator applies to a request before proposing it.
+//!
+//! Unlike the rules in `configuration::apply`, they depend on links and on replication progress, so
+//! their result is not the same on every node.
+
+use bytes::Bytes;
+
+use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Role};
+use crate::context::View;
+use crate::ids::{Index, NodeId};
+use crate::raft;
+use crate::wire::CoordinatorRequest;
+
+/// Rejects a command that does not fit in a log entry. Imported databases can have very many rules.
+pub(crate) fn reject_too_large(encoded: &Bytes) -> Option<Rejection> {
+    let (bytes, max) = (encoded.len(), raft::ENTRY_BYTES_MAX);
+    (bytes > max).then_some(Rejection::ConfigTooLarge { bytes, max })
+}
+
+/// Whether `from` may make this request. Any node may ask to join. Only servers may make operator
+/// changes, and only nodes of this cluster may report as a shard's leader. A merge request must
+/// come from a member of the cluster that it names.
+pub(crate) fn is_authorized(cx: &View, from: NodeId, request: &CoordinatorRequest) -> bool {
+    let is_server = cx.is_server(from);
+    match request {
+        CoordinatorRequest::Join { .. } => true,
+        CoordinatorRequest::Leave => is_server,
+        CoordinatorRequest::Change(
+            ConfigCommand::SetCopy { .. } | ConfigCommand::LogInitialized { .. },
+        ) => {
+            // A removed server may lead a shard until another can take over.
+            let known = cx.identity.known_cluster();
+            is_server || cx.links.info(from).is_some_and(|info| info.cluster == known)
+        }
+        CoordinatorRequest::Change(command) => is_server && command.is_operator_command(),
+        CoordinatorRequest::Dissolve { into: cluster, .. }
+        | CoordinatorRequest::ReserveImport { cluster, .. }
+        | CoordinatorRequest::Yield { cluster, .. }
+        | CoordinatorRequest::CancelImport { cluster, .. } => {
+            cx.links.info(from).is_some_and(|info| info.cluster == Some(*cluster))
+        }
+    }
+}
+
+/// Rejects a join while this cluster is about to dissolve. The node joins the surviving cluster or
+/// retries.
+pub(crate) fn reject_join_during_merge(
+    command: &ConfigCommand,
+    is_giving_way: bool,
+) -> Option<Rejection> {
+    let joins = matches!(command, ConfigCommand::Join { .. });
+    (joins && is_giving_way).then_some(Rejection::MergeInProgress)
+}
+
+/// Rejects a join under the name of a connected server. A new node may replace only a server that
+/// is away and disconnected, whose disk is presumed lost. A connected server is never replaced,
+/// even if it is marked AWAY: it may still hold the last copy of a shard.
+pub(crate) fn reject_name_in_use(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
+    let ConfigCommand::Join { node, name, .. } = command else { return None };
+    let (holder, server) = cx.cluster_config?.by_name(name)?;
+    let reachable = holder == cx.id() || cx.links.usable(holder).is_some();
+    (holder != *node && reachable)
+        .then(|| Rejection::DuplicateName { name: name.clone(), holder: server.addresses.node })
+}
+
+/// Protects the last copy of a shard, unless its server is unreachable: then only the operator
+/// knows whether it will return.
+pub(crate) fn reject_last_copy(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
+    let unreachable = match command {
+        ConfigCommand::Operator { node, .. } => !cx.raft?.is_active(cx.now, *node),
+        _ => false,
+    };
+    cx.cluster_config.filter(|_| !unreachable)?.check_last_copy(command).err()
+}
+
+/// Rejects the first database until `--expect` servers have durably recorded their membership. A
+/// node that never learned of its admission could join another cluster and be counted there too.
+pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
+    let (raft, config) = (cx.raft?, cx.cluster_config?);
+    if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !config.databases.is_empty() {
+        return None;
+    }
+    // A voter has acknowledged the log, which a node does only after its membership is durable.
+    let has_durable_membership = |id: &NodeId| {
+        raft.membership().is_voter(*id) || raft.matched(*id).is_some_and(|m| m > Index::ZERO)
+    };
+    let present = config.servers.keys().filter(|id| has_durable_membership(id)).count();
+    let (expected, present) = (config.defaults.expect, u32::try_from(present).unwrap_or(u32::MAX));
+    (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
+}
+
+/// Rejects removing or demoting a reachable master unless the remaining masters form a quorum. Half
+/// of them suffice, because the tie-breaker can move to a reachable one.
+pub(crate) fn reject_quorum_loss(
+    cx: &View,
+    command: &ConfigCommand,
+    after: &Configuration,
+    is_leaving: impl Fn(NodeId) -> bool,
+) -> Option<Rejection> {
+    let node = match command {
+        ConfigCommand::Remove { node, .. }
+        | ConfigCommand::Operator {
+            node,
+            change: OperatorChange::Remove | OperatorChange::Role(Role::Replica),
+            ..
+        } => *node,
+        _ => return None,
+    };
+    let (raft, before) = (cx.raft?, cx.cluster_config?);
+    let now = cx.now;
+    if !raft.is_active(now, node) {
+        return None;
+    }
+    // A master that neither votes nor has caught up cannot take over.
+    let eligible = |id: NodeId| raft.membership().is_voter(id) || raft.is_caught_up(now, id);
+    let reachable = |id: NodeId| raft.is_active(now, id) && eligible(id);
+    // Servers that are shutting down do not count, except this node, which still commits the
+    // change.
+    let stays = |id: NodeId| id == cx.id() || reachable(id) && !is_leaving(id);
+    let (available, missing): (Vec<_>, Vec<_>) = after.masters().partition(|(id, _)| stays(*id));
+    if available.len() >= missing.len() && !available.is_empty() {
+        return None;
+    }
+    let missing = missing.into_iter().map(|(_, s)| s.name.clone()).collect();
+    Some(Rejection::MastersAway { name: before.name_of(node), missing })
+}

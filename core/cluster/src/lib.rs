@@ -1,0 +1,72 @@
+//! The lifecycle of a self-forming cluster, as a pure, deterministic state machine.
+//!
+//! Nodes discover each other, bootstrap or join a cluster, and keep its [`configuration`] in a Raft
+//! log. The leader of that log, the *coordinator*, removes a dynamic server that leaves or becomes
+//! unreachable, and records a static one as away. Clusters that meet merge. [`State::after`] is the
+//! table of a node's transitions, and `examples/lifecycle.rs` runs a whole cluster in memory.
+//!
+//! This crate uses no sockets, files, clocks, threads or OS randomness, and executes no SQL.
+//!
+//! # Contract
+//!
+//! The driver passes in one input at a time, and drains all resulting outputs before the next:
+//!
+//! ```text
+//! cluster.handle(now, input, host)    process one input
+//! cluster.poll_output() -> Option     drain until None before the next call to handle
+//! cluster.next_timeout() -> Option    when to send Input::Timer, if no other input comes first
+//! ```
+//!
+//! * `now` is monotonic, not wall-clock time.
+//! * Storage is asynchronous. Each [`Output::Persist`] is confirmed by an [`Input::Persisted`], in
+//!   order, and outputs that depend on a write are held back until then. A crash may preserve any
+//!   prefix of the outstanding writes.
+//! * The driver authenticates and encrypts links. All received bytes are decoded by [`wire`], which
+//!   enforces its size limits on any input.
+//! * [`Output::Stop`] is the last output. Its reason determines whether the data directory may be
+//!   reused.
+//! * `host` is the program that keeps further logs on the servers: see [`Host`]. Pass `&mut ()` if
+//!   there is none.
+#![forbid(unsafe_code)]
+
+mod actions;
+mod advance;
+mod advice;
+mod api;
+mod cluster;
+pub mod configuration;
+mod context;
+mod control;
+#[cfg(test)]
+mod fixture;
+mod host;
+mod identity;
+mod lifecycle;
+mod local_peers;
+mod peers;
+mod persist;
+mod replicas;
+mod reported;
+mod schedule;
+mod shard_index;
+mod status;
+pub mod wire;
+
+pub use quorate_raft as raft;
+use quorate_raft::{history, ids, marks, protocol, storage, time};
+
+pub use api::*;
+pub use cluster::Cluster;
+pub use context::View;
+pub use control::config_log::{decode_command, encode_command, unapplied_commands};
+pub use control::coordinator::membership_is_committed;
+pub use host::{Host, Notice, Shared};
+pub use identity::LocalIdentity;
+pub use lifecycle::has_pending_dissolution;
+pub use lifecycle::state::{State, Transition};
+pub use local_peers::{LocalAccess, LocalPeers};
+pub use peers::links::{Link, Links};
+pub use peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
+pub use persist::{LogBatch, PersistQueue};
+pub use replicas::{Replica, Replicas};
+pub use shard_index::ShardIndex;

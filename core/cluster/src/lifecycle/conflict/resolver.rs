@@ -1,0 +1,358 @@
+//! Tracks the other clusters of the group and the plan to give way to one of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::policy;
+use super::policy::{Decision, Replacements};
+use crate::api::MergeError;
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
+use crate::time::Time;
+use crate::wire::{ClusterSummary, Content, MergeMode};
+
+/// A cluster first seen this soon after the process started was met during start-up.
+const STARTUP: Duration = Duration::from_secs(10);
+/// No written database is archived automatically later than this after the process started.
+const STARTUP_DEADLINE: Duration = Duration::from_secs(60);
+/// An operator's request lapses unless it is repeated within this time.
+const REQUEST_LEASE: Duration = Duration::from_secs(15);
+/// How long a summary is awaited, and how long a plan survives without being confirmed.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(4);
+/// The interval between summary requests to one cluster.
+const SUMMARY_INTERVAL: Duration = Duration::from_millis(500);
+/// A cluster that shrinks automatically in order to merge readmits its servers after this time.
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The decision to dissolve into another cluster, bound to the database ids on both sides.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct MergePlan {
+    pub into: ClusterId,
+    replacements: Replacements,
+}
+
+impl MergePlan {
+    /// The local databases to archive. All others are imported.
+    pub(crate) fn archived(&self) -> BTreeSet<DatabaseId> {
+        self.replacements.keys().copied().collect()
+    }
+}
+
+#[derive(Debug)]
+struct ActivePlan {
+    plan: MergePlan,
+    /// When a comparison last produced this plan, and the id of the summary it used.
+    confirmed: (Time, u64),
+    /// Since when other servers are being removed and kept out.
+    shrinking: Option<Time>,
+}
+
+/// An operator's `quorate merge`.
+#[derive(Debug)]
+struct MergeRequest {
+    into: ClusterId,
+    expires: Time,
+    /// The result of the first comparison. The request fails if a later one differs.
+    replacements: Option<Replacements>,
+    failure: Option<MergeError>,
+}
+
+/// The exchange of summaries with one other cluster.
+#[derive(Debug, Default)]
+struct Remote {
+    first_seen: Time,
+    next_request: Time,
+    /// The request in flight: its id, and the oldest configuration version accepted in response.
+    in_flight: Option<(u64, ConfigVersion)>,
+    summary: Option<(u64, ClusterSummary)>,
+    /// The server to ask instead of the coordinator, which may hold no copy.
+    source: Option<(NodeId, SocketAddr)>,
+    /// The sender of `summary`, if it did not know the content of every database.
+    incomplete_from: Option<NodeId>,
+    undecided: bool,
+}
+
+/// The state of conflict resolution. None of it is durable: a restart cancels any plan whose
+/// dissolution is not yet in the log.
+#[derive(Debug, Default)]
+pub(crate) struct Resolver {
+    started: Time,
+    logs_at_start: BTreeSet<LogId>,
+    met_at_startup: BTreeSet<ClusterId>,
+    /// Clusters met during start-up that did not qualify then. Rows they gain later do not count.
+    declined: BTreeSet<ClusterId>,
+    /// Automatic shrinking is tried once, because it interrupts service on the removed servers.
+    shrink_failed: bool,
+    /// The last configuration change proposed in preparation for the merge.
+    pub(super) proposal: Option<(Index, Term)>,
+    remotes: BTreeMap<ClusterId, Remote>,
+    request: Option<MergeRequest>,
+    active: Option<ActivePlan>,
+}
+
+impl Resolver {
+    pub(crate) fn new(started: Time, logs_at_start: BTreeSet<LogId>) -> Self {
+        Self { started, logs_at_start, ..Self::default() }
+    }
+
+    pub(crate) fn on_contact(&mut self, now: Time, cluster: Option<ClusterId>) {
+        if now.since(self.started) <= STARTUP {
+            self.met_at_startup.extend(cluster);
+        }
+    }
+
+    pub(super) fn met_during_startup(&self, now: Time, cluster: ClusterId) -> bool {
+        self.met_at_startup.contains(&cluster) && now.since(self.started) <= STARTUP_DEADLINE
+    }
+
+    /// Whether a start-up merge is planned, or may still be if a `--join` target responds.
+    pub(crate) fn may_merge_at_startup(&self, now: Time, has_join_target: bool) -> bool {
+        let uptime = now.since(self.started);
+        (self.active.is_some() && uptime <= STARTUP_DEADLINE)
+            || (has_join_target && self.declined.is_empty() && uptime <= STARTUP)
+    }
+
+    pub(super) fn predates_start(&self, log: LogId) -> bool {
+        self.logs_at_start.contains(&log)
+    }
+
+    /// Starts or renews an operator's request, or reports why the previous one failed.
+    pub(super) fn request(&mut self, now: Time, into: ClusterId) -> Result<(), MergeError> {
+        let replacements = match self.request.take().filter(|r| r.into == into && now < r.expires) {
+            Some(MergeRequest { failure: Some(failure), .. }) => return Err(failure),
+            Some(request) => request.replacements,
+            None => {
+                self.remotes.remove(&into);
+                self.active = None;
+                None
+            }
+        };
+        let expires = now + REQUEST_LEASE;
+        self.request = Some(MergeRequest { into, expires, replacements, failure: None });
+        Ok(())
+    }
+
+    /// The cluster that an operator wants this one to merge into.
+    pub(super) fn requested(&self, now: Time) -> Option<ClusterId> {
+        self.request.as_ref().filter(|r| now < r.expires && r.failure.is_none()).map(|r| r.into)
+    }
+
+    /// Reports an obstacle to the plan. A single server acting automatically keeps retrying;
+    /// otherwise the plan is cancelled and removed servers may rejoin.
+    pub(crate) fn fail(&mut self, error: MergeError) {
+        let Some(active) = &self.active else { return };
+        self.shrink_failed |= active.shrinking.is_some();
+        let request = self.request.as_mut().filter(|request| request.into == active.plan.into);
+        if request.is_some() || active.shrinking.is_some() {
+            self.active = None;
+        }
+        if let Some(request) = request {
+            request.failure = Some(error);
+        }
+    }
+
+    pub(crate) fn plan(&self) -> Option<&MergePlan> {
+        self.active.as_ref().map(|active| &active.plan)
+    }
+
+    /// Whether servers must be kept from joining, because the cluster is shrinking to one.
+    pub(crate) fn is_shrinking(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| active.shrinking.is_some())
+    }
+
+    /// Whether the plan holds at `now` according to a summary requested after request `after`.
+    pub(crate) fn is_confirmed(&self, now: Time, after: u64) -> bool {
+        self.active.as_ref().is_some_and(|a| a.confirmed.0 == now && a.confirmed.1 > after)
+    }
+
+    /// Whether the first comparison with `cluster` is pending, so that a SPLIT would be premature.
+    pub(crate) fn is_comparing(&self, now: Time, cluster: ClusterId) -> bool {
+        let remote = self.remotes.get(&cluster);
+        remote.is_some_and(|r| r.undecided && now.since(r.first_seen) < SUMMARY_TIMEOUT)
+    }
+
+    /// Drops expired state, and all state about clusters that are no longer candidates.
+    pub(super) fn expire(&mut self, now: Time, is_candidate: impl Fn(ClusterId) -> bool) {
+        self.remotes.retain(|cluster, _| is_candidate(*cluster));
+        if self.request.take_if(|request| now >= request.expires).is_some() {
+            self.active = None;
+        }
+        let Some(active) = &self.active else { return };
+        let stuck = self.request.is_none()
+            && active.shrinking.is_some_and(|since| now.since(since) > SHRINK_TIMEOUT);
+        self.shrink_failed |= stuck;
+        if stuck
+            || !is_candidate(active.plan.into)
+            || now.since(active.confirmed.0) > SUMMARY_TIMEOUT
+        {
+            self.active = None;
+        }
+    }
+
+    /// The server of `cluster` to request a summary from, if a request is due.
+    pub(super) fn poll_source(
+        &mut self,
+        now: Time,
+        cluster: ClusterId,
+        coordinator: (NodeId, SocketAddr),
+    ) -> Option<(NodeId, SocketAddr)> {
+        let remote = self.remotes.get_mut(&cluster).filter(|remote| now >= remote.next_request)?;
+        let unreachable = now.since(remote.next_request) > SUMMARY_TIMEOUT;
+        if remote.in_flight.take().is_some() || unreachable {
+            remote.source = remote.source.and_then(|(node, _)| remote.server_after(node));
+            remote.summary = None;
+            remote.next_request = now;
+        }
+        Some(remote.source.unwrap_or(coordinator))
+    }
+
+    pub(super) fn on_sent(
+        &mut self,
+        now: Time,
+        cluster: ClusterId,
+        id: u64,
+        version: ConfigVersion,
+    ) {
+        if let Some(remote) = self.remotes.get_mut(&cluster) {
+            remote.in_flight = Some((id, version));
+            remote.next_request = now + SUMMARY_TIMEOUT;
+        }
+    }
+
+    pub(super) fn on_summary(&mut self, now: Time, from: NodeId, id: u64, summary: ClusterSummary) {
+        let Some(remote) = self.remotes.get_mut(&summary.cluster) else { return };
+        let Some((_, version)) = remote.in_flight.take_if(|(req, _)| *req == id) else { return };
+        remote.next_request = now + SUMMARY_INTERVAL;
+        if summary.version < version {
+            (remote.source, remote.summary) = (None, None);
+            return;
+        }
+        let incomplete = summary.databases.iter().any(|db| db.content == Content::Unknown);
+        remote.summary = Some((id, summary));
+        remote.incomplete_from = incomplete.then_some(from);
+    }
+
+    pub(super) fn summary(&self, cluster: ClusterId) -> Option<&ClusterSummary> {
+        self.remotes.get(&cluster)?.summary.as_ref().map(|(_, summary)| summary)
+    }
+
+    /// Compares `local` with the last summary of `cluster`, and makes, confirms or drops the plan.
+    pub(super) fn compare(&mut self, now: Time, cluster: ClusterId, mut local: ClusterSummary) {
+        let multi_server = local.servers.len() > 1;
+        local.mode = match local.mode {
+            MergeMode::Starting { .. } if self.declined.contains(&cluster) => {
+                MergeMode::Established
+            }
+            MergeMode::Established if multi_server && self.shrink_failed => MergeMode::Disabled,
+            mode => mode,
+        };
+        if !policy::could_give_way(&local) {
+            self.remotes.remove(&cluster);
+            self.active.take_if(|active| active.plan.into == cluster);
+            return;
+        }
+        let new = || Remote { first_seen: now, next_request: now, ..Remote::default() };
+        let remote = self.remotes.entry(cluster).or_insert_with(new);
+        let (id, decision) = match &remote.summary {
+            Some((id, summary)) => (*id, policy::decide(&local, summary)),
+            None => (0, Decision::Undecided),
+        };
+        remote.undecided = decision == Decision::Undecided;
+        // Ask another server only if this summary does not suffice. A plan must be confirmed in
+        // time, and the next server may be down.
+        if let Some(from) = remote.incomplete_from.take()
+            && remote.undecided
+            && self.active.is_none()
+        {
+            remote.source = remote.server_after(from);
+        }
+        match decision {
+            Decision::Undecided => {
+                let silent = now.since(remote.first_seen) > SUMMARY_TIMEOUT * 3;
+                if let Some(request) =
+                    self.request.as_mut().filter(|r| silent && r.replacements.is_none())
+                {
+                    request.failure = Some(MergeError::Unreachable);
+                }
+            }
+            Decision::Stay => {
+                self.declined.extend(self.met_at_startup.get(&cluster));
+                self.active.take_if(|active| active.plan.into == cluster);
+            }
+            Decision::GiveWay(_) if self.plan().is_some_and(|plan| plan.into != cluster) => {}
+            Decision::GiveWay(replacements) => {
+                self.adopt(MergePlan { into: cluster, replacements }, (now, id), multi_server);
+            }
+        }
+    }
+
+    fn adopt(&mut self, plan: MergePlan, confirmed: (Time, u64), multi_server: bool) {
+        let request = self.request.as_mut().filter(|request| request.into == plan.into);
+        let changed = request.is_some_and(|request| {
+            *request.replacements.get_or_insert_with(|| plan.replacements.clone())
+                != plan.replacements
+        });
+        let shrinking = self.active.take().and_then(|active| active.shrinking);
+        let shrinking = shrinking.or(multi_server.then_some(confirmed.0));
+        self.active = Some(ActivePlan { plan, confirmed, shrinking });
+        if changed {
+            self.fail(MergeError::DatabasesChanged);
+        }
+    }
+}
+
+impl Remote {
+    fn server_after(&self, node: NodeId) -> Option<(NodeId, SocketAddr)> {
+        let servers = &self.summary.as_ref()?.1.servers;
+        let next = servers.iter().find(|(id, ..)| *id > node).or(servers.first());
+        next.map(|(id, _, address)| (*id, *address))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::DatabaseSummary;
+
+    const REMOTE: ClusterId = ClusterId(2);
+
+    fn server(id: u16) -> (NodeId, SocketAddr) {
+        (NodeId(id.into()), ([127, 0, 0, 1], id).into())
+    }
+
+    fn summary(cluster: ClusterId, servers: &[u16], contents: [Content; 2]) -> ClusterSummary {
+        let servers = servers.iter().map(|id| (server(*id).0, id.to_string(), server(*id).1));
+        let databases = (0..).zip(contents).map(|(id, content)| DatabaseSummary {
+            name: format!("db{id}"),
+            id: DatabaseId(id),
+            content,
+            predates_start: false,
+        });
+        ClusterSummary {
+            cluster,
+            version: ConfigVersion(1),
+            servers: servers.collect(),
+            mode: MergeMode::Established,
+            databases: databases.collect(),
+        }
+    }
+
+    /// Simulator seed 30033860.
+    #[test]
+    fn incomplete_summary_changes_the_source_only_if_it_decides_nothing() {
+        use Content::{NeverWritten, Unknown, Written};
+        for (local, has_plan, source) in
+            [([NeverWritten, NeverWritten], true, 2), ([Written, NeverWritten], false, 3)]
+        {
+            let (mut resolver, now) = (Resolver::default(), Time::ZERO);
+            let local = summary(ClusterId(1), &[1], local);
+            resolver.compare(now, REMOTE, local.clone());
+            resolver.on_sent(now, REMOTE, 1, ConfigVersion(1));
+            resolver.on_summary(now, server(2).0, 1, summary(REMOTE, &[2, 3], [Unknown, Written]));
+            resolver.compare(now, REMOTE, local);
+            assert_eq!(resolver.plan().is_some(), has_plan);
+            let next = resolver.poll_source(now + SUMMARY_INTERVAL, REMOTE, server(2));
+            assert_eq!(next, Some(server(source)));
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Replaces a node whose log is damaged, once the other servers can do without it.
+//!
+//! A damaged node abstains in every log. Each leader that meets it *vouches* for its log when a
+//! quorum has answered a heartbeat that was sent afterwards, and its own copy has everything that
+//! was committed by then. The coordinator also names all shards. With a voucher for each, the node
+//! stops, and its driver archives the directory and joins again under a new identity.
+//!
+//! Those quorums contain neither the node nor any that abstained before it. So however many nodes
+//! are damaged, the last one keeps its data unless every log has a quorum without all of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::action::Action;
+use crate::api::StopReason;
+use crate::context::View;
+use crate::control::coordinator::membership_is_committed;
+use crate::ids::{Index, LinkId, LogId, Term};
+use crate::lifecycle::state::State;
+use crate::marks::sometimes;
+use crate::raft::Raft;
+use crate::replicas::Replicas;
+use crate::wire::{PeerInfo, Voucher};
+
+/// A leader's first heartbeat round after it met a damaged peer, and its commit index at that time.
+#[derive(Clone, Copy, Debug)]
+struct Probe {
+    term: Term,
+    round: u64,
+    commit: Index,
+}
+
+/// This node's progress in vouching for one damaged peer.
+#[derive(Default, Debug)]
+struct Evidence {
+    probes: BTreeMap<LogId, Probe>,
+    voucher: Voucher,
+}
+
+impl Evidence {
+    /// Starts or checks the probe of a log. Returns its commit index once a quorum has answered.
+    fn confirmed_commit(&mut self, log: LogId, raft: &Raft) -> Option<Index> {
+        let round = raft.next_round().filter(|_| raft.is_established_leader())?;
+        let fresh = Probe { term: raft.term(), round, commit: raft.commit() };
+        let probe = self.probes.entry(log).or_insert(fresh);
+        if probe.term != fresh.term {
+            *probe = fresh;
+        }
+        let is_confirmed = raft.is_round_confirmed(probe.round) && membership_is_committed(raft);
+        is_confirmed.then_some(probe.commit)
+    }
+
+    fn update(&mut self, cx: &View, replicas: &dyn Replicas) {
+        self.probes
+            .retain(|log, _| *log == LogId::CONFIGURATION || replicas.replica(*log).is_some());
+        let held = replicas.iter().filter(|(log, replica)| {
+            let commit = self.confirmed_commit(*log, replica.log);
+            commit.is_some_and(|commit| replica.is_usable && replica.applied >= commit)
+        });
+        let held = held.map(|(log, _)| log).collect();
+        let coordinates = cx.raft.is_some_and(|raft| {
+            let commit = self.confirmed_commit(LogId::CONFIGURATION, raft);
+            commit.is_some_and(|commit| raft.applied() >= commit)
+        });
+        let config = cx.cluster_config.filter(|_| coordinates);
+        let required = config.map(|config| config.shards().map(|shard| shard.shard.log).collect());
+        self.voucher = Voucher { held, required };
+    }
+}
+
+/// This node's vouchers for its damaged peers. They are kept by link, so that none outlives the
+/// process that it was established for.
+#[derive(Default, Debug)]
+pub(super) struct Vouchers {
+    by_link: BTreeMap<LinkId, Evidence>,
+}
+
+impl Vouchers {
+    /// The voucher to send on `link`, which is empty unless the peer is damaged.
+    pub(super) fn get(&self, link: LinkId) -> Voucher {
+        self.by_link.get(&link).map(|evidence| evidence.voucher.clone()).unwrap_or_default()
+    }
+
+    /// Brings the vouchers up to date, and returns the links to damaged peers.
+    pub(super) fn update(&mut self, cx: &View, replicas: &dyn Replicas) -> Vec<LinkId> {
+        let is_damaged = |info: &PeerInfo| info.damaged && is_in_cluster(cx, info);
+        let links = cx.links.matching(|link| link.info.as_ref().is_some_and(is_damaged));
+        self.by_link.retain(|link, _| links.contains(link));
+        for link in &links {
+            self.by_link.entry(*link).or_default().update(cx, replicas);
+        }
+        links
+    }
+}
+
+fn is_in_cluster(cx: &View, info: &PeerInfo) -> bool {
+    info.cluster.is_some() && info.cluster == cx.identity.cluster
+}
+
+/// The shards that no connected peer vouches for. `None` if no coordinator vouches for the
+/// configuration log.
+fn unvouched_shards(cx: &View) -> Option<BTreeSet<LogId>> {
+    let vouchers = || cx.links.infos().filter(|info| is_in_cluster(cx, info)).map(|i| &i.voucher);
+    let mut lists = vouchers().filter_map(|voucher| voucher.required.as_ref()).peekable();
+    lists.peek()?;
+    let is_held = |log: &LogId| vouchers().any(|voucher| voucher.held.contains(log));
+    Some(lists.flatten().copied().filter(|log| !is_held(log)).collect())
+}
+
+/// Stops a damaged node once every log is vouched for.
+pub(super) fn rejoin_if_damaged(cx: &View) -> Option<Action> {
+    if cx.raft.is_some_and(Raft::abstains)
+        && cx.state != State::Leaving
+        && unvouched_shards(cx).is_some_and(|shards| shards.is_empty())
+    {
+        sometimes!(DamagedNodeRejoins);
+        let peers = cx.links.peers();
+        let members = peers.iter().filter(|(_, (_, info))| is_in_cluster(cx, info));
+        let addresses = members.filter_map(|(node, _)| cx.links.address(*node)).collect();
+        return Some(Action::Stop(StopReason::Rejoining { addresses }));
+    }
+    None
+}

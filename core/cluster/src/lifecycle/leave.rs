@@ -1,0 +1,344 @@
+//! Graceful shutdown: drains open transactions, hands over leadership, notifies the coordinator,
+//! and waits until no log needs this node's vote.
+
+use std::sync::Arc;
+
+use super::action::Action;
+use super::context::LifecycleContext;
+use super::join::JoinState;
+use super::state::Transition;
+use crate::api::{CommandError, Reply, StopReason};
+use crate::configuration::{Configuration, Registration, Rejection, Server};
+use crate::context::{View, context, view};
+use crate::control::coordinator::membership_is_committed;
+use crate::control::requests::Requests;
+use crate::ids::{CommandId, ConfigVersion, LogId, NodeId};
+use crate::lifecycle::state::State;
+use crate::peers::links::Link;
+use crate::raft::{Quorum, Raft};
+use crate::replicas::{Replica, Replicas};
+use crate::time::Time;
+
+/// The progress of a graceful shutdown.
+#[derive(Default, Debug)]
+pub(super) struct LeaveState {
+    command: Option<CommandId>,
+    deadline: Time,
+    /// Open transactions may continue until this time.
+    drain_until: Time,
+    requested: bool,
+    /// The stop reason that follows from the coordinator's response. Shards may still need this
+    /// node.
+    outcome: Option<StopReason>,
+    /// The configuration version that recorded the leave.
+    left_version: ConfigVersion,
+    /// Since when none of the shards that need this node has had another leader.
+    leaderless_since: Option<Time>,
+}
+
+/// Whether shards need the vote of a node that is shutting down.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum VoteNeed {
+    NotNeeded,
+    /// They do, and the node waits for a membership change.
+    Needed,
+    /// They do, but the node has waited long enough without progress.
+    TimedOut,
+}
+
+impl LeaveState {
+    pub(super) fn deadline(&self) -> Time {
+        self.deadline
+    }
+
+    /// Whether the shutdown is waiting for open transactions.
+    fn is_draining(&self, now: Time) -> bool {
+        now < self.drain_until
+    }
+
+    pub(super) fn begin(&mut self, cx: &View, command: CommandId) -> [Action; 2] {
+        self.command = Some(command);
+        let in_cluster = matches!(cx.state, State::Member | State::Returning);
+        self.deadline = cx.now + cx.config.timings.leave;
+        self.drain_until = cx.now + cx.config.timings.drain();
+        let config = cx.cluster_config;
+        let alone = config.is_none_or(|config| config.servers.keys().all(|node| *node == cx.id()));
+        if !in_cluster || alone {
+            // There is no coordinator to notify. Shards may still need this node's vote if it was
+            // removed earlier.
+            self.outcome = Some(StopReason::Left);
+        }
+        [Action::Transition(Transition::Shutdown), Action::GiveUpShards]
+    }
+
+    /// Advances the shutdown. The node stops at the deadline at the latest.
+    pub(super) fn drive(
+        &mut self,
+        cx: &mut LifecycleContext,
+        joining: &JoinState,
+    ) -> Option<Action> {
+        if cx.state != State::Leaving {
+            return None;
+        }
+        if cx.now >= self.deadline {
+            return Some(self.finish(cx, StopReason::LeftUnacknowledged));
+        }
+        if self.is_draining(cx.now) {
+            // A response that is outstanding would be lost too.
+            if cx.replicas.has_pending_requests() || has_open_transactions(cx.replicas) {
+                // Shards without an open transaction need not wait.
+                self.hand_over_shards(cx, joining);
+                return None;
+            }
+            self.drain_until = cx.now;
+        }
+        if let Some(reason) = self.outcome.clone() {
+            // A successor that is also shutting down may have handed a shard back.
+            if self.hand_over_shards(cx, joining) {
+                return None;
+            }
+            // Peers may have forwarded requests until they learned of the new owner.
+            if cx.replicas.has_pending_requests()
+                && cx.now + cx.config.timings.drain() < self.deadline
+            {
+                return None;
+            }
+            return match self.shard_vote_need(cx, joining) {
+                VoteNeed::NotNeeded => Some(self.finish(cx, reason)),
+                VoteNeed::Needed => None,
+                VoteNeed::TimedOut => Some(self.finish(cx, StopReason::LeftUnacknowledged)),
+            };
+        }
+        let quorum_timed_out = cx.quorum_lost_for >= cx.config.timings.election_max * 3;
+        if quorum_timed_out {
+            return Some(self.finish(cx, StopReason::LeftUnacknowledged));
+        }
+        if !self.requested && self.hand_over_shards(cx, joining) {
+            return None;
+        }
+        let successor = successor(cx);
+        let Some(raft) = cx.raft.as_mut() else {
+            return Some(self.finish(cx, StopReason::Left));
+        };
+        if let Some(successor) = successor.filter(|_| raft.is_leader()) {
+            // The next leader processes this node's leave request.
+            if !raft.is_transferring() {
+                let _ = raft.transfer(cx.now, successor);
+            }
+            return None;
+        }
+        if !self.requested {
+            self.requested = true;
+            return Some(Action::RequestLeave);
+        }
+        None
+    }
+
+    /// Handles the coordinator's response to the leave request.
+    pub(super) fn on_response(&mut self, cx: &View, reply: &Reply) {
+        // The last master cannot be removed; the cluster stops with it.
+        let last_master = CommandError::Refused(Rejection::LastMaster { name: cx.name() });
+        let reason = match reply {
+            Ok(version) => {
+                self.left_version = *version;
+                StopReason::Left
+            }
+            Err(error) if *error == last_master => StopReason::Left,
+            _ => StopReason::LeftUnacknowledged,
+        };
+        self.outcome = Some(reason);
+    }
+
+    /// After an operator removed this node: whether it can stop, because no log is waiting to
+    /// exclude it.
+    pub(super) fn is_released(&mut self, cx: &LifecycleContext, joining: &JoinState) -> bool {
+        joining.is_released_from(view!(cx), LogId::CONFIGURATION)
+            && self.shard_vote_need(cx, joining) != VoteNeed::Needed
+    }
+
+    /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
+    /// outstanding.
+    pub(super) fn hand_over_shards(&self, cx: &mut LifecycleContext, joining: &JoinState) -> bool {
+        let mut pending = false;
+        for log in cx.replicas.logs() {
+            let Some(local) = cx.replicas.replica(log).filter(|it| it.log.is_leader()) else {
+                continue;
+            };
+            let Some(successor) = self.shard_successor(cx, joining, local.log) else { continue };
+            pending = true;
+            let waits = self.is_draining(cx.now) && local.has_writer;
+            if !waits && !local.log.is_transferring() {
+                cx.replicas.hand_over(log, successor);
+            }
+        }
+        pending
+    }
+
+    /// Chooses the next leader for a log before this node stops, preferring a server that is not
+    /// shutting down. A removed node picks only servers in the configuration, even one that is
+    /// shutting down, because another removed node would hand the log back.
+    fn shard_successor(
+        &self,
+        cx: &LifecycleContext,
+        joining: &JoinState,
+        raft: &Raft,
+    ) -> Option<NodeId> {
+        let removed = self.is_removed(view!(cx), joining);
+        let may_lead = |node: NodeId| !removed || view!(cx).is_server(node);
+        let stays = |node: NodeId| may_lead(node) && !cx.peer_is_leaving(node);
+        let shard_successor = raft.best_successor(cx.now, stays);
+        shard_successor.or_else(|| raft.best_successor(cx.now, may_lead).filter(|_| removed))
+    }
+
+    /// Whether any shard needs this node. The wait ends after the shutdown timeout if no such shard
+    /// has another leader or is being transferred from here, because those shards lack other
+    /// servers too.
+    fn shard_vote_need(&mut self, cx: &LifecycleContext, joining: &JoinState) -> VoteNeed {
+        let me = cx.id();
+        if cx.replicas.is_initializing() || self.awaits_relayed_config(view!(cx), joining) {
+            self.leaderless_since = None;
+            return VoteNeed::Needed;
+        }
+        let needing = cx.replicas.iter().filter(|(log, replica)| {
+            !view!(cx).is_dropped(*log)
+                && (self.is_vote_needed(cx, joining, *log, replica.log)
+                    || self.is_last_source(cx, joining, *log))
+        });
+        let progressing = |(_, replica): (_, Replica)| {
+            replica.log.leader().is_some_and(|leader| leader != me) || replica.is_donor
+        };
+        let progressing: Vec<bool> = needing.map(progressing).collect();
+        if progressing.is_empty() || progressing.contains(&true) {
+            self.leaderless_since = None;
+            return if progressing.is_empty() { VoteNeed::NotNeeded } else { VoteNeed::Needed };
+        }
+        let since = *self.leaderless_since.get_or_insert(cx.now);
+        let in_time = cx.now.since(since) < cx.config.timings.leave;
+        if in_time { VoteNeed::Needed } else { VoteNeed::TimedOut }
+    }
+
+    /// Whether this removed node holds the only complete copy of a shard, and a reachable server is
+    /// due to receive it. This can hold even after the shard's log has excluded this node.
+    fn is_last_source(&self, cx: &LifecycleContext, joining: &JoinState, log: LogId) -> bool {
+        let shard = view!(cx).latest_config().and_then(|config| config.shard_of(log));
+        let (Some(shard), Some(local)) =
+            (shard.filter(|_| self.is_removed(view!(cx), joining)), cx.replicas.replica(log))
+        else {
+            return false;
+        };
+        local.is_usable
+            && !local.awaits_full_sync
+            && shard.holders().all(|node| node == cx.id())
+            && shard.shard.copies.keys().any(|node| is_staying_peer(cx, *node))
+    }
+
+    /// Whether this node is removed but has not received that configuration version yet. The
+    /// version may name it as an initial voter of a new shard.
+    fn awaits_relayed_config(&self, cx: &View, joining: &JoinState) -> bool {
+        let can_relay = |link: &Link| {
+            let cluster = link.info.as_ref().and_then(|info| info.cluster);
+            link.usable() && cluster == cx.identity.cluster
+        };
+        self.is_removed(cx, joining)
+            && cx.is_server(cx.id())
+            && cx.links.all.values().any(can_relay)
+    }
+
+    /// Whether a shard's log needs this node to keep running.
+    ///
+    /// A removed node votes until the log has committed its exclusion. It does so even if the
+    /// remaining servers are unreachable or stopping, because they would lack its vote when they
+    /// return.
+    ///
+    /// A node that stays in the configuration keeps its vote. It stops once the remaining voters
+    /// form a quorum, which may require moving the tie-breaker, and after any removed peer has been
+    /// excluded.
+    fn is_vote_needed(
+        &self,
+        cx: &LifecycleContext,
+        joining: &JoinState,
+        log: LogId,
+        raft: &Raft,
+    ) -> bool {
+        let (me, membership) = (cx.id(), raft.membership());
+        let is_staying_peer = |node| is_staying_peer(cx, node);
+        if raft.is_leader() && self.shard_successor(cx, joining, raft).is_some() {
+            return true; // Leadership transfer is still in progress.
+        }
+        if self.is_removed(view!(cx), joining) {
+            let is_other_server = |node: NodeId| node != me && view!(cx).is_server(node);
+            // The servers on which the shard is now placed may not be members of the log yet.
+            let shard = view!(cx).latest_config().and_then(|config| config.shard_of(log));
+            let placed = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
+            let mut others = membership.members().into_iter().chain(placed);
+            let has_successor = others.any(|node| is_staying_peer(node) || is_other_server(node));
+            return has_successor && raft.may_vote() && !joining.is_released_from(view!(cx), log);
+        }
+        let committed = membership_is_committed(raft);
+        let is_removed_peer =
+            |node: &NodeId| !view!(cx).is_server(*node) && cx.links.usable(*node).is_some();
+        let is_leaving = |node: &NodeId| is_removed_peer(node) && cx.peer_is_leaving(*node);
+        if membership.voters().iter().any(is_removed_peer)
+            || cx.links.peers().keys().any(is_leaving)
+        {
+            return true;
+        }
+        let voters = &membership.incoming.voters;
+        let staying = voters.iter().filter(|voter| is_staying_peer(**voter)).count();
+        let quorum_possible = staying > 0 && staying * 2 >= voters.len();
+        quorum_possible
+            && voters.contains(&me)
+            && !(committed && Quorum::of(membership).is_met(is_staying_peer))
+    }
+
+    /// Whether this node is no longer in the configuration, according to its own version, to peers'
+    /// reports, or to the response to its leave request (after which it may receive neither).
+    fn is_removed(&self, cx: &View, joining: &JoinState) -> bool {
+        let config = cx.cluster_config;
+        let entry = config.and_then(|config| Some((config, config.servers.get(&cx.id())?)));
+        let removed_by_leave = |(config, entry): (&Arc<Configuration>, &Server)| {
+            entry.registration == Registration::Dynamic && config.version < self.left_version
+        };
+        let mut infos = cx.links.all.values().filter_map(|link| link.info.as_ref());
+        entry.is_none_or(removed_by_leave)
+            || joining.is_known_removed(cx)
+            || infos.any(|info| joining.peer_reports_removal(cx, info))
+    }
+
+    pub(super) fn finish(&mut self, cx: &mut LifecycleContext, reason: StopReason) -> Action {
+        assert_eq!(cx.state, State::Leaving, "there is no shutdown to finish");
+        if let Some(id) = self.command.take() {
+            let version = view!(cx).config_version();
+            context!(cx).reply(id, Ok(version));
+        }
+        Action::Stop(reason)
+    }
+}
+
+/// Whether a transaction that is open here would be lost if this node stopped now.
+fn has_open_transactions(replicas: &dyn Replicas) -> bool {
+    replicas.iter().any(|(_, replica)| replica.has_writer || replica.has_readers)
+}
+
+/// Whether this node is a dynamic coordinator while other voters are also shutting down. If it
+/// removed itself first, it would leave the cluster to servers that are about to stop.
+pub(crate) fn must_leave_last(cx: &View, requests: &Requests) -> bool {
+    let (Some(raft), Some(config)) = (cx.raft, cx.cluster_config) else { return false };
+    let registered_as = config.servers.get(&cx.id()).map(|server| server.registration);
+    let mut others = raft.membership().voters().into_iter().filter(|v| *v != cx.id());
+    raft.is_leader()
+        && registered_as == Some(Registration::Dynamic)
+        && others.any(|v| requests.peer_is_leaving(cx, v) && raft.is_active(cx.now, v))
+}
+
+/// The most up-to-date active voter that is not shutting down. Without one, the leader
+/// processes its own leave request.
+fn successor(cx: &LifecycleContext) -> Option<NodeId> {
+    let raft = cx.raft.as_ref()?;
+    raft.best_successor(cx.now, |voter| !cx.peer_is_leaving(voter))
+}
+
+/// Whether `node` is a connected peer that is not shutting down.
+fn is_staying_peer(cx: &LifecycleContext, node: NodeId) -> bool {
+    node != cx.id() && cx.links.usable(node).is_some() && !cx.peer_is_leaving(node)
+}

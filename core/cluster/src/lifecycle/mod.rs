@@ -1,0 +1,348 @@
+//! How a node finds, joins and leaves a cluster, and how clusters merge.
+//!
+//! [`Lifecycle`] routes between the parts in the submodules, each of which owns its state. It
+//! changes neither the node's state nor its identity: it returns an [`Action`] instead.
+
+mod action;
+mod conflict;
+mod context;
+mod damage;
+mod discovery;
+mod dissolution;
+mod import;
+mod join;
+mod leave;
+mod merge;
+mod remote;
+mod split;
+pub(crate) mod state;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use self::conflict::Conflicts;
+use self::damage::Vouchers;
+use self::dissolution::Dissolution;
+use self::import::ImportSource;
+use self::leave::LeaveState;
+use self::merge::MergeState;
+use self::split::Splits;
+use self::state::State;
+use crate::api::{CommandError, MergeError, NoQuorum, Reply, StopReason};
+use crate::configuration::{ImportReservation, Rejection};
+use crate::context::{Context, View, view};
+use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
+use crate::peers::dialer::Dialer;
+use crate::storage::RecoveredLog;
+use crate::time::Time;
+use crate::wire::{Content, CoordinatorResponse, MergeMessage, PeerInfo, Voucher};
+
+pub(super) use self::action::Action;
+pub(super) use self::context::{LifecycleContext, lifecycle_context};
+pub(super) use self::discovery::{Discovery, bootstrap_blocker};
+pub(super) use self::dissolution::follow_dissolution;
+pub use self::dissolution::has_pending_dissolution;
+pub(super) use self::join::{JoinState, confirm_return};
+pub(super) use self::leave::must_leave_last;
+
+/// Decides when a node bootstraps, joins or leaves a cluster, and when its cluster merges.
+#[derive(Debug)]
+pub(super) struct Lifecycle {
+    discovery: Discovery,
+    joining: JoinState,
+    leaving: LeaveState,
+    vouchers: Vouchers,
+    merge: MergeState,
+    conflicts: Conflicts,
+    import: ImportSource,
+    dissolution: Dissolution,
+    splits: Splits,
+}
+
+impl Lifecycle {
+    pub(super) fn new(now: Time, logs_at_start: BTreeSet<LogId>) -> Self {
+        Self {
+            discovery: Discovery::default(),
+            joining: JoinState::default(),
+            leaving: LeaveState::default(),
+            vouchers: Vouchers::default(),
+            merge: MergeState::default(),
+            conflicts: Conflicts::new(now, logs_at_start),
+            import: ImportSource::default(),
+            dissolution: Dissolution::default(),
+            splits: Splits::default(),
+        }
+    }
+
+    /// The earliest deadline of the lifecycle.
+    pub(super) fn next(&self, cx: &View) -> Option<Time> {
+        let of_state = match cx.state {
+            State::Discovering => {
+                let decision = self.discovery.bootstrap_deadline(cx.config.timings.bootstrap_wait);
+                (decision > cx.now).then_some(decision)
+            }
+            State::Joining => Some(self.joining.next()),
+            State::Leaving => Some(self.leaving.deadline()),
+            _ => None,
+        };
+        let timers = of_state.into_iter().chain([self.discovery.next()]);
+        let timers = timers.filter(|_| cx.identity.incarnation_durable());
+        timers.chain(self.dissolution.stop_deadline()).min()
+    }
+
+    /// Runs the checks that are repeated with every keepalive.
+    pub(super) fn on_keepalive(&mut self, cx: &mut LifecycleContext) -> Vec<Action> {
+        self.splits.watch(cx, &self.import);
+        let mut actions = self.joining.apply_options(view!(cx));
+        // Tell each damaged peer which logs can do without it.
+        actions
+            .extend(self.vouchers.update(view!(cx), cx.replicas).into_iter().map(Action::SendInfo));
+        let stop = damage::rejoin_if_damaged(view!(cx));
+        actions.extend(stop.or_else(|| dissolution::follow_dissolutions(cx)));
+        actions
+    }
+
+    pub(super) fn on_peer_info(&mut self, cx: &View, info: &PeerInfo) -> Option<Action> {
+        self.conflicts.resolver_mut().on_contact(cx.now, info.cluster);
+        self.joining.on_peer_info(cx, info)
+    }
+
+    /// Handles a new version of the applied configuration.
+    pub(super) fn on_config_changed(&mut self, cx: &View) -> Option<Action> {
+        let config = cx.cluster_config?;
+        if config.dissolved_into.is_some() {
+            self.dissolution.on_dissolved(cx);
+            return None;
+        }
+        self.joining.on_config_changed(cx, config)
+    }
+
+    /// Handles the response to a request. Does nothing unless the lifecycle sent request `id`.
+    pub(super) fn on_response(
+        &mut self,
+        cx: &mut LifecycleContext,
+        from: NodeId,
+        id: u64,
+        response: &CoordinatorResponse,
+    ) -> Option<Action> {
+        if self.joining.awaits(id) {
+            self.joining.on_response(cx, from, response)
+        } else if self.import.awaits(id) {
+            self.import.on_response(cx, self.conflicts.resolver_mut(), response)
+        } else {
+            self.merge.on_response(cx, id, response);
+            None
+        }
+    }
+
+    pub(super) fn link_down(&mut self, now: Time, link: LinkId) {
+        self.joining.link_down(now, link);
+        self.merge.link_down(link);
+        self.import.link_down(link);
+    }
+}
+
+/// Finding and joining a cluster.
+impl Lifecycle {
+    pub(super) fn discovery(&self) -> &Discovery {
+        &self.discovery
+    }
+
+    pub(super) fn joining(&self) -> &JoinState {
+        &self.joining
+    }
+
+    /// Starts or restarts the search for a cluster.
+    pub(super) fn begin_discovery(&mut self, now: Time) {
+        self.discovery.begin(now);
+    }
+
+    pub(super) fn announce(&mut self, cx: &mut Context) {
+        self.discovery.announce(cx);
+    }
+
+    pub(super) fn announce_soon(&mut self, now: Time) {
+        self.discovery.announce_soon(now);
+    }
+
+    /// Handles an announcement. Returns whether there is a new address to dial.
+    pub(super) fn on_datagram(
+        &mut self,
+        cx: &mut Context,
+        dialer: &Dialer,
+        from: SocketAddr,
+        bytes: &[u8],
+    ) -> bool {
+        self.discovery.on_datagram(cx, dialer, from, bytes)
+    }
+
+    pub(super) fn check_for_cluster(&mut self, cx: &View) -> Option<Action> {
+        self.joining.check_for_cluster(cx)
+    }
+
+    pub(super) fn maybe_bootstrap(&mut self, cx: &mut Context, dialer: &Dialer) -> Option<Action> {
+        self.discovery.maybe_bootstrap(cx, dialer)
+    }
+
+    /// Returns the log of the new cluster, once an [`Action::Bootstrap`] is durable.
+    pub(super) fn finish_bootstrap(&mut self, now: Time) -> Option<RecoveredLog> {
+        self.discovery.finish_bootstrap(now)
+    }
+
+    pub(super) fn request_join(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
+        self.joining.request_join(cx, &mut self.discovery)
+    }
+
+    pub(super) fn apply_join_options(&mut self, cx: &View) -> Vec<Action> {
+        self.joining.apply_options(cx)
+    }
+
+    /// The voucher to send on `link`, which is empty unless the peer is damaged.
+    pub(super) fn voucher(&self, link: LinkId) -> Voucher {
+        self.vouchers.get(link)
+    }
+}
+
+/// Leaving a cluster.
+impl Lifecycle {
+    /// Begins a graceful shutdown.
+    pub(super) fn leave(&mut self, cx: &View, command: CommandId) -> [Action; 2] {
+        self.leaving.begin(cx, command)
+    }
+
+    /// Advances the shutdown.
+    pub(super) fn drive_leave(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
+        self.leaving.drive(cx, &self.joining)
+    }
+
+    /// Handles the coordinator's response to an [`Action::RequestLeave`].
+    pub(super) fn on_left(&mut self, cx: &View, reply: &Reply) {
+        self.leaving.on_response(cx, reply);
+    }
+
+    /// Reacts to this node's removal from the configuration. It stops if an operator removed it
+    /// while it was running, and otherwise requests to join again.
+    pub(super) fn check_removal(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
+        if !self.joining.was_expelled(view!(cx)) {
+            return self.joining.rejoin_if_removed(view!(cx));
+        }
+        // This node's votes are needed until the logs' memberships exclude it. Meanwhile it hands
+        // its shards over to remaining servers, if there are any.
+        self.leaving.hand_over_shards(cx, &self.joining);
+        let released = self.leaving.is_released(cx, &self.joining);
+        released.then_some(Action::Stop(StopReason::Removed))
+    }
+}
+
+/// Merging clusters.
+impl Lifecycle {
+    /// Advances merges and imports. Runs on the coordinator.
+    pub(super) fn coordinate(&mut self, cx: &mut LifecycleContext) {
+        self.merge.drive(cx, self.conflicts.resolver().plan().is_some());
+        if !self.has_dissolved() {
+            self.import.drive(cx, &mut self.conflicts);
+        }
+    }
+
+    pub(super) fn has_dissolved(&self) -> bool {
+        self.dissolution.stop_deadline().is_some()
+    }
+
+    /// Stops the node of a dissolved cluster when it is due to.
+    pub(super) fn stop_if_dissolved(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
+        if !self.dissolution.is_stop_due(view!(cx)) {
+            return None;
+        }
+        if cx.state == State::Leaving {
+            // The next start finds the dissolution in the log and continues from there.
+            return Some(self.leaving.finish(cx, StopReason::Left));
+        }
+        dissolution::stop_reason(view!(cx), cx.replicas).map(Action::Stop)
+    }
+
+    /// Checks an operator's request to merge. If it passes, [`Lifecycle::request_merge`] follows.
+    pub(super) fn accept_merge(
+        &self,
+        cx: &View,
+        into: ClusterId,
+        no_quorum: Option<NoQuorum>,
+    ) -> Result<Option<Action>, CommandError> {
+        self.conflicts.accept_merge(cx, into, no_quorum)
+    }
+
+    pub(super) fn request_merge(
+        &mut self,
+        cx: &mut LifecycleContext,
+        into: ClusterId,
+    ) -> Result<Action, MergeError> {
+        self.conflicts.request_merge(cx, into)
+    }
+
+    pub(super) fn on_merge_message(
+        &mut self,
+        cx: &mut LifecycleContext,
+        link: LinkId,
+        from: NodeId,
+        message: MergeMessage,
+    ) {
+        self.conflicts.on_message(cx, link, from, message);
+    }
+
+    pub(super) fn on_rows_checked(
+        &mut self,
+        cx: &mut Context,
+        link: LinkId,
+        log: LogId,
+        content: Content,
+    ) {
+        self.conflicts.on_rows_checked(cx, link, log, content);
+    }
+
+    pub(super) fn on_disk_space_checked(&mut self, now: Time, is_sufficient: bool) {
+        self.import.on_disk_space_checked(now, is_sufficient);
+    }
+
+    pub(super) fn check_dissolve_request(
+        &mut self,
+        cx: &mut LifecycleContext,
+        into: ClusterId,
+    ) -> Result<(), Rejection> {
+        self.merge.check_dissolve_request(cx, into)
+    }
+
+    pub(super) fn check_import_request(
+        &self,
+        cx: &View,
+        from: NodeId,
+        cluster: ClusterId,
+        reservation: &ImportReservation,
+        gives_way: bool,
+    ) -> Result<(), Rejection> {
+        let resolver = self.conflicts.resolver();
+        self.import.check_import_request(cx, resolver, from, cluster, reservation, gives_way)
+    }
+
+    /// Whether this cluster is about to dissolve, and so must admit no server.
+    pub(super) fn is_giving_way(&self) -> bool {
+        self.import.is_joining_target() || self.conflicts.resolver().is_shrinking()
+    }
+
+    /// Whether a start-up merge is planned, or may still be if a `--join` target responds.
+    pub(super) fn may_merge_at_startup(&self, now: Time, has_join_target: bool) -> bool {
+        self.conflicts.resolver().may_merge_at_startup(now, has_join_target)
+    }
+
+    /// The last rejection of an import by each cluster. Almost always empty.
+    pub(super) fn import_conflicts(&self) -> BTreeMap<ClusterId, Rejection> {
+        self.import.conflicts()
+    }
+
+    pub(super) fn import_conflict_with(&self, cluster: ClusterId) -> Option<&Rejection> {
+        self.import.rejection_from(cluster)
+    }
+
+    /// The clusters that will not merge with this one, each with the obstacle if one is known.
+    pub(super) fn splits(&self) -> &BTreeMap<ClusterId, Option<Rejection>> {
+        self.splits.all()
+    }
+}

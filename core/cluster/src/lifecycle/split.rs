@@ -1,0 +1,67 @@
+//! Detects a *split*: another cluster of the group that has databases and will not merge with this
+//! one automatically.
+
+use std::collections::BTreeMap;
+
+use super::context::LifecycleContext;
+use super::dissolution::is_live_with_databases;
+use super::import::ImportSource;
+use super::remote::{RemoteCluster, absorption_of, clusters_on_links, survives};
+use crate::api::Event;
+use crate::configuration::{Absorption, Rejection};
+use crate::context::{View, view};
+use crate::ids::ClusterId;
+use crate::marks::sometimes;
+
+/// The splits that this node has reported.
+#[derive(Default, Debug)]
+pub(super) struct Splits {
+    split_with: BTreeMap<ClusterId, Option<Rejection>>,
+}
+
+impl Splits {
+    pub(super) fn all(&self) -> &BTreeMap<ClusterId, Option<Rejection>> {
+        &self.split_with
+    }
+
+    /// Emits an event for each newly detected split. Runs on every member.
+    pub(super) fn watch(&mut self, cx: &mut LifecycleContext, import: &ImportSource) {
+        let others = clusters_on_links(view!(cx), |_| true);
+        let split = others.values().filter_map(|other| {
+            let conflict = merge_conflict_with(view!(cx), import, other.cluster)
+                .filter(|_| other.databases > 0);
+            let conflict = conflict.or_else(|| contradicts_dissolution(cx, other));
+            let split = conflict.is_some() || survives(view!(cx), other).is_none();
+            split.then_some((other.cluster, conflict))
+        });
+        let split: BTreeMap<ClusterId, Option<Rejection>> = match &cx.cluster_config {
+            Some(config) if config.database_count_with_reserved() > 0 => split.collect(),
+            _ => BTreeMap::new(),
+        };
+        for (other, conflict) in &split {
+            if self.split_with.get(other) != Some(conflict) {
+                sometimes!(SplitSeen);
+                let event = Event::Split { other: *other, conflict: conflict.clone() };
+                cx.emit(event);
+            }
+        }
+        self.split_with = split;
+    }
+}
+
+/// Detects that one of the two clusters is still running although the other has recorded it as
+/// dissolved.
+fn contradicts_dissolution(cx: &LifecycleContext, other: &RemoteCluster) -> Option<Rejection> {
+    let ended = Some(Absorption::Done);
+    let local_alive = other.our_status == ended && is_live_with_databases(cx);
+    let is_running = other.coordinator.is_some() && other.servers > 1 && other.databases > 0;
+    let remote_alive = absorption_of(view!(cx), other.cluster) == ended && is_running;
+    (local_alive || remote_alive).then_some(Rejection::RecordedAsDissolved)
+}
+
+/// Why this cluster and `cluster` cannot merge, as reported by either side.
+fn merge_conflict_with(cx: &View, import: &ImportSource, cluster: ClusterId) -> Option<Rejection> {
+    let members = || cx.links.infos().filter(|info| info.cluster == Some(cluster));
+    let own = import.rejection_from(cluster).cloned();
+    own.or_else(|| members().find_map(|info| info.import_conflict.clone()))
+}

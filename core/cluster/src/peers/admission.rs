@@ -1,0 +1,53 @@
+//! Admission control for a cluster that has users but still uses the default password.
+//!
+//! A member receives every database and has an admin token of its own, so admitting any host that
+//! knows a public password would bypass user authentication. Such a cluster keeps its members, but
+//! neither admits nor merges with new nodes on other hosts.
+
+use crate::api::Event;
+use crate::context::{Context, View};
+use crate::ids::LinkId;
+use crate::wire::CoordinatorRequest;
+
+/// Whether `link` leads to a node that must be kept out of this cluster.
+pub(crate) fn is_untrusted(cx: &View, link: LinkId) -> bool {
+    let (Some(config), Some(link)) = (cx.cluster_config, cx.links.all.get(&link)) else {
+        return false;
+    };
+    if !cx.config.default_password || config.users.is_empty() || link.same_host {
+        return false;
+    }
+    // A dynamic server leaves the configuration when it stops, and must be able to return.
+    let returning =
+        config.departed.contains_key(&link.peer) && !config.expelled.contains_key(&link.peer);
+    !config.servers.contains_key(&link.peer) && !returning
+}
+
+/// Whether the coordinator may consider `request`, which arrived on `link`.
+pub(crate) fn admits(cx: &View, link: LinkId, request: &CoordinatorRequest) -> bool {
+    if !is_untrusted(cx, link) {
+        return true;
+    }
+    match request {
+        // An import that was accepted earlier must finish: its source cluster is gone.
+        CoordinatorRequest::Join { dissolved_from: Some(cluster), .. } => {
+            cx.cluster_config.is_some_and(|config| config.reservations.contains_key(cluster))
+        }
+        // These requests add no member, and `is_authorized` checks their sender.
+        CoordinatorRequest::Leave
+        | CoordinatorRequest::Change(_)
+        | CoordinatorRequest::CancelImport { .. } => true,
+        _ => false,
+    }
+}
+
+/// Logs an untrusted peer. It may have a cluster of its own and never send a request.
+pub(crate) fn report_untrusted(cx: &mut Context, id: LinkId) {
+    let Some(link) = cx.links.all.get(&id).filter(|_| is_untrusted(cx, id)) else { return };
+    if let (Some(hello), Some(info)) = (&link.hello, &link.info)
+        && info.cluster != cx.identity.cluster
+    {
+        let peer = hello.addresses.node;
+        cx.emit(Event::PeerNotAdmitted { peer });
+    }
+}

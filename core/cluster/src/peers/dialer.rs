@@ -1,0 +1,325 @@
+//! Decides which addresses to dial and when, with backoff and concurrency limits.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::api::{ClusterLimits, DialError, Event, Output};
+use crate::context::{Context, View};
+use crate::ids::NodeId;
+use crate::lifecycle::Discovery;
+use crate::lifecycle::state::State;
+use crate::time::Time;
+
+/// The maximum number of tracked addresses; the one due longest ago is evicted. Larger than any
+/// seed list, so that no seed is evicted before all were tried.
+const ADDRESSES_MAX: usize = 8192;
+/// The maximum backoff, per seed in the list, for an address that never responded. It keeps the
+/// dial rate independent of the list's length.
+const BACKOFF_PER_SEED: Duration = Duration::from_millis(25);
+/// How long a failed handshake counts as recent.
+const REFUSAL_TTL: Duration = Duration::from_secs(5);
+/// The backoff for an address that led to this node itself. It is retried because a load-balanced
+/// address may lead to another node next time.
+const SELF_DIAL_BACKOFF: Duration = Duration::from_secs(10);
+
+/// Where an address came from, most trusted first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum AddressSource {
+    /// The cluster configuration or an authenticated peer.
+    Member,
+    /// The seed list.
+    Seed,
+    /// A multicast announcement.
+    Announcement,
+}
+
+impl AddressSource {
+    /// The maximum number of concurrent dials to addresses from this source.
+    fn dials_max(self, limits: &ClusterLimits) -> usize {
+        match self {
+            Self::Member => usize::MAX,
+            Self::Seed => limits.seed_dials_max,
+            Self::Announcement => limits.announced_dials_max,
+        }
+    }
+}
+
+/// Addresses to dial, each with its source and the node expected there.
+type DialCandidates = BTreeMap<SocketAddr, (AddressSource, Option<NodeId>)>;
+
+#[derive(Clone, Copy, Default, Debug)]
+struct DialTarget {
+    next_attempt: Time,
+    /// The current backoff; zero if the last attempt did not fail.
+    backoff: Duration,
+    /// The address source of the dial in flight, if any.
+    dialing: Option<AddressSource>,
+    first_attempt: Option<Time>,
+    /// The node that last responded at this address.
+    node: Option<NodeId>,
+    /// When the handshake last failed.
+    refused_at: Option<Time>,
+    /// Whether the address last led to this node itself.
+    is_self: bool,
+}
+
+#[derive(Default, Debug)]
+pub(crate) struct Dialer {
+    targets: BTreeMap<SocketAddr, DialTarget>,
+    /// The number of dials in flight per source.
+    in_flight: BTreeMap<AddressSource, usize>,
+    /// When each inbound handshake failed.
+    refused_peers: BTreeMap<SocketAddr, Time>,
+}
+
+impl Dialer {
+    pub(crate) fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
+        self.targets.get(&addr)?.node
+    }
+
+    fn target(&mut self, addr: SocketAddr) -> &mut DialTarget {
+        if self.targets.len() >= ADDRESSES_MAX && !self.targets.contains_key(&addr) {
+            let idle = self.targets.iter().filter(|(_, t)| t.dialing.is_none());
+            let oldest = idle.min_by_key(|(_, t)| t.next_attempt).map(|(a, _)| *a);
+            oldest.map(|a| self.targets.remove(&a));
+        }
+        self.targets.entry(addr).or_default()
+    }
+
+    fn finish_dial(&mut self, addr: SocketAddr) -> &mut DialTarget {
+        if let Some(source) = self.target(addr).dialing.take() {
+            let in_flight = self.in_flight.entry(source).or_default();
+            *in_flight = in_flight.saturating_sub(1);
+        }
+        self.target(addr)
+    }
+
+    /// Since when a dial to `addr` has been due; `None` during backoff or while one is in flight.
+    fn due(&self, now: Time, addr: SocketAddr) -> Option<Time> {
+        let Some(target) = self.targets.get(&addr) else { return Some(Time::ZERO) };
+        (target.dialing.is_none() && target.next_attempt <= now).then_some(target.next_attempt)
+    }
+
+    /// Whether a dial to `addr` has finished, or has been in flight for at least `grace`.
+    fn was_tried(&self, now: Time, addr: SocketAddr, grace: Duration) -> bool {
+        self.targets.get(&addr).is_some_and(|target| {
+            let is_tried = |first: Time| target.dialing.is_none() || now.since(first) >= grace;
+            target.first_attempt.is_some_and(is_tried)
+        })
+    }
+
+    pub(crate) fn on_connected(&mut self, addr: SocketAddr, node: NodeId) {
+        let target = self.finish_dial(addr);
+        target.node = Some(node);
+        target.refused_at = None;
+        target.is_self = false;
+    }
+
+    /// Records that a process with this node's id runs at `addr`. The address is redialled slowly,
+    /// because another server may replace that process.
+    pub(crate) fn on_duplicate_id(&mut self, now: Time, addr: SocketAddr, base: Duration) {
+        let target = self.finish_dial(addr);
+        target.refused_at = None;
+        target.is_self = false;
+        target.backoff = base * 8;
+        target.next_attempt = now + target.backoff;
+    }
+
+    /// Schedules a redial after an outbound link closed. A long-lived link is redialled
+    /// immediately; a short-lived one counts as a failure and doubles the backoff, starting from
+    /// `base`.
+    pub(crate) fn on_link_lost(
+        &mut self,
+        now: Time,
+        addr: SocketAddr,
+        opened: Time,
+        base: Duration,
+    ) {
+        let target = self.target(addr);
+        target.backoff = if now.since(opened) >= base * 8 {
+            Duration::ZERO
+        } else if target.backoff.is_zero() {
+            base
+        } else {
+            (target.backoff * 2).min(base * 8)
+        };
+        target.next_attempt = now + target.backoff;
+    }
+
+    pub(crate) fn has_failed(&self, addr: SocketAddr) -> bool {
+        self.targets.get(&addr).is_some_and(|t| !t.backoff.is_zero())
+    }
+
+    pub(crate) fn is_own_address(&self, addr: SocketAddr) -> bool {
+        self.targets.get(&addr).is_some_and(|target| target.is_self)
+    }
+
+    /// Addresses with a recently failed handshake, inbound or outbound.
+    pub(crate) fn refused(&self, now: Time) -> Vec<SocketAddr> {
+        let recent = |at: Time| now.since(at) < REFUSAL_TTL;
+        let dialed = self.targets.iter().filter(|(_, t)| t.refused_at.is_some_and(recent));
+        let inbound = self.refused_peers.iter().filter(|(_, at)| recent(**at));
+        dialed.map(|(a, _)| *a).chain(inbound.map(|(a, _)| *a)).take(64).collect()
+    }
+
+    /// Whether an outbound handshake failed recently.
+    pub(crate) fn was_refused(&self, now: Time) -> bool {
+        self.targets.values().any(|t| t.refused_at.is_some_and(|at| now.since(at) < REFUSAL_TTL))
+    }
+
+    /// Dials `addr`, where `node` is expected, unless a link exists or backoff applies.
+    pub(crate) fn dial_if_needed(
+        &mut self,
+        cx: &mut Context,
+        source: AddressSource,
+        addr: SocketAddr,
+        node: Option<NodeId>,
+    ) {
+        let dials_max = source.dials_max(&cx.config.cluster_limits);
+        let has_capacity = self.in_flight.get(&source).is_none_or(|n| *n < dials_max);
+        if self.due(cx.now, addr).is_some() && has_capacity && self.lacks_link(cx, addr, node) {
+            *self.in_flight.entry(source).or_default() += 1;
+            let target = self.target(addr);
+            debug_assert_eq!(target.dialing, None, "only one dial per address may be in flight");
+            target.dialing = Some(source);
+            target.first_attempt.get_or_insert(cx.now);
+            cx.out.push_back(Output::Dial(addr));
+        }
+    }
+
+    /// Whether `addr` may lead to a peer that this node has no link to.
+    fn lacks_link(&self, cx: &View, addr: SocketAddr, node: Option<NodeId>) -> bool {
+        if addr == cx.config.addresses.node || addr.port() == 0 {
+            return false;
+        }
+        let linked = |peer: NodeId| cx.links.has_link(peer);
+        let known = self.targets.get(&addr);
+        let expected_peer = node.or(known.and_then(|t| t.node));
+        if expected_peer.is_some_and(linked) || expected_peer == Some(cx.id()) {
+            return false;
+        }
+        // Another node may be connected from that address, such as a wiped server with a new id.
+        let mut usable = cx.links.all.values().filter(|link| link.usable());
+        !usable.any(|l| l.hello.as_ref().is_some_and(|h| h.addresses.node == addr))
+    }
+
+    pub(crate) fn has_untried_seeds(&self, cx: &View) -> bool {
+        let grace = cx.config.timings.redial;
+        let mut seeds = cx.config.seeds.iter();
+        seeds.any(|seed| !self.was_tried(cx.now, *seed, grace) && self.lacks_link(cx, *seed, None))
+    }
+
+    pub(crate) fn on_dial_failed(&mut self, cx: &mut Context, addr: SocketAddr, error: DialError) {
+        let (now, base) = (cx.now, cx.config.timings.redial);
+        let is_member = cx.state == State::Member;
+        let jitter = cx.random_duration(base / 2);
+        let seed_count = u32::try_from(cx.config.seeds.len()).unwrap_or(u32::MAX);
+        let to_member = self.target(addr).dialing == Some(AddressSource::Member);
+        let target = self.finish_dial(addr);
+        let wait = if target.backoff.is_zero() { base } else { target.backoff * 2 };
+        let mut backoff_max = if is_member { base * 8 } else { base * 4 };
+        if !to_member && target.node.is_none() {
+            backoff_max = backoff_max.max(BACKOFF_PER_SEED.saturating_mul(seed_count));
+        }
+        target.backoff = wait.min(backoff_max);
+        match error {
+            DialError::Unreachable => {}
+            DialError::Myself => {
+                target.is_self = true;
+                target.backoff = SELF_DIAL_BACKOFF;
+            }
+            DialError::Refused => {
+                target.refused_at = Some(now);
+                target.backoff = base * 8;
+                cx.counters.refused += 1;
+                cx.emit(Event::Refused { peer: addr });
+            }
+        }
+        target.next_attempt = now + target.backoff + jitter;
+    }
+
+    pub(crate) fn on_peer_refused(&mut self, cx: &mut Context, from: SocketAddr) {
+        cx.counters.refused += 1;
+        self.refused_peers.retain(|_, at| cx.now.since(*at) < REFUSAL_TTL);
+        if self.refused_peers.len() < cx.config.cluster_limits.refused_peers_max {
+            self.refused_peers.insert(from, cx.now);
+        }
+        cx.emit(Event::Refused { peer: from });
+    }
+
+    /// Dials unconnected peers that are due, most trusted source first, then longest waiting.
+    /// Returns whether any peer is unconnected, even if it is not due.
+    pub(crate) fn dial_missing(&mut self, cx: &mut Context, discovery: &Discovery) -> bool {
+        if !cx.identity.incarnation_durable() {
+            return true;
+        }
+        let due = |(addr, (source, node))| {
+            // Break ties by port, so that a range tries the default port on every host first.
+            self.due(cx.now, addr).map(|since| (source, since, addr.port(), addr, node))
+        };
+        let candidates = dial_candidates(cx, discovery);
+        let missing = candidates.iter().any(|(addr, (_, node))| self.lacks_link(cx, *addr, *node));
+        let mut due: Vec<_> = candidates.into_iter().filter_map(due).collect();
+        due.sort_unstable();
+        for (source, _, _, addr, node) in due {
+            self.dial_if_needed(cx, source, addr, node);
+        }
+        missing
+    }
+}
+
+fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
+    let mut dial_candidates = DialCandidates::new();
+    if let Some(config) = cx.cluster_config {
+        for (node, server) in config.servers.iter().filter(|(id, _)| **id != cx.id()) {
+            dial_candidates.insert(server.addresses.node, (AddressSource::Member, Some(*node)));
+        }
+    }
+    let mut add = |source: AddressSource, addr: SocketAddr, node: Option<NodeId>| {
+        let known = dial_candidates.entry(addr).or_insert((source, node));
+        known.0 = known.0.min(source);
+    };
+    for (node, sighting) in discovery.dial_candidates(cx.identity.cluster) {
+        add(AddressSource::Announcement, sighting, Some(node));
+    }
+    for seed in &cx.config.seeds {
+        add(AddressSource::Seed, *seed, None);
+    }
+    // If a clone of this data directory runs at the recorded address, the two must decide which one
+    // stops.
+    let listed = cx.cluster_config.and_then(|config| config.servers.get(&cx.id()));
+    if let Some(server) = listed {
+        add(AddressSource::Member, server.addresses.node, None);
+    }
+    if let Some(duplicate) = discovery.duplicate_address() {
+        add(AddressSource::Announcement, duplicate, None);
+    }
+    // Coordinators named by peers, which this node may not know otherwise.
+    for (node, addr) in cx.links.infos().filter_map(|info| info.coordinator) {
+        add(AddressSource::Member, addr, Some(node));
+    }
+    dial_candidates
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::Fixture;
+
+    #[test]
+    fn a_failed_seed_is_dialed_again_after_a_backoff() {
+        let (mut node, mut dialer) = (Fixture::new(), Dialer::default());
+        let seed = SocketAddr::from(([10, 0, 0, 2], 2434));
+        node.config.seeds = vec![seed];
+        let dials = |dialer: &mut Dialer, node: &mut Fixture| {
+            dialer.dial_missing(&mut node.context(), &Discovery::default());
+            node.outputs().len()
+        };
+        assert_eq!(dials(&mut dialer, &mut node), 1);
+        dialer.on_dial_failed(&mut node.context(), seed, DialError::Unreachable);
+        assert_eq!(dials(&mut dialer, &mut node), 0);
+        node.now = node.now + node.config.timings.redial * 2;
+        assert_eq!(dials(&mut dialer, &mut node), 1);
+    }
+}

@@ -1,0 +1,121 @@
+//! Failure detection: when each peer was last heard from, by this node and by other nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::api::{Output, Timings};
+use crate::configuration::ServerStatus;
+use crate::context::{Context, View};
+use crate::ids::NodeId;
+use crate::time::Time;
+use crate::wire;
+use crate::wire::{HEARD_MAX, LastHeard, Packet};
+
+/// Caps the keepalive interval, so that a dead link is redialled soon even with a long failure
+/// timeout.
+const KEEPALIVE_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+#[derive(Default, Debug)]
+pub(crate) struct FailureDetector {
+    by_me: BTreeMap<NodeId, Time>,
+    /// By reporter, then by node.
+    by_others: BTreeMap<NodeId, BTreeMap<NodeId, Time>>,
+}
+
+impl FailureDetector {
+    pub(crate) fn record_heard(&mut self, node: NodeId, now: Time) {
+        self.by_me.insert(node, now);
+    }
+
+    pub(crate) fn last_heard(&self, node: NodeId) -> Option<Time> {
+        self.by_me.get(&node).copied()
+    }
+
+    /// When this node or any of `reporters` last heard from `node`.
+    pub(crate) fn last_heard_by_any(
+        &self,
+        node: NodeId,
+        reporters: impl Iterator<Item = NodeId>,
+    ) -> Option<Time> {
+        let reported = reporters.filter_map(|r| self.by_others.get(&r)?.get(&node).copied());
+        reported.chain(self.last_heard(node)).max()
+    }
+
+    pub(crate) fn record_report(&mut self, from: NodeId, heard: &[LastHeard], now: Time) {
+        let reported = self.by_others.entry(from).or_default();
+        for heard in heard {
+            let age = Duration::from_millis(u64::from(heard.age_ms));
+            let at = Time(now.0.saturating_sub(u64::try_from(age.as_nanos()).unwrap_or(u64::MAX)));
+            let known = reported.entry(heard.node).or_insert(at);
+            *known = (*known).max(at);
+        }
+    }
+
+    /// Shifts last-heard times by a pause of this process instead of resetting them. Otherwise a
+    /// node that pauses often would never detect a failed peer.
+    pub(crate) fn discount_pause(&mut self, now: Time, pause: Duration) {
+        let reported = self.by_others.values_mut().flat_map(BTreeMap::values_mut);
+        for at in self.by_me.values_mut().chain(reported) {
+            *at = (*at + pause).min(now);
+        }
+    }
+
+    pub(crate) fn all(&self) -> &BTreeMap<NodeId, Time> {
+        &self.by_me
+    }
+
+    pub(crate) fn send_keepalives(&mut self, cx: &mut Context) {
+        let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat * 4);
+        // Forget nodes that are not servers. First-hand entries stay until they are old.
+        let keep = |node: &NodeId| cx.cluster_config.is_some_and(|c| c.servers.contains_key(node));
+        self.by_me.retain(|node, at| keep(node) || now.since(*at) <= limit);
+        self.by_others.retain(|node, _| keep(node));
+        self.by_others.values_mut().for_each(|reported| reported.retain(|node, _| keep(node)));
+        let age_ms = |at: &Time| u32::try_from(now.since(*at).as_millis()).unwrap_or(u32::MAX);
+        let heard =
+            self.by_me.iter().map(|(node, at)| LastHeard { node: *node, age_ms: age_ms(at) });
+        let heard = heard.take(HEARD_MAX).collect();
+        let bytes = Bytes::from(wire::encode_packet(&Packet::Alive { heard }));
+        for link in cx.links.matching(|link| link.usable()) {
+            cx.out.push_back(Output::Packet(link, bytes.clone()));
+        }
+    }
+
+    /// Whether `node` is this node, or is connected and was heard from recently.
+    pub(crate) fn is_reachable(&self, cx: &View, node: NodeId) -> bool {
+        let limit = cx.config.timings.election_max * 2;
+        let recent = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
+        node == cx.id() || recent && cx.links.usable(node).is_some()
+    }
+
+    pub(crate) fn unreachable_servers(&self, cx: &View) -> Vec<NodeId> {
+        if cx.raft.is_some_and(|raft| raft.leader().is_some()) {
+            return Vec::new();
+        }
+        let servers = cx.cluster_config.into_iter().flat_map(|config| &config.servers);
+        let online = servers.filter(|(_, server)| server.status == ServerStatus::Online);
+        online.map(|(id, _)| *id).filter(|id| !self.is_reachable(cx, *id)).collect()
+    }
+
+    /// Whether a server is connected, was heard from recently, and is likely to make progress.
+    pub(crate) fn is_responsive(&self, cx: &View, node: NodeId) -> bool {
+        let limit = cx.config.timings.keepalive_interval() * 4;
+        let heard = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
+        let active = cx.links.info(node).is_some_and(|info| !info.leaving && !info.damaged);
+        node == cx.id() || (heard && active)
+    }
+}
+
+impl Timings {
+    /// The interval between keepalives on each link.
+    pub fn keepalive_interval(&self) -> Duration {
+        (self.max_no_heartbeat / 10).min(KEEPALIVE_INTERVAL_MAX).max(self.heartbeat)
+    }
+
+    /// A link that receives no packet for this long is considered dead.
+    pub(crate) fn link_timeout(&self) -> Duration {
+        (self.keepalive_interval() * 4).max(self.election_max * 2)
+    }
+}

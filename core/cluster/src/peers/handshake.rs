@@ -1,0 +1,256 @@
+//! Opens and closes links: the `Hello`/`Welcome` exchange, and the end of redundant and silent links.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use super::links::{Link, Refusal};
+use crate::api::{Event, Output, StopReason};
+use crate::cluster::Cluster;
+use crate::configuration::Addresses;
+use crate::context::{context, view};
+use crate::host::{Host, Notice};
+use crate::ids::{ConfigVersion, Incarnation, LinkId, NodeId};
+use crate::marks::sometimes;
+use crate::wire::{Hello, Packet, StaleReason};
+
+impl Cluster {
+    pub(crate) fn on_link_up(
+        &mut self,
+        host: &mut dyn Host,
+        link: LinkId,
+        peer: NodeId,
+        dialed: Option<SocketAddr>,
+        same_host: bool,
+    ) {
+        if peer == self.id() {
+            let writes = self.persist.synced();
+            self.duplicates.on_link_up(context!(self), &mut self.dialer, writes, link, dialed);
+            return;
+        }
+        if let Some(addr) = dialed {
+            self.dialer.on_connected(addr, peer);
+        }
+        let redundant = dialed.is_some()
+            && self.links.all.values().any(|other| {
+                // Two nodes may dial each other at once: the smaller id's link stays.
+                let stays = other.dialed.is_some() || self.id() > peer;
+                other.peer == peer && other.usable() && stays
+            });
+        let peer_links = self.links.all.values().filter(|l| l.peer == peer).count();
+        if peer_links == 0 && self.links.all.len() >= self.config.cluster_limits.links_max {
+            self.close_spare_link(host);
+        }
+        let limits = &self.config.cluster_limits;
+        let full =
+            self.links.all.len() >= limits.links_max || peer_links >= limits.links_per_peer_max;
+        if redundant || full {
+            self.out.push_back(Output::Close(link));
+            return;
+        }
+        let state = Link {
+            peer,
+            dialed,
+            same_host,
+            hello: None,
+            accepted: false,
+            welcomed: false,
+            refusal: None,
+            has_challenged: false,
+            writes: 0,
+            linked: BTreeMap::new(),
+            info: None,
+            info_sent: None,
+            local_peers_sent: false,
+            config_sent: ConfigVersion::ZERO,
+            opened_at: self.now,
+            last_heard: self.now,
+        };
+        self.links.all.insert(link, state);
+        self.send_hello(link);
+    }
+
+    pub(crate) fn on_link_down(&mut self, host: &mut dyn Host, link: LinkId) {
+        self.duplicates.link_down(link);
+        self.observe_accepted_links();
+        let Some(closed) = self.links.all.remove(&link) else { return };
+        self.schedule.mark_dirty();
+        self.links.update_primary(closed.peer);
+        self.lifecycle.link_down(self.now, link);
+        self.requests.link_down(self.now, link);
+        host.notify(self, Notice::LinkClosed(link, &closed));
+        self.schedule.dial_at(self.now);
+        if let Some(addr) = closed.dialed {
+            self.dialer.on_link_lost(self.now, addr, closed.opened_at, self.config.timings.redial);
+        }
+        if closed.usable() {
+            self.on_usable_link_lost(host, closed.peer);
+        }
+        if closed.accepted {
+            // The peer's next incarnation waits for this news.
+            self.announce_marks();
+        }
+        self.review_links(host);
+    }
+
+    fn on_usable_link_lost(&mut self, host: &mut dyn Host, peer: NodeId) {
+        if self.links.usable(peer).is_some() {
+            return;
+        }
+        if let Some(raft) = &mut self.raft {
+            raft.link_lost(self.now, peer);
+        }
+        host.notify(self, Notice::PeerLost(peer));
+    }
+
+    /// Closes a link.
+    pub fn close(&mut self, host: &mut dyn Host, link: LinkId) {
+        self.out.push_back(Output::Close(link));
+        self.on_link_down(host, link);
+    }
+
+    pub(crate) fn send_packet(&mut self, link: LinkId, packet: &Packet) {
+        context!(self).send_packet(link, packet);
+    }
+
+    pub(crate) fn send_hellos(&mut self) {
+        for link in self.links.matching(|_| true) {
+            self.send_hello(link);
+        }
+    }
+
+    /// Advertises new addresses to peers. The coordinator then records them in the configuration,
+    /// where clients find them.
+    pub(crate) fn on_addresses_changed(&mut self, addresses: Addresses) {
+        if self.config.addresses == addresses {
+            return;
+        }
+        self.config.addresses = addresses;
+        self.schedule.dial_at(self.now);
+        self.send_hellos();
+        self.lifecycle.announce_soon(self.now);
+        self.coordinator.schedule_now();
+    }
+
+    fn send_hello(&mut self, link: LinkId) {
+        if !self.identity.incarnation_durable() {
+            return; // A crash would lose this incarnation. The hello is sent once it is durable.
+        }
+        let hello = Hello { writes: self.persist.synced(), ..view!(self).hello() };
+        self.send_packet(link, &Packet::Hello(hello));
+    }
+
+    pub(crate) fn on_hello(&mut self, host: &mut dyn Host, id: LinkId, hello: Hello) {
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        link.writes = link.writes.max(hello.writes);
+        link.hello = Some(hello);
+        self.review_links(host);
+    }
+
+    /// Stops accepting packets on a link. It stays open, so that the peer can learn the reason.
+    pub(super) fn refuse(&mut self, host: &mut dyn Host, id: LinkId, refusal: Refusal) {
+        self.observe_accepted_links();
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        link.refusal = Some(refusal);
+        let (peer, was_usable) = (link.peer, link.usable());
+        let was_accepted = std::mem::take(&mut link.accepted);
+        self.links.update_primary(peer);
+        self.schedule.mark_dirty();
+        if was_usable {
+            self.on_usable_link_lost(host, peer);
+        }
+        if was_accepted {
+            self.announce_marks();
+        }
+    }
+
+    /// Accepts a link whose peer's incarnation is durable.
+    pub(super) fn accept(
+        &mut self,
+        host: &mut dyn Host,
+        id: LinkId,
+        peer: NodeId,
+        incarnation: Incarnation,
+    ) {
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        link.accepted = true;
+        self.links.update_primary(peer);
+        self.wake();
+        self.announce_marks();
+        self.witness.introduce(context!(self), id, peer);
+        host.notify(self, Notice::LinkAccepted(id));
+        self.send_packet(id, &Packet::Welcome { incarnation });
+        self.maybe_usable(host, id);
+    }
+
+    pub(crate) fn on_welcome(&mut self, host: &mut dyn Host, id: LinkId, incarnation: Incarnation) {
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        if incarnation == self.identity.incarnation() && !link.welcomed {
+            link.welcomed = true;
+            let peer = link.peer;
+            self.links.update_primary(peer);
+            self.maybe_usable(host, id);
+        }
+    }
+
+    fn maybe_usable(&mut self, host: &mut dyn Host, id: LinkId) {
+        let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
+        let peer = link.peer;
+        self.close_redundant_links(host, peer);
+        if !self.links.all.contains_key(&id) {
+            return;
+        }
+        self.detector.record_heard(peer, self.now);
+        self.send_info(host, id);
+
+        if let Some(raft) = &mut self.raft {
+            raft.link_open(self.now, peer);
+        }
+        host.notify(self, Notice::LinkUsable(id, peer));
+    }
+
+    /// Resolves simultaneous dials: the node with the smaller id keeps its first usable outbound
+    /// link and closes the others.
+    fn close_redundant_links(&mut self, host: &mut dyn Host, peer: NodeId) {
+        if self.id() > peer {
+            return;
+        }
+        let usable = self.links.matching(|link| link.peer == peer && link.usable());
+        let Some(&kept) = usable.iter().find(|id| self.links.all[*id].dialed.is_some()) else {
+            return;
+        };
+        for link in usable.into_iter().filter(|id| *id != kept) {
+            self.close(host, link);
+        }
+    }
+
+    /// Closes a link to a peer that has a newer usable one, to make room for a peer that has none.
+    fn close_spare_link(&mut self, host: &mut dyn Host) {
+        let is_spare = |(id, link): &(&LinkId, &Link)| {
+            link.usable() && self.links.usable(link.peer) != Some(**id)
+        };
+        if let Some((&spare, _)) = self.links.all.iter().find(is_spare) {
+            self.close(host, spare);
+        }
+    }
+
+    /// Notifies the peer on `link` and stops, because this node's data directory is stale.
+    pub(crate) fn stop_as_stale(&mut self, host: &mut dyn Host, link: LinkId, reason: StaleReason) {
+        self.send_packet(link, &Packet::Stale(reason));
+        sometimes!(StaleDirectory);
+        self.stop(host, StopReason::StaleDisk(reason));
+    }
+
+    pub(crate) fn on_stale(&mut self, host: &mut dyn Host, id: LinkId, reason: StaleReason) {
+        let Some(link) = self.links.all.get(&id) else { return };
+        self.out.push_back(Output::Event(Event::StalePeer { peer: link.peer, reason }));
+        self.close(host, id);
+    }
+
+    /// Closes links that have been silent for too long, so that they are redialled.
+    pub(crate) fn close_timed_out_links(&mut self, host: &mut dyn Host) {
+        let (now, limit) = (self.now, self.config.timings.link_timeout());
+        for link in self.links.matching(|link| now.since(link.last_heard) > limit) {
+            self.close(host, link);
+        }
+    }
+}

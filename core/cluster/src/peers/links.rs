@@ -1,0 +1,158 @@
+//! The links to peers, and the choice of one primary link per peer.
+//!
+//! A link is *usable* once each end has checked and durably recorded the other's incarnation. Raft
+//! messages use only usable links, so a restored or cloned data directory is detected before it can
+//! vote.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use crate::history::WriteMark;
+use crate::ids::{ConfigVersion, LinkId, NodeId, ServerProcess};
+use crate::time::Time;
+use crate::wire::{Hello, PeerInfo};
+
+/// Why a link will never be accepted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Refusal {
+    /// The peer's data directory lacks a state that its node has reported.
+    Outdated,
+    /// The peer has committed other entries than this node.
+    Conflict,
+}
+
+/// An authenticated connection to another node.
+#[derive(Debug)]
+pub struct Link {
+    /// The other node.
+    pub peer: NodeId,
+    pub(crate) dialed: Option<SocketAddr>,
+    pub(crate) same_host: bool,
+    /// The peer's introduction, once it has arrived.
+    pub hello: Option<Hello>,
+    /// Whether this node has durably recorded the peer's incarnation.
+    pub accepted: bool,
+    /// Whether the peer has durably recorded this node's incarnation.
+    pub(crate) welcomed: bool,
+    pub(crate) refusal: Option<Refusal>,
+    /// Whether this link has met another incarnation of the peer, and caused a challenge.
+    pub(crate) has_challenged: bool,
+    /// The highest durable write count that the peer has reported on this link.
+    pub(crate) writes: u64,
+    /// The incarnation number of each node to which the peer has a link.
+    pub(crate) linked: BTreeMap<NodeId, u64>,
+    /// The latest status that the peer has sent on this link.
+    pub info: Option<PeerInfo>,
+    pub(crate) info_sent: Option<PeerInfo>,
+    /// Whether the peer has been sent the current `LocalPeers` table.
+    pub(crate) local_peers_sent: bool,
+    /// The latest configuration version relayed to this peer after its removal.
+    pub(crate) config_sent: ConfigVersion,
+    pub(crate) opened_at: Time,
+    /// When the last valid packet arrived.
+    pub last_heard: Time,
+}
+
+impl Link {
+    /// Whether each end has durably recorded the other's incarnation.
+    #[inline]
+    pub fn usable(&self) -> bool {
+        self.accepted && self.welcomed
+    }
+
+    /// The latest state of its directory that the peer has reported on this link.
+    pub(crate) fn mark(&self) -> Option<WriteMark> {
+        Some(WriteMark { incarnation: self.hello.as_ref()?.incarnation, writes: self.writes })
+    }
+
+    /// The process at the other end, once it has introduced itself.
+    pub fn process(&self) -> Option<ServerProcess> {
+        Some(ServerProcess {
+            node: self.peer,
+            incarnation: self.hello.as_ref()?.incarnation.number,
+        })
+    }
+
+    /// That process, unless it is stopping on purpose. It may have crashed if it does not respond.
+    pub fn suspect(&self) -> Option<ServerProcess> {
+        self.process().filter(|_| !self.info.as_ref().is_some_and(|info| info.leaving))
+    }
+}
+
+/// All open links.
+#[derive(Default, Debug)]
+pub struct Links {
+    /// The links by id.
+    pub all: BTreeMap<LinkId, Link>,
+    /// The newest usable link of each peer. Cached because every message needs it;
+    /// [`Links::update_primary`] keeps it current.
+    primary: BTreeMap<NodeId, LinkId>,
+}
+
+impl Links {
+    /// The primary link to `peer`: the newest usable one.
+    pub fn usable(&self, peer: NodeId) -> Option<LinkId> {
+        let link = self.primary.get(&peer).copied();
+        debug_assert_eq!(link, self.newest_usable(peer));
+        link
+    }
+
+    fn newest_usable(&self, peer: NodeId) -> Option<LinkId> {
+        let mut links = self.all.iter().rev().filter(|(_, l)| l.peer == peer && l.usable());
+        links.next().map(|(id, _)| *id)
+    }
+
+    /// Must be called whenever a link to `peer` closes or its usability changes.
+    pub(super) fn update_primary(&mut self, peer: NodeId) {
+        match self.newest_usable(peer) {
+            Some(link) => self.primary.insert(peer, link),
+            None => self.primary.remove(&peer),
+        };
+    }
+
+    fn primary_link(&self, peer: NodeId) -> Option<&Link> {
+        self.all.get(self.primary.get(&peer)?)
+    }
+
+    /// The ids of the links that match `filter`, in ascending order.
+    pub fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
+        self.all.iter().filter(|(_, link)| filter(link)).map(|(id, _)| *id).collect()
+    }
+
+    /// The address that `peer` advertises.
+    pub(crate) fn address(&self, peer: NodeId) -> Option<SocketAddr> {
+        self.hello(peer).map(|hello| hello.addresses.node)
+    }
+
+    /// The latest `PeerInfo` of each peer, in order of node id.
+    pub(crate) fn infos(&self) -> impl Iterator<Item = &PeerInfo> {
+        self.peers().into_values().map(|(_, info)| info)
+    }
+
+    /// Whether there is any link to `peer`, usable or not.
+    pub fn has_link(&self, peer: NodeId) -> bool {
+        self.all.values().any(|link| link.peer == peer)
+    }
+
+    /// The peer's latest `PeerInfo` on a usable link.
+    pub fn info(&self, peer: NodeId) -> Option<&PeerInfo> {
+        let primary_link = self.primary_link(peer)?;
+        // The primary link may not have received a `PeerInfo` yet.
+        primary_link.info.as_ref().or_else(|| {
+            let links = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
+            links.filter_map(|l| l.info.as_ref()).next()
+        })
+    }
+
+    /// The peer's introduction on its primary link.
+    pub fn hello(&self, peer: NodeId) -> Option<&Hello> {
+        // A usable link has always received a hello.
+        self.primary_link(peer)?.hello.as_ref()
+    }
+
+    /// The peers that have sent a `PeerInfo` on a usable link, with the newest such link.
+    pub fn peers(&self) -> BTreeMap<NodeId, (LinkId, &PeerInfo)> {
+        let usable = self.all.iter().filter(|(_, link)| link.usable());
+        usable.filter_map(|(id, l)| l.info.as_ref().map(|info| (l.peer, (*id, info)))).collect()
+    }
+}

@@ -1,0 +1,95 @@
+//! What this node has last reported to its peers and its operator.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::api::{Event, NoQuorum};
+use crate::configuration::Rejection;
+use crate::context::View;
+use crate::control::coordinator::membership_is_committed;
+use crate::ids::{ClusterId, ConfigVersion, Index, NodeId};
+use crate::lifecycle::state::State;
+use crate::raft::Raft;
+use crate::time::Time;
+
+/// The state that every `PeerInfo` derives from. Peers need an update only when it changes.
+#[derive(Clone, PartialEq, Debug)]
+struct InfoInputs {
+    cluster: Option<ClusterId>,
+    state: State,
+    version: ConfigVersion,
+    coordinator: Option<(NodeId, SocketAddr)>,
+    damaged: bool,
+    membership: Option<Index>,
+    conflicts: BTreeMap<ClusterId, Rejection>,
+}
+
+/// On a leader: the index of the current membership, if it is committed and not joint.
+pub(crate) fn committed_membership_index(raft: &Raft) -> Option<Index> {
+    (raft.is_established_leader() && membership_is_committed(raft)).then(|| raft.membership_index())
+}
+
+/// What this node last reported, so that only changes are reported again.
+#[derive(Default, Debug)]
+pub(crate) struct Reported {
+    leaderless_since: Option<Time>,
+    no_quorum: Option<NoQuorum>,
+    info_inputs: Option<InfoInputs>,
+    intends_to_stop: bool,
+}
+
+impl Reported {
+    /// Sets `PeerInfo::intends_to_stop` for the next packets.
+    pub(crate) fn announce_stop(&mut self, is_intended: bool) {
+        self.intends_to_stop = is_intended;
+    }
+
+    pub(crate) fn intends_to_stop(&self) -> bool {
+        self.intends_to_stop
+    }
+
+    /// How long this node has known no coordinator.
+    pub(crate) fn quorum_lost_for(&self, now: Time) -> Duration {
+        self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Whether there is a coordinator and no loss of quorum remains to be retracted.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.leaderless_since.is_none() && self.no_quorum.is_none()
+    }
+
+    /// Whether the inputs of this node's `PeerInfo` changed since the last call. `conflicts` are
+    /// the rejections of its imports.
+    pub(crate) fn info_changed(
+        &mut self,
+        cx: &View,
+        conflicts: BTreeMap<ClusterId, Rejection>,
+    ) -> bool {
+        let inputs = InfoInputs {
+            cluster: cx.identity.known_cluster(),
+            state: cx.state,
+            version: cx.config_version(),
+            coordinator: cx.known_coordinator(),
+            damaged: cx.raft.is_some_and(|raft| raft.abstains()),
+            membership: cx.raft.and_then(committed_membership_index),
+            conflicts,
+        };
+        let previous = self.info_inputs.replace(inputs);
+        previous != self.info_inputs
+    }
+
+    /// Records whether the configuration log has a leader.
+    pub(super) fn track_leader(&mut self, cx: &View) {
+        let leaderless = cx.raft.is_some_and(|raft| raft.leader().is_none());
+        self.leaderless_since = leaderless.then(|| self.leaderless_since.unwrap_or(cx.now));
+    }
+
+    /// Returns an event if the quorum was lost or restored, or the missing voters changed.
+    pub(super) fn update_quorum(&mut self, lost: Option<NoQuorum>) -> Option<Event> {
+        (lost != self.no_quorum).then(|| {
+            self.no_quorum.clone_from(&lost);
+            lost.map_or(Event::QuorumRestored, Event::NoQuorum)
+        })
+    }
+}

@@ -1,0 +1,263 @@
+//! Reports the state of the lifecycle: to peers in `PeerInfo` packets, and to the host on request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use crate::advice;
+use crate::api::{Counters, NoQuorum, Output, RecoveryAdvice};
+use crate::cluster::Cluster;
+use crate::configuration::{Rejection, ShardRef};
+use crate::context::view;
+use crate::control::coordinator::{is_membership_settled, planned_shard_change};
+use crate::history::LogConflict;
+use crate::ids::{ClusterId, LinkId, LogId, NodeId};
+use crate::lifecycle::bootstrap_blocker;
+use crate::lifecycle::state::State;
+use crate::local_peers::LocalPeers;
+use crate::peers::seeds::BootstrapBlocker;
+use crate::raft::{MembershipChange, Quorum, Raft};
+use crate::replicas::Replicas;
+use crate::reported::committed_membership_index;
+use crate::time::Time;
+use crate::wire::{Packet, PeerInfo};
+
+/// Reports to peers.
+impl Cluster {
+    /// Emits an event when the quorum is lost or restored, or the missing voters change.
+    pub(super) fn watch_quorum(&mut self) {
+        self.reported.track_leader(view!(self));
+        let lost = self.no_quorum();
+        self.out.extend(self.reported.update_quorum(lost).map(Output::Event));
+    }
+
+    pub(super) fn send_info(&mut self, replicas: &dyn Replicas, id: LinkId) {
+        let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
+        let info = self.info_for(replicas, id, link.peer, link.info.as_ref());
+        self.relay_config(id);
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        if link.info_sent.as_ref() != Some(&info) {
+            link.info_sent = Some(info.clone());
+            self.send_packet(id, &Packet::PeerInfo(info));
+        }
+        self.send_local_peers(id);
+    }
+
+    /// Sends a `PeerInfo` to every peer for which it has changed.
+    pub(super) fn send_infos(&mut self, replicas: &dyn Replicas) {
+        for link in self.links.matching(|_| true) {
+            self.send_info(replicas, link);
+        }
+    }
+
+    /// The logs led by this node that have committed the exclusion of a removed `peer`. The peer
+    /// may be waiting for that before it stops.
+    fn logs_excluding(
+        &self,
+        replicas: &dyn Replicas,
+        peer: NodeId,
+        peer_info: Option<&PeerInfo>,
+    ) -> BTreeSet<LogId> {
+        let cx = view!(self);
+        let local = self.identity.known_cluster();
+        let same_cluster = local.is_some() && peer_info.is_some_and(|info| info.cluster == local);
+        if !same_cluster || cx.cluster_config.is_none() || cx.is_server(peer) {
+            return BTreeSet::new();
+        }
+        let excludes_peer = |raft: &Raft| {
+            committed_membership_index(raft).is_some() && !raft.membership().contains(peer)
+        };
+        replicas
+            .all_logs(cx.raft)
+            .filter(|(_, raft)| excludes_peer(raft))
+            .map(|(log, _)| log)
+            .collect()
+    }
+
+    fn info_for(
+        &self,
+        replicas: &dyn Replicas,
+        link: LinkId,
+        peer: NodeId,
+        peer_info: Option<&PeerInfo>,
+    ) -> PeerInfo {
+        let cx = view!(self);
+        let config = cx.cluster_config;
+        let other = peer_info.and_then(|info| info.cluster);
+        let absorption = other.and_then(|c| config.and_then(|d| d.absorbed.get(&c)));
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        PeerInfo {
+            cluster: self.identity.known_cluster(),
+            seeking: cx.is_seeking(),
+            version: config.map(|c| c.version).unwrap_or_default(),
+            servers: config.map_or(0, |c| count(c.servers.len())),
+            databases: config.map_or(0, |c| count(c.database_count_with_reserved())),
+            coordinator: cx.known_coordinator(),
+            you_are_member: config.is_some_and(|c| c.servers.contains_key(&peer)),
+            you_were_removed: config.is_some_and(|c| c.expelled.contains_key(&peer)),
+            released: self.logs_excluding(replicas, peer, peer_info),
+            leaving: cx.state == State::Leaving,
+            intends_to_stop: self.reported.intends_to_stop(),
+            your_cluster: absorption.copied(),
+            damaged: cx.raft.is_some_and(|raft| raft.abstains()),
+            import_conflict: other
+                .and_then(|cluster| self.lifecycle.import_conflict_with(cluster).cloned()),
+            voucher: self.lifecycle.voucher(link),
+        }
+    }
+}
+
+/// What this node knows about the other servers.
+impl Cluster {
+    /// The members that run on this host.
+    #[must_use]
+    pub fn local_peers(&self) -> &LocalPeers {
+        &self.local_peers
+    }
+
+    /// When each peer was last heard from.
+    #[must_use]
+    pub fn last_heard(&self) -> &BTreeMap<NodeId, Time> {
+        self.detector.all()
+    }
+
+    /// Whether `node` is this node, or is connected and was heard from recently.
+    #[must_use]
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        self.detector.is_reachable(view!(self), node)
+    }
+
+    /// Whether `node` is reachable, and is neither shutting down nor damaged.
+    #[must_use]
+    pub fn is_responsive(&self, node: NodeId) -> bool {
+        self.detector.is_responsive(view!(self), node)
+    }
+
+    /// Whether `node` is shutting down.
+    #[must_use]
+    pub fn is_leaving(&self, node: NodeId) -> bool {
+        self.requests.peer_is_leaving(view!(self), node)
+    }
+
+    /// The servers that are recorded as online but cannot be reached. Empty while there is a
+    /// coordinator, which records failed servers as away.
+    #[must_use]
+    pub fn unreachable_servers(&self) -> Vec<NodeId> {
+        self.detector.unreachable_servers(view!(self))
+    }
+
+    /// The addresses with which a handshake has failed shortly before `now`.
+    #[must_use]
+    pub fn refused_addresses(&self, now: Time) -> Vec<SocketAddr> {
+        self.dialer.refused(now)
+    }
+
+    /// The servers that have committed other entries than this node, and still count.
+    #[must_use]
+    pub fn log_conflicts(&self) -> Vec<&LogConflict> {
+        self.witness.conflicts(view!(self))
+    }
+
+    /// The clusters that will not merge with this one, each with the obstacle if one is known.
+    #[must_use]
+    pub fn splits(&self) -> &BTreeMap<ClusterId, Option<Rejection>> {
+        self.lifecycle.splits()
+    }
+
+    /// Whether the configuration log's membership is committed and needs no further change.
+    #[must_use]
+    pub fn is_membership_settled(&self) -> bool {
+        is_membership_settled(view!(self), &self.requests)
+    }
+
+    /// The next membership change for `raft`, the log of `shard`, which this node leads.
+    #[must_use]
+    pub fn planned_change(&self, shard: ShardRef<'_>, raft: &Raft) -> Option<MembershipChange> {
+        planned_shard_change(view!(self), &self.requests, shard, raft)
+    }
+
+    /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
+    /// election could explain its absence.
+    #[must_use]
+    pub fn no_quorum(&self) -> Option<NoQuorum> {
+        let cx = view!(self);
+        let raft = cx.raft?;
+        let limit = self.config.timings.election_max * 2;
+        if self.reported.quorum_lost_for(self.now) < limit || raft.membership().voters().is_empty()
+        {
+            return None;
+        }
+        if self.lifecycle.joining().was_expelled(cx)
+            && self.lifecycle.joining().is_released_from(cx, LogId::CONFIGURATION)
+        {
+            return None; // The cluster continues without this node, which no longer hears from the leader.
+        }
+        let me = self.id();
+        let reachable = |node: NodeId| {
+            let heard = self.detector.last_heard(node).is_some_and(|at| self.now.since(at) < limit);
+            // A node with a corrupt log cannot vote, so it counts as missing.
+            (node == me || heard) && !cx.is_damaged(node)
+        };
+        let name =
+            |node: NodeId| cx.cluster_config.map_or_else(|| node.short(), |c| c.name_of(node));
+        let voters = raft.membership().voters();
+        let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(**v)).copied().collect();
+        let tie = raft.membership().incoming.tie_breaker.filter(|tie| missing.contains(tie));
+        let enough = |tie: NodeId| {
+            Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == tie)
+        };
+        let advice = advice::recovery_advice(cx, self.lifecycle.joining(), &missing).map(Box::new);
+        let mut names: Vec<String> = missing.into_iter().map(name).collect();
+        names.sort();
+        Some(NoQuorum {
+            missing: names,
+            advice,
+            tie_breaker: tie.filter(|tie| enough(*tie)).map(name),
+            voters: u32::try_from(voters.len()).unwrap_or(u32::MAX),
+        })
+    }
+}
+
+/// This node's own membership.
+impl Cluster {
+    /// Why discovery keeps this node from bootstrapping a cluster, if it does.
+    #[must_use]
+    pub fn bootstrap_blocker(&self) -> Option<BootstrapBlocker> {
+        bootstrap_blocker(view!(self), &self.dialer)
+    }
+
+    /// The last rejection of a join request, until one is accepted.
+    #[must_use]
+    pub fn join_refusal(&self) -> Option<&Rejection> {
+        self.lifecycle.joining().refused()
+    }
+
+    /// Advice if this node cannot join, because the cluster that it has found has no quorum.
+    #[must_use]
+    pub fn join_advice(&self) -> Option<RecoveryAdvice> {
+        advice::join_advice(view!(self), self.lifecycle.joining())
+    }
+
+    /// Whether a merge at start-up is planned, or may still be if a `--join` target responds.
+    #[must_use]
+    pub fn may_merge_at_startup(&self, has_join_target: bool) -> bool {
+        self.lifecycle.may_merge_at_startup(self.now, has_join_target)
+    }
+
+    /// Whether an operator has removed this node while it was running.
+    #[must_use]
+    pub fn was_expelled(&self) -> bool {
+        self.lifecycle.joining().was_expelled(view!(self))
+    }
+
+    /// After an operator has removed this node: the logs that still need its vote.
+    #[must_use]
+    pub fn needed_by(&self, replicas: &dyn Replicas) -> Vec<LogId> {
+        self.lifecycle.joining().needed_by(view!(self), replicas)
+    }
+
+    /// The event counters.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        Counters { campaigns: self.raft.as_ref().map_or(0, Raft::campaigns), ..self.counters }
+    }
+}

@@ -1,0 +1,460 @@
+//! The packets and discovery datagrams of the lifecycle, and their codec.
+//!
+//! The first byte of an encoded [`Packet`] is zero. A packet that begins with any other byte belongs
+//! to the [`Host`](crate::Host), so both can share a link.
+//!
+//! Decoding is safe on untrusted input. A packet is limited to [`PACKET_BYTES_MAX`] and a datagram
+//! to [`DATAGRAM_BYTES_MAX`], and the decoder never reserves more elements than the input could
+//! contain. Input with trailing bytes is rejected.
+
+mod merge;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::configuration::{
+    Absorption, Addresses, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
+    Rejection,
+};
+use crate::history::{History, PeerRecord, WriteMark};
+use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
+use crate::local_peers::LocalPeers;
+use crate::raft::{Body, Message, size_of_entry};
+
+pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
+
+/// Maximum packet size, in bytes.
+pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Maximum datagram size, in bytes. Fits in one Ethernet frame.
+pub const DATAGRAM_BYTES_MAX: usize = 1200;
+/// The prefix of every datagram. The last byte is the format version.
+pub const DATAGRAM_MAGIC: [u8; 4] = *b"QRT\x01";
+/// Maximum number of [`LastHeard`] records in one packet.
+pub const HEARD_MAX: usize = 256;
+/// Maximum number of messages in a [`Packet::Logs`].
+pub const LOGS_MAX: usize = 256;
+/// Maximum number of reports in a [`Packet::Witnessed`].
+pub const WITNESSED_MAX: usize = 256;
+/// Initial encoding buffer size. Enough for nearly all packets, not counting log entries.
+pub const PACKET_BYTES_TYPICAL: usize = 256;
+/// The first byte of every encoded [`Packet`].
+const PACKET_TAG: u8 = 0;
+
+/// A message on an authenticated link. The sender's [`NodeId`] is known from the handshake.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Packet {
+    /// The first packet in each direction.
+    Hello(Hello),
+    /// The sender has durably recorded the receiver's incarnation, and now accepts its packets.
+    Welcome {
+        /// The recorded incarnation.
+        incarnation: Incarnation,
+    },
+    /// The sender has found, from the receiver's records, that its own data directory was restored
+    /// or cloned. It stops after this packet.
+    Stale(StaleReason),
+    /// The sender's status. Sent after the hello and on every change.
+    PeerInfo(PeerInfo),
+    /// A Raft message.
+    Raft {
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
+        cluster: ClusterId,
+        /// The log.
+        log: LogId,
+        /// The message.
+        message: Message,
+        /// The sender's durable write count.
+        writes: u64,
+    },
+    /// A keepalive, which also reports the nodes that the sender has heard from.
+    Alive {
+        /// At most [`HEARD_MAX`] records.
+        heard: Vec<LastHeard>,
+    },
+    /// A request to the coordinator. Gets one response, unless the link is lost.
+    Request {
+        /// Echoed in the response.
+        id: u64,
+        /// The request.
+        request: CoordinatorRequest,
+    },
+    /// The response to a [`Packet::Request`].
+    Response {
+        /// The request's ID.
+        id: u64,
+        /// The response.
+        response: CoordinatorResponse,
+    },
+    /// Small Raft messages of several logs, coalesced in order.
+    Logs {
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
+        cluster: ClusterId,
+        /// At most [`LOGS_MAX`].
+        messages: Vec<(LogId, Message)>,
+        /// The sender's durable write count.
+        writes: u64,
+    },
+    /// The sender's cluster configuration, relayed to a removed server that shards may still need.
+    RelayedConfig(Box<Configuration>),
+    /// The sender's reports on data directories. Precedes [`Packet::Welcome`], or takes its place
+    /// if the receiver is refused, and is then sent for every change. A receiver whose directory
+    /// lacks a state that is reported for it stops.
+    Witnessed {
+        /// The sender's durable write count.
+        writes: u64,
+        /// At most [`WITNESSED_MAX`].
+        reports: Vec<WitnessReport>,
+    },
+    /// The members that run on the same host as both sender and receiver.
+    LocalPeers(LocalPeers),
+    /// A step in merging two clusters that both hold databases.
+    Merge(MergeMessage),
+    /// The sender has met a later incarnation of the receiver. The receiver increases its write
+    /// count and repeats its hello, which shows that the other runs on a copy of its directory.
+    Challenge,
+    /// The sender has committed another entry than the receiver, and refuses the link or stops.
+    Conflict {
+        /// The log.
+        log: LogId,
+        /// The index of the entry.
+        index: Index,
+    },
+}
+
+impl Packet {
+    /// Whether its lists respect their limits.
+    #[must_use]
+    pub fn is_within_bounds(&self) -> bool {
+        match self {
+            Self::Alive { heard } => heard.len() <= HEARD_MAX,
+            Self::Logs { messages, .. } => messages.len() <= LOGS_MAX,
+            Self::Witnessed { reports, .. } => {
+                reports.len() <= WITNESSED_MAX
+                    && reports.iter().all(|report| report.marks.len() <= PeerRecord::MARKS_MAX)
+            }
+            Self::Merge(message) => message.is_within_bounds(),
+            Self::Hello(hello) => hello.name.len() <= 64 && hello.recent.len() <= Hello::RECENT_MAX,
+            Self::Request { request: CoordinatorRequest::Dissolve { addresses, .. }, .. } => {
+                addresses.len() <= 16
+            }
+            Self::Request {
+                request:
+                    CoordinatorRequest::ReserveImport { reservation, .. }
+                    | CoordinatorRequest::Yield { reservation, .. },
+                ..
+            } => reservation.databases.len() <= Configuration::DATABASES_MAX,
+            _ => true,
+        }
+    }
+}
+
+/// When the sender last heard from a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LastHeard {
+    /// The node.
+    pub node: NodeId,
+    /// Time since the last contact, in milliseconds.
+    pub age_ms: u32,
+}
+
+/// The first packet in each direction of a link.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Hello {
+    /// The sender's name.
+    pub name: String,
+    /// The sender's current incarnation, which is already durable.
+    pub incarnation: Incarnation,
+    /// The sender's latest incarnations, oldest first and including the current one; at most
+    /// [`Hello::RECENT_MAX`]. If the receiver remembers a conflicting one, the sender's data
+    /// directory was restored or cloned.
+    pub recent: Vec<Incarnation>,
+    /// The sender's durable write count.
+    pub writes: u64,
+    /// Whether the sender is a member and knows a coordinator.
+    pub is_active: bool,
+    /// The last index of the sender's configuration log.
+    pub last_index: Index,
+    /// The sender's term in the configuration log.
+    pub term: Term,
+    /// The sender's last committed entry in the configuration log, unless that log is damaged.
+    pub committed: Option<Committed>,
+    /// The sender's addresses.
+    pub addresses: Addresses,
+}
+
+impl Hello {
+    /// Maximum number of incarnations in a hello. Only the sender itself can check older ones.
+    pub const RECENT_MAX: usize = 32;
+
+    /// Whether the sender's history rules out `mark`. Its current incarnation may have written more
+    /// since.
+    #[must_use]
+    pub fn contradicts(&self, mark: WriteMark) -> bool {
+        !History { incarnations: &self.recent, writes: u64::MAX }.contains(mark)
+    }
+}
+
+/// A committed entry of a configuration log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Committed {
+    /// The log's cluster.
+    pub cluster: ClusterId,
+    /// The entry's term.
+    pub term: Term,
+    /// The entry's index.
+    pub index: Index,
+}
+
+/// The sender's report on one node's data directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WitnessReport {
+    /// The node.
+    pub node: NodeId,
+    /// States that the directory has been in; at most [`PeerRecord::MARKS_MAX`].
+    pub marks: Vec<WriteMark>,
+    /// The [`Incarnation::number`] of the process to which the sender has a link, if any.
+    pub linked: Option<u64>,
+}
+
+impl WitnessReport {
+    pub(crate) fn of(node: NodeId, mark: WriteMark) -> Self {
+        Self { node, marks: vec![mark], linked: None }
+    }
+}
+
+/// The evidence that a data directory was restored from a backup or cloned.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Error)]
+pub enum StaleReason {
+    /// A peer remembers an incarnation that the directory does not.
+    #[error("a peer remembers incarnation {} of this node, but the data directory has no record of it", .0.number)]
+    UnknownIncarnation(Incarnation),
+    /// The directory dates from before a write that the node has reported as durable.
+    #[error(
+        "incarnation {} of this node reported write {} as durable, but the data directory dates \
+         from before that",
+        .0.incarnation.number, .0.writes
+    )]
+    WritesMissing(WriteMark),
+    /// Two copies of the directory have each stored votes or entries that the other lacks.
+    #[error(
+        "two copies of this data directory have been in use, and each has writes that the other \
+         lacks"
+    )]
+    Diverged,
+}
+
+/// A node's status, as sent to one peer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeerInfo {
+    /// The sender's cluster, once that is durable.
+    pub cluster: Option<ClusterId>,
+    /// Whether the sender is looking for a cluster to join or bootstrap.
+    pub seeking: bool,
+    /// The sender's applied configuration version.
+    pub version: ConfigVersion,
+    /// The number of servers in that configuration.
+    pub servers: u32,
+    /// The number of databases in that configuration, including reserved names.
+    pub databases: u32,
+    /// The coordinator and its address, as known to the sender.
+    pub coordinator: Option<(NodeId, SocketAddr)>,
+    /// Whether the *receiver* is a server in that configuration.
+    pub you_are_member: bool,
+    /// Whether an operator removed the receiver from that configuration.
+    pub you_were_removed: bool,
+    /// If the receiver is no longer in the configuration: the logs that the sender leads whose
+    /// committed membership no longer includes it.
+    pub released: BTreeSet<LogId>,
+    /// Whether the sender is shutting down gracefully, and so must not be added back.
+    pub leaving: bool,
+    /// Whether the sender has been asked to stop. It still serves, and may yet refuse.
+    pub intends_to_stop: bool,
+    /// The merge status of the receiver's cluster in the sender's configuration, if the clusters
+    /// differ.
+    pub your_cluster: Option<Absorption>,
+    /// Whether the sender abstains because its log is corrupt.
+    pub damaged: bool,
+    /// Why the receiver's cluster refuses to import the sender's databases.
+    pub import_conflict: Option<Rejection>,
+    /// If the receiver is damaged: the logs that can do without it.
+    pub voucher: Voucher,
+}
+
+/// A leader's statement that its logs have a quorum without the receiver.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Voucher {
+    /// The shards that the sender leads with such a quorum, and of which it has a current copy.
+    pub held: BTreeSet<LogId>,
+    /// All shards of the cluster, if the sender leads the configuration log with such a quorum.
+    pub required: Option<BTreeSet<LogId>>,
+}
+
+/// A request to the coordinator.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum CoordinatorRequest {
+    /// Asks to join the cluster.
+    Join {
+        /// The sender's name.
+        name: String,
+        /// The sender's addresses.
+        addresses: Addresses,
+        /// The cluster that the sender left through a committed `Dissolve`.
+        dissolved_from: Option<ClusterId>,
+        /// The sender's node ID in that cluster, if it has databases to import.
+        imports_from: Option<NodeId>,
+    },
+    /// Asks to reserve database names for an import from the sender's single-server cluster.
+    ReserveImport {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// The databases to import; at most [`Configuration::DATABASES_MAX`].
+        reservation: Box<ImportReservation>,
+    },
+    /// Cancels an import reservation.
+    CancelImport {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// The attempt number, which orders reservations and cancellations.
+        attempt: ImportAttempt,
+    },
+    /// The sender is shutting down.
+    Leave,
+    /// A configuration change that an operator submitted on the sender.
+    Change(ConfigCommand),
+    /// Asks the receiver's cluster to dissolve, because the sender's has committed `Absorb` for it.
+    Dissolve {
+        /// The sender's cluster.
+        into: ClusterId,
+        /// Addresses of that cluster's servers; at most 16.
+        addresses: Vec<SocketAddr>,
+    },
+    /// Like `ReserveImport`, but from a server that yields regardless of cluster sizes and IDs.
+    Yield {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// The databases to import, possibly none. The sender archives the rest.
+        reservation: Box<ImportReservation>,
+    },
+}
+
+/// The response to a [`CoordinatorRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum CoordinatorResponse {
+    /// The request was committed.
+    Done {
+        /// The coordinator's cluster.
+        cluster: ClusterId,
+        /// The resulting configuration version.
+        version: ConfigVersion,
+    },
+    /// The receiver is not the coordinator. Retry there, or later if there is none.
+    NotCoordinator {
+        /// The coordinator and its address, if known.
+        coordinator: Option<(NodeId, SocketAddr)>,
+    },
+    /// The request was rejected.
+    Refused(Rejection),
+    /// The coordinator lost leadership before the outcome was known. Retry the request.
+    Unknown,
+}
+
+/// A multicast discovery datagram. It is unauthenticated, and only a hint.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Announce {
+    /// A hash of the group name (never of the password).
+    pub group: u64,
+    /// The sender.
+    pub node: NodeId,
+    /// The sender's cluster, once that is durable.
+    pub cluster: Option<ClusterId>,
+    /// The sender's node address. An unspecified IP stands for the datagram's source address.
+    pub address: SocketAddr,
+    /// Whether the sender asks cluster members to announce themselves now.
+    pub seeking: bool,
+}
+
+/// Why a packet or datagram was rejected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum WireError {
+    /// The input exceeds the size limit.
+    #[error("message exceeds the size limit")]
+    TooLong,
+    /// The input belongs to another protocol or version.
+    #[error("unknown protocol or version")]
+    Foreign,
+    /// The input cannot be decoded.
+    #[error("malformed")]
+    Malformed,
+    /// A list in the message exceeds its limit.
+    #[error("a list in the message exceeds its length limit")]
+    ListTooLong,
+}
+
+/// Encodes a packet.
+#[must_use]
+pub fn encode_packet(packet: &Packet) -> Vec<u8> {
+    // Preallocate for the entries, to avoid copying them as the buffer grows.
+    let entries = match packet {
+        Packet::Raft { message: Message { body: Body::Append { entries, .. }, .. }, .. } => {
+            entries.iter().map(size_of_entry).sum()
+        }
+        _ => 0,
+    };
+    postcard::to_extend(&(PACKET_TAG, packet), Vec::with_capacity(PACKET_BYTES_TYPICAL + entries))
+        .unwrap_or_else(|e| unreachable!("a packet always encodes: {e}"))
+}
+
+/// Decodes a packet that occupies all of `bytes`.
+///
+/// # Errors
+/// [`WireError::Foreign`] for a packet of the host, and another error if the input is invalid.
+pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
+    if bytes.len() > PACKET_BYTES_MAX {
+        return Err(WireError::TooLong);
+    }
+    let packet: Packet =
+        decode_exactly(bytes.strip_prefix(&[PACKET_TAG]).ok_or(WireError::Foreign)?)?;
+    if packet.is_within_bounds() { Ok(packet) } else { Err(WireError::ListTooLong) }
+}
+
+/// Encodes an announcement, prefixed with [`DATAGRAM_MAGIC`].
+#[must_use]
+pub fn encode_announce(announce: &Announce) -> Vec<u8> {
+    let bytes = postcard::to_extend(announce, DATAGRAM_MAGIC.to_vec())
+        .unwrap_or_else(|e| unreachable!("an announcement always encodes: {e}"));
+    debug_assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
+    bytes
+}
+
+/// Decodes an announcement.
+///
+/// # Errors
+/// A [`WireError`] if the input is invalid. The caller should count and drop the datagram.
+pub fn decode_announce(bytes: &[u8]) -> Result<Announce, WireError> {
+    if bytes.len() > DATAGRAM_BYTES_MAX {
+        return Err(WireError::TooLong);
+    }
+    decode_exactly(bytes.strip_prefix(&DATAGRAM_MAGIC).ok_or(WireError::Foreign)?)
+}
+
+/// Decodes a value that occupies all of `bytes`.
+///
+/// # Errors
+/// [`WireError::Malformed`] if the input is invalid or has trailing bytes.
+pub fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| WireError::Malformed)?;
+    if rest.is_empty() { Ok(value) } else { Err(WireError::Malformed) }
+}
+
+/// The 64-bit FNV-1a hash of a group name, used in announcements. It only separates groups on one
+/// network; authentication is done by the handshake.
+#[must_use]
+pub fn group_hash(group: &str) -> u64 {
+    group.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}

@@ -1,0 +1,326 @@
+//! Hosts the shards on a [`Cluster`]: shows it their replicas, and reacts to the lifecycle.
+//!
+//! A component owns private state and never sees the `ShardHost`: it borrows what it needs through
+//! `context`, and returns whatever another component must act on. The `impl ShardHost` blocks connect
+//! the components.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_cluster::{Cluster, Host, LogBatch, Notice, Replica, Replicas, StopReason};
+
+use super::barrier::{Barriers, barrier_check};
+use super::context::{context, view};
+use super::shards::backups::Backups;
+use super::shards::duties::ShardDuties;
+use super::shards::imports;
+use super::shards::owner_commands::OwnerCommands;
+use super::shards::registry::ShardRegistry;
+use super::shards::sql_router::{SqlRouter, sql_context};
+use super::shards::sqlite_versions::SqliteVersions;
+use super::space::SpaceManager;
+use super::status::monitor::Monitor;
+use super::status::stats::StatsCollector;
+use super::sync::Copies;
+use super::sync::restore::Restores;
+use super::sync::verify::Verifications;
+use super::{Event, NodeConfig, Output, Reply};
+use crate::ids::{Index, LinkId, LogId, NodeId};
+use crate::raft::Message;
+use crate::space::SpaceLevel;
+use crate::time::Time;
+use crate::transfer::CopyCall;
+use crate::wire::fragments::Reassembly;
+
+/// Everything on a node but its lifecycle.
+#[derive(Debug)]
+pub(super) struct ShardHost {
+    pub(super) id: NodeId,
+    pub(super) node_config: NodeConfig,
+    pub(super) now: Time,
+    pub(super) out: VecDeque<Output>,
+    /// The stop reason, held back so that [`Output::Stop`] is the last output of the current input.
+    stopping: Option<StopReason>,
+    pub(super) fragments: BTreeMap<LinkId, Reassembly>,
+
+    pub(super) shards: ShardRegistry,
+    pub(super) duties: ShardDuties,
+    pub(super) sql: SqlRouter,
+    pub(super) sqlite_versions: SqliteVersions,
+    pub(super) space: SpaceManager,
+    pub(super) copies: Copies,
+    pub(super) verifications: Verifications,
+    pub(super) restores: Restores,
+    pub(super) backups: Backups,
+    pub(super) owner_commands: OwnerCommands,
+    pub(super) barriers: Barriers,
+    pub(super) monitor: Monitor,
+    pub(super) stats: StatsCollector,
+}
+
+impl ShardHost {
+    pub(super) fn new(node_config: NodeConfig, id: NodeId, now: Time) -> Self {
+        let mut shards = ShardRegistry::default();
+        shards.now = now;
+        Self {
+            id,
+            node_config,
+            now,
+            out: VecDeque::new(),
+            stopping: None,
+            fragments: BTreeMap::new(),
+            shards,
+            duties: ShardDuties::default(),
+            sql: SqlRouter::default(),
+            sqlite_versions: SqliteVersions::default(),
+            space: SpaceManager::default(),
+            copies: Copies::default(),
+            verifications: Verifications::default(),
+            restores: Restores::default(),
+            backups: Backups::default(),
+            owner_commands: OwnerCommands::default(),
+            barriers: Barriers::default(),
+            monitor: Monitor::default(),
+            stats: StatsCollector::default(),
+        }
+    }
+
+    pub(super) fn begin_input(&mut self, now: Time) {
+        debug_assert!(self.out.is_empty(), "drain all outputs before the next input");
+        self.now = self.now.max(now);
+        self.shards.now = self.now;
+        self.shards.wall = self.backups.begin_input(self.now, self.node_config.backup.as_ref());
+    }
+
+    /// Emits the last outputs of an input, which the cluster has finished.
+    pub(super) fn finish_input(&mut self, cluster: &mut Cluster) {
+        self.collect_outputs(cluster);
+        let is_serving = !cluster.is_stopped() && cluster.view().accepts_requests();
+        let serving = cluster.configuration().filter(|_| is_serving);
+        self.shards.permits.publish(serving, &mut self.out);
+        if let Some(reason) = self.stopping.take() {
+            if matches!(reason, StopReason::Left | StopReason::LeftUnacknowledged) {
+                self.backups.finish_all(context!(self, cluster));
+            }
+            self.out.push_back(Output::Stop(reason));
+        }
+    }
+
+    /// Takes over the cluster's outputs. To keep all outputs in order, this must be called whenever
+    /// control passes from the cluster to the host.
+    #[inline]
+    pub(super) fn collect_outputs(&mut self, cluster: &mut Cluster) {
+        while let Some(output) = cluster.poll_output() {
+            self.forward(output);
+        }
+    }
+
+    fn forward(&mut self, output: quorate_cluster::Output) {
+        use quorate_cluster::Output::*;
+        self.out.push_back(match output {
+            Persist { id, ops } => Output::Persist { id, ops },
+            Datagram(bytes) => Output::Datagram { bytes },
+            Dial(addr) => Output::Dial { addr },
+            Close(link) => Output::Close { link },
+            Packet(link, bytes) => Output::Packet { link, bytes },
+            Reply(id, Ok(version)) => Output::Reply { id, reply: self::Reply::Done { version } },
+            Reply(id, Err(error)) => Output::Reply { id, reply: self::Reply::Failed(error.into()) },
+            CheckSpace(copies) => {
+                Output::Copy { log: copies[0].0, call: CopyCall::CheckSpace { copies } }
+            }
+            CheckContent { link, log, live } => {
+                Output::Copy { log, call: CopyCall::CheckRows { link, live } }
+            }
+            Event(event) => Output::Event(self::Event::Cluster(event)),
+            Stop(reason) => return self.stopping = Some(reason),
+        });
+    }
+}
+
+impl Replicas for ShardHost {
+    fn logs(&self) -> Vec<LogId> {
+        self.shards.matching(|_| true)
+    }
+
+    fn replica(&self, log: LogId) -> Option<Replica<'_>> {
+        let shard = self.shards.shard(log)?;
+        Some(Replica {
+            log: shard.log(),
+            generation: shard.generation(),
+            applied: shard.applied(),
+            is_written: shard.position().index > Index::ZERO,
+            is_open: shard.is_open(),
+            is_usable: shard.is_open() && shard.blocked_reason().is_none(),
+            is_online: shard.is_online(),
+            awaits_full_sync: shard.copy().awaits_full_sync(),
+            has_writer: shard.has_open_transaction(),
+            has_readers: shard.snapshot_count() > 0,
+            is_donor: self.copies.exports.is_donor_for(log),
+        })
+    }
+
+    fn is_initializing(&self) -> bool {
+        !self.shards.initializing.is_empty()
+    }
+
+    fn has_pending_requests(&self) -> bool {
+        !self.sql.is_idle()
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.shards.space_level(self.id) == SpaceLevel::Exhausted
+    }
+
+    fn hand_over(&mut self, log: LogId, successor: NodeId) {
+        if let Some(shard) = self.shards.touch(log) {
+            shard.transfer_ownership(self.now, successor);
+        }
+    }
+
+    fn seal(&mut self, log: LogId) -> bool {
+        self.shards.touch(log).is_none_or(|shard| {
+            shard.seal(self.now, true);
+            shard.is_sealed()
+        })
+    }
+
+    fn unseal(&mut self) {
+        for log in self.shards.matching(|shard| shard.is_seal_requested()) {
+            if let Some(shard) = self.shards.touch(log) {
+                shard.seal(self.now, false);
+            }
+        }
+    }
+}
+
+impl Host for ShardHost {
+    fn notify(&mut self, cluster: &mut Cluster, notice: Notice<'_>) {
+        self.collect_outputs(cluster);
+        match notice {
+            Notice::Recovered(logs) => self.shards.recovered = logs,
+            Notice::StateChanged => self.shards.wake_all(),
+            Notice::Paused => self.shards.each_shard(self.now, |shard, now| shard.paused(now)),
+            Notice::Keepalive => {
+                let own = self.inspector(cluster).own_conditions();
+                self.monitor.update(context!(self, cluster), own);
+            }
+            Notice::ConfigChanged { before, was_relayed } => {
+                // The shards follow a relayed configuration if there is one, and not `before`.
+                self.reconcile_shards(cluster, before.filter(|_| !was_relayed));
+                if let Some(before) = before {
+                    self.sql.end_revoked(context!(self, cluster), before);
+                }
+            }
+            Notice::ConfigRelayed(config) => {
+                // The removed node may be an initial voter of a shard that it has not heard of yet.
+                self.open_placed_shards(cluster, config);
+                self.shards.schedule_leader_tasks(self.now);
+            }
+            Notice::ServerLeaving => {
+                self.refresh_all_policies(cluster);
+                // Move the tie-breaker too: the server waits until its shards have a quorum without
+                // it.
+                self.shards.schedule_leader_tasks(self.now);
+            }
+            Notice::LinkAccepted(link) => self.sqlite_versions.send(context!(self, cluster), link),
+            Notice::LinkUsable(link, peer) => {
+                self.space.send_report(context!(self, cluster), link, 0);
+                self.shards.each_shard(self.now, |shard, now| shard.link_open(now, peer));
+                self.copies.receiver.on_peer_connected(self.now);
+                self.copies.reports.send_all(context!(self, cluster), peer);
+            }
+            // Compare clocks and keys before this node can come to own a shard.
+            Notice::PeerInfo(link) => self.backups.greet(context!(self, cluster), link),
+            Notice::LinkClosed(link, closed) => {
+                self.fragments.remove(&link);
+                self.verifications.link_down(context!(self, cluster), link);
+                self.sql.link_down(sql_context!(self, cluster), link, closed.suspect());
+                self.stats.link_down(link);
+                self.on_disk_link_down(cluster, closed.peer);
+            }
+            Notice::PeerLost(peer) => {
+                self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, peer));
+                self.shards.early.forget_peer(peer);
+                self.copies.receiver.link_lost(context!(self, cluster), peer);
+                self.restores.link_lost(peer);
+            }
+            Notice::PeerRestarted(peer) => {
+                self.shards.each_shard(self.now, |shard, _| shard.restarted(peer));
+                self.shards.early.forget_peer(peer);
+            }
+            Notice::Persisted(tickets) => {
+                self.advance_dropped_shards(cluster);
+                for (log, ticket) in tickets {
+                    if let Some(shard) = self.shards.touch(*log) {
+                        shard.persisted(self.now, *ticket);
+                    }
+                }
+            }
+            Notice::LogInitialized(log) => self.on_shard_log_initialized(cluster, log),
+        }
+    }
+
+    fn receive(&mut self, cluster: &mut Cluster, log: LogId, from: NodeId, message: Message) {
+        let Some(message) = self.shards.receive_if_idle(log, from, message) else { return };
+        if let Some(shard) = self.shards.touch(log) {
+            shard.set_unwritten_bytes(cluster.persist().unwritten_bytes());
+            return shard.receive(self.now, from, message);
+        }
+        // This node may be about to initialize the log.
+        let is_expected = cluster.configuration().is_some_and(|config| log > config.last_log)
+            || self.shards.initializing.contains_key(&log);
+        let held_max = self.node_config.node_limits.early_messages_max;
+        if !(is_expected && self.shards.early.hold(log, from, message, held_max)) {
+            cluster.share().counters.messages_dropped += 1;
+        }
+    }
+
+    fn on_packet(&mut self, cluster: &mut Cluster, link: LinkId, bytes: &[u8]) {
+        self.collect_outputs(cluster);
+        self.decode_packet(cluster, link, bytes);
+    }
+
+    fn advance(&mut self, cluster: &mut Cluster) {
+        self.collect_outputs(cluster);
+        self.run_shards(cluster);
+        let cx = context!(self, cluster);
+        self.space.drive(cx);
+        imports::run_imports(cx);
+        self.copies.dropped.retry_archiving(cx);
+        self.run_copies(cluster);
+        self.run_owner_tasks(cluster);
+        self.sql.drive(sql_context!(self, cluster));
+        if let Some(command) = self.backups.drive(context!(self, cluster)) {
+            cluster.request_change(command);
+        }
+        self.stats.drive(context!(self, cluster));
+        self.barriers.drive(barrier_check!(self, cluster), &mut self.out);
+    }
+
+    fn take_batches(&mut self, batches: &mut Vec<LogBatch>) {
+        self.shards.shard_batches(self.now, batches);
+    }
+
+    fn flush(&mut self, cluster: &mut Cluster) {
+        self.collect_outputs(cluster);
+        self.drain_shards(cluster);
+        self.find_idle_shards(cluster);
+    }
+
+    fn next_timeout(&self, cluster: &Cluster) -> Option<Time> {
+        let deadlines = [
+            imports::next_import(view!(self, cluster), &self.shards),
+            self.copies.dropped.next_archive_retry(),
+            self.shards.next(),
+            self.sql.next(),
+            self.owner_commands.next(),
+            self.verifications.next(),
+            self.restores.next(),
+            self.stats.next(),
+            self.space.next(),
+            self.backups.next(),
+            self.barriers.next(),
+            (!self.shards.all.is_empty()).then(|| self.copies.next()).flatten(),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+}

@@ -1,0 +1,175 @@
+//! Routes the inputs and packets that do not concern the lifecycle to their components.
+
+use std::time::Duration;
+
+use quorate_cluster::Cluster;
+
+use super::Input;
+use super::barrier::barrier_check;
+use super::context::{context, view};
+use super::host::ShardHost;
+use super::shards::owner_commands::{Assignment, Requester};
+use super::shards::sql_router::sql_context;
+use crate::ids::{CommandId, LinkId, NodeId};
+use crate::shard::Shard;
+use crate::wire::{self, Packet};
+
+impl ShardHost {
+    pub(super) fn route(&mut self, cluster: &mut Cluster, input: Input) {
+        self.collect_outputs(cluster);
+        match input {
+            Input::Cluster(input) => cluster.process(self, input),
+            Input::Command { id, command } => self.on_command(cluster, id, command),
+            Input::Sql { id, request } => self.sql.on_sql(sql_context!(self, cluster), id, request),
+            Input::CancelSql { id } => self.sql.on_cancel(context!(self, cluster), id),
+            Input::Engine { log, epoch, answer } => {
+                if let Some(shard) = self.shards.touch(log) {
+                    shard.on_engine_response(self.now, epoch, answer);
+                }
+            }
+            Input::LogRead { log, id, result } => {
+                if let Some(shard) = self.shards.touch(log) {
+                    shard.log_read(self.now, id, result);
+                }
+                self.backups.on_log_read(log);
+            }
+            Input::Copy { log, answer } => self.on_copy_answer(cluster, log, answer),
+            Input::Spool { id, reply } => {
+                self.sql.on_shard_response(sql_context!(self, cluster), id, reply.into())
+            }
+            Input::DiskSpace(space) => self.on_disk_space(cluster, space, false),
+            Input::SpaceReclaimed(space) => self.on_disk_space(cluster, space, true),
+            Input::Backup(result) => self.backups.on_result(context!(self, cluster), result),
+            Input::Traffic { traffic } => {
+                let mut stats = self.inspector(cluster).stats(self.now, traffic);
+                if self.stats.needs_activity() {
+                    stats.activity = self.sql.activity(self.now, &self.shards);
+                }
+                self.stats.on_traffic(context!(self, cluster), &stats);
+            }
+        }
+    }
+
+    pub(super) fn decode_packet(&mut self, cluster: &mut Cluster, link: LinkId, bytes: &[u8]) {
+        let Ok(packet) = wire::decode_packet(bytes) else {
+            return cluster.reject_packet(self, link);
+        };
+        let Some(link_state) = cluster.record_packet(link) else { return };
+        let sender = (link, link_state.peer, link_state.accepted);
+        let Packet::Fragment { last, bytes } = packet else {
+            return self.route_packet(cluster, sender, packet);
+        };
+        match self.fragments.entry(link).or_default().add(&bytes, last) {
+            Ok(Some(message)) => self.route_packet(cluster, sender, message),
+            Ok(None) => {}
+            Err(_) => {
+                cluster.share().counters.packets_bad += 1;
+                cluster.close(self, link);
+            }
+        }
+    }
+
+    fn route_packet(
+        &mut self,
+        cluster: &mut Cluster,
+        (link, peer, accepted): (LinkId, NodeId, bool),
+        packet: Packet,
+    ) {
+        if matches!(packet, Packet::SqliteVersions(_) | Packet::Cancel(_)) {
+            cluster.wake();
+        }
+        match packet {
+            Packet::SqliteVersions(reports) => {
+                if self.sqlite_versions.on_reports(view!(self, cluster), peer, &reports) {
+                    self.refresh_all_policies(cluster);
+                }
+            }
+            // All other packets require that the peer's incarnation is durably recorded.
+            _ if !accepted => cluster.share().counters.messages_dropped += 1,
+            Packet::DiskSpace { space, level, answered } => {
+                self.on_peer_disk_space(cluster, peer, (space, level), answered)
+            }
+            Packet::ReclaimSpace { number } => self.space.on_request(peer, number),
+            Packet::Conditions(conditions) => self.monitor.on_conditions(link, conditions),
+            Packet::Copy { cluster: theirs, .. }
+            | Packet::Copies { cluster: theirs, .. }
+            | Packet::Backups { cluster: theirs, .. }
+                if Some(theirs) != cluster.view().identity.cluster => {}
+            Packet::Copy { log, message, .. } => self.copies.on_message(
+                context!(self, cluster),
+                &mut self.restores,
+                peer,
+                log,
+                message,
+            ),
+            Packet::Copies { copies, .. } => {
+                let busy_flips = self.copies.on_reports(context!(self, cluster), peer, copies);
+                self.refresh_policies(cluster, &busy_flips);
+            }
+            Packet::Backups { message, .. } => {
+                self.backups.on_message(context!(self, cluster), (link, peer), message)
+            }
+            Packet::Sql { id, log, op, mut transaction, timeout_ms, caller } => {
+                transaction.caller = caller;
+                let request = (log, op, transaction, Duration::from_millis(timeout_ms.into()));
+                self.sql.on_peer_sql(sql_context!(self, cluster), (link, peer, id), request);
+            }
+            Packet::Cluster(_) | Packet::Fragment { .. } => unreachable!("handled before"),
+            Packet::SqlProgress { id } => {
+                self.sql.on_peer_progress(context!(self, cluster), link, id)
+            }
+            Packet::SqlCancel { id } => self.sql.on_peer_cancel(context!(self, cluster), link, id),
+            Packet::SqlReply { id, response } => {
+                self.sql.on_peer_response(sql_context!(self, cluster), (link, id), response)
+            }
+            Packet::OwnerQuery { log, number } => {
+                if let Some(index) = self.shards.shard(log).and_then(Shard::acknowledged_index) {
+                    context!(self, cluster)
+                        .send_packet(link, &Packet::OwnerAnswer { log, number, index });
+                }
+            }
+            Packet::OwnerAnswer { log, number, index } => {
+                if let Some(shard) = self.shards.touch(log) {
+                    shard.on_owner_answer(self.now, number, index);
+                }
+            }
+            Packet::OwnerTask { id, log, task, timeout_ms } => {
+                let requester = Requester { link: Some(link), id };
+                let deadline = self.now + Duration::from_millis(timeout_ms.into());
+                self.start_owner_task(cluster, peer, Assignment { requester, log, task, deadline });
+            }
+            Packet::OwnerOutcome { id, outcome } => {
+                self.on_owner_outcome(cluster, (Requester { link: Some(link), id }, outcome));
+            }
+            Packet::Verify { log, mark, step } => {
+                self.verifications.on_verify(
+                    context!(self, cluster),
+                    (link, peer),
+                    (log, mark),
+                    step,
+                );
+            }
+            Packet::Verified { log, mark, ballot } => {
+                self.verifications.on_ballot(self.now, (peer, Some(link)), (log, mark), ballot);
+            }
+            Packet::Barrier { id, version, scope } => {
+                if barrier_check!(self, cluster).holds(version, &scope) {
+                    context!(self, cluster).send_packet(link, &Packet::BarrierReached { id });
+                }
+            }
+            Packet::BarrierReached { id } => {
+                self.barriers.confirm(self.now, CommandId(id), peer);
+            }
+            Packet::StatsRequest { id, with_activity } => {
+                self.stats.on_request(context!(self, cluster), (link, peer), id, with_activity)
+            }
+            Packet::Cancel(id) if view!(self, cluster).is_server(peer) => {
+                self.sql.cancel_activity(context!(self, cluster), id)
+            }
+            Packet::Cancel(_) => cluster.share().counters.messages_dropped += 1,
+            Packet::StatsResponse { id, stats } => {
+                self.stats.on_response(context!(self, cluster), Some(link), peer, id, *stats);
+            }
+        }
+    }
+}

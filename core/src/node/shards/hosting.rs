@@ -1,0 +1,510 @@
+//! Opens and closes the local shard copies as the configuration changes, drives their Raft logs, and
+//! runs the tasks of a shard's leader.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::iter;
+
+use quorate_cluster::{Cluster, has_pending_dissolution};
+
+use super::cleanup::ARCHIVE_BACKOFF;
+use super::duties;
+use super::imports::{PendingImport, is_uninitialized};
+use super::policy::PolicyInputs;
+use super::registry::ShardRegistry;
+use super::sql_router::sql_context;
+use crate::configuration::{Configuration, ShardRef};
+use crate::engine::Fault;
+use crate::ids::{ClusterId, ConfigVersion, Generation, LinkId, LogId};
+use crate::marks::sometimes;
+use crate::node::context::{context, push_packet, view};
+use crate::node::host::ShardHost;
+use crate::node::sync::restore;
+use crate::node::{Event, NodeLimits, Output, StopReason};
+use crate::raft::{Body, Entry, Message};
+use crate::shard::Shard;
+use crate::storage::{HardState, RecoveredLog, StorageOp};
+use crate::wire::{ClusterPacket, Packet};
+
+impl ShardHost {
+    /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped
+    /// shards. If the shards already follow the version `before`, visits only those that changed.
+    pub(crate) fn reconcile_shards(
+        &mut self,
+        cluster: &mut Cluster,
+        before: Option<&Configuration>,
+    ) {
+        let Some(config) = &cluster.configuration().cloned() else { return };
+        let before = before.filter(|before| has_same_servers(before, config));
+        let changes = before.map(|before| config.database_changes(before));
+        match &changes {
+            Some(changes) => {
+                self.open_shards(cluster, || {
+                    changes.iter().flat_map(|change| config.shards_of(change.name))
+                });
+            }
+            None => self.open_placed_shards(cluster, config),
+        }
+        let has_drops = changes.is_none_or(|changes| {
+            changes.iter().any(|change| change.dropped_logs().next().is_some())
+        });
+        if has_drops || !self.shards.recovered.is_empty() {
+            self.close_dropped_shards(cluster, config);
+        }
+        let ShardRegistry { early, initializing, .. } = &mut self.shards;
+        early.retain_logs(|log| log > config.last_log || initializing.contains_key(&log));
+        self.shards.next_leader_tasks = (!self.shards.all.is_empty()).then_some(self.now);
+    }
+
+    /// Forgets everything about shards and servers that `config` no longer lists.
+    fn close_dropped_shards(&mut self, cluster: &mut Cluster, config: &Configuration) {
+        let listed = config.shards_by_log();
+        // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
+        // shards.
+        let was_dropped = |log: &&LogId| **log <= config.last_log && !listed.contains_key(*log);
+        let dropped: Vec<LogId> = self.shards.all.keys().filter(was_dropped).copied().collect();
+        for log in dropped {
+            self.forget_shard(cluster, log);
+        }
+        let dropped: Vec<LogId> =
+            self.shards.importing.keys().filter(was_dropped).copied().collect();
+        for log in dropped {
+            self.shards.importing.remove(&log);
+            self.drop_log(cluster, log);
+        }
+        // These shards were dropped while this node was down.
+        let dropped: Vec<LogId> =
+            self.shards.recovered.keys().filter(was_dropped).copied().collect();
+        for log in dropped {
+            self.shards.recovered.remove(&log);
+            self.drop_log(cluster, log);
+        }
+        self.backups.retain_shards(|log| listed.contains_key(log));
+        self.copies.retain_servers(|node| config.servers.contains_key(node));
+    }
+
+    /// Opens the copies placed on this node and initializes new logs, but deletes nothing. The
+    /// configuration may be a relayed one: after a restart the node would know only an older
+    /// version, and would initialize a deleted log again.
+    pub(crate) fn open_placed_shards(&mut self, cluster: &mut Cluster, config: &Configuration) {
+        self.open_shards(cluster, || config.shards());
+    }
+
+    fn open_shards<'a, I: Iterator<Item = ShardRef<'a>>>(
+        &mut self,
+        cluster: &mut Cluster,
+        shards: impl Fn() -> I,
+    ) {
+        if self.node_config.shards.is_none() {
+            return;
+        }
+        // With a corrupt configuration log, the node cannot know which logs it has initialized or
+        // dropped.
+        let may_initialize = cluster.view().raft.is_none_or(|raft| !raft.abstains());
+        shards().for_each(|shard| self.open_placed_shard(cluster, shard, may_initialize));
+        match cluster.view().relayed_config {
+            Some(_) => self.refresh_all_policies(cluster),
+            None => shards().for_each(|shard| self.refresh_policy(cluster, shard)),
+        }
+    }
+
+    fn open_placed_shard(
+        &mut self,
+        cluster: &mut Cluster,
+        shard: ShardRef<'_>,
+        may_initialize: bool,
+    ) {
+        let (me, log) = (self.id, shard.shard.log);
+        // The log of a listed shard is never deleted, so storage shows whether it was initialized
+        // before.
+        let first = shard.shard.first_entry(me, ConfigVersion::ZERO);
+        // A server that lost its placement keeps voting until the shard's log has committed its
+        // exclusion.
+        let on_disk = self.shards.recovered.contains_key(&log);
+        if !shard.shard.copies.contains_key(&me) && first.is_none() && !on_disk {
+            return;
+        }
+        let name = (shard.database_name.to_owned(), shard.name.to_owned());
+        self.shards.names.insert(log, name);
+        if self.shards.all.contains_key(&log)
+            || self.shards.initializing.contains_key(&log)
+            || self.shards.importing.contains_key(&log)
+        {
+            return;
+        }
+        let origin = shard.shard.bootstrap.as_ref().and_then(|bootstrap| bootstrap.origin);
+        match (self.shards.recovered.remove(&log), first) {
+            // The first writes of an interrupted import do not count as an initialized log.
+            (recovered, Some(first))
+                if origin.is_some()
+                    && may_initialize
+                    && recovered.as_ref().is_none_or(is_uninitialized) =>
+            {
+                let import =
+                    origin.map(|origin| (log, PendingImport::new(first, origin, self.now)));
+                self.shards.importing.extend(import);
+            }
+            (Some(recovered), _) => self.open_shard(cluster, log, recovered),
+            (None, _) if !may_initialize => {}
+            (None, Some(first)) => self.init_shard_log(cluster, log, first),
+            (None, None) => {
+                self.open_shard(cluster, log, RecoveredLog::default());
+                self.copies.receiver.await_copy(context!(self, cluster), log);
+            }
+        }
+    }
+
+    /// Closes the copy of a dropped shard. Its log id is never reused.
+    fn forget_shard(&mut self, cluster: &mut Cluster, log: LogId) {
+        self.backups.finish(context!(self, cluster), log);
+        let closed = self.shards.all.remove(&log);
+        assert!(closed.is_some(), "the shard is not open");
+        self.shards.permits.set(log, None);
+        self.shards.owners.remove(&log);
+        self.shards.touched.remove(log);
+        self.shards.awake.remove(&log);
+        self.shards.idle.remove(log);
+        self.shards.clear_timer(log);
+        self.out.push_back(Output::CloseEngine { log });
+        self.sql.on_shard_dropped(context!(self, cluster), log);
+        self.drop_log(cluster, log);
+    }
+
+    /// Writes the first entry of a shard's log. The entry is identical on all initial voters and
+    /// counts as committed, because the configuration entry that defines it is.
+    fn init_shard_log(&mut self, cluster: &mut Cluster, log: LogId, first: Entry) {
+        let hard_state = HardState { term: first.term, vote: None, commit: first.index };
+        let entries = vec![first];
+        let append = StorageOp::Append { log, entries: entries.clone() };
+        let persist = cluster.share().persist;
+        persist.write(append);
+        let state = StorageOp::HardState { log, state: hard_state };
+        persist.initialize(log, state);
+        let recovered = RecoveredLog { hard_state, entries, ..RecoveredLog::default() };
+        let previous = self.shards.initializing.insert(log, recovered);
+        assert!(previous.is_none(), "the log is already being initialized");
+    }
+
+    pub(crate) fn on_shard_log_initialized(&mut self, cluster: &mut Cluster, log: LogId) {
+        let Some(recovered) = self.shards.initializing.remove(&log) else { return };
+        let Some(config) = cluster.view().latest_config().cloned() else { return };
+        let early = self.shards.early.take(log);
+        if let Some(shard) = cluster.view().shard_index.find(&config, log) {
+            self.open_shard(cluster, log, recovered);
+            self.refresh_policy(cluster, shard);
+            self.copies.receiver.on_log_initialized(log);
+            let Some(local) = self.shards.touch(log) else { return };
+            sometimes!(!early.is_empty(), MessageBeforeLog);
+            for (from, message) in early {
+                local.receive(self.now, from, message);
+            }
+            local.start_first_election(self.now);
+        } else if cluster.configuration().is_some_and(|c| c.is_dropped(log)) {
+            // The shard was dropped while its first entry was being written. A drop known only from
+            // a relayed configuration is ignored: see `open_placed_shards`.
+            self.drop_log(cluster, log);
+        }
+    }
+
+    pub(crate) fn refresh_all_policies(&mut self, cluster: &mut Cluster) {
+        let Some(config) = cluster.view().latest_config().cloned() else { return };
+        config.shards().for_each(|shard| self.refresh_policy(cluster, shard));
+    }
+
+    pub(crate) fn refresh_policies(&mut self, cluster: &mut Cluster, logs: &[LogId]) {
+        let Some(config) = cluster.view().latest_config().cloned() else { return };
+        for log in logs {
+            if let Some(shard) = cluster.view().shard_index.find(&config, *log) {
+                self.refresh_policy(cluster, shard);
+            }
+        }
+    }
+
+    fn refresh_policy(&mut self, cluster: &mut Cluster, shard: ShardRef<'_>) {
+        let (now, log) = (self.now, shard.shard.log);
+        if !self.shards.all.contains_key(&log) {
+            return;
+        }
+        let inputs = PolicyInputs {
+            cx: view!(self, cluster),
+            shards: &self.shards,
+            reports: &self.copies.reports,
+            cluster,
+            sqlite_versions: &self.sqlite_versions,
+        };
+        let policy = inputs.policy_of(shard);
+        if let Some(local) = self.shards.touch(log) {
+            local.set_policy(now, policy);
+        }
+    }
+
+    fn open_shard(&mut self, cluster: &mut Cluster, log: LogId, recovered: RecoveredLog) {
+        let Some(limits) = self.node_config.shards else { return };
+        let copy = recovered.copy_record();
+        let raft = cluster.new_raft(log, recovered);
+        let mut shard =
+            Shard::new(raft, (copy, view!(self, cluster).copy_identity(log)), limits, self.now);
+        if has_pending_dissolution(view!(self, cluster)) {
+            shard.seal(self.now, true);
+        }
+        let previous = self.shards.all.insert(log, Box::new(shard));
+        assert!(previous.is_none(), "the shard is already open");
+        self.shards.awake.insert(log);
+        self.shards.touched.insert(log);
+        self.shards.next_leader_tasks = Some(self.now);
+    }
+
+    pub(crate) fn run_shards(&mut self, cluster: &mut Cluster) {
+        self.shards.tick_due(self.now);
+        let revisited = self.shards.tick_idle_shards(&self.node_config.timings);
+        if !revisited.is_empty() {
+            self.refresh_policies(cluster, &revisited);
+        }
+        if self.shards.next_leader_tasks.is_some_and(|at| cluster.is_due(at)) {
+            self.shards.next_leader_tasks = (!self.shards.all.is_empty())
+                .then_some(self.now + self.node_config.timings.heartbeat);
+            self.run_leader_tasks(cluster);
+            cluster.notify_removed_peers(self);
+            self.collect_outputs(cluster);
+        }
+    }
+
+    /// For each shard that this node leads: reconciles its membership with the configuration, and
+    /// reports the state of its log and copies to the coordinator.
+    fn run_leader_tasks(&mut self, cluster: &mut Cluster) {
+        self.duties.expire(self.now, self.node_config.timings.retry);
+        let Some(config) = cluster.view().latest_config().cloned() else { return };
+        for log in self.shards.awake_logs() {
+            if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader())
+                && let Some(shard) = cluster.view().shard_index.find(&config, log)
+            {
+                if let Some(change) =
+                    self.shards.shard(log).and_then(|it| cluster.planned_change(shard, it.log()))
+                    && let Some(local) = self.shards.touch(log)
+                {
+                    // Fails while another change is in progress; the next run plans it again.
+                    let _ = local.change(self.now, change);
+                }
+                let initialized =
+                    self.duties.report_log_initialized(context!(self, cluster), shard);
+                let status = self.duties.update_copy_statuses(
+                    context!(self, cluster),
+                    &mut self.copies,
+                    shard,
+                );
+                for command in initialized.into_iter().chain(status) {
+                    cluster.request_change(command);
+                }
+            }
+        }
+    }
+
+    /// Marks the shards as idle for which neither the checks of copies nor the leader's tasks have
+    /// anything to do.
+    pub(crate) fn find_idle_shards(&mut self, cluster: &mut Cluster) {
+        self.shards.find_idle_shards(&self.node_config.timings, |shards, log, local| {
+            let cx = view!(self, cluster);
+            let Some(shard) =
+                cx.latest_config().and_then(|config| cx.shard_index.find(config, log))
+            else {
+                return true;
+            };
+            !self.copies.is_settled(cx, shards, log)
+                || local.log().is_leader()
+                    && (duties::has_requests(cx, shards, &self.copies, shard)
+                        || cluster.planned_change(shard, local.log()).is_some())
+        });
+    }
+
+    /// Emits the messages, engine calls and replies of the affected shards.
+    pub(crate) fn drain_shards(&mut self, cluster: &mut Cluster) {
+        let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
+        let cluster_id = cluster.cluster_id().filter(|_| !cluster.is_stopped());
+        let writes = cluster.persist().synced();
+        for (to, log, message) in self.shards.idle.drain_messages() {
+            if let Some(link) = cluster.view().links.usable(to) {
+                coalesced.entry(link).or_default().push((log, message));
+            }
+        }
+        while let Some(log) = self.shards.touched.pop_first() {
+            let Some(shard) = self.shards.all.get_mut(&log) else { continue };
+            while let Some((to, message)) = shard.next_message() {
+                let (Some(id), Some(link)) = (cluster_id, cluster.view().links.usable(to)) else {
+                    continue;
+                };
+                if is_bulky(&message) {
+                    // A large message gets its own packet. Flush earlier messages first to preserve
+                    // the order.
+                    let earlier = coalesced.remove(&link).unwrap_or_default();
+                    send_coalesced(
+                        &mut self.out,
+                        &self.node_config.node_limits,
+                        (id, writes),
+                        link,
+                        earlier,
+                    );
+                    push_packet(
+                        &mut self.out,
+                        link,
+                        &Packet::Cluster(ClusterPacket::Raft { cluster: id, log, message, writes }),
+                    );
+                } else {
+                    coalesced.entry(link).or_default().push((log, message));
+                }
+            }
+            if let Some((owner, number)) = shard.next_owner_query()
+                && let Some(link) = cluster.view().links.usable(owner)
+            {
+                push_packet(&mut self.out, link, &Packet::OwnerQuery { log, number });
+            }
+            while let Some(call) = shard.next_call() {
+                self.out.push_back(Output::Engine { log, call });
+            }
+            while let Some(read) = shard.next_read() {
+                self.out.push_back(Output::ReadLog { log, read });
+            }
+            if let Some(index) = shard.log().committed_conflict() {
+                stop_reason = Some(StopReason::CommittedEntryLost { log, index });
+            }
+            let leadership = shard.log().leader().map(|leader| (leader, shard.log().term()));
+            let mut new_owner = None;
+            if let Some((node, term)) = leadership
+                && self.shards.owners.insert(log, (node, term)) != leadership
+            {
+                self.out.push_back(Output::Event(Event::Owner { log, node, term }));
+                new_owner = Some(node);
+            }
+            if let Some(index) = shard.take_unreadable() {
+                self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
+            }
+            self.shards.permits.set(log, shard.read_permit());
+            let install = shard.next_restore_install();
+            let used_stage = shard.take_used_stage();
+            let restored = shard.copy().last_restored();
+            // Collect all replies first, because handling one may make the shard produce more.
+            let replies: Vec<_> = iter::from_fn(|| shard.next_response()).collect();
+            let progress: Vec<_> = iter::from_fn(|| shard.next_progress()).collect();
+            let ballots: Vec<_> = iter::from_fn(|| shard.next_ballot()).collect();
+            let short_of_space = shard.take_reclaim_request(self.space.next_request());
+            let deadline = shard.next_timeout();
+            self.shards.set_due(log, deadline);
+            if let Some(servers) = short_of_space {
+                self.space.send_request(context!(self, cluster), &servers);
+            }
+            if let Some(index) = restored {
+                self.backups.on_restored(self.now, log, index);
+            }
+            for id in progress {
+                self.sql.on_shard_progress(context!(self, cluster), log, id);
+            }
+            for (id, response) in replies {
+                self.sql.on_shard_response(sql_context!(self, cluster), id, response);
+            }
+            if let Some(owner) = new_owner {
+                self.sql.on_owner_changed(context!(self, cluster), log, owner);
+            }
+            if let Some(install) = install {
+                // A snapshot transfer in progress would write to the same generation.
+                self.copies.receiver.stop_transfer(context!(self, cluster), log);
+                restore::install_staged(context!(self, cluster), log, install);
+            }
+            if let Some(stage) = used_stage {
+                self.restores.unstage_locally(context!(self, cluster), log, stage);
+            }
+            for (mark, ballot) in ballots {
+                self.verifications.on_local_ballot(context!(self, cluster), (log, mark), ballot);
+            }
+        }
+        if let Some(id) = cluster_id {
+            for (link, messages) in coalesced {
+                send_coalesced(
+                    &mut self.out,
+                    &self.node_config.node_limits,
+                    (id, writes),
+                    link,
+                    messages,
+                );
+            }
+        }
+        if let Some(reason) = stop_reason {
+            cluster.stop(self, reason);
+        }
+    }
+}
+
+/// Dropped shards.
+impl ShardHost {
+    /// Starts removing all local state of a shard that was dropped.
+    pub(crate) fn drop_log(&mut self, cluster: &mut Cluster, log: LogId) {
+        let name = self.shards.name_of(log);
+        self.copies.drop_copies(context!(self, cluster), log);
+        let ended = [self.restores.forget(log), self.verifications.forget(log)];
+        self.complete_owner_tasks(cluster, ended.into_iter().flatten());
+        self.shards.names.remove(&log);
+        let drop_index = cluster.view().raft.map(|raft| raft.applied()).unwrap_or_default();
+        self.copies.dropped.insert(log, drop_index, name);
+        self.advance_dropped_shards(cluster);
+    }
+
+    /// Handles the result of a file cleanup, either next to a `live` copy or for a dropped shard.
+    pub(crate) fn on_files_cleaned_up(
+        &mut self,
+        cluster: &mut Cluster,
+        log: LogId,
+        live: Option<Generation>,
+        result: Result<(), Fault>,
+    ) {
+        let retry_at = self.now + ARCHIVE_BACKOFF;
+        if let Some(live) = live {
+            if result.is_err() {
+                self.copies.receiver.retry_cleanup(log, live, retry_at);
+            }
+            return;
+        }
+        if self.copies.dropped.on_archived(log, result, retry_at) {
+            self.advance_dropped_shards(cluster);
+        }
+    }
+
+    /// Archives the files of shards whose drop is durable, and deletes the logs of those already
+    /// archived.
+    pub(crate) fn advance_dropped_shards(&mut self, cluster: &mut Cluster) {
+        let durable = cluster.persist().commit();
+        if self.copies.dropped.advance_drops(context!(self, cluster), durable) {
+            // Persist the commit index now: the next write may be far off, and the disk space is
+            // needed.
+            cluster.persist_commit();
+        }
+    }
+}
+
+/// Whether two versions agree on everything outside the databases that a shard's policy or a
+/// leader's tasks depend on.
+fn has_same_servers(a: &Configuration, b: &Configuration) -> bool {
+    (a.cluster, &a.servers, &a.owner_slots, &a.departed, &a.tie_breakers)
+        == (b.cluster, &b.servers, &b.owner_slots, &b.departed, &b.tie_breakers)
+}
+
+/// Small Raft messages of several logs, grouped into one packet per link and sorted by link.
+type CoalescedMessages = BTreeMap<LinkId, Vec<(LogId, Message)>>;
+
+fn send_coalesced(
+    out: &mut VecDeque<Output>,
+    limits: &NodeLimits,
+    (cluster, writes): (ClusterId, u64),
+    link: LinkId,
+    mut messages: Vec<(LogId, Message)>,
+) {
+    while !messages.is_empty() {
+        let rest = messages.split_off(messages.len().min(limits.packet_logs_max));
+        push_packet(out, link, &Packet::Cluster(ClusterPacket::Logs { cluster, messages, writes }));
+        messages = rest;
+    }
+}
+
+fn is_bulky(message: &Message) -> bool {
+    match &message.body {
+        Body::Append { entries, .. } => !entries.is_empty(),
+        Body::Install { .. } => true,
+        _ => false,
+    }
+}

@@ -1,0 +1,108 @@
+//! Connects transfers, comparisons and file operations with the shards and with the cluster.
+
+use quorate_cluster::Cluster;
+
+use super::{Copies, reports};
+use crate::ClusterInput;
+use crate::ids::LogId;
+use crate::node::Event;
+use crate::node::context::{context, view};
+use crate::node::host::ShardHost;
+use crate::node::shards::imports;
+use crate::transfer::{CopyResult, CopyState};
+use crate::wire::Content;
+
+impl ShardHost {
+    /// Advances transfers, starts those that are needed, and reports local copies to peers.
+    pub(crate) fn run_copies(&mut self, cluster: &mut Cluster) {
+        if self.shards.all.is_empty() && self.copies.exports.is_empty() {
+            return;
+        }
+        self.copies.receiver.watch_installed_copies(self.now, &self.shards);
+        if cluster.is_due(self.copies.receiver.next_check()) {
+            self.check_copies(cluster);
+        }
+        let cx = context!(self, cluster);
+        let Copies { receiver, exports, .. } = &mut self.copies;
+        receiver.run_transfers(cx, exports);
+        exports.run_exports(cx);
+    }
+
+    /// The periodic work: starts transfers and comparisons, removes unused files and sends reports.
+    fn check_copies(&mut self, cluster: &mut Cluster) {
+        let cx = context!(self, cluster);
+        let Copies { receiver, reports, scrubs, .. } = &mut self.copies;
+        receiver.begin_transfers(cx, reports);
+        scrubs.run(cx, (receiver, reports), &mut self.verifications);
+        receiver.clean_up_copy_files(cx);
+        self.restores.sweep_stages(cx);
+        self.broadcast_copy_reports(cluster);
+        let incomplete = |state: &CopyState| {
+            matches!(state, CopyState::Receiving(_) | CopyState::NeedsSnapshot(_))
+        };
+        // An idle copy is healthy.
+        let local = self.shards.awake_logs().into_iter();
+        let copies =
+            self.copies.known_copies(view!(self, cluster), &self.shards, local, incomplete);
+        self.copies.reports.emit_transfer_progress(context!(self, cluster), copies);
+        self.shards.request_idle_search();
+    }
+
+    pub(crate) fn on_copy_answer(&mut self, cluster: &mut Cluster, log: LogId, answer: CopyResult) {
+        match answer {
+            CopyResult::Damaged { .. }
+            | CopyResult::Exporting { .. }
+            | CopyResult::Exported { .. }
+            | CopyResult::Read { .. }
+            | CopyResult::ExportFailed { .. } => {
+                self.copies.exports.on_export_answer(context!(self, cluster), log, answer)
+            }
+            CopyResult::Receiving { .. }
+            | CopyResult::Written { .. }
+            | CopyResult::Finished { .. }
+            | CopyResult::ReceiveFailed { .. } => {
+                self.copies.receiver.on_answer(self.now, log, &answer);
+                self.restores.staging_answer(context!(self, cluster), log, answer);
+            }
+            CopyResult::RowsChecked { link, result } => {
+                let content = result.unwrap_or(Content::Unknown);
+                cluster.process(self, ClusterInput::ContentChecked { link, log, content })
+            }
+            CopyResult::SpaceChecked { result } => {
+                if let Err(fault) = &result {
+                    let ((database, shard), reason) = (self.shards.name_of(log), fault.to_string());
+                    context!(self, cluster).emit(Event::ImportFailed { database, shard, reason });
+                }
+                cluster.process(self, ClusterInput::SpaceChecked { is_sufficient: result.is_ok() })
+            }
+            CopyResult::Imported { result } => {
+                imports::on_imported(context!(self, cluster), log, result)
+            }
+            CopyResult::CleanedUp { live, result } => {
+                self.on_files_cleaned_up(cluster, log, live, result)
+            }
+            CopyResult::Staged { stage, result } => {
+                let failed = result.err().map(|fault| fault.to_string());
+                self.restores.staging_ended(context!(self, cluster), log, stage, failed);
+            }
+            CopyResult::Installed { stage, result } => {
+                if let Some(shard) = self.shards.touch(log) {
+                    shard.on_restore_installed(self.now, stage, result);
+                }
+            }
+        }
+    }
+
+    /// Sends changed reports to all peers, and all reports periodically. A report can be lost with
+    /// its link, or arrive before the configuration that lists its shard.
+    fn broadcast_copy_reports(&mut self, cluster: &mut Cluster) {
+        let Some(id) = cluster.cluster_id() else { return };
+        let Copies { receiver, reports, .. } = &mut self.copies;
+        let report = |log: LogId| Some((log, receiver.own_report(self.now, &self.shards, log)?));
+        let own = self.shards.awake_logs().into_iter().filter_map(report);
+        let (updates, busy_flips) = reports.update_own(self.now, own);
+        // The preferred owner depends on which copies are busy.
+        self.refresh_policies(cluster, &busy_flips);
+        reports::send_reports(context!(self, cluster), id, &updates, None);
+    }
+}
