@@ -141,6 +141,11 @@ impl SnapshotDonor {
         self.upload.is_some()
     }
 
+    /// Whether it has receivers, and `is_connected` holds for none of them.
+    pub(crate) fn is_abandoned(&self, is_connected: impl Fn(NodeId) -> bool) -> bool {
+        !self.receivers.is_empty() && !self.receivers.keys().any(|(node, _)| is_connected(*node))
+    }
+
     /// Registers a receiver, and sends it the offer or a keepalive.
     pub(crate) fn add_receiver(&mut self, now: Time, receiver: ReceiverId) {
         if self.stalled {

@@ -113,14 +113,29 @@ impl Exports {
             true => limits.outgoing_uploads_max,
             false => limits.outgoing_transfers_max,
         };
-        let alike = self.outgoing.values().filter(|(_, it)| it.is_upload() == donor.is_upload());
-        if alike.count() >= limit {
+        if !self.make_room(cx, donor.is_upload(), limit) {
             refuse_copy(cx, log, to, CopyRefusal::Busy);
             return;
         }
         self.last_export += 1;
         donor.add_receiver(cx.now, to);
         self.outgoing.insert(self.last_export, (log, donor));
+    }
+
+    /// Returns whether there are fewer than `limit` exports of one kind. An export is kept for a
+    /// while in case its receivers reconnect, but not at the cost of a server that is connected.
+    fn make_room(&mut self, cx: &mut Context, is_upload: bool, limit: usize) -> bool {
+        let is_alike = |donor: &SnapshotDonor| donor.is_upload() == is_upload;
+        if self.outgoing.values().filter(|(_, donor)| is_alike(donor)).count() < limit {
+            return true;
+        }
+        let abandoned = self.outgoing.iter_mut().find(|(_, (_, donor))| {
+            is_alike(donor) && donor.is_abandoned(|node| cx.is_connected(node))
+        });
+        let Some((&export, (_, donor))) = abandoned else { return false };
+        donor.close();
+        self.drain_outgoing(cx, export);
+        true
     }
 
     /// Retains the log after `after`, and the export that `from` is fetching. The peer renews the
@@ -237,5 +252,21 @@ mod tests {
             exports.on_message(cx, NodeId(4), LogId(1), &request(upload, upload));
         }
         assert_eq!(exports.outgoing.len(), cx.node_config.node_limits.outgoing_uploads_max);
+    }
+
+    /// Simulator seed 52063925.
+    #[test]
+    fn only_the_export_of_a_disconnected_receiver_gives_way() {
+        // The node has no links, so only its own id counts as connected.
+        for (holder, gives_way) in [(NodeId(1), false), (NodeId(2), true)] {
+            let (mut node, mut exports) = (Fixture::new(), Exports::default());
+            node.config.node_limits.outgoing_uploads_max = 1;
+            for (from, upload) in [(holder, 1), (NodeId(1), 2)] {
+                let request = CopyMessage::RequestUpload { transfer: upload, upload };
+                exports.on_message(&mut node.context(), from, LogId(1), &request);
+            }
+            let served = exports.outgoing.values().map(|(_, donor)| donor.serves_upload(2));
+            assert_eq!(Vec::from_iter(served), [gives_way]);
+        }
     }
 }
