@@ -50,6 +50,8 @@ mod reported;
 mod schedule;
 mod shard_index;
 mod status;
+#[cfg(test)]
+mod tests;
 pub mod wire;
 
 pub use quorate_raft as raft;

@@ -9,21 +9,6 @@ fn add_user(world: &mut World) {
 }
 
 #[test]
-fn only_local_and_returning_nodes_are_admitted() {
-    let mut world = on_hosts(&[1, 2, 1, 3]);
-    start_members(&mut world, &[0, 1], &[0, 1]);
-    add_user(&mut world);
-    world.stop(1);
-    world.wait(SECOND * 20, |w| w[1].stopped.is_some() && w.has_converged(&[0]));
-    start_members(&mut world, &[1, 2], &[0, 1, 2]);
-
-    world.start(3);
-    world.run(SECOND * 5);
-    assert!(world.has_converged(&[0, 1, 2]), "{world:?}");
-    assert_eq!(world.status(3).join_refused, Some(Rejection::DefaultPassword));
-}
-
-#[test]
 fn a_cluster_on_another_host_is_not_merged_in_either_direction() {
     for (ours_has_data, theirs_has_data) in [(true, false), (false, true), (true, true)] {
         let mut world = on_hosts(&[1, 2]);

@@ -325,10 +325,6 @@ pub(super) fn start_members(world: &mut World, nodes: &[usize], expected_members
     world.converge(SECOND * 20, expected_members);
 }
 
-pub(super) fn succeeded(world: &World, at: usize, id: CommandId) -> bool {
-    matches!(world[at].replies.get(&id), Some(Reply::Done { .. }))
-}
-
 pub(super) fn sql(text: &str, args: &[i64]) -> Transaction {
     let args: Vec<Value> = args.iter().map(|arg| Value::Integer(*arg)).collect();
     Transaction::new(vec![Statement::with(text, args)])

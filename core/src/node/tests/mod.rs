@@ -25,7 +25,6 @@ mod databases;
 mod deferred;
 mod departures;
 mod direct_reads;
-mod discovery;
 mod duplicate_id;
 mod failures;
 pub(super) mod fixture;
@@ -39,17 +38,14 @@ mod integrity;
 mod interactive;
 mod leave;
 mod lifecycle;
-mod local_peers;
 mod merge;
 mod outdated;
 mod ownership;
 mod progress;
 mod readiness;
 mod rejoin;
-mod releases;
 mod restore;
 mod resume;
-mod seeds;
 mod shard_moves;
 mod snapshot_reads;
 mod space;
@@ -61,7 +57,6 @@ mod suspects;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,7 +69,7 @@ use crate::ids::*;
 use crate::marks::reaches;
 use crate::node::shards::registry::DirtyLogs;
 use crate::node::*;
-use crate::raft::{Entry, Payload, Raft, Snapshot};
+use crate::raft::{Raft, Snapshot};
 use crate::shard::{HashResult, HashUnavailable, ShardLimits, Upload};
 use crate::sql::{
     Consistency, ConsistencyToken, IdempotencyKey, Op, Position, Reply as SqlReply, RequestError,
@@ -83,7 +78,5 @@ use crate::sql::{
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
 use crate::transfer::CopyState;
 use crate::versions::SqliteVersion;
-use crate::wire::{
-    BarrierScope, ClusterPacket, Hello, Packet, PeerInfo, StaleReason, encode_packet,
-};
+use crate::wire::{BarrierScope, ClusterPacket, Hello, Packet, StaleReason, encode_packet};
 use crate::{ClusterError, ClusterEvent, ClusterInput};

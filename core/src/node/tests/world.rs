@@ -54,7 +54,6 @@ pub(super) struct Machine {
     open: BTreeMap<LogId, Generation>,
     /// The epoch in which each shard's engine failed.
     failed: BTreeMap<LogId, u64>,
-    pub password: &'static str,
     /// How long a write takes to become durable.
     pub sync_latency: Duration,
     /// How long an engine call takes, other than a step in a workspace.
@@ -83,8 +82,6 @@ pub(super) struct Machine {
     pub written: usize,
     /// When the last issued batch becomes durable.
     durable_at: Time,
-    /// The number of dials in flight.
-    dialing: usize,
     /// Batches that are not durable yet.
     unsynced: VecDeque<(crate::PersistId, Vec<StorageOp>)>,
     starts: u8,
@@ -105,8 +102,7 @@ enum WorldEvent {
     Datagram(SocketAddr, bytes::Bytes),
     Down(LinkId),
     Up(LinkId, NodeId, Option<SocketAddr>),
-    Failed(SocketAddr, DialError),
-    Refused(SocketAddr),
+    Unreachable(SocketAddr),
     Engine(LogId, EngineCall),
     ReadLog(LogId, crate::raft::LogRead),
     Copy(LogId, CopyCall),
@@ -135,12 +131,6 @@ pub(super) struct World {
     pub cut: BTreeSet<(usize, usize)>,
     /// One-way partitions: packets from the first machine to the second are dropped.
     pub blocked: BTreeSet<(usize, usize)>,
-    /// Addresses that lead to a machine regardless of what it advertises.
-    pub routes: BTreeMap<SocketAddr, usize>,
-    /// How long a dial to an unused address takes to fail.
-    pub dial_timeout: Duration,
-    /// The total number of dials.
-    pub dials: usize,
     /// The total number of packets sent.
     pub packets: usize,
     /// The total number of engine calls, apart from supervision.
@@ -150,8 +140,6 @@ pub(super) struct World {
 }
 
 pub(super) const STEP: Duration = Duration::from_millis(1);
-/// The limit on concurrent dials per machine, as with real sockets. Further dials fail immediately.
-const DIALS_MAX: usize = 512;
 
 impl Machine {
     fn execute(&mut self, log: LogId, call: &EngineCall) -> Option<EngineResponse> {
@@ -300,19 +288,7 @@ impl Machine {
 
 impl World {
     pub(super) fn new() -> Self {
-        Self { next_link: 1, next_command: 1, dial_timeout: STEP, ..Self::default() }
-    }
-
-    /// A new world with the same machines and log storage, all stopped.
-    pub(super) fn clone_disks(other: &Self) -> Self {
-        let mut world = Self::new();
-        for machine in &other.machines {
-            let name = machine.config.name.clone().unwrap_or_default();
-            let number = world.add(&name, machine.config.defaults.clone());
-            world.machines[number].config = machine.config.clone();
-            world.machines[number].disk = machine.disk.clone();
-        }
-        world
+        Self { next_link: 1, next_command: 1, ..Self::default() }
     }
 
     /// Adds a machine with an empty disk. Ids increase with the index, so the first machine
@@ -343,7 +319,6 @@ impl World {
             archived: BTreeMap::new(),
             open: BTreeMap::new(),
             failed: BTreeMap::new(),
-            password: "secret",
             sync_latency: STEP,
             engine: STEP,
             disk_full: false,
@@ -358,7 +333,6 @@ impl World {
             crash_after: None,
             written: 0,
             durable_at: Time::ZERO,
-            dialing: 0,
             unsynced: VecDeque::new(),
             starts: 0,
         });
@@ -368,7 +342,6 @@ impl World {
     pub(super) fn start(&mut self, number: usize) {
         let machine = &mut self.machines[number];
         machine.starts += 1;
-        machine.dialing = 0;
         machine.open.clear();
         machine.permits = Default::default();
         machine.failed.clear();
@@ -517,9 +490,6 @@ impl World {
         {
             return; // The timer was rescheduled.
         }
-        let answers_dial =
-            matches!(due.event, WorldEvent::Failed(..) | WorldEvent::Up(_, _, Some(_)));
-        self.machines[due.to].dialing -= usize::from(answers_dial);
         let reachable = |link: &LinkId| {
             let ends = self.links.get(link).or(self.flushed.get(link));
             let from = ends.map(|(a, b)| if *a == due.to { *b } else { *a });
@@ -548,10 +518,10 @@ impl World {
                     self.machines.iter().any(|m| m.disk.identity.node == peer && host(m) == here);
                 Input::Cluster(ClusterInput::LinkUp { link, peer, dialed, same_host })
             }
-            WorldEvent::Failed(addr, error) => {
+            WorldEvent::Unreachable(addr) => {
+                let error = DialError::Unreachable;
                 Input::Cluster(ClusterInput::DialFailed { addr, error })
             }
-            WorldEvent::Refused(from) => Input::Cluster(ClusterInput::PeerRefused { from }),
             WorldEvent::SpaceReclaimed => {
                 Input::SpaceReclaimed(self.machines[due.to].disk_space().unwrap())
             }
@@ -674,7 +644,7 @@ impl World {
                 }
             }
             Output::Datagram { bytes } => {
-                let from = self.address_of(number);
+                let from = self.machines[number].config.addresses.node;
                 for other in 0..self.machines.len() {
                     if other != number && self.can_deliver(number, other) {
                         self.post(other, WorldEvent::Datagram(from, bytes.clone()));
@@ -757,38 +727,14 @@ impl World {
         }
     }
 
-    /// The address at which other machines see this one.
-    fn address_of(&self, number: usize) -> SocketAddr {
-        let route = self.routes.iter().find(|(_, to)| **to == number);
-        route.map_or(self.machines[number].config.addresses.node, |(addr, _)| *addr)
-    }
-
     fn dial(&mut self, number: usize, addr: SocketAddr) {
-        self.dials += 1;
-        self.machines[number].dialing += 1;
-        if self.machines[number].dialing > DIALS_MAX {
-            return self.post(number, WorldEvent::Failed(addr, DialError::Unreachable));
-        }
-        let advertised = || self.machines.iter().position(|m| m.config.addresses.node == addr);
-        let target = self.routes.get(&addr).copied().or_else(advertised);
-        let running = target.filter(|other| self.machines[*other].node.is_some());
-        let reached = running
-            .filter(|other| self.can_deliver(number, *other) && self.can_deliver(*other, number));
-        let Some(other) = reached else {
-            let at = self.now + self.dial_timeout;
-            self.schedule(at, number, WorldEvent::Failed(addr, DialError::Unreachable));
-            return;
-        };
-        if other == number {
-            return self.post(number, WorldEvent::Failed(addr, DialError::Myself));
-        }
-        let from = self.address_of(number);
-        let (local, remote) = (&self.machines[number], &self.machines[other]);
-        if (local.password, &local.config.group) != (remote.password, &remote.config.group) {
-            self.post(number, WorldEvent::Failed(addr, DialError::Refused));
-            self.post(other, WorldEvent::Refused(from));
-            return;
-        }
+        let target = self.machines.iter().position(|m| m.config.addresses.node == addr);
+        let reached = target.filter(|other| {
+            self.machines[*other].node.is_some()
+                && self.can_deliver(number, *other)
+                && self.can_deliver(*other, number)
+        });
+        let Some(other) = reached else { return self.post(number, WorldEvent::Unreachable(addr)) };
         let link = LinkId(self.next_link);
         self.next_link += 1;
         self.links.insert(link, (number, other));

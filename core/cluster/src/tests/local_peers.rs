@@ -9,7 +9,7 @@ fn set_token(world: &mut World, node: usize, token: u8) {
 
 fn accepts(world: &World, node: usize, token: u8) -> bool {
     let node = world.node(node);
-    node.cluster.local_peers().accepts(TokenHash([token; 32]), node.configuration().unwrap())
+    node.local_peers().accepts(TokenHash([token; 32]), node.configuration().unwrap())
 }
 
 #[test]

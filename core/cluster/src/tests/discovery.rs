@@ -43,7 +43,7 @@ fn corrected_addresses_let_the_cluster_survive_its_seed() {
         let mut addresses = world[number].config.addresses;
         addresses.node = real_address(number);
         world[number].config.addresses = addresses;
-        world.input(number, Input::Cluster(ClusterInput::AddressesChanged { addresses }));
+        world.input(number, Input::AddressesChanged { addresses });
     }
     let listed = |w: &World| {
         let config = w.config(1);

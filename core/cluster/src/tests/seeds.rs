@@ -26,10 +26,7 @@ fn report(world: &mut World, number: usize, state: SeedSourceState, seeds: &[usi
     let addrs = seeds.iter().map(|seed| world[*seed].config.addresses.node).collect();
     let mut sources = world[number].config.seed_sources.clone();
     sources[0].state = state;
-    world.input(
-        number,
-        Input::Cluster(ClusterInput::Seeds { addrs, sources, join_targets: Vec::new() }),
-    );
+    world.input(number, Input::Seeds { addrs, sources, join_targets: Vec::new() });
 }
 
 fn bootstraps(world: &mut World, number: usize) -> bool {
@@ -52,10 +49,10 @@ fn after_a_long_outage_the_node_joins_instead_of_bootstrapping() {
     report(&mut world, 0, OK, &[0]);
     report(&mut world, 1, failed(), &[]);
     assert!(!bootstraps(&mut world, 1));
-    let (cluster, id) = (world.node(0).cluster(), world.id(1));
+    let (cluster, id) = (world.node(0).cluster_id(), world.id(1));
     report(&mut world, 1, OK, &[0, 1]);
-    world.wait(SECOND * 10, |world| world.node(1).cluster().is_some());
-    assert_eq!((world.node(1).cluster(), world.id(1)), (cluster, id));
+    world.wait(SECOND * 10, |world| world.node(1).cluster_id().is_some());
+    assert_eq!((world.node(1).cluster_id(), world.id(1)), (cluster, id));
 }
 
 #[test]

@@ -1,0 +1,192 @@
+//! Set-up steps and conditions that several test modules share.
+
+use std::ops::{Index, IndexMut};
+
+use super::*;
+
+impl Index<usize> for World {
+    type Output = Machine;
+
+    fn index(&self, number: usize) -> &Machine {
+        &self.machines[number]
+    }
+}
+
+impl IndexMut<usize> for World {
+    fn index_mut(&mut self, number: usize) -> &mut Machine {
+        &mut self.machines[number]
+    }
+}
+
+impl World {
+    /// Adds a machine and starts it.
+    pub(super) fn launch(&mut self, name: &str, defaults: Defaults) -> usize {
+        let number = self.add(name, defaults);
+        self.start(number);
+        number
+    }
+
+    pub(super) fn restart(&mut self, at: usize) {
+        self.kill(at);
+        self.start(at);
+    }
+
+    pub(super) fn start_if_down(&mut self, at: usize) {
+        if self[at].node.is_none() {
+            self.start(at);
+        }
+    }
+
+    /// Begins a graceful shutdown.
+    pub(super) fn stop(&mut self, at: usize) {
+        self.command(at, Command::Stop);
+    }
+
+    /// Cuts every connection between the two groups.
+    pub(super) fn partition(&mut self, left: &[usize], right: &[usize]) {
+        left.iter().for_each(|a| right.iter().for_each(|b| self.cut(*a, *b)));
+    }
+
+    /// Runs until `condition` holds. Panics if that takes longer than `limit`.
+    #[track_caller]
+    pub(super) fn wait(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) {
+        assert!(self.until(limit, condition), "{self:?}");
+    }
+
+    #[track_caller]
+    pub(super) fn converge(&mut self, limit: Duration, members: &[usize]) {
+        self.wait(limit, |w| w.has_converged(members));
+    }
+
+    #[track_caller]
+    pub(super) fn await_stop(&mut self, limit: Duration, at: usize) -> StopReason {
+        self.wait(limit, |w| w[at].stopped.is_some());
+        self[at].stopped.clone().unwrap()
+    }
+
+    pub(super) fn config(&self, at: usize) -> &Arc<Configuration> {
+        self.node(at).configuration().unwrap()
+    }
+
+    pub(super) fn config_log(&self, at: usize) -> &Raft {
+        self.node(at).view().raft.unwrap()
+    }
+}
+
+/// `count` stopped machines named `n0`, `n1` and so on.
+pub(super) fn machines(count: usize, defaults: &Defaults) -> World {
+    let mut world = World::new();
+    for number in 0..count {
+        world.add(&format!("n{number}"), defaults.clone());
+    }
+    world
+}
+
+/// Defaults under which the server `name` is a replica and all others are masters.
+pub(super) fn with_replica(name: &str) -> Defaults {
+    let roles = [("*".to_owned(), Role::Master), (name.to_owned(), Role::Replica)];
+    Defaults { roles: roles.into(), ..Defaults::default() }
+}
+
+pub(super) fn remove(name: &str) -> Command {
+    Command::ChangeServer { server: name.to_owned(), change: OperatorChange::Remove }
+}
+
+/// Runs for `rounds` quarters of a second, restarting dissolved nodes after each.
+pub(super) fn run_merging(world: &mut World, rounds: u32) {
+    for _ in 0..rounds {
+        world.run(SECOND / 4);
+        restart_dissolved(world);
+    }
+}
+
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+
+pub(super) fn dynamic() -> Defaults {
+    Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() }
+}
+
+/// A cluster of `count` machines that were started together.
+pub(super) fn cluster(count: usize, defaults: &Defaults) -> World {
+    let mut world = World::new();
+    for number in 0..count {
+        world.launch(&format!("n{number}"), defaults.clone());
+    }
+    let all: Vec<usize> = (0..count).collect();
+    let converged = world.until(SECOND * 5, |w| w.has_converged(&all));
+    assert!(converged, "no cluster of {count} within 5 s: {world:?}");
+    world
+}
+
+pub(super) fn coordinator(world: &World, at: usize) -> usize {
+    let leader = world.config_log(at).leader().unwrap();
+    (0..world.machines.len()).find(|n| world.id(*n) == leader).unwrap()
+}
+
+pub(super) fn status_of(world: &World, at: usize, server: usize) -> Option<ServerStatus> {
+    let id = world.id(server);
+    world.config(at).servers.get(&id).map(|s| s.status)
+}
+
+/// One stopped, dynamic node with the default password on each of `hosts`.
+pub(super) fn on_hosts(hosts: &[u8]) -> World {
+    let mut world = World::new();
+    for (number, host) in hosts.iter().enumerate() {
+        world.add(&format!("n{number}"), dynamic());
+        let config = &mut world[number].config;
+        config.addresses.node.set_ip([10, 0, 0, *host].into());
+        config.default_password = true;
+    }
+    world
+}
+
+#[track_caller]
+pub(super) fn start_members(world: &mut World, nodes: &[usize], expected_members: &[usize]) {
+    nodes.iter().for_each(|node| world.start(*node));
+    world.converge(SECOND * 20, expected_members);
+}
+
+pub(super) fn succeeded(world: &World, at: usize, id: CommandId) -> bool {
+    matches!(world[at].replies.get(&id), Some(Ok(_)))
+}
+
+/// Clusters of the given sizes, partitioned from each other.
+pub(super) fn partitioned_clusters(sizes: &[usize]) -> (World, Vec<Vec<usize>>) {
+    let mut world = machines(sizes.iter().sum(), &Defaults::default());
+    let mut numbers = 0..world.machines.len();
+    let groups: Vec<Vec<usize>> =
+        sizes.iter().map(|size| numbers.by_ref().take(*size).collect()).collect();
+    for (index, group) in groups.iter().enumerate() {
+        world.partition(group, &groups[..index].concat());
+    }
+    (0..world.machines.len()).for_each(|n| world.start(n));
+    let formed = world.until(SECOND * 5, |w| groups.iter().all(|group| w.has_converged(group)));
+    assert!(formed, "{world:?}");
+    (world, groups)
+}
+
+/// Does what the server does after a dissolution: archives the directory and restarts with a new
+/// id.
+pub(super) fn restart_dissolved(world: &mut World) {
+    for number in 0..world.machines.len() {
+        let Some(StopReason::Dissolved { from, into, importer_id, .. }) = world[number].stopped
+        else {
+            continue;
+        };
+        let id = NodeId(world.id(number).0 + 77 + (u128::try_from(number).unwrap() << 16));
+        let fresh = Recovered::after_dissolve(id, from);
+        let fresh = importer_id.map_or(fresh.clone(), |old_id| fresh.importing_from(old_id));
+        world[number].disk = fresh;
+        world[number].config.import_target = importer_id.map(|_| into);
+        world.start(number);
+    }
+}
+
+/// Runs for up to `seconds`, restarting dissolved nodes, until all machines form one cluster.
+pub(super) fn await_single_cluster(world: &mut World, seconds: u32) -> bool {
+    let all: Vec<usize> = (0..world.machines.len()).collect();
+    (0..seconds * 4).any(|_| {
+        run_merging(world, 1);
+        world.has_converged(&all)
+    })
+}
