@@ -2,7 +2,8 @@
 
 #![cfg_attr(not(feature = "node"), allow(dead_code))]
 
-use quorate_core::sql::{Position, Statement, Transaction};
+use quorate_core::engine::Work;
+use quorate_core::sql::{Position, Statement};
 use quorate_core::{Index, Term};
 
 /// The position with the given index in term 1.
@@ -10,8 +11,8 @@ pub(crate) fn at(index: u64) -> Position {
     Position { term: Term(1), index: Index(index) }
 }
 
-pub(crate) fn transaction(statements: &[&str]) -> Transaction {
-    Transaction::new(statements.iter().map(|sql| Statement::new(*sql)).collect())
+pub(crate) fn transaction(statements: &[&str]) -> Work {
+    Work::new(statements.iter().map(|sql| Statement::new(*sql)).collect())
 }
 
 /// A small deterministic RNG (SplitMix64, Steele et al. 2014).

@@ -9,6 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use quorate_core::configuration::Caller;
+use quorate_core::engine::Work;
 use quorate_core::sql::{Consistency, Op, Request, Response};
 use quorate_io::metrics::latency_histogram;
 use quorate_io::runtime::{Handle, Stopped};
@@ -47,7 +48,7 @@ impl RequestStats {
     pub(crate) fn run(
         &self,
         node: &Handle,
-        request: Request,
+        request: Request<Work>,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> impl Future<Output = Result<Response, Stopped>> {
         let (kind, start) = (kind_index(&request.op), Instant::now());
@@ -56,7 +57,10 @@ impl RequestStats {
             (database, sql.caller.clone(), SqlSummary::of(sql))
         });
         // The duration of such a read is mostly the wait for a change.
-        let is_timed = !matches!(request.op, Op::Read(Consistency::After(_)));
+        let is_timed = !matches!(
+            request.op,
+            Op::Read(Consistency::After(_)) | Op::ReadFeed(Consistency::After(_), _)
+        );
         node.sql_with_progress(request, on_progress).inspect_ok(move |response| {
             if is_timed {
                 self.record(kind, start, summary, response);

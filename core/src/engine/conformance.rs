@@ -15,8 +15,9 @@ use super::memory::MemoryEngine;
 use super::{
     Effect, Engine, ExecuteResult, Fault, MetadataRecord, Reader as _, SqlLimits, WriteRights,
 };
+use crate::engine::Work;
 use crate::ids::{Index, Term};
-use crate::sql::{Outcome, Position, Rows, SqlErrorKind, Statement, Transaction, Value};
+use crate::sql::{Outcome, Position, Rows, SqlErrorKind, Statement, Value};
 
 /// Creates and restarts the engines under test.
 pub trait EngineHarness {
@@ -30,7 +31,7 @@ pub trait EngineHarness {
     fn restart(&mut self, copy: Self::Copy) -> Self::Copy;
 
     /// Runs a read-only transaction through a reader of the copy.
-    fn query(&mut self, copy: &mut Self::Copy, transaction: &Transaction) -> (Position, Outcome);
+    fn query(&mut self, copy: &mut Self::Copy, transaction: &Work) -> (Position, Outcome);
 }
 
 /// The harness for the in-memory engine.
@@ -49,7 +50,7 @@ impl EngineHarness for InMemory {
         copy
     }
 
-    fn query(&mut self, copy: &mut MemoryEngine, transaction: &Transaction) -> (Position, Outcome) {
+    fn query(&mut self, copy: &mut MemoryEngine, transaction: &Work) -> (Position, Outcome) {
         expect_ok(copy.query(transaction, &SqlLimits::default()))
     }
 }
@@ -88,32 +89,32 @@ fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(1) }
 }
 
-fn single(sql: &str, args: &[Value]) -> Transaction {
-    Transaction::new(vec![Statement::with(sql, args)])
+fn single(sql: &str, args: &[Value]) -> Work {
+    Work::new(vec![Statement::with(sql, args)])
 }
 
-fn create() -> Transaction {
+fn create() -> Work {
     single("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[])
 }
 
-fn insert(key: i64, value: i64) -> Transaction {
+fn insert(key: i64, value: i64) -> Work {
     insert_value(key, Value::Integer(value))
 }
 
-fn insert_value(key: i64, value: Value) -> Transaction {
+fn insert_value(key: i64, value: Value) -> Work {
     single("INSERT INTO t (k, v) VALUES (?, ?)", &[Value::Integer(key), value])
 }
 
 /// Inserts a row of 10,000 bytes.
-fn large(key: i64) -> Transaction {
+fn large(key: i64) -> Work {
     insert_value(key, Value::Blob(vec![7; 10_000]))
 }
 
-fn add(key: i64, delta: i64) -> Transaction {
+fn add(key: i64, delta: i64) -> Work {
     single("UPDATE t SET v = v + ? WHERE k = ?", &[Value::Integer(delta), Value::Integer(key)])
 }
 
-fn select_all() -> Transaction {
+fn select_all() -> Work {
     single("SELECT k, v FROM t ORDER BY k", &[])
 }
 
@@ -131,12 +132,12 @@ fn assert_misuse<T: std::fmt::Debug>(result: Result<T, Fault>) {
     assert!(matches!(result, Err(Fault::Misuse { .. })), "{result:?}");
 }
 
-fn execute(copy: &mut impl Engine, batch: &[Transaction]) -> ExecuteResult {
+fn execute(copy: &mut impl Engine, batch: &[Work]) -> ExecuteResult {
     expect_ok(copy.execute(batch, &SqlLimits::default()))
 }
 
 /// Executes and commits one transaction as the entry at `index`.
-fn write(copy: &mut impl Engine, index: u64, transaction: Transaction) -> Effect {
+fn write(copy: &mut impl Engine, index: u64, transaction: Work) -> Effect {
     let executed = execute(copy, &[transaction]);
     rows(&executed.outcomes[0]);
     expect_ok(copy.commit(at(index), &[]));
@@ -404,7 +405,7 @@ fn metadata_is_atomic<B: EngineHarness>(harness: &mut B) {
 
 fn empty_transaction_succeeds<B: EngineHarness>(harness: &mut B) {
     let mut copy = harness.fresh();
-    let executed = execute(&mut copy, &[Transaction::default()]);
+    let executed = execute(&mut copy, &[Work::default()]);
     assert_eq!(executed.outcomes, [Ok(Vec::new()).into()]);
     assert!(executed.effects.is_empty());
     write(&mut copy, 1, create());
@@ -441,7 +442,7 @@ pub fn transcript<B: EngineHarness>(harness: &mut B, seed: u64, steps: u64) -> V
         let append =
             |line: &mut String, value: &dyn std::fmt::Debug| *line += &format!("{value:?} ");
         let count = usize::try_from(rng.next_u32() % 4 + 1).unwrap_or(1);
-        let batch: Vec<Transaction> = (0..count).map(|_| random_transaction(&mut rng)).collect();
+        let batch: Vec<Work> = (0..count).map(|_| random_transaction(&mut rng)).collect();
         let executed = if rng.next_u32() % 4 == 0 {
             expect_ok(copy.begin(&SqlLimits::default()));
             for statements in &batch {
@@ -490,7 +491,7 @@ fn summarize(rows: &Rows) -> (Vec<Vec<Value>>, u64, Option<i64>) {
 }
 
 /// Generates a random transaction over a small key space.
-fn random_transaction(rng: &mut ChaCha8Rng) -> Transaction {
+fn random_transaction(rng: &mut ChaCha8Rng) -> Work {
     let count = rng.next_u32() % 3 + 1;
     let statements = (0..count).flat_map(|_| {
         let key = Value::Integer(i64::from(rng.next_u32() % 6));
@@ -514,5 +515,5 @@ fn random_transaction(rng: &mut ChaCha8Rng) -> Transaction {
         };
         transaction.into_statements()
     });
-    Transaction::new(statements.collect())
+    Work::new(statements.collect())
 }

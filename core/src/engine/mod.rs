@@ -18,13 +18,14 @@
 //! results: [`Engine::begin`], any number of [`Engine::step`], and [`Engine::finish`], which ends
 //! in the same state as [`Engine::execute`]. A transaction without the write lock runs in a
 //! *workspace* instead (see [`PrivateOptions`]), and the writer repeats its
-//! [journal](Transaction::after) later.
+//! [journal](Work::after) later.
 
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod conformance;
 mod inputs;
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod memory;
+mod work;
 mod workspace;
 
 use std::sync::Arc;
@@ -34,9 +35,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{ClusterSecret, Term};
-use crate::sql::{Inputs, Outcome, Position, SqlError, SqlErrorKind, Transaction};
+use crate::sql::{Inputs, Outcome, Position, SqlError, SqlErrorKind};
 
 pub use inputs::InputSource;
+pub use work::Work;
 pub use workspace::{Fingerprint, PrivateOptions, PrivateResult, PrivateStep, Touched};
 
 /// The kinds of write that the shard's current leader may execute.
@@ -326,16 +328,12 @@ pub trait Engine {
     /// Runs a batch of transactions in order, inside one engine transaction that stays open if
     /// anything was written. Each sees the changes of the earlier ones. A failed transaction is
     /// rolled back alone; if it takes the others with it (`ON CONFLICT ROLLBACK`), they are rerun
-    /// without it. A transaction with a [journal](Transaction::after) has no statements of its own,
-    /// nor has one with a [feed order](Transaction::following), which is alone in its batch.
+    /// without it. A transaction with a [journal](Work::after) has no statements of its own,
+    /// nor has one with a [feed order](Work::following), which is alone in its batch.
     ///
     /// # Errors
     /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if the engine fails.
-    fn execute(
-        &mut self,
-        batch: &[Transaction],
-        limits: &SqlLimits,
-    ) -> Result<ExecuteResult, Fault>;
+    fn execute(&mut self, batch: &[Work], limits: &SqlLimits) -> Result<ExecuteResult, Fault>;
 
     /// Begins an interactive transaction. `limits` apply to the transaction as a whole.
     ///
@@ -345,12 +343,12 @@ pub trait Engine {
 
     /// Runs statements in the interactive transaction, stopping at the first failure. Only the
     /// failed statement is rolled back, unless [`StepResult::lost`] is set. That is also the case
-    /// if the step's [journal](Transaction::after) does not repeat.
+    /// if the step's [journal](Work::after) does not repeat.
     ///
     /// # Errors
     /// [`Fault::Misuse`] if no interactive transaction is open, or another [`Fault`] if the engine
     /// fails.
-    fn step(&mut self, statements: &Transaction) -> Result<StepResult, Fault>;
+    fn step(&mut self, statements: &Work) -> Result<StepResult, Fault>;
 
     /// Ends the interactive transaction. The result is as if its successful statements had been
     /// passed to [`Engine::execute`] as one transaction, but without their rows. If the final
@@ -423,13 +421,14 @@ pub trait Engine {
 /// A reader of one copy. Readers run concurrently with the writer and see only committed data.
 pub trait Reader {
     /// Runs a read-only transaction on a consistent snapshot, and returns that snapshot's position
-    /// with the outcome. A statement that writes fails with [`SqlErrorKind::ReadOnly`].
+    /// with the outcome. A statement that writes fails with [`SqlErrorKind::ReadOnly`]. The result of
+    /// a [feed query](Work::feed_query) is that of one statement.
     ///
     /// # Errors
     /// A [`Fault`] if the engine fails.
     fn query(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault>;
 }

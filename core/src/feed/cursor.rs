@@ -8,9 +8,7 @@ use thiserror::Error;
 use super::event::{Event, decode_changes};
 use super::table::{Entry, Page};
 use super::{FeedPosition, FeedQuery, MalformedFeed};
-use crate::sql::{
-    Consistency, Op, Position, Reply, RequestError, SqlError, SqlErrorKind, Transaction, Value,
-};
+use crate::sql::{Consistency, Op, Position, Reply, RequestError, SqlError, SqlErrorKind, Value};
 
 /// After this many reads without events the owner is asked, in case the copy is cut off from it.
 const IDLE_READS_MAX: u8 = 5;
@@ -163,9 +161,9 @@ impl Cursor {
 
     /// The next read.
     #[must_use]
-    pub fn read(&self) -> (Op, Transaction) {
+    pub fn read(&self) -> Op {
         let query = FeedQuery::Page(self.read_to().map(FeedPosition::sequence));
-        (Op::Read(self.consistency), query.into_transaction())
+        Op::ReadFeed(self.consistency, query)
     }
 
     fn read_to(&self) -> Option<FeedPosition> {

@@ -2,7 +2,8 @@
 //!
 //! The feed is stored in the shard itself, in the table [`TABLE`]. The owner writes a transaction's
 //! events there as part of that transaction, so they are replicated, backed up and verified like any
-//! other rows, and nothing that is rolled back appears. Consumers read them with ordinary reads.
+//! other rows, and nothing that is rolled back appears. Consumers read them with
+//! [`Op::ReadFeed`](crate::sql::Op::ReadFeed), which is routed and authorized like any read.
 //!
 //! | Part | Runs in | Purpose |
 //! |---|---|---|
@@ -24,6 +25,7 @@ mod tests;
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -40,7 +42,7 @@ pub use self::table::{
 };
 pub use crate::configuration::FeedSettings;
 use crate::ids::ConfigVersion;
-use crate::sql::{ShardId, Statement, Transaction, Value};
+use crate::sql::ShardId;
 
 /// The name of the table that stores a shard's feed. It exists only while the feed is on.
 pub const TABLE: &str = "_quorate_changes";
@@ -120,55 +122,33 @@ impl From<postcard::Error> for MalformedFeed {
     }
 }
 
-/// A read of the feed. It travels as a statement, so it is routed and authorized like any query.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// What an [`Op::ReadFeed`](crate::sql::Op::ReadFeed) reads. Each row of the result is one BLOB.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FeedQuery {
-    /// Returns the one value of [`read_page`], with the records after this sequence number if any.
+    /// Returns one row for a [`Cursor`], with the records after this sequence number if any.
     Page(Option<u64>),
     /// Returns the content of these captured tables, or of all if there are none. The first row is
     /// the [`FeedHead`], and each further one is for [`decode_changes`].
-    Snapshot(Vec<String>),
+    Snapshot(Arc<[String]>),
 }
 
-const PAGE_SQL: &str = "SELECT * FROM _quorate_changes_after(?)";
-const SNAPSHOT_SQL: &str = "SELECT * FROM _quorate_changes_snapshot()";
-
 impl FeedQuery {
-    /// The query that `statement` stands for, if any.
+    /// Approximate size in bytes of the memory that it refers to.
     #[must_use]
-    pub fn parse(statement: &Statement) -> Option<Self> {
-        match (statement.sql.as_str(), statement.args.as_slice()) {
-            (PAGE_SQL, [Value::Null]) => Some(Self::Page(None)),
-            (PAGE_SQL, [Value::Integer(after)]) => Some(Self::Page(Some(after.unsigned_abs()))),
-            (SNAPSHOT_SQL, tables) => {
-                let name = |value: &Value| match value {
-                    Value::Text(name) => Some(name.clone()),
-                    _ => None,
-                };
-                tables.iter().map(name).collect::<Option<_>>().map(Self::Snapshot)
-            }
-            _ => None,
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Page(_) => 0,
+            Self::Snapshot(tables) => tables.iter().map(|it| size_of_val(it) + it.len()).sum(),
         }
     }
 
-    /// Whether `transaction` asks for a page. Consumers do that all the time, mostly to wait.
+    /// What a log line or a list of requests shows instead of SQL.
     #[must_use]
-    pub fn is_poll(transaction: &Transaction) -> bool {
-        matches!(transaction.statements(), [only] if only.sql == PAGE_SQL)
-    }
-
-    /// The transaction that runs this query.
-    #[must_use]
-    pub fn into_transaction(self) -> Transaction {
-        Transaction::new(vec![match self {
-            Self::Page(after) => {
-                let after = after.map_or(Value::Null, |after| Value::Integer(after.cast_signed()));
-                Statement::with(PAGE_SQL, [after])
-            }
-            Self::Snapshot(tables) => {
-                Statement::with(SNAPSHOT_SQL, Vec::from_iter(tables.into_iter().map(Value::Text)))
-            }
-        }])
+    pub fn summary(&self) -> &'static str {
+        match self {
+            Self::Page(_) => "(change feed page)",
+            Self::Snapshot(_) => "(change feed snapshot)",
+        }
     }
 }
 

@@ -1,14 +1,12 @@
 //! Tests of positions, the filter and the cursor. Those of the engines cover the table.
 
-use std::sync::Arc;
-
 use super::*;
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{Engine as _, Reader as _, SqlLimits};
+use crate::engine::{Engine as _, Reader as _, SqlLimits, Work};
 use crate::ids::{ClusterId, DatabaseId, Index, LogId, Term};
-use crate::sql::{Consistency, Op, Position, Reply};
+use crate::sql::{Consistency, Op, Position, Reply, Statement, Transaction, Value};
 
-fn commit(copy: &mut MemoryEngine, transaction: Transaction) {
+fn commit(copy: &mut MemoryEngine, transaction: Work) {
     let at = Position { index: copy.position().index.next(), term: Term(1) };
     let executed = copy.execute(&[transaction], &SqlLimits::default()).unwrap();
     assert_eq!(executed.outcomes[0].error(), None);
@@ -17,25 +15,23 @@ fn commit(copy: &mut MemoryEngine, transaction: Transaction) {
 
 fn insert(copy: &mut MemoryEngine, key: i64) {
     let args = [key, 0].map(Value::Integer);
-    commit(
-        copy,
-        Transaction::new(vec![Statement::with("INSERT INTO t (k, v) VALUES (?, ?)", args)]),
-    );
+    commit(copy, Work::new(vec![Statement::with("INSERT INTO t (k, v) VALUES (?, ?)", args)]));
 }
 
 fn with_feed(settings: FeedSettings) -> MemoryEngine {
     let mut copy = MemoryEngine::default();
     let create = Statement::new("CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
-    commit(&mut copy, Transaction::new(vec![create]));
+    commit(&mut copy, Work::new(vec![create]));
     let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
     let order = FeedOrder { shard, version: ConfigVersion(1), settings: Some(settings) };
-    commit(&mut copy, Transaction::following(Arc::new(order)));
+    commit(&mut copy, Work::following(Arc::new(order)));
     copy
 }
 
 /// The number of events in one read.
 fn read(cursor: &mut Cursor, copy: &mut MemoryEngine) -> Result<Option<usize>, FeedError> {
-    let (at, outcome) = copy.query(&cursor.read().1, &SqlLimits::default()).unwrap();
+    let query = Work::of(&cursor.read(), Transaction::default(), None);
+    let (at, outcome) = copy.query(&query, &SqlLimits::default()).unwrap();
     let events = cursor.on_reply(Reply::Done { at, rows: outcome.result.unwrap() })?;
     Ok(events.map(|events| events.len()))
 }
@@ -70,9 +66,10 @@ fn lagging_copy_makes_the_cursor_ask_the_owner() {
     assert_eq!(read(&mut cursor, &mut owner), Ok(Some(0)));
     insert(&mut owner, 1);
     assert_eq!(read(&mut cursor, &mut owner), Ok(Some(1)));
-    assert_eq!(cursor.read().0, Op::Read(Consistency::After(Index(3))));
+    let next_page = FeedQuery::Page(cursor.position().map(FeedPosition::sequence));
+    assert_eq!(cursor.read(), Op::ReadFeed(Consistency::After(Index(3)), next_page.clone()));
     assert_eq!(read(&mut cursor, &mut lagging), Ok(None));
-    assert_eq!(cursor.read().0, Op::Read(Consistency::Linearizable));
+    assert_eq!(cursor.read(), Op::ReadFeed(Consistency::Linearizable, next_page));
     assert_eq!(read(&mut cursor.clone(), &mut owner), Ok(Some(0)));
     assert_eq!(read(&mut cursor, &mut lagging), Err(FeedError::OtherHistory));
 }
@@ -94,7 +91,8 @@ fn old_events_are_pruned_and_recent_ones_are_kept() {
 #[test]
 fn numbers_of_a_new_feed_exceed_those_of_the_feed_that_it_replaces() {
     let head = |copy: &mut MemoryEngine| {
-        let query = FeedQuery::Snapshot(Vec::new()).into_transaction();
+        let op = Op::ReadFeed(Consistency::Local, FeedQuery::Snapshot(Arc::default()));
+        let query = Work::of(&op, Transaction::default(), None);
         let rows = copy.query(&query, &SqlLimits::default()).unwrap().1.result.unwrap();
         let Value::Blob(bytes) = &rows[0].rows[0][0] else { panic!("{rows:?}") };
         FeedHead::decode(bytes).unwrap().lsn
@@ -103,7 +101,7 @@ fn numbers_of_a_new_feed_exceed_those_of_the_feed_that_it_replaces() {
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(log) };
         let settings = Some(FeedSettings::default());
         let order = FeedOrder { shard, version: ConfigVersion(1), settings };
-        commit(copy, Transaction::following(Arc::new(order)));
+        commit(copy, Work::following(Arc::new(order)));
     };
     let mut copy = with_feed(FeedSettings::default());
     let first = head(&mut copy);

@@ -10,6 +10,7 @@ use super::context::{context, view};
 use super::host::ShardHost;
 use super::shards::owner_commands::{Assignment, Requester};
 use super::shards::sql_router::sql_context;
+use crate::engine::Work;
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::shard::Shard;
 use crate::wire::{self, Packet};
@@ -109,9 +110,9 @@ impl ShardHost {
             Packet::Backups { message, .. } => {
                 self.backups.on_message(context!(self, cluster), (link, peer), message)
             }
-            Packet::Sql { id, log, op, mut transaction, timeout_ms, caller } => {
-                transaction.caller = caller;
-                let request = (log, op, transaction, Duration::from_millis(timeout_ms.into()));
+            Packet::Sql { id, log, op, transaction, timeout_ms, caller } => {
+                let work = Work::of(&op, transaction, caller);
+                let request = (log, op, work, Duration::from_millis(timeout_ms.into()));
                 self.sql.on_peer_sql(sql_context!(self, cluster), (link, peer, id), request);
             }
             Packet::Cluster(_) | Packet::Fragment { .. } => unreachable!("handled before"),

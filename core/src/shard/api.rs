@@ -10,12 +10,12 @@ use super::types::{HashResult, Verdict, VerifyMark};
 use crate::configuration::QuorumRule;
 use crate::engine::{
     ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, PrivateOptions, PrivateResult,
-    SnapshotKey, SqlLimits, StepResult, Trimmed, WriteRights,
+    SnapshotKey, SqlLimits, StepResult, Trimmed, Work, WriteRights,
 };
 use crate::feed::FeedOrder;
 use crate::ids::{ClusterSecret, Generation, NodeId, Term};
 use crate::raft::{Membership, Quorum};
-use crate::sql::{Op, Outcome, Position, RequestError, ShardId, Transaction};
+use crate::sql::{Op, Outcome, Position, RequestError, ShardId};
 use crate::time::Time;
 
 /// Identifies a request on this node. Unique within one incarnation.
@@ -101,7 +101,7 @@ pub struct ShardRequest {
     /// The operation.
     pub op: Op,
     /// The statements to run, if the operation takes any.
-    pub transaction: Transaction,
+    pub transaction: Work,
     /// When the request times out.
     pub deadline: Time,
 }
@@ -149,11 +149,11 @@ pub enum EngineCallKind {
         create: bool,
     },
     /// [`crate::engine::Engine::execute`].
-    Execute(Vec<Transaction>, SqlLimits),
+    Execute(Vec<Work>, SqlLimits),
     /// [`crate::engine::Engine::begin`].
     Begin(SqlLimits),
     /// [`crate::engine::Engine::step`].
-    Step(Transaction),
+    Step(Work),
     /// [`crate::engine::Engine::finish`].
     Finish,
     /// [`crate::engine::Engine::commit`].
@@ -171,13 +171,13 @@ pub enum EngineCallKind {
     /// [`crate::engine::Engine::trim`].
     Trim,
     /// [`crate::engine::Reader::query`], with its time limit in milliseconds.
-    Query(RequestId, Transaction, u64),
+    Query(RequestId, Work, u64),
     /// Like [`EngineCallKind::Query`], on the state that the first query with this key saw. If the
     /// engine had to release that state it reads the current one, which the reported position
     /// reveals.
-    QuerySnapshot(RequestId, SnapshotKey, Transaction, u64),
+    QuerySnapshot(RequestId, SnapshotKey, Work, u64),
     /// Runs a step in the workspace with this key. See [`PrivateOptions`].
-    PrivateStep(RequestId, SnapshotKey, Transaction, Box<PrivateOptions>),
+    PrivateStep(RequestId, SnapshotKey, Work, Box<PrivateOptions>),
     /// Releases a snapshot or a workspace. There is no answer.
     CloseSnapshot(SnapshotKey),
     /// Checks the copy and hashes its content, as it is when this call is reached. Later calls run

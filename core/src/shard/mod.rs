@@ -284,7 +284,7 @@ impl Shard {
     pub fn request(&mut self, now: Time, request: ShardRequest) {
         self.env.now = now;
         match request.op {
-            Op::Read(consistency) => {
+            Op::Read(consistency) | Op::ReadFeed(consistency, _) => {
                 let ShardRequest { id, transaction, deadline, .. } = request;
                 let read = Read { id, transaction, consistency, snapshot: None, deadline };
                 self.with_reads(|reads, cx| reads.queue_read(cx, read));

@@ -9,14 +9,13 @@ use super::environment::{Environment, committed_term, not_owner};
 use super::owner_poll::{OwnerPoll, WAIT_MAX};
 use super::read_permit::ReadPermit;
 use crate::engine::Fault as EngineFault;
-use crate::engine::{PrivateOptions, SnapshotKey};
+use crate::engine::{PrivateOptions, SnapshotKey, Work};
 use crate::feed::{FeedError, FeedQuery};
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Raft;
 use crate::sql::{
     Consistency, Loss, Outcome, Position, Reply, RequestError, Response, SqlError, SqlErrorKind,
-    Transaction,
 };
 use crate::time::Time;
 
@@ -24,7 +23,7 @@ use crate::time::Time;
 #[derive(Debug)]
 pub(super) struct Read {
     pub id: RequestId,
-    pub transaction: Transaction,
+    pub transaction: Work,
     pub consistency: Consistency,
     pub snapshot: Option<SnapshotAccess>,
     pub deadline: Time,
@@ -385,7 +384,8 @@ impl Reads {
             return self.fail_read(id, error);
         }
         let is_feed_on = cx.env.policy.feed.as_ref().is_some_and(|feed| feed.settings.is_some());
-        if !is_feed_on && !consistency.can_use_any_copy() && FeedQuery::is_poll(&transaction) {
+        let is_poll = matches!(transaction.feed_query(), Some(FeedQuery::Page(_)));
+        if !is_feed_on && !consistency.can_use_any_copy() && is_poll {
             return self.fail_read(id, FeedError::off());
         }
         let at_least = match snapshot {

@@ -42,7 +42,7 @@ impl UserId {
     /// The holders of the nodes' admin tokens, who count as one user.
     pub const ADMIN_TOKEN: Self = Self(0);
 
-    /// The id for a [caller's name](crate::configuration::Caller::name); `None` for an admin token.
+    /// The id for a caller's name; `None` for an admin token.
     #[must_use]
     pub fn named(name: Option<&str>) -> Self {
         name.map_or(Self::ADMIN_TOKEN, |name| Self(short_hash(name.as_bytes())))

@@ -11,11 +11,13 @@ use super::ids::{
 use super::journal::Journal;
 use super::spool::SpoolRequest;
 use super::value::Transaction;
+use crate::feed::FeedQuery;
 use crate::ids::{Index, NodeId};
 
-/// A request for one shard of a database.
+/// A request for one shard of a database. A node replaces `T` with a type that adds what it knows
+/// about the request, such as its caller.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Request {
+pub struct Request<T = Transaction> {
     /// The name of the database.
     pub database: String,
     /// The shard name; `None` means `main`.
@@ -23,7 +25,7 @@ pub struct Request {
     /// The operation.
     pub op: Op,
     /// The statements to run, if the operation takes any.
-    pub transaction: Transaction,
+    pub transaction: T,
     /// How long the request may wait, including retries. Extended while it makes progress.
     pub timeout: Duration,
 }
@@ -78,6 +80,8 @@ pub enum Op {
     Abandon(TransactionKey),
     /// Reads or releases a spooled result.
     Spool(SpoolRequest),
+    /// Reads the change feed. Takes no statements, and is otherwise handled like [`Op::Read`].
+    ReadFeed(Consistency, FeedQuery),
 }
 
 /// The kind of an interactive transaction.
@@ -137,7 +141,9 @@ impl Op {
     #[must_use]
     pub fn consistency(&self) -> Option<Consistency> {
         match self {
-            Self::Read(level) | Self::Begin(_, TransactionMode::ReadOnly(level)) => Some(*level),
+            Self::Read(level)
+            | Self::ReadFeed(level, _)
+            | Self::Begin(_, TransactionMode::ReadOnly(level)) => Some(*level),
             Self::Resume(resume) => match resume.origin {
                 Origin::Position(at) => Some(Consistency::AtLeast(at)),
                 Origin::Session(_) => None,
@@ -149,7 +155,9 @@ impl Op {
     /// The consistency level of a read or of a new read-only transaction, for modification.
     pub fn consistency_mut(&mut self) -> Option<&mut Consistency> {
         match self {
-            Self::Read(level) | Self::Begin(_, TransactionMode::ReadOnly(level)) => Some(level),
+            Self::Read(level)
+            | Self::ReadFeed(level, _)
+            | Self::Begin(_, TransactionMode::ReadOnly(level)) => Some(level),
             _ => None,
         }
     }
@@ -208,11 +216,19 @@ impl Op {
             || self.is_read_only()
     }
 
-    /// Whether the request runs statements, its own or those of its transaction.
+    /// Whether the request asks for a page of the change feed. Consumers do that all the time, mostly
+    /// to wait.
+    #[must_use]
+    pub fn polls_feed(&self) -> bool {
+        matches!(self, Self::ReadFeed(_, FeedQuery::Page(_)))
+    }
+
+    /// Whether the request runs statements: its own, those of its transaction, or a feed query.
     #[must_use]
     pub fn runs_statements(&self) -> bool {
         match self {
             Self::Read(_)
+            | Self::ReadFeed(..)
             | Self::Write
             | Self::IdempotentWrite(_)
             | Self::Resume(_)
@@ -248,8 +264,12 @@ impl Op {
     /// The approximate memory size in bytes of a request with this operation and `transaction`.
     #[must_use]
     pub fn bytes_with(&self, transaction: &Transaction) -> usize {
-        let journal = if let Self::Resume(resume) = self { resume.journal.bytes() } else { 0 };
-        journal + transaction.bytes()
+        let own = match self {
+            Self::Resume(resume) => resume.journal.bytes(),
+            Self::ReadFeed(_, query) => query.bytes(),
+            _ => 0,
+        };
+        own + transaction.bytes()
     }
 }
 

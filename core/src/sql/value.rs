@@ -5,13 +5,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::classify::StatementKind;
-use super::ids::UserId;
-use super::journal::Journal;
 use super::spool::SpooledRows;
 use super::state::ConnectionState;
 use super::suspects::Suspects;
-use crate::configuration::Caller;
-use crate::feed::FeedOrder;
 
 /// A SQL parameter or column value.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -88,7 +84,7 @@ impl Statement {
     }
 }
 
-/// Statements that run together, with everything else that the engine needs to run them.
+/// Statements that run together, with the options that their client has chosen.
 ///
 /// Clones share the statements. A request can be hundreds of megabytes long, and copying it would
 /// delay the node's heartbeats.
@@ -103,63 +99,13 @@ pub struct Transaction {
     /// Present if the client resends the request itself and keeps its suspects. A node then reports
     /// [`Interrupted`](super::RequestError::Interrupted) instead of resending it.
     pub suspects: Option<Suspects>,
-    /// Who sent the request, unless it has a node's admin token. The node that authorizes the
-    /// request sets this; a client cannot send it.
-    #[serde(skip)]
-    pub caller: Option<Arc<Caller>>,
-    /// Only the owner sets this, so it is never sent.
-    #[serde(skip)]
-    journal: Option<Arc<Journal>>,
-    /// Only the owner sets this too.
-    #[serde(skip)]
-    feed_order: Option<Arc<FeedOrder>>,
 }
 
 impl Transaction {
     /// A transaction that runs `statements` in order.
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
-        let statements = Arc::new(statements);
-        let (state, inline_bytes, suspects, caller, journal, feed_order) = Default::default();
-        Self { statements, state, inline_bytes, suspects, caller, journal, feed_order }
-    }
-
-    /// A transaction without statements that makes the change feed [follow](crate::feed::FeedWriter::follow) `order`.
-    #[must_use]
-    pub fn following(order: Arc<FeedOrder>) -> Self {
-        Self { feed_order: Some(order), ..Self::default() }
-    }
-
-    /// The order that was given to [`Self::following`].
-    #[must_use]
-    pub fn feed_order(&self) -> Option<&FeedOrder> {
-        self.feed_order.as_deref()
-    }
-
-    /// These statements as the continuation of `journal`. The engine first repeats its steps with
-    /// their inputs, and fails with a [conflict](super::SqlError::is_conflict) if a result differs.
-    #[must_use]
-    pub fn after(self, journal: Arc<Journal>) -> Self {
-        Self { journal: Some(journal), ..self }
-    }
-
-    /// The journal that was given to [`Self::after`].
-    #[must_use]
-    pub fn journal(&self) -> Option<&Journal> {
-        self.journal.as_deref()
-    }
-
-    /// These statements as work of the caller of `request`. The steps of a journal have none, and
-    /// would otherwise escape the limits of their user.
-    #[must_use]
-    pub(crate) fn on_behalf_of(self, request: &Self) -> Self {
-        Self { caller: request.caller.clone(), ..self }
-    }
-
-    /// The user of [`Self::caller`].
-    #[must_use]
-    pub fn user(&self) -> UserId {
-        UserId::named(self.caller.as_deref().map(Caller::name))
+        Self { statements: Arc::new(statements), state: None, inline_bytes: None, suspects: None }
     }
 
     /// Whether a statement writes, judging by its keywords.

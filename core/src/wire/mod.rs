@@ -62,7 +62,7 @@ pub enum Packet {
         transaction: Transaction,
         /// The request's remaining time, in milliseconds.
         timeout_ms: u32,
-        /// See [`Transaction::caller`].
+        /// See [`Work::caller`](crate::engine::Work::caller).
         caller: Option<Arc<Caller>>,
     },
     /// A message of a snapshot transfer.

@@ -12,9 +12,9 @@ use quorate_core::backup::{
     Timeline, Uptime, Verdict, Watermark,
 };
 use quorate_core::configuration::BackupRecipients;
-use quorate_core::engine::{Engine as _, SqlLimits};
+use quorate_core::engine::{Engine as _, SqlLimits, Work};
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::sql::{Position, Statement, Transaction};
+use quorate_core::sql::{Position, Statement};
 use quorate_core::{ClusterId, ConfigVersion, Generation, Index, LogId, NodeId, Term};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -96,7 +96,7 @@ impl Fixture {
     fn write(&mut self, sql: &str) {
         let after = self.engine.position();
         let (index, term) = (after.index.next(), Term(1));
-        let batch = [Transaction::new(vec![Statement::new(sql)])];
+        let batch = [Work::new(vec![Statement::new(sql)])];
         let effects = self.engine.execute(&batch, &SqlLimits::default()).unwrap().effects;
         self.engine.commit(Position { index, term }, &[]).unwrap();
         let payload = Payload::Data(quorate_core::shard::effects_entry(&effects));

@@ -170,8 +170,8 @@ pub async fn read_events<F: Future<Output = Response>>(
     send: impl Fn(Op, Transaction) -> F,
 ) -> Result<Vec<Event>, FeedError> {
     loop {
-        let (op, transaction) = cursor.read();
-        if let Some(events) = cursor.on_reply(send(op, transaction).await.reply)? {
+        let response = send(cursor.read(), Transaction::default()).await;
+        if let Some(events) = cursor.on_reply(response.reply)? {
             return Ok(events);
         }
     }
@@ -311,8 +311,9 @@ async fn snapshot(
     // A copy that lags could still have the feed that has just been found gone.
     let mut cursor = Cursor::at_owner();
     read_events(&mut cursor, |op, transaction| source.send(op, transaction)).await?;
-    let op = Op::Read(Consistency::AtLeast(cursor.caught_up_at().unwrap_or_default()));
-    let mut transaction = FeedQuery::Snapshot(tables.to_vec()).into_transaction();
+    let consistency = Consistency::AtLeast(cursor.caught_up_at().unwrap_or_default());
+    let op = Op::ReadFeed(consistency, FeedQuery::Snapshot(tables.into()));
+    let mut transaction = Transaction::default();
     transaction.inline_bytes = Some(SNAPSHOT_INLINE_BYTES);
     let rows = source.send(op, transaction).await.reply.into_rows()?.pop().unwrap_or_default();
     let mut values = match rows.spooled {

@@ -700,7 +700,8 @@ impl Client {
     /// and ends the transactions that it begins.
     pub async fn send(&self, op: Op, transaction: quorate_core::sql::Transaction) -> Response {
         let max = wire::REQUEST_BYTES_MAX - REQUEST_OVERHEAD_BYTES;
-        if encoded_len(&transaction) > max {
+        let query_bytes = if let Op::ReadFeed(_, query) = &op { query.bytes() } else { 0 };
+        if encoded_len(&transaction).saturating_add(query_bytes) > max {
             return RequestError::TooLarge { max }.into();
         }
         let closed = || "the client's Tokio runtime has shut down".to_owned();

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{PoisonError, RwLock, Weak};
 
 use quorate_core::LogId;
+use quorate_core::engine::Work;
 use quorate_core::node::{PermitUpdate, ReadPermits};
 use quorate_core::sql::{Request, Response};
 
@@ -48,7 +49,7 @@ impl DirectReads {
     }
 
     /// Answers `request`, unless it has to go to the node.
-    pub(super) fn run(&self, request: &Request) -> Option<Response> {
+    pub(super) fn run(&self, request: &Request<Work>) -> Option<Response> {
         let (read, engine) = {
             let (permits, engines) = &*self.table.read().ok().filter(|_| self.is_supported)?;
             let read = permits.admit(request)?;

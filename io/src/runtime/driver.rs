@@ -10,6 +10,7 @@ use std::time::Duration;
 use quorate_core::ClusterEvent;
 use quorate_core::ClusterInput;
 use quorate_core::configuration::Addresses;
+use quorate_core::engine::Work;
 use quorate_core::shard::{self, EngineResponse};
 use quorate_core::space::DiskSpace;
 use quorate_core::sql::{Outcome, Request, Response, SqlError};
@@ -168,7 +169,7 @@ impl SharedDriver {
     }
 
     /// Starts an SQL request.
-    pub(super) fn sql(&self, request: Request, on_progress: ProgressListener) -> StartedSql {
+    pub(super) fn sql(&self, request: Request<Work>, on_progress: ProgressListener) -> StartedSql {
         let (reply_tx, response) = oneshot::channel();
         let start = |driver: &mut Driver| {
             let id = driver.next_command_id();

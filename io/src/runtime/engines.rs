@@ -11,9 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
 
+use quorate_core::engine::Work;
 use quorate_core::node::DirectRead;
 use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, Supervision};
-use quorate_core::sql::{Response, Transaction};
+use quorate_core::sql::Response;
 use quorate_core::{Generation, LogId};
 
 use super::activity::Worker;
@@ -330,7 +331,7 @@ impl CopyEngine {
     pub(super) fn read_directly(
         self: &Arc<Self>,
         read: DirectRead,
-        transaction: &Transaction,
+        transaction: &Work,
     ) -> Option<Response> {
         if !SqliteReader::may_be_brief(transaction) {
             return None;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::Either;
 use quorate_core::configuration::{Configuration, TokenHash};
-use quorate_core::engine::Fault;
+use quorate_core::engine::{Fault, Work};
 use quorate_core::node::{Condition, Departure, LocalPeers, NotReady, QuorumLoss, ReadyFor};
 use quorate_core::sql::{Request, Response};
 use quorate_core::stats::NodeStats;
@@ -221,17 +221,18 @@ impl Handle {
         tokio::task::spawn_blocking(|| probe.measure()).await.map_err(|_| Stopped)
     }
 
-    /// Runs an SQL request, locally or by forwarding it to another node, and waits for the
-    /// response. Dropping the future interrupts a request that runs for long.
+    /// Runs an SQL request without a caller, locally or by forwarding it to another node, and waits
+    /// for the response. Dropping the future interrupts a request that runs for long.
     ///
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
     pub async fn sql(&self, request: Request) -> Result<Response, Stopped> {
-        self.sql_with_progress(request, || true).await
+        self.sql_with_progress(Work::request(request, None), || true).await
     }
 
-    /// Like [`Handle::sql`], and calls `on_progress` periodically while a slow request makes
-    /// progress. It must not block, and returns false to cancel the request.
+    /// Like [`Handle::sql`], for a request from [`Work::request`]. Calls `on_progress` periodically
+    /// while a slow request makes progress. It must not block, and returns false to cancel the
+    /// request.
     ///
     /// The request starts with this call, so that the future need not hold it.
     ///
@@ -239,7 +240,7 @@ impl Handle {
     /// As for [`Handle::sql`].
     pub fn sql_with_progress(
         &self,
-        request: Request,
+        request: Request<Work>,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> impl Future<Output = Result<Response, Stopped>> {
         // Cloned, so that the channel is not locked during a direct read.
@@ -256,7 +257,7 @@ impl Handle {
     /// Runs a request for a node that is starting, or is changing its identity.
     async fn run_once_started(
         &self,
-        request: Request,
+        request: Request<Work>,
         on_progress: ProgressListener,
     ) -> Result<Response, Stopped> {
         let mut drivers = self.driver.clone();

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::SnapshotKey;
 use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, Reader as _, SqlLimits};
+use quorate_core::engine::{SnapshotKey, Work};
 use quorate_core::node::DirectRead;
 use quorate_core::shard::RequestId;
-use quorate_core::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction};
+use quorate_core::sql::{Outcome, Position, SqlError, SqlErrorKind};
 
 use super::activity::Worker;
 use super::file_budget::{FileBudget, READER_FILES};
@@ -42,7 +42,7 @@ pub(super) struct Query {
     /// The path of the live copy.
     pub(super) path: Arc<Path>,
     pub(super) id: RequestId,
-    pub(super) transaction: Transaction,
+    pub(super) transaction: Work,
     /// How long it may run, in milliseconds.
     pub(super) time_ms: u64,
     /// The snapshot to read from; `None` for the current state.
@@ -238,7 +238,7 @@ impl Readers {
     pub(super) fn run_briefly(
         &self,
         read: DirectRead,
-        transaction: &Transaction,
+        transaction: &Work,
         close: impl FnOnce(Box<dyn Send>),
     ) -> Option<(Position, Outcome)> {
         let (epoch, at_least) = (read.epoch(), read.at_least());

@@ -9,8 +9,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, SnapshotKey};
-use quorate_core::sql::{Position, Transaction};
+use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, SnapshotKey, Work};
+use quorate_core::sql::Position;
 
 use crate::lock;
 use crate::spool::Spooler;
@@ -69,7 +69,7 @@ impl Connection {
     /// Runs [a step](Workspace::step), and holds the pin while its transaction is open.
     pub(super) fn step(
         &self,
-        step: &Transaction,
+        step: &Work,
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
         let mut workspace = self.workspace();

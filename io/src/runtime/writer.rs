@@ -7,10 +7,10 @@ use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use quorate_core::engine::{
-    ContentHash, Engine as _, ExecuteResult, Fault, Pace, SqlLimits, StepResult,
+    ContentHash, Engine as _, ExecuteResult, Fault, Pace, SqlLimits, StepResult, Work,
 };
 use quorate_core::shard::{EngineCallKind, EngineResponse};
-use quorate_core::sql::{Position, SqlError, SqlErrorKind, Transaction};
+use quorate_core::sql::{Position, SqlError, SqlErrorKind};
 use quorate_core::{Generation, LogId};
 use tracing::warn;
 
@@ -256,11 +256,7 @@ impl Writer {
     /// Executes a batch. A transaction that makes the engine panic would otherwise be retried
     /// forever, together with the rest of its batch. So after a panic the engine is reopened and
     /// the first transaction is run alone, which always produces a result for it.
-    fn execute(
-        &mut self,
-        batch: &[Transaction],
-        limits: &SqlLimits,
-    ) -> Result<ExecuteResult, Fault> {
+    fn execute(&mut self, batch: &[Work], limits: &SqlLimits) -> Result<ExecuteResult, Fault> {
         let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
         let position_before = engine.position();
         let damage = DamageWatch::start();

@@ -1,8 +1,8 @@
 //! Tests of spooling with the real engine.
 
-use quorate_core::engine::{Engine as _, Reader as _, SqlLimits};
+use quorate_core::engine::{Engine as _, Reader as _, SqlLimits, Work};
 use quorate_core::spool::CellDecoder;
-use quorate_core::sql::{Rows, Transaction, Value};
+use quorate_core::sql::{Rows, Value};
 use tempfile::TempDir;
 
 use super::*;
@@ -19,7 +19,7 @@ struct Fixture {
     dir: TempDir,
 }
 
-fn spooling(statements: &[&str]) -> Transaction {
+fn spooling(statements: &[&str]) -> Work {
     let mut transaction = transaction(statements);
     transaction.inline_bytes = Some(INLINE_BYTES);
     transaction
@@ -42,7 +42,7 @@ impl Fixture {
         Self { engine, spooler, dir }
     }
 
-    fn query(&self, transaction: &Transaction, limits: &SqlLimits) -> Result<Vec<Rows>, SqlError> {
+    fn query(&self, transaction: &Work, limits: &SqlLimits) -> Result<Vec<Rows>, SqlError> {
         let mut reader = self.engine.reader().unwrap();
         reader.spool_to(self.spooler.clone());
         reader.query(transaction, limits).unwrap().1.result

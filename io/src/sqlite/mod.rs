@@ -85,9 +85,9 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use quorate_core::engine::{
     ContentHash, Effect, Engine, ExecuteResult, Fault, MetadataRecord, SqlLimits, StepResult,
-    Trimmed,
+    Trimmed, Work,
 };
-use quorate_core::sql::{Position, Transaction};
+use quorate_core::sql::Position;
 use rusqlite::Connection;
 
 use errors::fault;
@@ -511,11 +511,7 @@ impl Engine for SqliteEngine {
         read_records(&self.viewer).map_err(fault)
     }
 
-    fn execute(
-        &mut self,
-        batch: &[Transaction],
-        limits: &SqlLimits,
-    ) -> Result<ExecuteResult, Fault> {
+    fn execute(&mut self, batch: &[Work], limits: &SqlLimits) -> Result<ExecuteResult, Fault> {
         self.require_state("execute", EngineState::Idle)?;
         let batch = self.rebuild_before(batch, limits);
         let batch = self.fail_on_fault(batch)?;
@@ -535,7 +531,7 @@ impl Engine for SqliteEngine {
         Ok(())
     }
 
-    fn step(&mut self, statements: &Transaction) -> Result<StepResult, Fault> {
+    fn step(&mut self, statements: &Work) -> Result<StepResult, Fault> {
         self.require_state("step", EngineState::Interactive)?;
         let Some(mut interactive) = self.interactive.take() else {
             unreachable!("the interactive state is set while a transaction is open");

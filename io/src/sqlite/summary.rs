@@ -1,6 +1,6 @@
 //! Describes a request's SQL in a log line, without its values.
 
-use quorate_core::sql::Transaction;
+use quorate_core::engine::Work;
 
 use quorate_core::sql::lexer::{Token, Tokens};
 
@@ -14,7 +14,10 @@ pub struct SqlSummary(Vec<String>);
 impl SqlSummary {
     /// Copies the start of the transaction's statements.
     #[must_use]
-    pub fn of(transaction: &Transaction) -> Self {
+    pub fn of(transaction: &Work) -> Self {
+        if let Some(query) = transaction.feed_query() {
+            return Self(vec![query.summary().to_owned()]);
+        }
         let mut remaining = SQL_BYTES_MAX;
         let texts = transaction.statements().iter().map(|statement| &statement.sql);
         let prefixes = texts.map_while(|sql| {

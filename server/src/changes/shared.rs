@@ -273,9 +273,8 @@ impl FeedSource for Source {
     }
 
     async fn send(&self, op: Op, transaction: Transaction) -> Response {
-        let query = transaction.statements().first().and_then(FeedQuery::parse);
-        let _turn = match query {
-            Some(FeedQuery::Snapshot(_)) => self.feed().listings.acquire().await.ok(),
+        let _turn = match op {
+            Op::ReadFeed(_, FeedQuery::Snapshot(_)) => self.feed().listings.acquire().await.ok(),
             _ => None,
         };
         self.counted(Box::pin(self.backend().sql(self.request(op, transaction))).await).await

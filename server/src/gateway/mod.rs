@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_core::NodeId;
 use quorate_core::configuration::UserRole;
+use quorate_core::engine::Work;
 use quorate_core::sql::{Op, Request, RequestError, Response};
 
 use crate::auth::{Need, Principal};
@@ -32,7 +33,7 @@ impl Backend {
     }
 
     /// Runs an SQL request. Returns within its timeout unless the request is making progress.
-    pub(crate) async fn sql(&self, mut request: Request) -> Response {
+    pub(crate) async fn sql(&self, request: Request) -> Response {
         let may_commit = request.op.may_commit();
         let response = match self {
             // Boxed, like other large futures on this path, because each request copies its future.
@@ -42,8 +43,8 @@ impl Backend {
                 if matches!(request.op, Op::Rollback(_) | Op::Abandon(_))
                     && app.check(principal, Need::Identity).is_err() =>
             {
-                request.transaction.caller = principal.caller().cloned();
-                Box::pin(app.handle.sql(request)).await
+                let request = Work::request(request, principal.caller().cloned());
+                Box::pin(app.handle.sql_with_progress(request, || true)).await
             }
             Self::Node(app, principal) => app.sql(principal, request, || true).await,
         };

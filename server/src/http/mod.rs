@@ -79,6 +79,7 @@ use axum::{Extension, Json, Router, middleware};
 use futures_util::future::Either;
 use quorate_core::Status;
 use quorate_core::configuration::{DatabaseRules, UserRole};
+use quorate_core::engine::Work;
 use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Transaction};
 use quorate_io::runtime::{Handle, Stopped};
 use serde_json::json;
@@ -198,13 +199,13 @@ impl AppState {
     pub(crate) fn sql<F: Fn() -> bool + Send + Sync + 'static>(
         &self,
         principal: &Principal,
-        mut request: Request,
+        request: Request,
         on_progress: F,
     ) -> impl Future<Output = Result<sql::Response, Stopped>> + use<'_, F> {
         if let Err(error) = self.authorize_sql(principal, &request.database, &request.op) {
             return Either::Left(std::future::ready(Ok(error.into())));
         }
-        request.transaction.caller = principal.caller().cloned();
+        let request = Work::request(request, principal.caller().cloned());
         Either::Right(self.request_stats.run(&self.handle, request, on_progress))
     }
 

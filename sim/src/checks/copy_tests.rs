@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 
 use quorate_core::configuration::QuorumRule;
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, SqlLimits};
+use quorate_core::engine::{Engine as _, SqlLimits, Work};
 use quorate_core::raft::{Entry, Membership, Payload, Snapshot, VoterSet};
 use quorate_core::shard::StageId;
-use quorate_core::sql::{
-    Consistency, Position, Reply, RequestError, SessionId, Statement, Transaction,
-};
+use quorate_core::sql::{Consistency, Position, Reply, RequestError, SessionId, Statement};
 use quorate_core::{
     ClusterId, ConfigVersion, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term,
 };
@@ -40,7 +38,7 @@ fn history(keys: &[i64]) -> (Vec<Entry>, MemoryEngine) {
     let statements = std::iter::once(table).chain(keys.iter().map(insert));
     let mut entries = Vec::new();
     for (index, statement) in (2..).zip(statements) {
-        let batch = [Transaction::new(vec![statement])];
+        let batch = [Work::new(vec![statement])];
         let executed = copy.execute(&batch, &SqlLimits::default()).expect("it runs");
         copy.commit(at(index), &[]).expect("it commits");
         let data = quorate_core::shard::effects_entry(&executed.effects);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::configuration::ExecutionMode;
+use quorate_core::engine::Work;
 use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Transaction};
 use quorate_core::{Command, CommandId, LinkId, LogId};
 
@@ -168,6 +169,7 @@ impl AckKind {
                 Self::SessionWrite
             }
             Op::Read(_)
+            | Op::ReadFeed(..)
             | Op::Begin(..)
             | Op::Resume(_)
             | Op::Step(..)
@@ -326,9 +328,9 @@ impl World {
         &mut self,
         host: usize,
         pending: PendingRequest,
-        mut request: Request,
+        request: Request,
     ) -> Result<u64, Violation> {
-        request.transaction.caller = pending.client.and_then(caller_of);
+        let mut request = Work::request(request, pending.client.and_then(caller_of));
         if self.fatal.is_armed(false) {
             self.fatal.mark(false, request.transaction.statements_mut());
         }

@@ -3,7 +3,7 @@
 //! Time passes between the check of the permit and the query, so that writes, restores and changes
 //! of owner fall in between. The reply is checked like any other.
 
-use quorate_core::engine::{Reader as _, SqlLimits};
+use quorate_core::engine::{Reader as _, SqlLimits, Work};
 use quorate_core::node::DirectRead;
 use quorate_core::sql::Request;
 use quorate_core::{CommandId, Input, Output};
@@ -19,7 +19,7 @@ const DELAY_MAX: u64 = 5_000_000;
 #[derive(Clone, Debug)]
 pub(crate) struct PendingDirectRead {
     id: CommandId,
-    request: Request,
+    request: Request<Work>,
     read: DirectRead,
 }
 
@@ -29,7 +29,7 @@ impl World {
         &mut self,
         host: usize,
         id: CommandId,
-        request: Request,
+        request: Request<Work>,
     ) -> CheckResult {
         let state = &self.hosts[host];
         let admitted = state.permits.admit(&request).filter(|_| !state.paused);

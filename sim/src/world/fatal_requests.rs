@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_core::engine::Work;
 use quorate_core::shard::EngineCallKind;
-use quorate_core::sql::{Statement, Suspects, Transaction, Value};
+use quorate_core::sql::{Statement, Suspects, Value};
 
 use super::World;
 use crate::counts::Count;
@@ -46,7 +47,7 @@ impl FatalRequests {
 }
 
 /// The transactions that an engine call executes.
-pub(super) fn executed_by(call: &EngineCallKind) -> &[Transaction] {
+pub(super) fn executed_by(call: &EngineCallKind) -> &[Work] {
     match call {
         EngineCallKind::Execute(batch, _) => batch,
         EngineCallKind::Step(it)
@@ -63,12 +64,12 @@ impl World {
     pub(super) fn crash_if_fatal(
         &mut self,
         host: usize,
-        executed: &[Transaction],
+        executed: &[Work],
     ) -> Result<bool, Violation> {
         if self.fatal.crashes.is_empty() || self.fault_free.is_some() {
             return Ok(false);
         }
-        let mut statements = executed.iter().flat_map(Transaction::statements);
+        let mut statements = executed.iter().flat_map(|work| work.statements());
         let mark = statements.find_map(|statement| match statement.args.last()? {
             Value::Text(text) if text.starts_with(MARK) => Some(text.clone()),
             _ => None,

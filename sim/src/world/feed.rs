@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::CommandId;
+use quorate_core::engine::Work;
 use quorate_core::feed::{
     Cursor, FeedError, FeedHead, FeedPosition, FeedQuery, Start, decode_changes,
 };
-use quorate_core::sql::{Consistency, Op, Reply, Request, Value};
+use quorate_core::sql::{Consistency, Op, Reply, Request, Transaction, Value};
 
 use super::outputs::DeferredCheck;
 use super::{Probe, SimEvent, World};
@@ -72,15 +73,16 @@ impl World {
             consumer.cursor = Some(Cursor::new(Start::After(position)));
             self.counts.add(Count::FeedResumptions);
         }
-        let (op, transaction) = consumer.cursor.as_ref().map_or_else(
-            || (Op::Read(Consistency::Local), FeedQuery::Snapshot(Vec::new()).into_transaction()),
+        let op = consumer.cursor.as_ref().map_or_else(
+            || Op::ReadFeed(Consistency::Local, FeedQuery::Snapshot([].into())),
             Cursor::read,
         );
         let id = CommandId(self.clients.next());
         (consumer.pending, consumer.shard) = (Some((id, self.now)), key);
         self.consumers.senders.insert(id, index);
-        let shard = Some(shard.to_owned());
-        self.deliver_sql(host, id, Request { database, shard, op, transaction, timeout: TIMEOUT })
+        let (shard, transaction) = (Some(shard.to_owned()), Transaction::default());
+        let request = Request { database, shard, op, transaction, timeout: TIMEOUT };
+        self.deliver_sql(host, id, Work::request(request, None))
     }
 
     /// Takes a reply if it is for a consumer, and returns whether it is.

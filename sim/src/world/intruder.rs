@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::configuration::{Caller, PasswordHash};
+use quorate_core::engine::Work;
 use quorate_core::sql::{Op, Reply, Request, RequestError};
 use quorate_core::{CommandId, Input};
 
@@ -42,7 +43,7 @@ impl Intrusions {
 
 impl World {
     /// Sometimes sends `host` a variant of a client's request as another user.
-    pub(super) fn intrude(&mut self, host: usize, request: &Request) -> CheckResult {
+    pub(super) fn intrude(&mut self, host: usize, request: &Request<Work>) -> CheckResult {
         let has_handle =
             request.op.transaction().is_some() || request.op.idempotency_key().is_some();
         if !has_handle || self.fault_free.is_some() || !self.rng.client.one_in(16) {

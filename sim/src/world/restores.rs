@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, SqlLimits};
-use quorate_core::sql::{Position, Statement, Transaction, Value};
+use quorate_core::engine::{Engine as _, SqlLimits, Work};
+use quorate_core::sql::{Position, Statement, Value};
 use quorate_core::{Command, Index, LogId};
 
 use super::World;
@@ -111,7 +111,7 @@ fn with_marker_row(mut copy: MemoryEngine, number: u64) -> MemoryEngine {
     let args = [i64::try_from(number).unwrap_or(i64::MAX), 1].map(Value::Integer);
     let row = Statement::with(format!("INSERT INTO {MARKER_TABLE} (k, v) VALUES (?, ?)"), args);
     for statement in [table, row] {
-        let batch = [Transaction::new(vec![statement])];
+        let batch = [Work::new(vec![statement])];
         let at = copy.position();
         let next = Position { index: Index(at.index.0 + 1), term: at.term };
         // If the table exists from an earlier restore, there is nothing to commit.

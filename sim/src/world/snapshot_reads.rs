@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_core::engine::Work;
 use quorate_core::sql::{
     Consistency, Op, Reply, Request, RequestError, Rows, Transaction, TransactionId,
     TransactionKey, TransactionMode,
@@ -57,7 +58,7 @@ impl World {
             }
         };
         self.clients.snapshots.in_flight.insert(id, (client, expected));
-        request.transaction.caller = caller_of(client);
+        let request = Work::request(request, caller_of(client));
         self.intrude(host, &request)?;
         self.deliver(host, Input::Sql { id, request }, false)
     }

@@ -502,7 +502,11 @@ impl World {
                 }
                 Reply::Done { at: at(server.applied), rows: Vec::new() }
             }
-            Op::Write | Op::Lookup(_) | Op::Commit(_, _, None, false) | Op::Spool(_) => {
+            Op::Write
+            | Op::Lookup(_)
+            | Op::Commit(_, _, None, false)
+            | Op::Spool(_)
+            | Op::ReadFeed(..) => {
                 panic!("unexpected {op:?}")
             }
         }

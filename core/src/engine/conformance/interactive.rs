@@ -4,8 +4,8 @@ use super::{
     Case, EngineHarness, add, assert_misuse, at, content, create, execute, expect_ok, filled,
     insert, large, rows, select_all, single, write,
 };
-use crate::engine::{Effect, Engine, ExecuteResult, SqlLimits, StepResult, WriteRights};
-use crate::sql::{SqlError, SqlErrorKind, Transaction, Value};
+use crate::engine::{Effect, Engine, ExecuteResult, SqlLimits, StepResult, Work, WriteRights};
+use crate::sql::{SqlError, SqlErrorKind, Value};
 
 pub(super) fn cases<B: EngineHarness>() -> Vec<Case<B>> {
     vec![
@@ -32,7 +32,7 @@ fn begin(copy: &mut impl Engine) {
 
 /// Runs a step that must succeed.
 #[track_caller]
-fn step(copy: &mut impl Engine, statements: &Transaction) -> StepResult {
+fn step(copy: &mut impl Engine, statements: &Work) -> StepResult {
     let stepped = expect_ok(copy.step(statements));
     assert_eq!((stepped.outcome.error(), stepped.lost), (None, false));
     stepped
@@ -41,7 +41,7 @@ fn step(copy: &mut impl Engine, statements: &Transaction) -> StepResult {
 /// Runs a step that must fail after `ran` statements. Returns the error and whether the transaction
 /// was lost.
 #[track_caller]
-fn failing_step(copy: &mut impl Engine, statements: &Transaction, ran: usize) -> (SqlError, bool) {
+fn failing_step(copy: &mut impl Engine, statements: &Work, ran: usize) -> (SqlError, bool) {
     let stepped = expect_ok(copy.step(statements));
     let Some(error) = stepped.outcome.error().cloned() else {
         panic!("the step succeeded: {stepped:?}")
@@ -88,7 +88,7 @@ fn steps_are_isolated<B: EngineHarness>(harness: &mut B) {
     assert_eq!(expect_ok(copy.content_hash()), hash);
     // Earlier commits can be synced while the transaction is open.
     assert_eq!(expect_ok(copy.sync()), at(3));
-    step(&mut copy, &Transaction::default());
+    step(&mut copy, &Work::default());
     finish(&mut copy, 4);
     assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 31)]);
     write(&mut copy, 5, add(1, 1));
@@ -216,7 +216,7 @@ fn limits_cover_whole_transaction<B: EngineHarness>(harness: &mut B) {
     let (error, lost) = failing_step(&mut copy, &large(5), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::TooLarge, false));
     // The result limit applies per step, so a rejected result does not count against the next step.
-    let thrice = Transaction::new(
+    let thrice = Work::new(
         [
             select_all().into_statements(),
             select_all().into_statements(),

@@ -1,8 +1,8 @@
 //! Engine conformance cases for effects that exceed one log entry.
 
 use super::{Case, EngineHarness, assert_misuse, at, expect_ok, filled, insert, large, rows};
-use crate::engine::{Effect, Engine, ExecuteResult, SqlLimits};
-use crate::sql::{SqlErrorKind, Transaction};
+use crate::engine::{Effect, Engine, ExecuteResult, SqlLimits, Work};
+use crate::sql::SqlErrorKind;
 
 pub(super) fn cases<B: EngineHarness>() -> Vec<Case<B>> {
     vec![
@@ -18,8 +18,8 @@ fn limits() -> SqlLimits {
 }
 
 /// Inserts `count` rows of 10,000 bytes.
-fn many(count: i64) -> Transaction {
-    Transaction::new((100..100 + count).flat_map(|key| large(key).into_statements()).collect())
+fn many(count: i64) -> Work {
+    Work::new((100..100 + count).flat_map(|key| large(key).into_statements()).collect())
 }
 
 /// Returns all effects of the open transaction.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::inputs::{Generator, Sources};
 use super::{Change, MemoryEngine, Tables, encode, outcome_of, revert, sql};
-use crate::engine::{ExecuteResult, Fault, SqlLimits, StepResult};
+use crate::engine::{ExecuteResult, Fault, SqlLimits, StepResult, Work};
 use crate::sql::{Inputs, Journal, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 
 /// Fixed overhead counted for each value in a result.
@@ -86,7 +86,7 @@ impl MemoryEngine {
         Ok(())
     }
 
-    pub(super) fn step_interactive(&mut self, step: &Transaction) -> Result<StepResult, Fault> {
+    pub(super) fn step_interactive(&mut self, step: &Work) -> Result<StepResult, Fault> {
         let mut open = self.interactive.take().ok_or(not_open("step"))?;
         open.changes = self.open.take().unwrap_or_default();
         let (tables, sources) = (&mut self.tables, &mut self.sources);

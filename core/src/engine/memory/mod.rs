@@ -30,6 +30,7 @@ use super::{
     ContentHash, Effect, Engine, ExecuteResult, Fault, Footprint, MetadataRecord, Reader,
     SnapshotKey, SqlLimits, StepResult, Trimmed, WriteRights,
 };
+use crate::engine::Work;
 use crate::feed::TABLE as FEED_TABLE;
 use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction, Value};
 pub use flaw::Flaw;
@@ -370,7 +371,7 @@ impl MemoryEngine {
     /// Runs one transaction of a batch and records its changes in `changes`, even if it fails.
     fn run_in_batch(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
         changes: &mut Vec<Change>,
     ) -> Result<Vec<Rows>, SqlError> {
@@ -457,11 +458,7 @@ impl Engine for MemoryEngine {
         Ok(records.map(|(key, value)| MetadataRecord { key, value }).collect())
     }
 
-    fn execute(
-        &mut self,
-        batch: &[Transaction],
-        limits: &SqlLimits,
-    ) -> Result<ExecuteResult, Fault> {
+    fn execute(&mut self, batch: &[Work], limits: &SqlLimits) -> Result<ExecuteResult, Fault> {
         self.take_fault()?;
         self.require_no_transaction("execute")?;
         let (mut batch_changes, mut bytes, mut outcomes) = (Vec::new(), 0, Vec::new());
@@ -501,7 +498,7 @@ impl Engine for MemoryEngine {
         self.begin_interactive(limits)
     }
 
-    fn step(&mut self, statements: &Transaction) -> Result<StepResult, Fault> {
+    fn step(&mut self, statements: &Work) -> Result<StepResult, Fault> {
         self.take_fault()?;
         self.step_interactive(statements)
     }
@@ -591,7 +588,7 @@ impl Engine for MemoryEngine {
 impl Reader for MemoryEngine {
     fn query(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
         // Hide uncommitted changes by reverting them for the duration of the read.
@@ -600,7 +597,10 @@ impl Reader for MemoryEngine {
         let mut changes = Vec::new();
         let mut sources = Sources::default();
         let context = (WriteRights::Owner, &mut sources.unrecorded(limits));
-        let outcome = sql::run(&mut self.tables, transaction, context, &mut changes);
+        let outcome = match transaction.feed_query() {
+            Some(query) => feed::query(&mut self.tables, query).map(|rows| vec![rows]),
+            None => sql::run(&mut self.tables, transaction, context, &mut changes),
+        };
         changes.iter().rev().for_each(|change| revert(&mut self.tables, change));
         for change in open.iter().flatten() {
             let reapplied = apply_change(&mut self.tables, self.at, change);

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use super::inputs::Generator;
 use super::{Change, Tables};
 use crate::engine::WriteRights;
-use crate::feed::FeedQuery;
 use crate::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 
 /// The words of an `INSERT` that follow the table name.
@@ -29,9 +28,6 @@ pub(super) fn run_one(
     (rights, generator): (WriteRights, &mut Generator<'_>),
     changes: &mut Vec<Change>,
 ) -> Result<Rows, SqlError> {
-    if let Some(query) = FeedQuery::parse(statement) {
-        return super::feed::query(tables, &query);
-    }
     let inserts = words(&statement.sql).first().is_some_and(|word| word == "insert");
     let result = match rights {
         WriteRights::Caretaker if inserts => {

@@ -6,23 +6,23 @@ use crate::ids::{Index, Term};
 use crate::sql::Statement;
 use conformance::InMemory;
 
-fn sql(text: &str, args: &[i64]) -> Transaction {
+fn sql(text: &str, args: &[i64]) -> Work {
     let args: Vec<Value> = args.iter().map(|arg| Value::Integer(*arg)).collect();
-    Transaction::new(vec![Statement::with(text, args)])
+    Work::new(vec![Statement::with(text, args)])
 }
 
 fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(1) }
 }
 
-fn write(copy: &mut MemoryEngine, index: u64, transaction: Transaction) -> Bytes {
+fn write(copy: &mut MemoryEngine, index: u64, transaction: Work) -> Bytes {
     let result = copy.execute(&[transaction], &SqlLimits::default()).unwrap();
     assert!(result.outcomes[0].result.is_ok(), "{result:?}");
     copy.commit(at(index), &[]).unwrap();
     result.effects
 }
 
-fn insert(key: i64) -> Transaction {
+fn insert(key: i64) -> Work {
     sql("INSERT INTO t (k, v) VALUES (?, ?)", &[key, 1])
 }
 
@@ -55,8 +55,7 @@ fn power_failure_keeps_synced_data_and_a_prefix_of_later_commits() {
 fn readers_see_neither_open_nor_failed_transactions() {
     let mut copy = with_table();
     let hash = copy.content_hash().unwrap();
-    let duplicate =
-        Transaction::new([insert(1).into_statements(), insert(1).into_statements()].concat());
+    let duplicate = Work::new([insert(1).into_statements(), insert(1).into_statements()].concat());
     let result = copy.execute(&[insert(7), duplicate, insert(8)], &SqlLimits::default()).unwrap();
     assert_eq!(result.outcomes.iter().filter(|o| o.result.is_ok()).count(), 2);
     let all = sql("SELECT k, v FROM t ORDER BY k", &[]);

@@ -3,9 +3,9 @@
 use super::interactive::Interactive;
 use super::{Change, MemoryEngine, Tables, sql};
 use crate::engine::{
-    Fingerprint, PrivateOptions, PrivateResult, PrivateStep, SnapshotKey, Touched,
+    Fingerprint, PrivateOptions, PrivateResult, PrivateStep, SnapshotKey, Touched, Work,
 };
-use crate::sql::{Digest, Position, SqlErrorKind, StatementKind, Transaction, resized_table};
+use crate::sql::{Digest, Position, SqlErrorKind, StatementKind, resized_table};
 
 #[derive(Clone, Debug)]
 pub(super) struct Workspace {
@@ -25,7 +25,7 @@ impl MemoryEngine {
     pub fn step_privately(
         &mut self,
         key: SnapshotKey,
-        step: &Transaction,
+        step: &Work,
         options: &PrivateOptions,
     ) -> (Position, PrivateResult) {
         let mut workspace = match self.workspaces.remove(&key) {
@@ -63,7 +63,7 @@ impl MemoryEngine {
     }
 }
 
-fn touched(step: &Transaction, changes: &[Change]) -> Box<Touched> {
+fn touched(step: &Work, changes: &[Change]) -> Box<Touched> {
     let generating = step.statements().iter().filter(|it| sql::generates_key(&it.sql));
     let generating = Vec::from_iter(generating.filter_map(|it| resized_table(&it.sql)));
     let mut touched = Box::<Touched>::default();

@@ -6,6 +6,7 @@ use crate::ClusterInput;
 use crate::activity::ActivityId;
 use crate::backup::BackupResult;
 use crate::configuration::{ConfigCommand, Registration, Role};
+use crate::engine::Work;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, LogId, NodeId};
 use crate::raft::{Entry, ReadId, UnreadableEntry};
 use crate::shard::{EngineResponse, RequestId};
@@ -24,8 +25,8 @@ pub enum Input {
     Sql {
         /// Echoed in the reply. Must be unique within the process lifetime.
         id: CommandId,
-        /// The request.
-        request: Request,
+        /// The request, from [`Work::request`].
+        request: Request<Work>,
     },
     /// No client awaits this request any more. It is interrupted if that is possible, and still
     /// gets its reply.

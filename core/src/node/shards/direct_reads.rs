@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::sql_router::resolve_consistency;
 use crate::configuration::{Configuration, MAIN};
+use crate::engine::Work;
 use crate::ids::{Index, LogId};
 use crate::node::Output;
 use crate::shard::ReadPermit;
@@ -47,8 +48,10 @@ impl ReadPermits {
 
     /// Admits `request` if it is a read that the local copy can serve without waiting.
     #[must_use]
-    pub fn admit(&self, request: &Request) -> Option<DirectRead> {
-        let Op::Read(consistency) = request.op else { return None };
+    pub fn admit(&self, request: &Request<Work>) -> Option<DirectRead> {
+        let (Op::Read(consistency) | Op::ReadFeed(consistency, _)) = request.op else {
+            return None;
+        };
         // Only the router knows whether a request with suspects may run.
         if request.transaction.suspects.as_ref().is_some_and(|it| !it.is_empty()) {
             return None;

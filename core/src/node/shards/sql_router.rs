@@ -18,7 +18,7 @@ use super::registry::ShardRegistry;
 use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
 use crate::configuration::{MAIN, ShardRef};
-use crate::engine::SqlLimits;
+use crate::engine::{SqlLimits, Work};
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
@@ -53,7 +53,7 @@ struct PendingSql {
     requester: SqlRequester,
     log: LogId,
     op: Op,
-    transaction: Transaction,
+    transaction: Work,
     arrived: Time,
     deadline: Time,
     /// Where the request is running; `None` while it waits for a retry.
@@ -89,7 +89,7 @@ pub(crate) struct SqlRouter {
 }
 
 /// A request's shard, operation, statements and timeout.
-type RoutedRequest = (LogId, Op, Transaction, Duration);
+type RoutedRequest = (LogId, Op, Work, Duration);
 
 /// A [`Context`] plus the reports about all copies, which show whether a shard is stuck.
 pub(crate) struct SqlContext<'a, 'b> {
@@ -132,7 +132,7 @@ impl SqlRouter {
         self.pending.is_empty()
     }
 
-    pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: Request) {
+    pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: Request<Work>) {
         let Request { database, shard, mut op, transaction, timeout } = request;
         // A node that is shutting down lets open transactions finish.
         let is_draining = cx.state == State::Leaving && op.is_essential();
@@ -321,13 +321,14 @@ impl SqlRouter {
             return self.retry_later(cx.now, id);
         }
         let (log, op) = (pending.log, pending.op.clone());
-        let mut transaction = pending.transaction.clone();
+        let mut transaction = Transaction::clone(&pending.transaction);
+        let caller = pending.transaction.caller.clone();
         transaction.suspects = pending.suspicion.forwarded();
         self.set_location(id, SqlLocation::Remote(link));
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
-        let caller = transaction.caller.clone();
+
         let packet = Packet::Sql { id: id.0, log, op, transaction, timeout_ms, caller };
         if let Err(error) = send_sql(cx, link, &packet) {
             self.fail(cx, id, error);
@@ -639,7 +640,7 @@ impl SqlRouter {
 
 /// Keeps `op` from reaching the transaction of any user but the sender of `request`, whether by its
 /// id or by its key. Both are easy to guess.
-fn confine_to_user(op: &mut Op, request: &Transaction) -> Result<(), RequestError> {
+fn confine_to_user(op: &mut Op, request: &Work) -> Result<(), RequestError> {
     let named = match op {
         Op::Begin(key, _) | Op::Abandon(key) => {
             *key = key.of_user(request.user());
@@ -907,7 +908,7 @@ mod tests {
         let copies = &Copies::default();
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
         let requester = SqlRequester::Local { id: CommandId(1), shard };
-        let write = (shard.log, Op::Write, Transaction::default(), Duration::from_secs(1));
+        let write = (shard.log, Op::Write, Work::default(), Duration::from_secs(1));
         sql.enqueue(&mut SqlContext { cx: &mut node.context(), copies }, requester, write);
         sql.set_location(RequestId(1), SqlLocation::Remote(LinkId(5)));
         assert!(node.outputs().is_empty());

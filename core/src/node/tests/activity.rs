@@ -20,7 +20,7 @@ fn change_user(world: &mut World, name: &str, requested: UserChange) {
     world.run(SECOND / 5);
 }
 
-pub(super) fn by(caller: &Arc<Caller>, mut transaction: Transaction) -> Transaction {
+pub(super) fn by(caller: &Arc<Caller>, mut transaction: Work) -> Work {
     transaction.caller = Some(Arc::clone(caller));
     transaction
 }
@@ -32,7 +32,7 @@ pub(super) fn try_begin(
     mode: TransactionMode,
 ) -> SqlReply {
     let op = world.begin_op(mode);
-    let statements = if op.is_read_only() { select_all() } else { Transaction::default() };
+    let statements = if op.is_read_only() { select_all() } else { Work::default() };
     world.query(at, "demo", op, by(caller, statements))
 }
 
@@ -42,7 +42,7 @@ pub(super) fn commit_as(
     caller: &Arc<Caller>,
     id: TransactionId,
 ) -> SqlReply {
-    world.query(at, "demo", world.commit_op(id, None), by(caller, Transaction::default()))
+    world.query(at, "demo", world.commit_op(id, None), by(caller, Work::default()))
 }
 
 /// The activity of the cluster, as the node `at` collects it.

@@ -9,31 +9,31 @@ use crate::sql::{Reply, SqlError};
 pub(super) type Answer = Result<Option<i64>, i32>;
 
 /// Chooses a transaction's next step from the values that it has seen. `None` commits.
-pub(super) type Script = fn(&[Option<i64>]) -> Option<Transaction>;
+pub(super) type Script = fn(&[Option<i64>]) -> Option<Work>;
 
 pub(super) const CONFLICT: Answer = Err(SqlError::SQLITE_BUSY_SNAPSHOT);
 /// Enough for a few requests that do not wait, and well below any patience.
 pub(super) const MOMENT: Duration = Duration::from_millis(50);
 
-pub(super) fn select(key: i64) -> Transaction {
+pub(super) fn select(key: i64) -> Work {
     sql("SELECT v FROM t WHERE k = ?", &[key])
 }
 
-pub(super) fn set(key: i64, value: i64) -> Transaction {
+pub(super) fn set(key: i64, value: i64) -> Work {
     sql("UPDATE t SET v = ? WHERE k = ?", &[value, key])
 }
 
-pub(super) fn add(key: i64, amount: i64) -> Transaction {
+pub(super) fn add(key: i64, amount: i64) -> Work {
     sql("UPDATE t SET v = v + ? WHERE k = ?", &[amount, key])
 }
 
 /// Inserts a row with a generated key.
-pub(super) fn append(value: i64) -> Transaction {
+pub(super) fn append(value: i64) -> Work {
     sql("INSERT INTO t (v) VALUES (?)", &[value])
 }
 
 /// The [`Script`] that reads row 1 and writes it back, one greater.
-pub(super) fn read_then_write(seen: &[Option<i64>]) -> Option<Transaction> {
+pub(super) fn read_then_write(seen: &[Option<i64>]) -> Option<Work> {
     match seen {
         [] => Some(select(1)),
         [value] => Some(set(1, value.unwrap() + 1)),
@@ -99,11 +99,7 @@ impl Clients {
 
     /// Begins a transaction, and runs `steps` in it, which must succeed.
     #[track_caller]
-    pub(super) fn begin_with(
-        &mut self,
-        mode: TransactionMode,
-        steps: &[Transaction],
-    ) -> TransactionId {
+    pub(super) fn begin_with(&mut self, mode: TransactionMode, steps: &[Work]) -> TransactionId {
         let txn = self.begin(mode);
         for step in steps {
             self.step(txn, step.clone()).unwrap();
@@ -111,17 +107,17 @@ impl Clients {
         txn
     }
 
-    pub(super) fn send(&mut self, op: Op, sql: Transaction) -> CommandId {
+    pub(super) fn send(&mut self, op: Op, sql: Work) -> CommandId {
         self.world.sql(self.at, "demo", op, sql)
     }
 
-    pub(super) fn send_step(&mut self, txn: TransactionId, sql: Transaction) -> CommandId {
+    pub(super) fn send_step(&mut self, txn: TransactionId, sql: Work) -> CommandId {
         let op = self.world.step_op(txn);
         self.send(op, sql)
     }
 
     pub(super) fn send_commit(&mut self, txn: TransactionId) -> CommandId {
-        self.send(self.world.commit_op(txn, None), Transaction::default())
+        self.send(self.world.commit_op(txn, None), Work::default())
     }
 
     pub(super) fn reply(&mut self, request: CommandId) -> Reply {
@@ -151,7 +147,7 @@ impl Clients {
 
     /// Runs a step that must not wait.
     #[track_caller]
-    pub(super) fn step(&mut self, txn: TransactionId, sql: Transaction) -> Answer {
+    pub(super) fn step(&mut self, txn: TransactionId, sql: Work) -> Answer {
         let request = self.send_step(txn, sql);
         self.answer(request)
     }
@@ -165,19 +161,19 @@ impl Clients {
 
     #[track_caller]
     pub(super) fn roll_back(&mut self, txn: TransactionId) {
-        let request = self.send(Op::Rollback(txn), Transaction::default());
+        let request = self.send(Op::Rollback(txn), Work::default());
         assert_eq!(self.answer(request), Ok(None));
     }
 
     /// Runs a write outside any transaction, which must succeed after about this long.
     #[track_caller]
-    pub(super) fn write_after(&mut self, sql: Transaction, expected: Duration) -> Option<i64> {
+    pub(super) fn write_after(&mut self, sql: Work, expected: Duration) -> Option<i64> {
         let request = self.send(Op::Write, sql);
         self.answer_after(request, expected).unwrap()
     }
 
     #[track_caller]
-    pub(super) fn write(&mut self, sql: Transaction) -> Option<i64> {
+    pub(super) fn write(&mut self, sql: Work) -> Option<i64> {
         self.write_after(sql, Duration::ZERO)
     }
 
@@ -205,7 +201,7 @@ impl Clients {
 
     fn send_begin(&mut self, mode: TransactionMode) -> CommandId {
         let op = self.world.begin_op(mode);
-        self.send(op, Transaction::default())
+        self.send(op, Work::default())
     }
 
     /// Lets 16 clients run `script` 10 times each, all at once. No request may fail.

@@ -8,17 +8,17 @@ use crate::sql::TransactionMode::{Concurrent, Deferred, Exclusive, Immediate};
 type Limit = fn(&mut ShardLimits);
 
 /// Increments a row and returns its new value.
-fn bump(key: i64) -> Transaction {
+fn bump(key: i64) -> Work {
     sql("UPDATE t SET v = v + ? WHERE k = ? RETURNING v", &[1, key])
 }
 
-fn create_table() -> Transaction {
+fn create_table() -> Work {
     sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[])
 }
 
 /// A step that adds 100 rows. Its text takes more than 2,000 bytes, and its effects more than 500.
-fn large_step() -> Transaction {
-    Transaction::new((100..200).flat_map(|key| insert(key).into_statements()).collect())
+fn large_step() -> Work {
+    Work::new((100..200).flat_map(|key| insert(key).into_statements()).collect())
 }
 
 #[track_caller]
@@ -329,7 +329,7 @@ fn resent_commit_applies_once() {
         // The duplicates arrive at every stage of the first attempt, and after it.
         let commits = [STEP; 20].map(|pause| {
             db.world.run(pause);
-            db.send(op.clone(), Transaction::default())
+            db.send(op.clone(), Work::default())
         });
         let [first, duplicates @ ..] = commits.map(|commit| db.reply(commit));
         let at = first.applied_at().unwrap();
@@ -351,7 +351,7 @@ fn commit_is_applied_at_most_once_whenever_the_owner_fails() {
         let mut db = Clients::new();
         let key = open_session(&mut db.world, db.at);
         let txn = db.begin_with(Concurrent, &[add(1, 1)]);
-        let first = db.send(db.world.commit_op(txn, Some(key)), Transaction::default());
+        let first = db.send(db.world.commit_op(txn, Some(key)), Work::default());
         db.world.run(STEP * delay);
         if is_killed {
             db.world.kill(db.owner);
@@ -378,7 +378,7 @@ fn request_that_times_out_waiting_for_the_lock_leaves_the_transaction_open() {
         let mut db = Clients::new();
         let (txn, blocker) = (db.begin_with(Concurrent, &[add(1, 1)]), db.begin(Exclusive));
         let (op, sql) = match commits {
-            true => (Op::Commit(txn, 1, None, false), Transaction::default()),
+            true => (Op::Commit(txn, 1, None, false), Work::default()),
             false => (Op::Step(txn, 1), create_table()),
         };
         let late = db.world.submit(db.owner, ("demo", None), op, sql, SECOND);
@@ -431,7 +431,7 @@ fn number_of_transactions_is_limited_until_one_ends() {
     let mut db = Clients::with(&Settings::default(), |limits| limits.transactions_max = 2);
     let [first, _] = [Concurrent, Deferred].map(|mode| db.begin(mode));
     let op = db.world.begin_op(Concurrent);
-    let refused = db.send(op, Transaction::default());
+    let refused = db.send(op, Work::default());
     assert_eq!(db.reply(refused), Reply::Failed(RequestError::Busy));
     let locked = db.begin_with(Immediate, &[add(1, 1)]);
     db.commit(locked);
@@ -468,7 +468,7 @@ fn journals_share_a_limit_and_return_their_part_however_they_end() {
     let committed = db.begin_with(Concurrent, &[large_step()]);
     db.commit(committed);
     let deletions = (100..200).map(|key| sql("DELETE FROM t WHERE k = ?", &[key]));
-    db.write(Transaction::new(deletions.flat_map(Transaction::into_statements).collect()));
+    db.write(Work::new(deletions.flat_map(Work::into_statements).collect()));
     db.begin_with(Concurrent, &[large_step()]);
     assert_eq!((db.lock_holder(), db.counters().statement_escalations), (None, 2));
 }

@@ -135,7 +135,7 @@ fn a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later() {
 fn a_written_database_without_tables_does_not_replace_data() {
     let (mut world, _) = partitioned_clusters(&[1, 1]);
     create_database(&mut world, 0, "demo", 7, DatabaseRules::default());
-    let no_statements = Transaction::new(Vec::new());
+    let no_statements = Work::new(Vec::new());
     let reply = world.query(0, "demo", Op::OpenSession, no_statements);
     assert_matches!(reply, SqlReply::Session { .. });
     fill(&mut world, 1, "demo", 10..13);

@@ -813,7 +813,7 @@ fn request_larger_than_a_packet_is_forwarded_and_keeps_the_link_open() {
     let link = world.link_between(other, owner);
     // As JSON this is only 4 MB: "0.5,0.5,…".
     let many = vec![Value::Real(0.5); 1_000_000];
-    let long = Transaction::new(vec![Statement::with("INSERT", many)]);
+    let long = Work::new(vec![Statement::with("INSERT", many)]);
     let reply = write(&mut world, other, long);
     // Only the owner's engine parses the statement.
     assert_matches!(reply, Reply::Failed(RequestError::Sql(error)) if error.message.contains("syntax"));

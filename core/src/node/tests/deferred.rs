@@ -6,7 +6,7 @@ use crate::sql::Reply;
 use crate::sql::TransactionMode::{Concurrent, Deferred, Immediate};
 
 /// Teaches the owner what transactions do that begin with [`select`].
-fn with_history(steps: &[Transaction]) -> Clients {
+fn with_history(steps: &[Work]) -> Clients {
     let mut db = Clients::new();
     for _ in 0..8 {
         let txn = db.begin_with(Deferred, steps);

@@ -4,7 +4,7 @@ use super::clients::*;
 use super::*;
 use crate::sql::TransactionMode::{Concurrent, Exclusive};
 
-fn append_to_other() -> Transaction {
+fn append_to_other() -> Work {
     sql("INSERT INTO u (v) VALUES (?)", &[0])
 }
 
@@ -61,7 +61,7 @@ fn whatever_may_move_the_end_waits_for_its_holder_and_other_writes_pass() {
         |db| db.send(Op::Write, sql("DELETE FROM T WHERE k = ?", &[2])),
         |db| {
             let op = db.world.begin_op(Exclusive);
-            db.send(op, Transaction::default())
+            db.send(op, Work::default())
         },
         |db| {
             let txn = db.begin_with(Concurrent, &[insert(9)]);
@@ -132,7 +132,7 @@ fn request_for_the_lock_is_not_starved_and_closes_no_cycle() {
     let mut db = with_other_table();
     let (holder, later) = (db.begin_with(Concurrent, &[append(0)]), db.begin(Concurrent));
     let op = db.world.begin_op(Exclusive);
-    let begin = db.send(op, Transaction::default());
+    let begin = db.send(op, Work::default());
     assert!(db.waits(begin, MOMENT));
     let step = db.send_step(later, append_to_other());
     assert!(db.waits(step, MOMENT));

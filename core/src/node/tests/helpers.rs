@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Runs a SQL request and returns its reply.
-    pub(super) fn query(&mut self, at: usize, db: &str, op: Op, sql: Transaction) -> SqlReply {
+    pub(super) fn query(&mut self, at: usize, db: &str, op: Op, sql: Work) -> SqlReply {
         let id = self.sql(at, db, op, sql);
         await_reply(self, at, id)
     }
@@ -106,11 +106,11 @@ impl World {
     #[track_caller]
     pub(super) fn begin(&mut self, at: usize, mode: TransactionMode) -> TransactionId {
         let op = self.begin_op(mode);
-        began(&self.query(at, "demo", op, Transaction::default()))
+        began(&self.query(at, "demo", op, Work::default()))
     }
 
     /// Runs the next step of a transaction on `demo`.
-    pub(super) fn run_step(&mut self, at: usize, txn: TransactionId, sql: Transaction) -> SqlReply {
+    pub(super) fn run_step(&mut self, at: usize, txn: TransactionId, sql: Work) -> SqlReply {
         let op = self.step_op(txn);
         self.query(at, "demo", op, sql)
     }
@@ -122,7 +122,7 @@ impl World {
         txn: TransactionId,
         key: Option<IdempotencyKey>,
     ) -> SqlReply {
-        self.query(at, "demo", self.commit_op(txn, key), Transaction::default())
+        self.query(at, "demo", self.commit_op(txn, key), Work::default())
     }
 
     pub(super) fn config(&self, at: usize) -> &Arc<Configuration> {
@@ -231,7 +231,7 @@ pub(super) fn insert_keys(world: &mut World, at: usize, keys: Range<i64>) {
 
 /// Opens a session on `demo` and returns the key for its first write.
 pub(super) fn open_session(world: &mut World, at: usize) -> IdempotencyKey {
-    let reply = world.query(at, "demo", Op::OpenSession, Transaction::default());
+    let reply = world.query(at, "demo", Op::OpenSession, Work::default());
     let SqlReply::Session { session } = reply else { panic!("{reply:?}") };
     let (cluster, log) = (world.node(at).cluster().unwrap(), log(world, at, "demo"));
     IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 }
@@ -242,10 +242,11 @@ pub(super) fn forward(
     world: &mut World,
     from: usize,
     to: usize,
-    (log, transaction, op): (LogId, Transaction, Op),
+    (log, transaction, op): (LogId, Work, Op),
     timeout_ms: u32,
 ) -> LinkId {
     let link = world.link_between(to, from).expect("the nodes are connected");
+    let transaction = (*transaction).clone();
     let packet = Packet::Sql { id: 1, log, op, transaction, timeout_ms, caller: None };
     world.input(
         to,
@@ -329,12 +330,12 @@ pub(super) fn succeeded(world: &World, at: usize, id: CommandId) -> bool {
     matches!(world[at].replies.get(&id), Some(Reply::Done { .. }))
 }
 
-pub(super) fn sql(text: &str, args: &[i64]) -> Transaction {
+pub(super) fn sql(text: &str, args: &[i64]) -> Work {
     let args: Vec<Value> = args.iter().map(|arg| Value::Integer(*arg)).collect();
-    Transaction::new(vec![Statement::with(text, args)])
+    Work::new(vec![Statement::with(text, args)])
 }
 
-pub(super) fn insert(key: i64) -> Transaction {
+pub(super) fn insert(key: i64) -> Work {
     sql("INSERT INTO t (k, v) VALUES (?, ?)", &[key, 1])
 }
 
@@ -352,11 +353,11 @@ pub(super) fn online_count(world: &World, at: usize, database: &str) -> usize {
     copies.values().filter(|status| **status == CopyStatus::Online).count()
 }
 
-pub(super) fn write(world: &mut World, at: usize, transaction: Transaction) -> SqlReply {
+pub(super) fn write(world: &mut World, at: usize, transaction: Work) -> SqlReply {
     world.query(at, "demo", Op::Write, transaction)
 }
 
-pub(super) fn select_all() -> Transaction {
+pub(super) fn select_all() -> Work {
     sql("SELECT k, v FROM t ORDER BY k", &[])
 }
 

@@ -5,7 +5,7 @@ use crate::engine::memory::Flaw;
 use crate::shard::Verdict;
 use crate::sql::Reply;
 
-fn update(key: i64) -> Transaction {
+fn update(key: i64) -> Work {
     sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, key])
 }
 

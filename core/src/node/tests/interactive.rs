@@ -6,11 +6,11 @@ use crate::sql::TransactionMode::{Immediate, ReadOnly};
 
 fn send_begin(world: &mut World, at: usize) -> CommandId {
     let op = world.begin_op(Immediate);
-    world.sql(at, "demo", op, Transaction::default())
+    world.sql(at, "demo", op, Work::default())
 }
 
 fn call(world: &mut World, at: usize, op: Op) -> Reply {
-    world.query(at, "demo", op, Transaction::default())
+    world.query(at, "demo", op, Work::default())
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn commit_in_a_session_is_applied_at_most_once_across_a_failover() {
     let key = open_session(&mut world, other);
     let txn = world.begin(other, Immediate);
     world.run_step(other, txn, insert(1));
-    let id = world.sql(other, "demo", world.commit_op(txn, Some(key)), Transaction::default());
+    let id = world.sql(other, "demo", world.commit_op(txn, Some(key)), Work::default());
     world.run(SECOND / 500);
     world.kill(owner);
     let result = await_reply(&mut world, other, id);
@@ -138,7 +138,7 @@ fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
 fn orphaned_transaction_does_not_block_writes() {
     let (mut world, log, owner, other) = owner_and_follower();
     let begin = world.begin_op(Immediate);
-    let link = forward(&mut world, other, owner, (log, Transaction::default(), begin), 5000);
+    let link = forward(&mut world, other, owner, (log, Work::default(), begin), 5000);
     // The forwarding node disconnects before it receives the transaction id.
     world.input(owner, Input::Cluster(ClusterInput::LinkDown { link }));
     let id = world.sql(owner, "demo", Op::Write, insert(1));

@@ -69,7 +69,7 @@ use self::helpers::*;
 use self::world::{ArchivedDirs, Machine, STEP, World};
 use crate::configuration::*;
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{Engine, Fault, SqlLimits};
+use crate::engine::{Engine, Fault, SqlLimits, Work};
 use crate::ids::*;
 use crate::marks::reaches;
 use crate::node::shards::registry::DirtyLogs;
@@ -78,7 +78,7 @@ use crate::raft::{Entry, Payload, Raft, Snapshot};
 use crate::shard::{HashResult, HashUnavailable, ShardLimits, Upload};
 use crate::sql::{
     Consistency, ConsistencyToken, IdempotencyKey, Op, Position, Reply as SqlReply, RequestError,
-    Statement, Transaction, TransactionId, TransactionKey, TransactionMode, Value,
+    Statement, TransactionId, TransactionKey, TransactionMode, Value,
 };
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
 use crate::transfer::CopyState;

@@ -12,7 +12,7 @@ fn add_users(world: &mut World) -> [Arc<Caller>; 2] {
 fn send(world: &mut World, at: usize, caller: &Arc<Caller>, op: Op) -> SqlReply {
     let statements = match op {
         Op::Step(..) | Op::IdempotentWrite(_) => insert(99),
-        _ => Transaction::default(),
+        _ => Work::default(),
     };
     world.query(at, "demo", op, by(caller, statements))
 }

@@ -48,9 +48,9 @@ fn session_survives_a_transaction_that_outlasts_it() {
     world.run(SECOND * 26);
     assert_matches!(world.machines[other].sql_replies[&step], Reply::Stepped { .. });
     let commit = Op::Commit(transaction, 1, Some(key), false);
-    let first = world.query(other, "demo", commit.clone(), Transaction::default());
+    let first = world.query(other, "demo", commit.clone(), Work::default());
     assert_done(&first);
-    assert_eq!(world.query(other, "demo", commit, Transaction::default()), first);
+    assert_eq!(world.query(other, "demo", commit, Work::default()), first);
 }
 
 #[test]

@@ -16,11 +16,11 @@ struct Recorded {
 
 impl Recorded {
     /// Begins a transaction that may write, and runs `steps` in it.
-    fn writer(world: &mut World, at: usize, steps: &[Transaction]) -> Self {
+    fn writer(world: &mut World, at: usize, steps: &[Work]) -> Self {
         Self::in_mode(world, at, Immediate, steps)
     }
 
-    fn in_mode(world: &mut World, at: usize, mode: TransactionMode, steps: &[Transaction]) -> Self {
+    fn in_mode(world: &mut World, at: usize, mode: TransactionMode, steps: &[Work]) -> Self {
         let origin = Origin::Session(open_session(world, at).session);
         let id = world.begin(at, mode);
         let steps = steps.iter().map(|sql| {
@@ -56,7 +56,7 @@ impl Recorded {
 
     fn resume(&self, world: &mut World, at: usize) -> Reply {
         let key = world.begin_op(self.mode).begins().unwrap();
-        let reply = world.query(at, "demo", self.resume_op(key), Transaction::default());
+        let reply = world.query(at, "demo", self.resume_op(key), Work::default());
         if let Reply::Began { transaction, .. } = reply {
             world.steps.insert(transaction, self.steps.len() as u64);
         }
@@ -64,12 +64,12 @@ impl Recorded {
     }
 }
 
-fn record(sql: &Transaction, reply: Reply) -> JournalStep {
+fn record(sql: &Work, reply: Reply) -> JournalStep {
     let digest = Digest::of_response(&reply.into()).unwrap();
-    JournalStep { transaction: sql.clone(), digest, inputs: None }
+    JournalStep { transaction: (**sql).clone(), digest, inputs: None }
 }
 
-fn random() -> Transaction {
+fn random() -> Work {
     sql("SELECT random()", &[])
 }
 
@@ -110,7 +110,7 @@ fn transaction_that_another_client_may_have_committed_is_neither_resumed_nor_rep
         let shared = (mode == Concurrent).then(|| open_session(&mut world, other));
         let committed = Recorded::in_mode(&mut world, other, mode, &[add(1, 1)]);
         let commit = Op::Commit(committed.id, 1, shared, true);
-        assert_done(&world.query(other, "demo", commit, Transaction::default()));
+        assert_done(&world.query(other, "demo", commit, Work::default()));
         assert_lost(&committed.resume(&mut world, other), "may have committed");
         let later = Recorded::in_mode(&mut world, other, mode, &[add(1, 10)]);
 
@@ -125,7 +125,7 @@ fn transaction_that_another_client_may_have_committed_is_neither_resumed_nor_rep
         let repeated = world.commit(other, committed.id, Some(own));
         assert_matches!(repeated, Reply::Failed(RequestError::Unconfirmed(_)));
         let without_session = Op::Commit(committed.id, 1, None, true);
-        let repeated = world.query(other, "demo", without_session, Transaction::default());
+        let repeated = world.query(other, "demo", without_session, Work::default());
         assert_matches!(repeated, Reply::Failed(RequestError::Unconfirmed(_)));
         // A transaction that began after that commit is not affected.
         let resumed = began(&later.resume(&mut world, other));
@@ -165,7 +165,7 @@ fn transaction_whose_results_have_changed_is_not_resumed() {
 fn transaction_is_not_resumed_after_a_restore() {
     let (mut world, log, _, other) = owner_and_follower();
     let lost = Recorded::writer(&mut world, other, &[insert(1)]);
-    assert_done(&world.query(other, "demo", Op::Rollback(lost.id), Transaction::default()));
+    assert_done(&world.query(other, "demo", Op::Rollback(lost.id), Work::default()));
     // The content stays the same, so the journal would match.
     let file = world[0].engine(log).to_file();
     stuck::restore(&mut world, log, file);
@@ -239,7 +239,7 @@ fn resumed_transaction_never_takes_the_rowid_of_another() {
             assert_done(&world.commit(other, rival, None));
         }
         let key = world.begin_op(lost.mode).begins().unwrap();
-        let resume = world.sql(other, "demo", lost.resume_op(key), Transaction::default());
+        let resume = world.sql(other, "demo", lost.resume_op(key), Work::default());
         if !is_committed {
             world.run(SECOND / 10);
             assert_done(&world.commit(other, rival, None));
@@ -268,7 +268,7 @@ fn journal_with_forged_inputs_is_refused() {
 #[test]
 fn journal_is_repeated_within_the_limits_of_the_user_who_resumes_it() {
     let (mut world, _) = demo(1);
-    let request = by(&add_user(&mut world, "ada", UserRole::Admin), Transaction::default());
+    let request = by(&add_user(&mut world, "ada", UserRole::Admin), Work::default());
     let reply = world.query(0, "demo", Op::OpenSession, request.clone());
     let Reply::Session { session } = reply else { panic!("{reply:?}") };
     for step in [None, Some(select(1)), Some(insert(1))] {
@@ -279,7 +279,7 @@ fn journal_is_repeated_within_the_limits_of_the_user_who_resumes_it() {
             },
             None => Recorded::reader(&mut world, 0),
         };
-        world.query(0, "demo", Op::Rollback(lost.id), Transaction::default());
+        world.query(0, "demo", Op::Rollback(lost.id), Work::default());
         lost.id.user = request.user();
         world[0].step_users.clear();
 

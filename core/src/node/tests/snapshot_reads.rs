@@ -86,7 +86,7 @@ fn snapshot_count_is_limited_until_one_is_closed() {
     let all: Vec<_> = (0..128).map(|_| open(&mut world, 0)).collect();
     let Reply::Failed(error) = try_open(&mut world, 0) else { panic!("no limit") };
     assert!(error.to_string().contains("128 per copy"), "{error}");
-    assert_done(&world.query(1, "demo", Op::Rollback(all[7].0), Transaction::default()));
+    assert_done(&world.query(1, "demo", Op::Rollback(all[7].0), Work::default()));
     open(&mut world, 0);
     assert_eq!(read(&mut world, 0, all[0].0), all[0].1);
 }

@@ -43,13 +43,13 @@ pub(super) fn has_condition(world: &World, at: usize, code: &str) -> bool {
     world.status(at).conditions.iter().any(|condition| condition.kind().code == code)
 }
 
-fn update(value: i64) -> Transaction {
+fn update(value: i64) -> Work {
     sql("UPDATE t SET v = ? WHERE k = ?", &[value, 0])
 }
 
-fn delete(keys: std::ops::Range<i64>) -> Transaction {
+fn delete(keys: std::ops::Range<i64>) -> Work {
     let delete = |key| Statement::with("DELETE FROM t WHERE k = ?", [Value::Integer(key)]);
-    Transaction::new(keys.map(delete).collect())
+    Work::new(keys.map(delete).collect())
 }
 
 #[track_caller]
@@ -66,7 +66,7 @@ fn fill_disks(world: &mut World) -> i64 {
     (0..2_000).find(is_refused).expect("the disks fill up")
 }
 
-fn interactively(world: &mut World, statements: Transaction) -> SqlReply {
+fn interactively(world: &mut World, statements: Work) -> SqlReply {
     let txn = world.begin(0, TransactionMode::Immediate);
     assert_matches!(world.run_step(0, txn, statements), SqlReply::Stepped { .. });
     world.commit(0, txn, None)
@@ -109,7 +109,7 @@ fn large_write_waits_until_retention_has_given_way() {
             assert_done(&write(&mut world, 0, update(value)));
         }
         let rows = (1..120).flat_map(|key| insert(key).into_statements());
-        let rows = Transaction::new(rows.collect());
+        let rows = Work::new(rows.collect());
         assert_done(&match is_interactive {
             true => interactively(&mut world, rows),
             false => write(&mut world, 0, rows),
@@ -146,7 +146,7 @@ fn write_that_is_too_large_for_a_short_owner_succeeds_at_the_next() {
     world.run(SECOND * 5);
     assert_eq!(world.node(short).space_level(world.id(short)), SpaceLevel::Low);
     let rows = (0..120).flat_map(|key| insert(key).into_statements());
-    assert_done(&write(&mut world, short, Transaction::new(rows.collect())));
+    assert_done(&write(&mut world, short, Work::new(rows.collect())));
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn delete_is_not_refused_with_an_insert_in_its_batch() {
     let (mut world, _) = on_small_disks(1, &Settings::default());
     let count = fill_disks(&mut world);
     let inserts = (count..count + 3).flat_map(|key| insert(key).into_statements());
-    let inserts = Transaction::new(inserts.collect());
+    let inserts = Work::new(inserts.collect());
     let ids = [inserts.clone(), inserts, delete(0..1)]
         .map(|transaction| world.sql(0, "demo", Op::Write, transaction));
     let [first, second, third] = ids.map(|id| await_reply(&mut world, 0, id));

@@ -6,7 +6,7 @@ use crate::sql::{Reply, SpoolId, SpoolOperation, SpoolRequest};
 fn read_page(world: &mut World, at: usize, holder: NodeId) -> Reply {
     let operation = SpoolOperation::Read { start: 0, end: 9 };
     let request = SpoolRequest { id: SpoolId { holder, key: 7 }, operation };
-    world.query(at, "demo", Op::Spool(request), Transaction::default())
+    world.query(at, "demo", Op::Spool(request), Work::default())
 }
 
 #[test]

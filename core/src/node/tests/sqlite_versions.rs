@@ -15,12 +15,12 @@ fn upgrade(world: &mut World, at: usize) {
     world.run(SECOND * 3);
 }
 
-fn ddl() -> Transaction {
+fn ddl() -> Work {
     sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[])
 }
 
-fn insert_then_ddl(key: i64) -> Transaction {
-    Transaction::new([insert(key).into_statements(), ddl().into_statements()].concat())
+fn insert_then_ddl(key: i64) -> Work {
+    Work::new([insert(key).into_statements(), ddl().into_statements()].concat())
 }
 
 #[track_caller]

@@ -63,7 +63,7 @@ fn copies_stop_just_before_the_failed_entry_until_an_operator_restores() {
             let stuck = world.node(at).inspector().stuck_shard(log).unwrap();
             assert_eq!((stuck.applied.next(), stuck.unapplied_write_entries), (failed, Some(5)));
             for kind in [Op::Write, Op::Read(Consistency::Local)] {
-                let id = world.sql(at, "demo", kind, Transaction::default());
+                let id = world.sql(at, "demo", kind, Work::default());
                 let expected = Reply::Failed(RequestError::Unavailable(stuck.to_string()));
                 assert_eq!(await_reply(&mut world, at, id), expected);
             }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::sql::{Applied, Reply, ServerProcess, Suspects};
 
-fn suspecting(processes: &[ServerProcess], mut transaction: Transaction) -> Transaction {
+fn suspecting(processes: &[ServerProcess], mut transaction: Work) -> Work {
     let suspects = transaction.suspects.insert(Suspects::default());
     for process in processes {
         suspects.set_executor(*process);
@@ -13,7 +13,7 @@ fn suspecting(processes: &[ServerProcess], mut transaction: Transaction) -> Tran
 }
 
 /// Sends a request with suspects to node `at`, and again with the executor that the reply names.
-fn query_as_client(world: &mut World, at: usize, op: Op, mut sql: Transaction) -> Reply {
+fn query_as_client(world: &mut World, at: usize, op: Op, mut sql: Work) -> Reply {
     let reply = world.query(at, "demo", op.clone(), sql.clone());
     let Some(&RequestError::WouldRunOn(process)) = reply.error() else { return reply };
     sql.suspects.as_mut().unwrap().set_executor(process);

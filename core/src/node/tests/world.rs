@@ -11,11 +11,9 @@ use crate::ClusterInput;
 use crate::backup::BackupCall;
 use crate::configuration::{Defaults, ImportOrigin};
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{Engine as _, Fault, MetadataRecord, Reader as _, SqlLimits};
+use crate::engine::{Engine as _, Fault, MetadataRecord, Reader as _, SqlLimits, Work};
 use crate::shard::{EngineCall, EngineCallKind, EngineResponse, ShardLimits, Supervision};
-use crate::sql::{
-    Inputs, Op, Position, Reply as SqlReply, Request, StepCount, Transaction, TransactionId,
-};
+use crate::sql::{Inputs, Op, Position, Reply as SqlReply, Request, StepCount, TransactionId};
 use crate::stats::Traffic;
 use crate::transfer::memory::MemoryFiles;
 use crate::transfer::{CopyCall, CopyResult};
@@ -447,7 +445,7 @@ impl World {
         number: usize,
         database: &str,
         op: Op,
-        transaction: Transaction,
+        transaction: Work,
     ) -> CommandId {
         self.submit(number, (database, None), op, transaction, Duration::from_secs(5))
     }
@@ -458,7 +456,7 @@ impl World {
         number: usize,
         (database, shard): (&str, Option<&str>),
         op: Op,
-        transaction: Transaction,
+        transaction: Work,
         timeout: Duration,
     ) -> CommandId {
         let id = self.next_command_id();

@@ -9,7 +9,8 @@ use rand_core::{Rng as _, SeedableRng as _};
 use super::super::*;
 use super::world::*;
 use crate::configuration::QuorumRule;
-use crate::sql::{Consistency, SessionId, Transaction, TransactionId};
+use crate::engine::Work;
+use crate::sql::{Consistency, SessionId, TransactionId};
 use crate::storage::Window;
 
 struct TestRng(ChaCha8Rng);
@@ -164,7 +165,7 @@ impl CounterClient {
 
     fn act(&mut self, world: &mut World, node: NodeId) {
         let Some(session) = self.session else {
-            let id = world.send(node, Transaction::default(), Op::OpenSession);
+            let id = world.send(node, Work::default(), Op::OpenSession);
             self.opening = Some(id);
             return;
         };

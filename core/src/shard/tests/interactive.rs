@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use super::super::*;
 use super::world::*;
+use crate::engine::Work;
 use crate::marks::reaches;
 use crate::sql::{
-    Consistency, Rows, SessionId, SqlErrorKind, Transaction, TransactionId, TransactionKey,
-    TransactionMode, Value,
+    Consistency, Rows, SessionId, SqlErrorKind, TransactionId, TransactionKey, TransactionMode,
+    Value,
 };
 
 /// Three voters, their owner and a transaction open on it.
@@ -18,7 +19,7 @@ fn with_transaction() -> (World, NodeId, TransactionId) {
 }
 
 #[track_caller]
-fn step_ok(world: &mut World, owner: NodeId, txn: TransactionId, sql: Transaction) {
+fn step_ok(world: &mut World, owner: NodeId, txn: TransactionId, sql: Work) {
     let id = world.step(owner, txn, sql);
     world.settle();
     stepped(world, id);
@@ -578,7 +579,7 @@ fn repeated_and_skipped_requests_are_refused_and_leave_the_transaction_open() {
     // The first duplicate arrives while the original is running.
     for count in [1, 0, 3] {
         let step = world.send(owner, add(1, 10), Op::Step(txn, count));
-        let commit = world.send(owner, Transaction::default(), Op::Commit(txn, count, None, false));
+        let commit = world.send(owner, Work::default(), Op::Commit(txn, count, None, false));
         world.settle();
         assert_eq!(world.error(step), RequestError::OutOfOrder);
         assert_eq!(world.error(commit), RequestError::OutOfOrder);
@@ -591,7 +592,7 @@ fn repeated_and_skipped_requests_are_refused_and_leave_the_transaction_open() {
 const KEY: TransactionKey = TransactionKey(u64::MAX);
 
 fn begin_with_key(world: &mut World, owner: NodeId) -> RequestId {
-    world.send(owner, Transaction::default(), Op::Begin(KEY, TransactionMode::Immediate))
+    world.send(owner, Work::default(), Op::Begin(KEY, TransactionMode::Immediate))
 }
 
 #[test]
@@ -618,7 +619,7 @@ fn abandoned_begin_does_not_hold_the_lock() {
         if moment == "after" {
             world.settle();
         }
-        let abandon = world.send_and_settle(owner, Transaction::default(), Op::Abandon(KEY));
+        let abandon = world.send_and_settle(owner, Work::default(), Op::Abandon(KEY));
         world.assert_done(abandon);
         let mut request = begin.unwrap_or_else(|| begin_with_key(&mut world, owner));
         if moment == "after" {

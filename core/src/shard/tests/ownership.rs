@@ -2,8 +2,9 @@
 
 use super::super::*;
 use super::world::*;
+use crate::engine::Work;
 use crate::marks::reaches;
-use crate::sql::{Consistency, Transaction, Value};
+use crate::sql::{Consistency, Value};
 
 #[test]
 fn preferred_node_becomes_owner_without_losing_writes() {
@@ -140,8 +141,7 @@ fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
     world.write_ok(owner, insert(1));
     world.update_policy(|policy| policy.static_owner = static_owner(None));
     let refused = world.write(owner, insert(2));
-    let mixed =
-        Transaction::new([add(1, 7).into_statements(), insert(3).into_statements()].concat());
+    let mixed = Work::new([add(1, 7).into_statements(), insert(3).into_statements()].concat());
     let mixed = world.write(owner, mixed);
     let update = world.write_and_settle(owner, add(1, 5));
     let away = RequestError::OwnerAway { owner: "usa".to_owned() };

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use super::super::*;
 use super::world::*;
-use crate::engine::Engine as _;
+use crate::engine::{Engine as _, Work};
 use crate::marks::reaches;
 use crate::space::{Disk, DiskSpace, SpaceLevel};
-use crate::sql::{Consistency, Transaction, TransactionKey, TransactionMode};
+use crate::sql::{Consistency, TransactionKey, TransactionMode};
 
 const ROWS: usize = 40;
 
@@ -22,8 +22,8 @@ fn with_small_entries() -> (World, NodeId) {
     (world, owner)
 }
 
-fn large() -> Transaction {
-    Transaction::new((100..).take(ROWS).flat_map(|key| insert(key).into_statements()).collect())
+fn large() -> Work {
+    Work::new((100..).take(ROWS).flat_map(|key| insert(key).into_statements()).collect())
 }
 
 /// Lets every node take one step of each kind.
@@ -252,7 +252,7 @@ fn new_snapshot_waits_for_an_acknowledged_run_that_the_owner_applies_again() {
     run_until(&mut world, |world| matches!(next_call(world), Some(EngineCallKind::ApplyChunk(_))));
 
     let begin = Op::Begin(TransactionKey(1), TransactionMode::Concurrent);
-    let begin = world.send(owner, Transaction::default(), begin);
+    let begin = world.send(owner, Work::default(), begin);
     world.step(owner, world.began(begin), select());
     let is_step = |world: &World| matches!(next_call(world), Some(EngineCallKind::PrivateStep(..)));
     run_until(&mut world, is_step);

@@ -5,8 +5,9 @@ use std::time::Duration;
 use super::super::*;
 use super::world::*;
 use crate::configuration::QuorumRule;
+use crate::engine::Work;
 use crate::marks::reaches;
-use crate::sql::{Position, SessionId, SqlErrorKind, Transaction, Value};
+use crate::sql::{Position, SessionId, SqlErrorKind, Value};
 
 fn with_session() -> (World, NodeId, SessionId) {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
@@ -16,7 +17,7 @@ fn with_session() -> (World, NodeId, SessionId) {
 }
 
 /// Sets row 1 to a text of `bytes` bytes and selects it, so that the response is that large.
-fn with_large_response(bytes: usize) -> Transaction {
+fn with_large_response(bytes: usize) -> Work {
     let args = [Value::Text("x".repeat(bytes)), Value::Integer(1)];
     let mut transaction = sql_with("UPDATE t SET v = ? WHERE k = ?", args);
     transaction.statements_mut().extend(select().into_statements());
@@ -207,7 +208,7 @@ fn session_used_by_a_batch_is_not_evicted_by_it() {
     let [first, second] = [(); 2].map(|()| world.session(owner));
     // The next two requests queue behind this one, and form one batch.
     world.write(owner, insert(1));
-    world.send(owner, Transaction::default(), Op::OpenSession);
+    world.send(owner, Work::default(), Op::OpenSession);
     let write = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
     let retry = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
     assert_eq!(world.done_at(write), world.done_at(retry));
@@ -227,7 +228,7 @@ fn session_ids_are_unique_and_unknown_ids_are_rejected() {
     }
     world.write(owner, add(1, 1));
     let ids: Vec<RequestId> =
-        (0..300).map(|_| world.send(owner, Transaction::default(), Op::OpenSession)).collect();
+        (0..300).map(|_| world.send(owner, Work::default(), Op::OpenSession)).collect();
     world.settle();
     let sessions: std::collections::BTreeSet<SessionId> = ids
         .iter()

@@ -8,7 +8,7 @@ use rand_core::SeedableRng as _;
 
 use super::super::*;
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{ContentHash, Engine as _, Fault, Reader as _, SqlLimits};
+use crate::engine::{ContentHash, Engine as _, Fault, Reader as _, SqlLimits, Work};
 use crate::ids::LogId;
 use crate::raft::{
     ConfigVersion, Entry, Limits, Membership, MembershipChange, Payload, RaftSettings, Snapshot,
@@ -16,8 +16,8 @@ use crate::raft::{
 };
 pub(super) use crate::sql::Reply;
 use crate::sql::{
-    Consistency, IdempotencyKey, Rows, SessionId, ShardId, Statement, StepCount, Transaction,
-    TransactionId, TransactionKey, TransactionMode, Value,
+    Consistency, IdempotencyKey, Rows, SessionId, ShardId, Statement, StepCount, TransactionId,
+    TransactionKey, TransactionMode, Value,
 };
 use crate::storage::{HardState, RecoveredLog};
 
@@ -82,20 +82,20 @@ pub(super) fn identity() -> CopyIdentity {
     CopyIdentity::new(crate::ids::ClusterId(1), LogId(7))
 }
 
-pub(super) fn insert(key: i64) -> Transaction {
+pub(super) fn insert(key: i64) -> Work {
     sql_with("INSERT INTO t (k, v) VALUES (?, ?)", [key, 1].map(Value::Integer))
 }
 
-pub(super) fn add(key: i64, delta: i64) -> Transaction {
+pub(super) fn add(key: i64, delta: i64) -> Work {
     sql_with("UPDATE t SET v = v + ? WHERE k = ?", [delta, key].map(Value::Integer))
 }
 
-pub(super) fn sql(text: &str) -> Transaction {
+pub(super) fn sql(text: &str) -> Work {
     sql_with(text, [])
 }
 
-pub(super) fn sql_with(text: &str, args: impl Into<Vec<Value>>) -> Transaction {
-    Transaction::new(vec![Statement::with(text, args)])
+pub(super) fn sql_with(text: &str, args: impl Into<Vec<Value>>) -> Work {
+    Work::new(vec![Statement::with(text, args)])
 }
 
 pub(super) fn idempotency_key(
@@ -121,11 +121,11 @@ pub(super) fn write(world: &mut World, owner: NodeId, keys: std::ops::Range<i64>
     keys.for_each(|key| _ = world.write_and_settle(owner, insert(key)));
 }
 
-pub(super) fn select() -> Transaction {
+pub(super) fn select() -> Work {
     sql("SELECT k, v FROM t ORDER BY k")
 }
 
-pub(super) fn create() -> Transaction {
+pub(super) fn create() -> Work {
     sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)")
 }
 
@@ -275,19 +275,19 @@ impl World {
         }
     }
 
-    pub(super) fn write(&mut self, node: NodeId, transaction: Transaction) -> RequestId {
+    pub(super) fn write(&mut self, node: NodeId, transaction: Work) -> RequestId {
         self.send(node, transaction, Op::Write)
     }
 
-    pub(super) fn write_and_settle(&mut self, node: NodeId, sql: Transaction) -> RequestId {
+    pub(super) fn write_and_settle(&mut self, node: NodeId, sql: Work) -> RequestId {
         self.send_and_settle(node, sql, Op::Write)
     }
 
-    pub(super) fn send(&mut self, node: NodeId, sql: Transaction, op: Op) -> RequestId {
+    pub(super) fn send(&mut self, node: NodeId, sql: Work, op: Op) -> RequestId {
         self.send_within(node, sql, op, Duration::from_secs(5))
     }
 
-    pub(super) fn send_and_settle(&mut self, node: NodeId, sql: Transaction, op: Op) -> RequestId {
+    pub(super) fn send_and_settle(&mut self, node: NodeId, sql: Work, op: Op) -> RequestId {
         let id = self.send(node, sql, op);
         self.settle();
         id
@@ -295,7 +295,7 @@ impl World {
 
     /// Writes, settles and asserts that the write succeeded.
     #[track_caller]
-    pub(super) fn write_ok(&mut self, node: NodeId, sql: Transaction) {
+    pub(super) fn write_ok(&mut self, node: NodeId, sql: Work) {
         let id = self.write_and_settle(node, sql);
         self.assert_done(id);
     }
@@ -303,7 +303,7 @@ impl World {
     pub(super) fn send_within(
         &mut self,
         node: NodeId,
-        transaction: Transaction,
+        transaction: Work,
         op: Op,
         time: Duration,
     ) -> RequestId {
@@ -316,7 +316,7 @@ impl World {
     /// Requests an interactive transaction.
     pub(super) fn begin(&mut self, node: NodeId) -> RequestId {
         let key = TransactionKey(self.next_id().0);
-        self.send(node, Transaction::default(), Op::Begin(key, TransactionMode::Immediate))
+        self.send(node, Work::default(), Op::Begin(key, TransactionMode::Immediate))
     }
 
     /// Begins an interactive transaction and waits until it is open.
@@ -336,7 +336,7 @@ impl World {
     }
 
     /// Sends the next step of a transaction.
-    pub(super) fn step(&mut self, node: NodeId, txn: TransactionId, sql: Transaction) -> RequestId {
+    pub(super) fn step(&mut self, node: NodeId, txn: TransactionId, sql: Work) -> RequestId {
         let count = self.steps.get(&txn).copied().unwrap_or(0);
         let id = self.send(node, sql, Op::Step(txn, count));
         if self.replies.get(&id).is_none_or(Reply::completes_step) {
@@ -352,16 +352,16 @@ impl World {
         key: Option<IdempotencyKey>,
     ) -> RequestId {
         let count = self.steps.get(&txn).copied().unwrap_or(0);
-        self.send(node, Transaction::default(), Op::Commit(txn, count, key, false))
+        self.send(node, Work::default(), Op::Commit(txn, count, key, false))
     }
 
     pub(super) fn rollback(&mut self, node: NodeId, txn: TransactionId) -> RequestId {
-        self.send(node, Transaction::default(), Op::Rollback(txn))
+        self.send(node, Work::default(), Op::Rollback(txn))
     }
 
     /// Opens a session and waits for it.
     pub(super) fn session(&mut self, owner: NodeId) -> SessionId {
-        let id = self.send(owner, Transaction::default(), Op::OpenSession);
+        let id = self.send(owner, Work::default(), Op::OpenSession);
         self.settle();
         match &self.replies[&id] {
             Reply::Session { session } => *session,

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use super::claims::Purpose;
 use super::history::End;
 use super::table::{Action, Running, Stage, TransactionContext, Transactions};
+use crate::engine::Work;
 use crate::marks::sometimes;
 use crate::raft::Raft;
 use crate::shard::api::{RequestId, ShardLimits, ShardRequest};
 use crate::shard::environment::Environment;
 use crate::shard::session::SessionTable;
-use crate::sql::{
-    Failover, Loss, Op, Outcome, Position, RequestError, SessionId, Transaction, TransactionId,
-};
+use crate::sql::{Failover, Loss, Op, Outcome, Position, RequestError, SessionId, TransactionId};
 
 impl Transactions {
     /// Commits a transaction that is not in the engine's writer.
@@ -48,7 +47,7 @@ impl Transactions {
     ) {
         let Some(private) = self.private_mut(id) else { return };
         assert!(!private.is_incomplete, "a transaction with changes has a complete journal");
-        let mut transaction = Transaction::default().after(Arc::clone(&private.journal));
+        let mut transaction = Work::default().after(Arc::clone(&private.journal));
         transaction.caller.clone_from(&request.transaction.caller);
         self.enqueued.insert(request.id, id);
         self.actions.push_back(Action::Enqueue(ShardRequest { transaction, ..request }));

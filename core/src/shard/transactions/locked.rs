@@ -5,13 +5,11 @@ use std::sync::Arc;
 use super::history::End;
 use super::table::{Action, Lock, Running, Stage, State, TransactionContext, Transactions};
 use super::waits::Attempt;
-use crate::engine::StepResult;
+use crate::engine::{StepResult, Work};
 use crate::marks::sometimes;
 use crate::shard::api::{RequestId, ShardRequest};
 use crate::shard::environment::write_quorum_error;
-use crate::sql::{
-    Journal, Loss, Reply, RequestError, Response, ShardId, SqlError, Transaction, TransactionId,
-};
+use crate::sql::{Journal, Loss, Reply, RequestError, Response, ShardId, SqlError, TransactionId};
 
 /// The loss of a resumed transaction whose journal could not be repeated.
 pub(super) fn different_results() -> Loss {
@@ -162,7 +160,7 @@ impl Transactions {
         sometimes!(!journal.steps().is_empty() && !is_unchanged, JournalRepeatedUnderLock);
         running.stage = Stage::Executing;
         let step = match running.request.op.begins() {
-            Some(_) => Transaction::default().on_behalf_of(&running.request.transaction),
+            Some(_) => Work::default().on_behalf_of(&running.request.transaction),
             None => running.request.transaction.clone(),
         };
         self.actions.push_back(Action::Step(id, running.request.id, step.after(journal)));

@@ -12,7 +12,7 @@ use super::profiles::{Prediction, shape_of};
 use super::table::{Action, Running, Stage, TransactionContext, Transactions};
 use super::waits::Attempt;
 use crate::engine::{
-    Fingerprint, PrivateOptions, PrivateResult, PrivateStep, SnapshotKey, SqlLimits,
+    Fingerprint, PrivateOptions, PrivateResult, PrivateStep, SnapshotKey, SqlLimits, Work,
 };
 use crate::ids::Index;
 use crate::marks::sometimes;
@@ -201,7 +201,7 @@ impl Transactions {
             inputs: attempt.as_ref().and_then(|attempt| attempt.step.result.inputs.clone()),
         };
         let step = match request.op.begins() {
-            Some(_) => Transaction::default().on_behalf_of(&request.transaction),
+            Some(_) => Work::default().on_behalf_of(&request.transaction),
             None => request.transaction.clone(),
         };
         let read = Read {
@@ -336,7 +336,8 @@ impl Transactions {
         private.rows.extend(touched.rows.into_iter().take(room));
         private.moved_ends.extend(touched.moved_ends);
         if request.op.begins().is_none() && !is_void {
-            let (transaction, inputs) = (request.transaction.clone(), result.inputs.clone());
+            let transaction = Transaction::clone(&request.transaction);
+            let inputs = result.inputs.clone();
             let (step, before) =
                 (JournalStep { transaction, digest, inputs }, private.journal.bytes());
             private.is_incomplete |= !Arc::make_mut(&mut private.journal).append(step, limit);

@@ -9,12 +9,12 @@ use super::history::End;
 use super::locked::different_results;
 use super::shares::SnapshotShares;
 use super::table::{Action, Open, Running, Stage, State, TransactionContext, Transactions};
-use crate::engine::SnapshotKey;
+use crate::engine::{SnapshotKey, Work};
 use crate::shard::api::{RequestId, ShardRequest};
 use crate::shard::reads::{QueryEnd, Read, SnapshotAccess};
 use crate::sql::{
     Consistency, Digest, Loss, Op, Position, Reply, RequestError, Response, SqlError, SqlErrorKind,
-    Transaction, TransactionId, UserId,
+    TransactionId, UserId,
 };
 use crate::time::Time;
 
@@ -64,8 +64,8 @@ impl Transactions {
             _ => None,
         };
         let stage = if first.is_some() { Stage::Repeating(0) } else { Stage::Executing };
-        let statements = first.map_or(&request.transaction, |step| &step.transaction).clone();
-        let statements = statements.on_behalf_of(&request.transaction);
+        let statements = first.map_or(&*request.transaction, |step| &step.transaction).clone();
+        let statements = Work::from(statements).on_behalf_of(&request.transaction);
         let access = SnapshotAccess::Open(key);
         let consistency = request.op.consistency().unwrap_or(Consistency::Local);
         self.query(id, (request.id, request.deadline), statements, (access, consistency));
@@ -101,7 +101,7 @@ impl Transactions {
         &mut self,
         transaction: TransactionId,
         (id, deadline): (RequestId, Time),
-        statements: Transaction,
+        statements: Work,
         (access, consistency): (SnapshotAccess, Consistency),
     ) {
         self.queries.insert(id, (transaction, access.key()));
@@ -166,7 +166,8 @@ impl Transactions {
             }
             if let (Some(next), Some(open)) = (steps.get(index + 1), self.open.get_mut(&id)) {
                 let ids = (request.id, request.deadline);
-                let statements = next.transaction.clone().on_behalf_of(&request.transaction);
+                let statements =
+                    Work::from(next.transaction.clone()).on_behalf_of(&request.transaction);
                 open.running = Some(Running::new(request, Stage::Repeating(index + 1)));
                 let access = (SnapshotAccess::Existing(key), Consistency::Local);
                 return self.query(id, ids, statements, access);

@@ -11,15 +11,14 @@ use super::private::Private;
 use super::profiles::Profiles;
 use super::waits::Attempt;
 use crate::configuration::Caller;
-use crate::engine::{SnapshotKey, WriteRights};
+use crate::engine::{SnapshotKey, Work, WriteRights};
 use crate::ids::Index;
 use crate::raft::Raft;
 use crate::shard::api::{RequestId, ShardLimits, ShardPolicy, ShardRequest};
 use crate::shard::copy::LocalCopy;
 use crate::shard::reads::Read;
 use crate::sql::{
-    Loss, Op, Position, RequestError, Response, StepCount, Transaction, TransactionId,
-    TransactionKey,
+    Loss, Op, Position, RequestError, Response, StepCount, TransactionId, TransactionKey,
 };
 use crate::time::Time;
 
@@ -49,7 +48,7 @@ pub(in crate::shard) enum Action {
     /// Begin a transaction in the engine's writer.
     Begin(TransactionId),
     /// Run statements there.
-    Step(TransactionId, RequestId, Transaction),
+    Step(TransactionId, RequestId, Work),
     /// Roll it back.
     Rollback,
     /// Commit the locked transaction with [`Transactions::start_commit`], or answer the request.

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Writer, WriterContext};
+use crate::engine::Work;
 use crate::feed::FeedOrder;
 use crate::ids::Term;
 use crate::shard::api::{RequestId, ShardRequest};
 use crate::shard::batch::WriteLock;
-use crate::sql::{Op, Reply, Transaction};
+use crate::sql::{Op, Reply};
 use crate::time::Time;
 
 /// The id of that write. A node numbers its requests from 1.
@@ -53,7 +54,7 @@ impl Writer {
             cx.env.now + interval.clamp(RETRY_INTERVAL, PRUNE_INTERVAL_MAX)
         });
         self.feed = FeedUpkeep { last: conditions, is_pending: true, due };
-        let transaction = Transaction::following(Arc::clone(order));
+        let transaction = Work::following(Arc::clone(order));
         let deadline = cx.env.now + TIMEOUT;
         let write = ShardRequest { id: UPKEEP_REQUEST, op: Op::Write, transaction, deadline };
         match is_repeated {

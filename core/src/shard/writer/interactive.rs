@@ -2,7 +2,7 @@
 //! The [transaction table](crate::shard::transactions) holds their state.
 
 use super::{Writer, WriterAction, WriterContext};
-use crate::engine::StepResult;
+use crate::engine::{StepResult, Work};
 use crate::marks::sometimes;
 use crate::shard::api::{EngineCallKind, RequestId, ShardRequest, WriteOutcome};
 use crate::shard::batch::{WriteBatch, WriteLock};
@@ -11,8 +11,7 @@ use crate::shard::environment::{not_owner, write_quorum_error};
 use crate::shard::handover::Handover;
 use crate::shard::transactions::{EndGate, Transactions};
 use crate::sql::{
-    Failover, Loss, Op, Origin, RequestError, StatementKind, Transaction, TransactionId,
-    TransactionKey,
+    Failover, Loss, Op, Origin, RequestError, StatementKind, TransactionId, TransactionKey,
 };
 
 const COMMITTED_ELSEWHERE: &str = "another request may have committed the transaction";
@@ -125,7 +124,7 @@ impl Writer {
         cx: &mut WriterContext,
         id: TransactionId,
         request: RequestId,
-        step: Transaction,
+        step: Work,
     ) {
         let step =
             self.schema_gate.filter_step(request, step, cx.env.policy.ddl_refusal.as_deref());

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::engine::Work;
 use crate::shard::api::{RequestId, ShardRequest};
-use crate::sql::{Outcome, SqlError, SqlErrorKind, StatementKind, Transaction};
+use crate::sql::{Outcome, SqlError, SqlErrorKind, StatementKind};
 
 /// The refusals that belong to the engine call in flight.
 #[derive(Default, Debug)]
@@ -21,11 +22,11 @@ impl SchemaGate {
         &mut self,
         writes: &[ShardRequest],
         reason: Option<&str>,
-    ) -> Vec<Transaction> {
+    ) -> Vec<Work> {
         self.refused.clear();
         let filter = |write: &ShardRequest| match self.refuse(write.id, &write.transaction, reason)
         {
-            Some(_) => Transaction::default(),
+            Some(_) => Work::default(),
             None => write.transaction.clone(),
         };
         writes.iter().map(filter).collect()
@@ -35,9 +36,9 @@ impl SchemaGate {
     pub(super) fn filter_step(
         &mut self,
         id: RequestId,
-        mut step: Transaction,
+        mut step: Work,
         reason: Option<&str>,
-    ) -> Transaction {
+    ) -> Work {
         self.refused.clear();
         if let Some(statement) = self.refuse(id, &step, reason) {
             step.statements_mut().truncate(statement);
@@ -59,12 +60,7 @@ impl SchemaGate {
     }
 
     /// Records an error for the first DDL statement and returns its index.
-    fn refuse(
-        &mut self,
-        id: RequestId,
-        transaction: &Transaction,
-        reason: Option<&str>,
-    ) -> Option<usize> {
+    fn refuse(&mut self, id: RequestId, transaction: &Work, reason: Option<&str>) -> Option<usize> {
         let reason = reason?;
         let statement =
             transaction.statements().iter().position(|it| it.kind() == StatementKind::Ddl)?;

@@ -1,9 +1,9 @@
 //! An import reproduces the source at a new position and leaves the source unchanged.
 
 use quorate_core::configuration::ImportOrigin;
-use quorate_core::engine::{Engine as _, Reader as _, SqlLimits};
+use quorate_core::engine::{Engine as _, Reader as _, SqlLimits, Work};
 use quorate_core::raft::Entry;
-use quorate_core::sql::{Transaction, Value};
+use quorate_core::sql::Value;
 use quorate_core::{ClusterId, HardState, StorageOp, Term};
 use tempfile::TempDir;
 
@@ -16,7 +16,7 @@ const OLD: LogId = LogId(3);
 const NEW: LogId = LogId(9);
 const AT: Position = Position { index: Index(1), term: Term(1) };
 
-fn sql(text: &str) -> Transaction {
+fn sql(text: &str) -> Work {
     crate::test_util::transaction(&[text])
 }
 

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_core::engine::{Fault, InputSource, SqlLimits, StepResult};
+use quorate_core::engine::{Fault, InputSource, SqlLimits, StepResult, Work};
 use quorate_core::sql::{
     ConnectionState, Inputs, Outcome, Rows, SavepointCommand, SqlError, SqlErrorKind, StateChange,
     Statement, Transaction,
@@ -91,7 +91,7 @@ impl Executor {
     pub(crate) fn step(
         &mut self,
         txn: &mut InteractiveState,
-        step: &Transaction,
+        step: &Work,
     ) -> Result<StepResult, Fault> {
         if let Some(journal) = step.journal()
             && let Err(error) = self.repeat(txn, journal, None)?

@@ -6,9 +6,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use quorate_core::Index;
-use quorate_core::engine::{Fault, Reader, SqlLimits};
+use quorate_core::engine::{Fault, Reader, SqlLimits, Work};
 use quorate_core::feed::FeedQuery;
-use quorate_core::sql::{Outcome, Position, Rows, SqlErrorKind, StateChange, Transaction};
+use quorate_core::sql::{Outcome, Position, Rows, SqlErrorKind, StateChange};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
 
@@ -149,8 +149,9 @@ impl SqliteReader {
     }
 
     /// Whether [`Self::query_briefly`] may run `transaction`.
-    pub(crate) fn may_be_brief(transaction: &Transaction) -> bool {
-        transaction.bytes() <= BRIEF_REQUEST_BYTES
+    pub(crate) fn may_be_brief(transaction: &Work) -> bool {
+        transaction.bytes() + transaction.feed_query().map_or(0, FeedQuery::bytes)
+            <= BRIEF_REQUEST_BYTES
             && transaction.state.as_ref().is_none_or(|state| state.temp.is_empty())
             && !transaction.statements().iter().any(|statement| checks_integrity(&statement.sql))
     }
@@ -163,7 +164,7 @@ impl SqliteReader {
     /// As for [`Reader::query`], or it needed a page that is not cached, or too many pages.
     pub(crate) fn query_briefly(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         at_least: Index,
     ) -> Result<(Position, Outcome), Fault> {
         let limits = SqlLimits {
@@ -192,7 +193,7 @@ impl SqliteReader {
 
     fn run_transaction(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
     ) -> Result<Outcome, Fault> {
         let state = transaction.state.as_ref();
@@ -209,13 +210,16 @@ impl SqliteReader {
 
     fn run_statements(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
     ) -> Result<Vec<Rows>, ExecError> {
         if let Some(state) = &transaction.state {
             self.restore_temp(&state.temp)?;
         }
         let mut budget = ResultBudget::new(limits, transaction.inline_bytes);
+        if let Some(query) = transaction.feed_query() {
+            return Ok(vec![feed::query((&self.conn, &self.statements), query, &mut budget)?]);
+        }
         let mut results = Vec::with_capacity(transaction.statements().len());
         for (index, statement) in transaction.statements().iter().enumerate() {
             let settings = self.settings;
@@ -284,9 +288,7 @@ impl SqliteReader {
         if statement.describe {
             return self.statements.describe(&self.conn, sql, limits);
         }
-        if let Some(query) = FeedQuery::parse(statement) {
-            return feed::query((&self.conn, &self.statements), &query, budget);
-        }
+
         // A reload would keep a rollback from removing the temporary objects.
         if checks_integrity(sql) && !self.has_temp {
             self.reconnect_virtual_tables()?;
@@ -341,7 +343,7 @@ impl SqliteReader {
     /// Runs a client's statements under their limits, on a state with this metadata.
     fn run_limited(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         meta: Meta,
         (limits, time): (&SqlLimits, Duration),
     ) -> Result<Outcome, Fault> {
@@ -368,7 +370,7 @@ impl SqliteReader {
     /// the request needs one.
     fn read_if_unchanged(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
         at_least: Index,
     ) -> Result<Option<(Position, Outcome)>, Fault> {
@@ -386,7 +388,7 @@ impl SqliteReader {
 
     fn read(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
         time: Duration,
     ) -> Result<(Position, Outcome), Fault> {
@@ -409,7 +411,7 @@ impl SqliteReader {
 impl Reader for SqliteReader {
     fn query(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
         set_length_limit(&self.conn, limits).map_err(fault)?;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, SqlLimits, WriteRights};
+use quorate_core::engine::{Fault, SqlLimits, Work, WriteRights};
 use quorate_core::sql::StatementKind::{Ddl, Vacuum};
 use quorate_core::sql::{
-    ConnectionState, Outcome, Rows, SqlError, SqlErrorKind, StateChange, Statement, Transaction,
+    ConnectionState, Outcome, Rows, SqlError, SqlErrorKind, StateChange, Statement,
 };
 use rusqlite::config::DbConfig;
 
@@ -73,7 +73,7 @@ impl Executor {
     /// stays open.
     pub(crate) fn execute_batch(
         &mut self,
-        transactions: &[Transaction],
+        transactions: &[Work],
         limits: &SqlLimits,
     ) -> Result<BatchOutput, Fault> {
         self.update_length_limit(limits)?;
@@ -125,11 +125,7 @@ impl Executor {
         Ok(effects)
     }
 
-    fn run_pass(
-        &mut self,
-        transactions: &[Transaction],
-        limits: &SqlLimits,
-    ) -> Result<PassResult, Fault> {
+    fn run_pass(&mut self, transactions: &[Work], limits: &SqlLimits) -> Result<PassResult, Fault> {
         self.capture().start(limits);
         self.begin()?;
         let mut outcomes = Vec::with_capacity(transactions.len());
@@ -199,7 +195,7 @@ impl Executor {
     /// Runs one transaction, and rolls it back if it fails.
     fn run_transaction(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
     ) -> Result<TransactionEnd, Fault> {
         let indexes = match self.attempt(transaction, &[], limits)? {
@@ -219,7 +215,7 @@ impl Executor {
     /// `merge_disabled`.
     fn attempt(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         merge_disabled: &[String],
         limits: &SqlLimits,
     ) -> Result<Result<TransactionEnd, OversizedFts>, Fault> {
@@ -330,7 +326,7 @@ impl Executor {
     /// Runs a transaction's statements and its final checks.
     fn run_statements(
         &mut self,
-        transaction: &Transaction,
+        transaction: &Work,
         limits: &SqlLimits,
     ) -> Result<Vec<Rows>, ExecError> {
         let statements = transaction.statements();

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, PrivateStep, SqlLimits};
-use quorate_core::sql::{Digest, Position, SqlError, SqlErrorKind, StatementKind, Transaction};
+use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, PrivateStep, SqlLimits, Work};
+use quorate_core::sql::{Digest, Position, SqlError, SqlErrorKind, StatementKind};
 use rusqlite::{InterruptHandle, Statement};
 
 use super::authorizer::StatementInfo;
@@ -128,7 +128,7 @@ impl Workspace {
     /// A [`Fault`]. The workspace must then be dropped.
     pub fn step(
         &mut self,
-        step: &Transaction,
+        step: &Work,
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
         self.checked(|workspace| workspace.run(step, options))
@@ -182,7 +182,7 @@ impl Workspace {
 
     fn run(
         &mut self,
-        step: &Transaction,
+        step: &Work,
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
         let (started, is_new) = (Instant::now(), self.open.is_none());

@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::Fault;
-use quorate_core::sql::Transaction;
+use quorate_core::engine::{Fault, Work};
 use rusqlite::Connection;
 
 use super::wal_limit::WalLimit;
@@ -27,7 +26,7 @@ static COPIES: Mutex<BTreeMap<PathBuf, Weak<WalPins>>> = Mutex::new(BTreeMap::ne
 #[derive(Clone, Debug)]
 pub(crate) enum ReadPurpose {
     /// A client's running query. It is summarized only if it has to be ended.
-    Query(Transaction),
+    Query(Work),
     /// A snapshot, with its last query. It must not keep that query's parameters in memory.
     Snapshot(SqlSummary),
     /// The named task, which reads the whole copy.

@@ -31,7 +31,7 @@ impl EngineHarness for FileBench {
         SqliteEngine::open(&path).unwrap()
     }
 
-    fn query(&mut self, copy: &mut SqliteEngine, transaction: &Transaction) -> (Position, Outcome) {
+    fn query(&mut self, copy: &mut SqliteEngine, transaction: &Work) -> (Position, Outcome) {
         copy.reader().unwrap().query(transaction, &SqlLimits::default()).unwrap()
     }
 }

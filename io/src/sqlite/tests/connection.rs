@@ -9,7 +9,7 @@ use super::*;
 struct Client(ConnectionState);
 
 impl Client {
-    fn request(&self, statements: &[&str]) -> Transaction {
+    fn request(&self, statements: &[&str]) -> Work {
         let mut request = transaction(statements);
         request.state = Some(self.0.clone());
         request

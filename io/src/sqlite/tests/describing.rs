@@ -37,7 +37,7 @@ fn writes_are_reported_but_not_executed() {
         let flags = (description.writes, description.is_explain);
         assert_eq!(flags, (kind == "write", kind == "explain"), "{sql}");
         // The writer returns the same description and produces no effects.
-        let request = Transaction::new(vec![Statement::described(sql)]);
+        let request = Work::new(vec![Statement::described(sql)]);
         let executed = copies.owner.execute(&[request], &copies.limits).unwrap();
         assert_eq!(executed.outcomes[0].result, Ok(vec![reader]), "{sql}");
         assert!(executed.effects.is_empty(), "{sql}");
@@ -51,7 +51,7 @@ fn describe_sees_the_current_schema() {
     let mut reader = copies.owner.reader().unwrap();
     let sql = "SELECT * FROM t";
     let columns = |reader: &mut SqliteReader| {
-        let request = Transaction::new(vec![Statement::described(sql), Statement::new(sql)]);
+        let request = Work::new(vec![Statement::described(sql), Statement::new(sql)]);
         let (_, outcome) = reader.query(&request, &SqlLimits::default()).unwrap();
         outcome.result.unwrap()[0].columns.len()
     };
@@ -78,7 +78,7 @@ fn invalid_statements_fail_to_be_described() {
         ("DESCRIBE SELECT 1", SqlErrorKind::Statement, "syntax error"),
     ] {
         assert_kind(&describe(&copies.owner, sql).unwrap_err(), kind, expected);
-        let request = Transaction::new(vec![Statement::described(sql)]);
+        let request = Work::new(vec![Statement::described(sql)]);
         assert_kind(&copies.batch(&[request]).remove(0).unwrap_err(), kind, expected);
     }
 }

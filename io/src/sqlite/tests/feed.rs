@@ -7,7 +7,7 @@ use quorate_core::feed::{
     Change, ColumnOrigin, Cursor, Event, FeedError, FeedHead, FeedOrder, FeedQuery, FeedSettings,
     RowChange, SchemaChange, Start, decode_changes,
 };
-use quorate_core::sql::{Reply, ShardId};
+use quorate_core::sql::{Consistency, Op, Reply, ShardId, Transaction};
 use quorate_core::{ClusterId, ConfigVersion, DatabaseId, LogId};
 
 use super::large::{fill, spooling};
@@ -17,16 +17,17 @@ use super::*;
 const T: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 
 /// The owner's transaction for the settings of a configuration version.
-pub(super) fn order(version: u64, settings: Option<FeedSettings>) -> Transaction {
+pub(super) fn order(version: u64, settings: Option<FeedSettings>) -> Work {
     let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
-    Transaction::following(Arc::new(FeedOrder { shard, version: ConfigVersion(version), settings }))
+    Work::following(Arc::new(FeedOrder { shard, version: ConfigVersion(version), settings }))
 }
 
 /// The events that `copy` has after `cursor`.
 fn read_events(cursor: &mut Cursor, copy: &SqliteEngine) -> Result<Vec<Event>, FeedError> {
     let (mut reader, mut events) = (copy.reader().unwrap(), Vec::new());
     loop {
-        let (at, outcome) = reader.query(&cursor.read().1, &default_limits()).unwrap();
+        let query = Work::of(&cursor.read(), Transaction::default(), None);
+        let (at, outcome) = reader.query(&query, &default_limits()).unwrap();
         events.extend(cursor.on_reply(Reply::Done { at, rows: outcome.result.unwrap() })?);
         if cursor.caught_up_at().is_some() {
             return Ok(events.concat());
@@ -50,7 +51,8 @@ pub(super) struct Mirror {
 
 impl Mirror {
     pub(super) fn of(copy: &SqliteEngine) -> Self {
-        let query = FeedQuery::Snapshot(Vec::new()).into_transaction();
+        let op = Op::ReadFeed(Consistency::Local, FeedQuery::Snapshot(Arc::default()));
+        let query = Work::of(&op, Transaction::default(), None);
         let rows = read_request(copy, &query).unwrap().remove(0).rows.concat();
         let mut parts = rows.iter().map(|part| match part {
             Value::Blob(bytes) => bytes,
@@ -456,4 +458,17 @@ fn clients_can_neither_read_nor_change_the_table() {
         copies.refused(&[sql]);
     }
     assert_eq!(query(&copies.follower, "SELECT name FROM sqlite_schema"), [[text("t")]]);
+}
+
+#[test]
+fn no_statement_reads_the_feed() {
+    let (copies, _) = Copies::with(&[T]).mirrored();
+    for statement in [
+        Statement::with("SELECT * FROM _quorate_changes_after(?)", [Value::Null]),
+        Statement::with("SELECT * FROM _quorate_changes_after(?)", [Value::Integer(0)]),
+        Statement::new("SELECT * FROM _quorate_changes_snapshot()"),
+    ] {
+        let error = read_request(&copies.owner, &Work::new(vec![statement])).unwrap_err();
+        assert!(error.message.contains("no such table"), "{error}");
+    }
 }

@@ -277,7 +277,7 @@ impl SqlGenerator {
         }
     }
 
-    fn transaction(&mut self) -> Transaction {
+    fn transaction(&mut self) -> Work {
         let statements = (0..=self.rng.below(4))
             .map(|_| {
                 let sql = match self.rng.below(60) {
@@ -292,7 +292,7 @@ impl SqlGenerator {
                 Statement::new(format!("{before}{sql}{after}"))
             })
             .collect();
-        Transaction::new(statements)
+        Work::new(statements)
     }
 }
 
@@ -328,7 +328,7 @@ impl CopySet {
         }
     }
 
-    fn batch(&mut self, batch: &[Transaction], interactive: bool) {
+    fn batch(&mut self, batch: &[Work], interactive: bool) {
         let limits = SqlLimits { effect_bytes: 20_000, ..SqlLimits::default() };
         let executed = match interactive {
             true => self.steps(batch, &limits),
@@ -357,7 +357,7 @@ impl CopySet {
 
     /// Runs the transactions as steps of one interactive transaction, continuing after failed
     /// steps.
-    fn steps(&mut self, batch: &[Transaction], limits: &SqlLimits) -> ExecuteResult {
+    fn steps(&mut self, batch: &[Work], limits: &SqlLimits) -> ExecuteResult {
         self.owner.begin(limits).unwrap();
         for statements in batch {
             let result = self.owner.step(statements).unwrap();
@@ -414,7 +414,7 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
     copies.batch(&[transaction(&[create])], false);
     generator.tables.push("t0".into());
     for _ in 0..batches {
-        let batch: Vec<Transaction> =
+        let batch: Vec<Work> =
             (0..=generator.rng.below(5)).map(|_| generator.transaction()).collect();
         let interactive = generator.rng.one_in(3);
         copies.batch(&batch, interactive);

@@ -83,7 +83,7 @@ fn value_of_100_megabytes_is_inserted_and_updated() {
     let mut copies = spooling(&["CREATE TABLE t(a, b)"]);
     let blob = Value::Blob(vec![7; 100_000_000]);
     let insert = Statement::with("INSERT INTO t VALUES(1, ?)", [blob]);
-    let executed = copies.owner.execute(&[Transaction::new(vec![insert])], &copies.limits);
+    let executed = copies.owner.execute(&[Work::new(vec![insert])], &copies.limits);
     copies.replicate_chunks(executed.unwrap());
     copies.log[1].effects.clear();
     copies.begin();

@@ -108,7 +108,7 @@ fn text_with_many_statements_is_rejected() {
     copies.rejects(&[&many], SqlErrorKind::Statement, "more than one statement");
     for statement in [Statement::new(&many), Statement::described(&many)] {
         assert_kind(
-            &read_request(&copies.owner, &Transaction::new(vec![statement])).unwrap_err(),
+            &read_request(&copies.owner, &Work::new(vec![statement])).unwrap_err(),
             SqlErrorKind::Statement,
             "more than one statement",
         );
@@ -186,7 +186,7 @@ fn oversized_parameter_is_named_in_the_error() {
         named: vec![("photo".into(), Value::Blob(vec![0; 100_000_000]))],
         ..Statement::default()
     };
-    let outcomes = copies.batch(&[Transaction::new(vec![statement])]);
+    let outcomes = copies.batch(&[Work::new(vec![statement])]);
     assert_kind(outcomes[0].as_ref().unwrap_err(), TooLarge, ":photo has 100000000 bytes");
     let long = format!("SELECT '{}'", "x".repeat(4_000_000));
     copies.rejects(&[&long], TooLarge, "4000009 bytes");

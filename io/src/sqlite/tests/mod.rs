@@ -38,11 +38,9 @@ mod wal_limit;
 mod workspaces;
 
 use bytes::Bytes;
-use quorate_core::engine::{Effect, Engine, ExecuteResult, Fault, Pace, Reader, SqlLimits};
+use quorate_core::engine::{Effect, Engine, ExecuteResult, Fault, Pace, Reader, SqlLimits, Work};
 use quorate_core::sql::SqlErrorKind::{Constraint, Memory, Timeout, TooLarge, Unsupported};
-use quorate_core::sql::{
-    Outcome, Position, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value,
-};
+use quorate_core::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Statement, Value};
 use tempfile::TempDir;
 
 use super::files::open::with_suffix;
@@ -129,12 +127,12 @@ impl Copies {
     }
 
     /// Executes and commits a batch, and applies it to the follower.
-    fn batch(&mut self, batch: &[Transaction]) -> Vec<SqlResult> {
+    fn batch(&mut self, batch: &[Work]) -> Vec<SqlResult> {
         self.batch_outcomes(batch).into_iter().map(|outcome| outcome.result).collect()
     }
 
     /// Like [`Self::batch`], with the changes to each connection's state.
-    fn batch_outcomes(&mut self, batch: &[Transaction]) -> Vec<Outcome> {
+    fn batch_outcomes(&mut self, batch: &[Work]) -> Vec<Outcome> {
         let ExecuteResult { outcomes, effects, .. } =
             self.owner.execute(batch, &self.limits).unwrap();
         self.replicate(effects);
@@ -262,13 +260,13 @@ fn read(copy: &SqliteEngine, statements: &[&str]) -> SqlResult {
     read_request(copy, &transaction(statements))
 }
 
-fn read_request(copy: &SqliteEngine, request: &Transaction) -> SqlResult {
+fn read_request(copy: &SqliteEngine, request: &Work) -> SqlResult {
     copy.reader().unwrap().query(request, &default_limits()).unwrap().1.result
 }
 
 /// Describes a statement on a new reader of the copy.
 fn describe(copy: &SqliteEngine, sql: &str) -> Result<Rows, SqlError> {
-    Ok(read_request(copy, &Transaction::new(vec![Statement::described(sql)]))?.remove(0))
+    Ok(read_request(copy, &Work::new(vec![Statement::described(sql)]))?.remove(0))
 }
 
 /// The rows of a query that must succeed.

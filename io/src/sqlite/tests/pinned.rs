@@ -20,7 +20,7 @@ fn transfer(engine: &mut SqliteEngine, index: u64) {
         format!("INSERT INTO more VALUES({index}, randomblob(9000))"),
         format!("DELETE FROM more WHERE k < {index} - 20"),
     ];
-    let batch = [Transaction::new(sql.into_iter().map(Statement::new).collect())];
+    let batch = [Work::new(sql.into_iter().map(Statement::new).collect())];
     let result = engine.execute(&batch, &SqlLimits::default()).unwrap();
     assert!(result.outcomes[0].result.is_ok(), "{:?}", result.outcomes);
     engine.commit(at(index), &[]).unwrap();

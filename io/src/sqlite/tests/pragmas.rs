@@ -52,7 +52,7 @@ fn tuning_pragmas_leave_the_connections_unchanged() {
     let queries = names.map(|name| format!("PRAGMA {name}"));
     let settings = transaction(&queries.each_ref().map(String::as_str));
     let mut reader = copies.owner.reader().unwrap();
-    let mut run = |request: &Transaction| {
+    let mut run = |request: &Work| {
         let read = reader.query(request, &SqlLimits::default()).unwrap().1.result.unwrap();
         (read, copies.batch(std::slice::from_ref(request)).remove(0).unwrap())
     };

@@ -38,7 +38,7 @@ fn create_table_as_select_replicates_its_rows() {
         "CREATE TABLE none AS SELECT * FROM t WHERE 0",
     ]);
     let with_args =
-        Transaction::new(vec![Statement::with("CREATE TABLE given AS SELECT ? AS a", [text("x")])]);
+        Work::new(vec![Statement::with("CREATE TABLE given AS SELECT ? AS a", [text("x")])]);
     copies.batch(&[with_args])[0].as_ref().unwrap();
     assert_eq!(query(&copies.follower, "SELECT a FROM given"), [[text("x")]]);
     copies.finish();

@@ -278,7 +278,7 @@ fn last_insert_rowid_does_not_leak_between_transactions() {
 fn parameters_bind_by_position_and_by_name() {
     let mut copies = Copies::new();
     let select = |sql: &str, args: &[Value], named: &[(&str, Value)]| {
-        Transaction::new(vec![Statement {
+        Work::new(vec![Statement {
             sql: sql.into(),
             args: args.to_vec(),
             named: named.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect(),

@@ -29,7 +29,7 @@ impl Concurrent {
     }
 
     /// The statements as the next step.
-    pub(super) fn continued(&self, statements: &[&str]) -> Transaction {
+    pub(super) fn continued(&self, statements: &[&str]) -> Work {
         transaction(statements).after(Arc::new(Journal::from(self.steps.clone())))
     }
 
@@ -41,6 +41,7 @@ impl Concurrent {
         let (_, result) = self.workspace.step(&step, &self.options).unwrap();
         if let PrivateResult::Ran(PrivateStep { result, digest, .. }) = &result {
             let inputs = result.inputs.clone();
+            let transaction = (*transaction).clone();
             self.steps.push(JournalStep { transaction, digest: *digest, inputs });
         }
         result
@@ -62,7 +63,7 @@ impl Concurrent {
     }
 
     /// Ends the transaction, and returns what the writer must run to commit it.
-    pub(super) fn finish(&mut self) -> Transaction {
+    pub(super) fn finish(&mut self) -> Work {
         let commit = self.continued(&[]);
         self.workspace.close().unwrap();
         self.steps.clear();

@@ -14,8 +14,8 @@ mod rebuild;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, SqlLimits};
-use quorate_core::sql::{Rows, SqlError, SqlErrorKind, Transaction};
+use quorate_core::engine::{Fault, SqlLimits, Work};
+use quorate_core::sql::{Rows, SqlError, SqlErrorKind};
 use rusqlite::{Connection, ffi};
 use tracing::{info, warn};
 
@@ -83,11 +83,11 @@ impl SqliteEngine {
     /// execute now: one that may rebuild the file runs alone.
     pub(super) fn rebuild_before<'b>(
         &mut self,
-        batch: &'b [Transaction],
+        batch: &'b [Work],
         limits: &SqlLimits,
-    ) -> Result<&'b [Transaction], Fault> {
+    ) -> Result<&'b [Work], Fault> {
         self.executor.vacuum.rebuilt = None;
-        let command = |transaction: &Transaction| {
+        let command = |transaction: &Work| {
             let [statement] = transaction.statements() else {
                 return None;
             };

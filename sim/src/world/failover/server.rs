@@ -7,6 +7,7 @@ use quorate_core::client::{
     ConnectionId, Input as ClientInput, Layout, Service, ServiceAction, ToClient, ToServer,
     greeting,
 };
+use quorate_core::engine::Work;
 use quorate_core::sql::{Op, Reply, RequestError, Response, ShardId};
 use quorate_core::transfer::CopyReport;
 use quorate_core::{CommandId, Input, LogId, NodeId};
@@ -144,8 +145,7 @@ impl World {
                     return self.deliver(host, Input::CancelSql { id }, false);
                 }
             }
-            Ok(ServiceAction::Execute(id, mut request)) => {
-                request.transaction.caller = Some(intruder::user("application".to_owned()));
+            Ok(ServiceAction::Execute(id, request)) => {
                 let Some(failover) = &mut self.failover else { return Ok(()) };
                 let command = FIRST_COMMAND_ID + failover.next();
                 let process = ProcessId { host, boot: self.hosts[host].boot };
@@ -164,7 +164,8 @@ impl World {
                     "host {host} receives request {command} on connection {conn}: {:?}",
                     request.op
                 );
-                return self.deliver_sql(host, CommandId(command), request);
+                let caller = Some(intruder::user("application".to_owned()));
+                return self.deliver_sql(host, CommandId(command), Work::request(request, caller));
             }
             Err(error) => {
                 let detail = format!("host {host}, connection {conn}: {error}");

@@ -9,7 +9,6 @@ use super::progress::cancel_locally;
 use super::{PendingSql, SqlLocation, SqlRouter};
 use crate::activity::{Activity, ActivityId, ActivityState};
 use crate::configuration::{Caller, Configuration, UserRole};
-use crate::feed::FeedQuery;
 use crate::ids::LogId;
 use crate::node::context::Context;
 use crate::node::shards::registry::ShardRegistry;
@@ -63,7 +62,7 @@ impl SqlRouter {
     /// The requests and transactions of this node: lock holders first, and then the oldest.
     pub(crate) fn activity(&self, now: Time, shards: &ShardRegistry) -> Vec<Activity> {
         let user = |caller: Option<&Caller>| caller.map(|caller| caller.name().to_owned());
-        let requests = self.own_requests().filter(|(_, it)| !FeedQuery::is_poll(&it.transaction));
+        let requests = self.own_requests().filter(|(_, it)| !it.op.polls_feed());
         let mut requests: BTreeMap<_, _> = requests.collect();
         let mut all = Vec::new();
         for (log, open) in open_transactions(shards) {
@@ -210,6 +209,7 @@ fn summary(op: &Op, transaction: &Transaction) -> String {
     let mut text = match op {
         Op::Begin(..) | Op::Resume(_) => "BEGIN",
         Op::Commit(..) => "COMMIT",
+        Op::ReadFeed(_, query) => return query.summary().to_owned(),
         _ => "",
     }
     .to_owned();

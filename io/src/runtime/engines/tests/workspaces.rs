@@ -1,7 +1,7 @@
 //! The pool of workspaces, and their hold on the WAL.
 
-use quorate_core::engine::{PrivateOptions, PrivateResult, SnapshotKey};
-use quorate_core::sql::{Journal, JournalStep, Transaction, Value};
+use quorate_core::engine::{PrivateOptions, PrivateResult, SnapshotKey, Work};
+use quorate_core::sql::{Journal, JournalStep, Value};
 
 use super::*;
 
@@ -17,7 +17,7 @@ impl Concurrent {
         Self { key: SnapshotKey(key), is_writer, steps: Vec::new() }
     }
 
-    fn continued(&self, step: Transaction) -> Transaction {
+    fn continued(&self, step: Work) -> Work {
         step.after(Arc::new(Journal::from(self.steps.clone())))
     }
 
@@ -33,6 +33,7 @@ impl Concurrent {
         let EngineResponse::PrivateStepped(_, Ok((at, PrivateResult::Ran(ran)))) = response else {
             panic!("{sql}: {response:?}")
         };
+        let transaction = (*transaction).clone();
         self.steps.push(JournalStep { transaction, digest: ran.digest, inputs: ran.result.inputs });
         (at.index.0, ran.result.outcome.result.unwrap().remove(0).rows)
     }
@@ -41,7 +42,7 @@ impl Concurrent {
     fn commit(self, fixture: &mut Fixture) {
         let kind = EngineCallKind::CloseSnapshot(self.key);
         send(&mut fixture.engines, EngineCall { epoch: 1, kind });
-        let batch = vec![self.continued(Transaction::default())];
+        let batch = vec![self.continued(Work::default())];
         let response = fixture.call(EngineCallKind::Execute(batch, SqlLimits::default()));
         let EngineResponse::Executed(executed) = response else { panic!("{response:?}") };
         assert_eq!(executed.outcomes[0].error(), None);

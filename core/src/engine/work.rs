@@ -1,0 +1,125 @@
+//! A request's statements as they travel within a node.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use crate::configuration::Caller;
+use crate::feed::{FeedOrder, FeedQuery};
+use crate::sql::{Journal, Op, Request, Statement, Transaction, UserId};
+
+/// What an engine runs: a client's [`Transaction`], to which this dereferences, and what the node
+/// adds to it. It has no encoding, so a client cannot supply the additions.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Work {
+    statements: Transaction,
+    /// Who sent the request, unless it has a node's admin token.
+    pub caller: Option<Arc<Caller>>,
+    kind: Kind,
+}
+
+#[derive(Clone, PartialEq, Debug, Default)]
+enum Kind {
+    #[default]
+    Plain,
+    AfterJournal(Arc<Journal>),
+    FollowOrder(Arc<FeedOrder>),
+    ReadFeed(FeedQuery),
+}
+
+impl Work {
+    /// Work without a caller that runs `statements` in order.
+    #[must_use]
+    pub fn new(statements: Vec<Statement>) -> Self {
+        Transaction::new(statements).into()
+    }
+
+    /// The work that `caller` asks for with `op` and `statements`.
+    #[must_use]
+    pub fn of(op: &Op, statements: Transaction, caller: Option<Arc<Caller>>) -> Self {
+        let kind = match op {
+            Op::ReadFeed(_, query) => Kind::ReadFeed(query.clone()),
+            _ => Kind::Plain,
+        };
+        Self { statements, caller, kind }
+    }
+
+    /// Prepares for a node a request that `caller` is authorized to make.
+    #[must_use]
+    pub fn request(request: Request, caller: Option<Arc<Caller>>) -> Request<Self> {
+        let Request { database, shard, op, transaction, timeout } = request;
+        let transaction = Self::of(&op, transaction, caller);
+        Request { database, shard, op, transaction, timeout }
+    }
+
+    /// The query of an [`Op::ReadFeed`]. A reader answers it instead of running statements.
+    #[must_use]
+    pub fn feed_query(&self) -> Option<&FeedQuery> {
+        if let Kind::ReadFeed(query) = &self.kind { Some(query) } else { None }
+    }
+
+    /// Work without statements that makes the change feed
+    /// [follow](crate::feed::FeedWriter::follow) `order`.
+    #[must_use]
+    pub fn following(order: Arc<FeedOrder>) -> Self {
+        Self { kind: Kind::FollowOrder(order), ..Self::default() }
+    }
+
+    /// The order that was given to [`Self::following`].
+    #[must_use]
+    pub fn feed_order(&self) -> Option<&FeedOrder> {
+        if let Kind::FollowOrder(order) = &self.kind { Some(order) } else { None }
+    }
+
+    /// These statements as the continuation of `journal`. The engine first repeats its steps with
+    /// their inputs, and fails with a [conflict](crate::sql::SqlError::is_conflict) if a result
+    /// differs.
+    #[must_use]
+    pub fn after(self, journal: Arc<Journal>) -> Self {
+        Self { kind: Kind::AfterJournal(journal), ..self }
+    }
+
+    /// The journal that was given to [`Self::after`].
+    #[must_use]
+    pub fn journal(&self) -> Option<&Journal> {
+        if let Kind::AfterJournal(journal) = &self.kind { Some(journal) } else { None }
+    }
+
+    /// This work on behalf of the caller of `request`. The steps of a journal have none, and would
+    /// otherwise escape the limits of their user.
+    #[must_use]
+    pub(crate) fn on_behalf_of(self, request: &Self) -> Self {
+        Self { caller: request.caller.clone(), ..self }
+    }
+
+    /// The user of [`Self::caller`].
+    #[must_use]
+    pub fn user(&self) -> UserId {
+        UserId::named(self.caller.as_deref().map(Caller::name))
+    }
+
+    /// Takes the statements. Copies them if a clone exists.
+    #[must_use]
+    pub fn into_statements(self) -> Vec<Statement> {
+        self.statements.into_statements()
+    }
+}
+
+impl From<Transaction> for Work {
+    fn from(statements: Transaction) -> Self {
+        Self { statements, caller: None, kind: Kind::Plain }
+    }
+}
+
+impl Deref for Work {
+    type Target = Transaction;
+
+    fn deref(&self) -> &Transaction {
+        &self.statements
+    }
+}
+
+impl DerefMut for Work {
+    fn deref_mut(&mut self) -> &mut Transaction {
+        &mut self.statements
+    }
+}
