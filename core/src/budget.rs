@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use thiserror::Error;
 
-/// The size of the largest request in the smallest class. A `COMMIT` or `ROLLBACK` always fits.
-pub const TINY_BYTES_MAX: usize = 4 * 1024;
+pub use crate::sql::limits::TINY_BYTES_MAX;
+
 /// The size of the largest request in the middle class.
 pub const SMALL_BYTES_MAX: usize = 256 * 1024;
 

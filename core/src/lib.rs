@@ -57,18 +57,14 @@
 pub mod activity;
 pub mod backup;
 pub mod budget;
-pub mod client;
-pub mod connection;
 pub mod engine;
 pub mod feed;
-mod layout;
+pub mod layout;
 pub mod node;
 mod packet_kind;
 mod recover;
 pub mod shard;
 pub mod space;
-pub mod spool;
-pub mod sql;
 pub mod stats;
 pub mod transfer;
 mod versions;
@@ -80,6 +76,7 @@ pub use quorate_cluster::{
 };
 pub use quorate_raft::{self as raft, marks};
 use quorate_raft::{history, ids, protocol, storage, time};
+pub use quorate_sql::{self as sql, client, connection, spool};
 
 pub use history::{LogConflict, PeerRecord, WriteMark};
 pub use ids::{

@@ -20,13 +20,14 @@
 //! ```
 //!
 //! The public modules hold what every layer above shares with Raft: identifiers, time, the durable
-//! state of a data directory, and coverage marks.
+//! state of a data directory, the status of a shard's copy, and coverage marks.
 #![forbid(unsafe_code)]
 
 pub mod history;
 pub mod ids;
 pub mod marks;
 pub mod protocol;
+pub mod shards;
 pub mod storage;
 pub mod time;
 

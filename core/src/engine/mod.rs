@@ -35,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{ClusterSecret, Term};
+use crate::sql::limits::STATEMENT_TIME_MS;
 use crate::sql::{Inputs, Outcome, Position, SqlError, SqlErrorKind};
 
 pub use inputs::InputSource;
@@ -114,7 +115,7 @@ impl Default for SqlLimits {
     fn default() -> Self {
         Self {
             rights: WriteRights::Owner,
-            time_ms: 10_000,
+            time_ms: STATEMENT_TIME_MS,
             batch_ms: 10_000,
             // SQLite holds several copies of a row while it updates it.
             memory_bytes: 1024 * 1024 * 1024,

@@ -3,8 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::encode;
-use super::event::{Item, RowImage, RowOp, SchemaChange, Table};
+use super::{Item, RowImage, RowOp, SchemaChange, Table, encode};
 
 /// The size of a record's body at most. A larger event is stored in fragments.
 pub(super) const RECORD_BYTES: usize = 64 * 1024;

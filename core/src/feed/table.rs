@@ -14,8 +14,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::record::{Entry, Header, Page};
 use super::recorder::{Buffer, RECORD_BYTES, Recorder};
-use super::{FeedOrder, FeedPosition, FeedSettings, MalformedFeed, encode};
+use super::{FeedHead, FeedOrder, FeedSettings, MalformedFeed, encode};
 use crate::ids::ConfigVersion;
 use crate::sql::{Position, Rows, ShardId};
 
@@ -117,78 +118,32 @@ impl Definition {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Header {
-    pub feed: u32,
-    /// The [`Event::lsn`](super::Event::lsn) of sequence number 0.
-    pub origin: u64,
-    /// The checksum of the preceding record.
-    pub previous: u64,
-    pub checksum: u64,
-    /// The size of the feed since it began, up to the end of this record.
-    total_bytes: u64,
-    pub time_ms: u64,
-    /// The first sequence number of the transaction.
-    pub transaction: u64,
-    /// The number of the transaction's events in earlier records.
-    pub earlier_events: u64,
-    /// The number of events that end in this record; 0 in a fragment.
-    pub events: u32,
-    /// Whether the transaction ends with this record.
-    pub is_last: bool,
+/// The first record from `sequence` on, or the last one if that is `None`.
+fn find_entry<R: FeedRows>(rows: &mut R, sequence: Option<u64>) -> Result<Entry, R::Error> {
+    let (key, header) = rows.header(sequence.map(u64::cast_signed))?.ok_or(MalformedFeed)?;
+    Ok(Entry::decode(key, &header)?)
 }
 
-/// A record without its body.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Entry {
-    pub sequence: u64,
-    pub header: Header,
-}
-
-impl Entry {
-    pub(super) fn decode(key: i64, header: &[u8]) -> Result<Self, MalformedFeed> {
-        let sequence = u64::try_from(key).map_err(|_| MalformedFeed)?;
-        Ok(Self { sequence, header: postcard::from_bytes(header)? })
-    }
-
-    /// The first record from `sequence` on, or the last one if that is `None`.
-    fn find<R: FeedRows>(rows: &mut R, sequence: Option<u64>) -> Result<Self, R::Error> {
-        let (key, header) = rows.header(sequence.map(u64::cast_signed))?.ok_or(MalformedFeed)?;
-        Ok(Self::decode(key, &header)?)
-    }
-
-    /// The position at its end.
-    pub(super) fn position(&self) -> FeedPosition {
-        let Header { feed, checksum, .. } = self.header;
-        FeedPosition { feed, sequence: self.sequence, checksum }
-    }
-
-    /// The [`Event::lsn`](super::Event::lsn) at its end.
-    fn lsn(&self) -> u64 {
-        self.header.origin + self.sequence
-    }
-
-    /// The record that follows this one.
-    fn next(&self, time_ms: u64, (body, events): (&[u8], u32), is_last: bool) -> Self {
-        let last = self.header;
-        let (transaction, earlier_events) = match last.is_last {
-            true => (self.sequence + 1, 0),
-            false => (last.transaction, last.earlier_events + u64::from(last.events)),
-        };
-        let header = Header {
-            feed: last.feed,
-            origin: last.origin,
-            previous: last.checksum,
-            checksum: checksum(&(last.checksum, time_ms, is_last), body),
-            total_bytes: size_after(last.total_bytes, body.len() as u64 + RECORD_OVERHEAD_BYTES),
-            time_ms,
-            transaction,
-            earlier_events,
-            events,
-            is_last,
-        };
-        Self { sequence: self.sequence + u64::from(events.max(1)), header }
-    }
+/// The record that follows `entry`.
+fn next_entry(entry: &Entry, time_ms: u64, (body, events): (&[u8], u32), is_last: bool) -> Entry {
+    let last = entry.header;
+    let (transaction, earlier_events) = match last.is_last {
+        true => (entry.sequence + 1, 0),
+        false => (last.transaction, last.earlier_events + u64::from(last.events)),
+    };
+    let header = Header {
+        feed: last.feed,
+        origin: last.origin,
+        previous: last.checksum,
+        checksum: checksum(&(last.checksum, time_ms, is_last), body),
+        total_bytes: size_after(last.total_bytes, body.len() as u64 + RECORD_OVERHEAD_BYTES),
+        time_ms,
+        transaction,
+        earlier_events,
+        events,
+        is_last,
+    };
+    Entry { sequence: entry.sequence + u64::from(events.max(1)), header }
 }
 
 /// The space that a table of `size` takes once a row of `bytes` is appended. Limits and quotas must
@@ -323,7 +278,7 @@ impl<R: FeedRowsMut> FeedWriter<R> {
         recorder: &mut Recorder<B>,
         read: impl Fn(&B, Range<u64>) -> Result<Vec<u8>, R::Error>,
     ) -> Result<(), R::Error> {
-        let (head, records) = (Entry::find(&mut self.rows, None)?, recorder.records());
+        let (head, records) = (find_entry(&mut self.rows, None)?, recorder.records());
         let bytes = recorder.buffer().size() + records.len() as u64 * RECORD_OVERHEAD_BYTES;
         let mut fits = !recorder.has_overflowed();
         if fits && bytes > self.affordable_bytes && !self.rows.has_room(bytes)? {
@@ -331,12 +286,12 @@ impl<R: FeedRowsMut> FeedWriter<R> {
             fits = self.rows.has_room(bytes)?;
         }
         if !fits {
-            return self.clear(definition, &head.next(self.now_ms, (&[], 0), true));
+            return self.clear(definition, &next_entry(&head, self.now_ms, (&[], 0), true));
         }
         let (mut last, count) = (head, records.len());
         for (number, (range, events)) in records.into_iter().enumerate() {
             let body = read(recorder.buffer(), range)?;
-            last = last.next(self.now_ms, (&body, events), number + 1 == count);
+            last = next_entry(&last, self.now_ms, (&body, events), number + 1 == count);
             self.put(&last, &body)?;
         }
         let (step_bytes, step_ms) = self.steps(definition);
@@ -356,7 +311,7 @@ impl<R: FeedRowsMut> FeedWriter<R> {
     /// there were any. To keep the transaction small, it stops two steps beyond `appended_bytes`.
     fn prune(&mut self, definition: &Definition, appended_bytes: u64) -> Result<bool, R::Error> {
         let (base, head) =
-            (Entry::find(&mut self.rows, Some(0))?, Entry::find(&mut self.rows, None)?);
+            (find_entry(&mut self.rows, Some(0))?, find_entry(&mut self.rows, None)?);
         let (step_bytes, _) = self.steps(definition);
         let kept_bytes = self.kept_bytes(definition).saturating_sub(step_bytes);
         let most_bytes = appended_bytes + 2 * (step_bytes + RECORD_BYTES as u64);
@@ -372,13 +327,13 @@ impl<R: FeedRowsMut> FeedWriter<R> {
         let (mut cut, mut limit) = (base, head.sequence);
         while cut.sequence < limit {
             let middle = cut.sequence + (limit - cut.sequence).div_ceil(2);
-            match Entry::find(&mut self.rows, Some(middle))? {
+            match find_entry(&mut self.rows, Some(middle))? {
                 entry if must_go(&entry) => cut = entry,
                 _ => limit = middle - 1,
             }
         }
         while cut != base && cut.header.events == 0 {
-            cut = Entry::find(&mut self.rows, Some(cut.sequence + 1))?;
+            cut = find_entry(&mut self.rows, Some(cut.sequence + 1))?;
         }
         if cut != base {
             self.rows.delete(0..cut.sequence.cast_signed() + 1)?;
@@ -386,15 +341,6 @@ impl<R: FeedRowsMut> FeedWriter<R> {
         }
         Ok(cut != base)
     }
-}
-
-/// Records after a position, and the extent of the feed in the copy that was read.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Page {
-    pub start: FeedPosition,
-    pub end: FeedPosition,
-    /// The key, header and body of each.
-    pub records: Vec<(i64, Bytes, Bytes)>,
 }
 
 /// The value that answers [`FeedQuery::Page`](super::FeedQuery::Page).
@@ -405,10 +351,9 @@ pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8
     if !rows.exists()? {
         return Ok(encode(&None::<Page>, Vec::new()));
     }
-    let (start, end) =
-        (Entry::find(rows, Some(0))?.position(), Entry::find(rows, None)?.position());
+    let (start, end) = (find_entry(rows, Some(0))?.position(), find_entry(rows, None)?.position());
     let (mut records, mut bytes) = (Vec::new(), 0);
-    if let Some(after) = after.filter(|after| (start.sequence..end.sequence).contains(after)) {
+    if let Some(after) = after.filter(|after| (start.sequence()..end.sequence()).contains(after)) {
         rows.scan(after.cast_signed() + 1, &mut |StoredRow { key, header, body }| {
             records.push((key, Bytes::copy_from_slice(header), Bytes::copy_from_slice(body)));
             bytes += header.len() + body.len();
@@ -418,47 +363,17 @@ pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8
     Ok(encode(&Some(Page { start, end, records }), Vec::new()))
 }
 
-/// The end of the feed in the state that a snapshot lists.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FeedHead {
-    /// The position from which the feed continues the snapshot.
-    pub position: FeedPosition,
-    /// The [`Event::lsn`](super::Event::lsn) of the snapshot's rows: at least that of each event
-    /// before the position, and less than that of each later one.
-    pub lsn: u64,
-    /// The time of the last transaction before it, as in [`Event`](super::Event).
-    pub time_ms: u64,
-    /// The size of the stored records.
-    pub feed_bytes: u64,
-}
-
-impl FeedHead {
-    /// Reads the header from a table that exists.
-    ///
-    /// # Errors
-    /// The engine fails.
-    pub fn read<R: FeedRows>(rows: &mut R) -> Result<Self, R::Error> {
-        let (base, head) = (Entry::find(rows, Some(0))?, Entry::find(rows, None)?);
-        let feed_bytes = head.header.total_bytes.saturating_sub(base.header.total_bytes);
-        Ok(Self {
-            position: head.position(),
-            time_ms: head.header.time_ms,
-            lsn: head.lsn(),
-            feed_bytes,
-        })
-    }
-
-    /// The first value of a snapshot.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        encode(self, Vec::new())
-    }
-
-    /// The inverse of [`Self::encode`].
-    ///
-    /// # Errors
-    /// `bytes` come from elsewhere.
-    pub fn decode(bytes: &[u8]) -> Result<Self, MalformedFeed> {
-        Ok(postcard::from_bytes(bytes)?)
-    }
+/// Reads the [`FeedHead`] from a table that exists.
+///
+/// # Errors
+/// The engine fails.
+pub fn read_head<R: FeedRows>(rows: &mut R) -> Result<FeedHead, R::Error> {
+    let (base, head) = (find_entry(rows, Some(0))?, find_entry(rows, None)?);
+    let feed_bytes = head.header.total_bytes.saturating_sub(base.header.total_bytes);
+    Ok(FeedHead {
+        position: head.position(),
+        time_ms: head.header.time_ms,
+        lsn: head.lsn(),
+        feed_bytes,
+    })
 }

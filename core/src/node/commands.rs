@@ -12,8 +12,8 @@ use super::{Command, CommandError, Reply};
 use crate::configuration::{MAIN, OperatorChange, Rejection};
 use crate::engine::Pace;
 use crate::ids::{CommandId, NodeId};
-use crate::shard::Upload;
-use crate::sql::{RequestError, ShardId};
+use crate::shard::{Upload, shard_id};
+use crate::sql::RequestError;
 use crate::wire::{OwnerOutcome, OwnerTask, Packet};
 use crate::{ClusterError, ClusterInput};
 
@@ -119,7 +119,7 @@ impl ShardHost {
     ) -> Result<(), CommandError> {
         let is_snapshot = task == OwnerTask::BackupSnapshot;
         let target = match shard_named(view!(self, cluster), &database, shard.as_deref(), false) {
-            Ok(target) => ShardId::of(target),
+            Ok(target) => shard_id(target),
             Err(RequestError::UnknownDatabase { .. }) if is_snapshot => {
                 return Err(Rejection::UnknownDatabase { name: database }.into());
             }

@@ -20,9 +20,9 @@ use quorate_cluster::Cluster;
 use self::context::view;
 use self::host::ShardHost;
 use crate::backup::{BackupReport, Stamp};
+use crate::client::Layout;
 use crate::configuration::Configuration;
 use crate::ids::{ClusterId, LogId, NodeId};
-use crate::layout::Layout;
 use crate::raft::Raft;
 use crate::shard::Shard;
 use crate::storage::Recovered;
@@ -151,7 +151,7 @@ impl Node {
     #[must_use]
     pub fn layout(&self) -> Option<Layout> {
         let config = self.configuration()?;
-        Some(Layout::from_config(config, &self.host.shards.owners))
+        Some(crate::layout::from_config(config, &self.host.shards.owners))
     }
 
     /// The applied cluster configuration.

@@ -15,6 +15,7 @@ use crate::engine::{
 use crate::feed::FeedOrder;
 use crate::ids::{ClusterSecret, Generation, NodeId, Term};
 use crate::raft::{Membership, Quorum};
+use crate::sql::limits::SESSION_TIME_TO_LIVE;
 use crate::sql::{Op, Outcome, Position, RequestError, ShardId};
 use crate::time::Time;
 
@@ -420,7 +421,7 @@ impl Default for ShardLimits {
             reclaim_interval: Duration::from_secs(1),
             holds_max: 64,
             sessions_max: 65_536,
-            session_time_to_live: Duration::from_secs(600),
+            session_time_to_live: SESSION_TIME_TO_LIVE,
             session_bytes_max: 64 * 1024,
             session_responses_max: 1024,
             all_sessions_bytes_max: 64 * 1024 * 1024,

@@ -98,6 +98,7 @@ pub use read_permit::ReadPermit;
 pub use session::{CachedResponse, Session};
 pub use transactions::TransactionCounters;
 pub(crate) use transactions::{OpenTransaction, SnapshotShares, too_many_snapshots};
+pub(crate) use types::shard_id;
 pub use types::{
     Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
     SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep,

@@ -17,12 +17,11 @@ use super::transactions::Transactions;
 use super::writer::{UPKEEP_REQUEST, Writer};
 use crate::ids::Index;
 use crate::raft::Raft;
+pub use crate::sql::limits::PROGRESS_GRACE;
 use crate::time::Time;
 
 /// The interval between probes while requests are running.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// A request does not time out for this long after it has made progress.
-pub const PROGRESS_GRACE: Duration = Duration::from_secs(10);
 
 /// The shard state that [`Progress`] borrows.
 pub(super) struct ProgressContext<'a> {

@@ -36,7 +36,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::api::WriteOutcome;
-use super::types::{ExecutedRequest, SessionRecords, decode, key};
+use super::types::{ExecutedRequest, SessionRecords, decode};
 use super::{CopyIdentity, ShardLimits, ShardRequest};
 use crate::engine::MetadataRecord;
 use crate::ids::{Index, Term};
@@ -294,7 +294,7 @@ impl SessionTable {
             metadata.insert(*key, Bytes::new());
         }
         for (number, (user, time_to_live)) in (0..=u8::MAX).zip(&records.opened) {
-            let key = key(at.index, number);
+            let key = SessionId { at, number }.key();
             let session = Session {
                 term: at.term,
                 user: *user,

@@ -9,14 +9,12 @@ use thiserror::Error;
 use crate::configuration::ShardRef;
 use crate::engine::{ContentHash, Pace};
 use crate::ids::{Index, NodeId, Term};
-use crate::sql::{Outcome, SessionId, ShardId, UserId};
+pub use crate::sql::copy_report::{ComparisonCause, Obstacle, TrustReport};
+use crate::sql::{Outcome, ShardId, UserId};
 
-impl ShardId {
-    /// The id of a configured shard.
-    #[must_use]
-    pub fn of(shard: ShardRef<'_>) -> Self {
-        Self { cluster: shard.config.cluster, database: shard.database.id, log: shard.shard.log }
-    }
+/// The id of a configured shard.
+pub(crate) fn shard_id(shard: ShardRef<'_>) -> ShardId {
+    ShardId { cluster: shard.config.cluster, database: shard.database.id, log: shard.shard.log }
 }
 
 /// Identifies a staged file.
@@ -128,60 +126,10 @@ pub enum VerifyStep {
     End(Verdict),
 }
 
-/// A copy's integrity state, as reported to its peers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct TrustReport {
-    /// See [`crate::CopyTrust::donor`].
-    pub donor: Option<NodeId>,
-    /// Why the copy is out of use although its file can be read.
-    pub obstacle: Option<Obstacle>,
-    /// Why the copy asks the leader for a comparison, if it does.
-    pub wants: Option<ComparisonCause>,
-}
-
-/// Why a copy is out of use although its file can be read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Obstacle {
-    /// The entry at this index conflicts with the copy, which waits for a comparison.
-    Rejected(Index),
-    /// The log does not continue from the copy's position.
-    Log,
-    /// See [`Verdict::Disputed`].
-    Disputed,
-    /// See [`Verdict::Outvoted`].
-    Outvoted,
-}
-
-/// Why a copy asks for a comparison.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ComparisonCause {
-    /// A backup snapshot or an operator's full sync waits for one.
-    Requested,
-    /// The copy has rejected an entry, has failed its own checks or is disputed.
-    Suspect,
-    /// The scrub interval has passed.
-    ScrubDue,
-    /// The copy was fetched and has not been confirmed.
-    Unconfirmed,
-}
-
-impl SessionId {
-    /// The key of the session's metadata record.
-    #[must_use]
-    pub fn key(self) -> u64 {
-        key(self.at.index, self.number)
-    }
-}
-
-/// The metadata key for a session. Log indexes never reach the 8 bits that are shifted out.
-pub(super) fn key(index: Index, number: u8) -> u64 {
-    index.0 << 8 | u64::from(number)
-}
-
 /// The log record of an executed session request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExecutedRequest {
-    /// The session's [`SessionId::key`].
+    /// The session's [key](crate::sql::SessionId::key).
     pub key: u64,
     /// The request's sequence number.
     pub sequence: u64,

@@ -7,10 +7,11 @@ use thiserror::Error;
 
 use crate::configuration::ImportOrigin;
 use crate::engine::{Fault, MetadataRecord};
-use crate::ids::{Generation, Index, LinkId, LogId, NodeId, Term};
+use crate::ids::{Generation, Index, LinkId, LogId, Term};
 use crate::raft::Snapshot;
-use crate::shard::{StageId, TrustReport, Upload};
+use crate::shard::{StageId, Upload};
 use crate::sql::Position;
+pub use crate::sql::copy_report::{CopyProgress, CopyReport, CopyState};
 
 /// BLAKE3 hash of an uncompressed chunk.
 pub type ChunkHash = [u8; 32];
@@ -454,57 +455,4 @@ pub enum CopyResult {
         /// The cause. After [`Fault::Corrupt`], the received data has been deleted.
         fault: Fault,
     },
-}
-
-/// Progress of a snapshot transfer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CopyProgress {
-    /// The sending node.
-    pub donor: NodeId,
-    /// Bytes that the receiver has so far.
-    pub done: u64,
-    /// File size; 0 while the donor prepares the snapshot.
-    pub total: u64,
-    /// Recent throughput in bytes per second.
-    pub rate: u64,
-    /// Bytes reused from an earlier attempt.
-    pub reused: u64,
-}
-
-impl CopyProgress {
-    /// A transfer from `donor` that has not started.
-    #[must_use]
-    pub fn from(donor: NodeId) -> Self {
-        Self { donor, done: 0, total: 0, rate: 0, reused: 0 }
-    }
-
-    /// Estimated seconds remaining; `None` until the size and the rate are known.
-    #[must_use]
-    pub fn seconds_left(&self) -> Option<u64> {
-        (self.total > 0 && self.rate > 0).then(|| (self.total - self.done).div_ceil(self.rate))
-    }
-}
-
-/// The state of a copy, as reported by the node that holds it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum CopyState {
-    /// The copy is open and applies the log.
-    Healthy,
-    /// The copy is being opened, possibly after a failure.
-    Opening,
-    /// The copy cannot catch up from the log, for the given reason, and no transfer is in progress.
-    NeedsSnapshot(String),
-    /// A snapshot transfer is in progress.
-    Receiving(CopyProgress),
-}
-
-/// A node's report to its peers about one of its copies.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CopyReport {
-    /// The last applied log index.
-    pub applied: Index,
-    /// The copy's state.
-    pub state: CopyState,
-    /// The copy's integrity state.
-    pub trust: TrustReport,
 }

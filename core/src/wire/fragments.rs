@@ -6,9 +6,7 @@
 use bytes::Bytes;
 
 use super::{Packet, WireError, decode_exactly, encode_packet};
-
-/// Maximum encoded size of a fragmented message, in bytes.
-pub const MESSAGE_BYTES_MAX: usize = 500_000_000;
+pub use crate::sql::limits::MESSAGE_BYTES_MAX;
 
 /// Splits an encoded [`Packet::Sql`] or [`Packet::SqlReply`] into encoded [`Packet::Fragment`]s.
 pub(crate) fn split(message: Bytes, fragment_bytes: usize) -> impl Iterator<Item = Bytes> {

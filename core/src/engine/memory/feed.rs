@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::{Change, MemoryEngine, Tables, apply_change};
 use crate::engine::SqlLimits;
 use crate::feed::{
-    Definition, FeedHead, FeedOrder, FeedQuery, FeedRows, FeedRowsMut, FeedWriter, Recorder,
-    RowImage, RowOp, StoredRow, TABLE, Table, TableColumn, read_page,
+    Definition, FeedOrder, FeedQuery, FeedRows, FeedRowsMut, FeedWriter, Recorder, RowImage, RowOp,
+    StoredRow, TABLE, Table, TableColumn, read_head, read_page,
 };
 use crate::sql::{Position, Rows, SqlError, Value};
 
@@ -171,7 +171,7 @@ pub(super) fn query(tables: &mut Tables, query: &FeedQuery) -> Result<Rows, SqlE
         (FeedQuery::Page(after), _) => values.push(read_page(&mut stored, *after)?),
         (FeedQuery::Snapshot(_), None) => {}
         (FeedQuery::Snapshot(names), Some(Definition { settings, .. })) => {
-            values.push(FeedHead::read(&mut stored)?.encode());
+            values.push(read_head(&mut stored)?.encode());
             let mut recorder = Recorder::default();
             for (name, rows) in tables.iter().filter(|(name, _)| *name != TABLE) {
                 if settings.captures(name) && crate::feed::is_selected(names, name) {

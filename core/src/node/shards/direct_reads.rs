@@ -16,7 +16,7 @@ use crate::configuration::{Configuration, MAIN};
 use crate::engine::Work;
 use crate::ids::{Index, LogId};
 use crate::node::Output;
-use crate::shard::ReadPermit;
+use crate::shard::{ReadPermit, shard_id};
 use crate::sql::{Op, Outcome, Position, Reply, Request, Response, ShardId};
 
 /// A change to a node's [`ReadPermits`].
@@ -60,7 +60,7 @@ impl ReadPermits {
         let shard = self.configuration.as_ref()?.shard(&request.database, name)?;
         let permit = self.copies.get(&shard.shard.log)?;
         let at_least = permit.position_for(resolve_consistency(shard, consistency).ok()?)?.index;
-        Some(DirectRead { shard: ShardId::of(shard), epoch: permit.epoch(), at_least })
+        Some(DirectRead { shard: shard_id(shard), epoch: permit.epoch(), at_least })
     }
 }
 

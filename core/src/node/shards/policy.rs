@@ -12,9 +12,8 @@ use crate::node::context::View;
 
 use crate::node::shards::sqlite_versions::SqliteVersions;
 use crate::node::sync::reports::Reports;
-use crate::shard::{ShardPolicy, StaticOwner};
+use crate::shard::{ShardPolicy, StaticOwner, shard_id};
 use crate::space::SpaceLevel;
-use crate::sql::ShardId;
 use crate::transfer::CopyState;
 
 /// The state that a policy depends on.
@@ -37,10 +36,10 @@ impl PolicyInputs<'_> {
                 max_bytes: feed.max_bytes.min(quota_bytes.unwrap_or(u64::MAX)),
                 ..feed
             });
-            Arc::new(FeedOrder { shard: ShardId::of(shard), version, settings })
+            Arc::new(FeedOrder { shard: shard_id(shard), version, settings })
         });
         ShardPolicy {
-            shard: Some(ShardId::of(shard)),
+            shard: Some(shard_id(shard)),
             write_quorum: shard.write_quorum(),
             away_masters: shard.away_masters().collect(),
             asynchronous: settings.execution_mode == ExecutionMode::Asynchronous,

@@ -24,7 +24,7 @@ use crate::marks::sometimes;
 use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
 use crate::node::{Output, State};
-use crate::shard::{RequestId, ShardRequest, too_many_snapshots};
+use crate::shard::{RequestId, ShardRequest, shard_id, too_many_snapshots};
 use crate::sql::{
     Applied, Consistency, Failover, Loss, Op, Reply, Request, RequestError, Response,
     ServerProcess, ShardId, Transaction,
@@ -663,7 +663,7 @@ fn confine_to_user(op: &mut Op, request: &Work) -> Result<(), RequestError> {
 /// Resolves the consistency level of `op`, and validates its token, session and transaction against
 /// the shard. Returns the shard's id.
 fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, RequestError> {
-    let target = ShardId::of(shard);
+    let target = shard_id(shard);
     if let Some(consistency) = op.consistency_mut() {
         *consistency = resolve_consistency(shard, *consistency)?;
     }
@@ -692,7 +692,7 @@ pub(super) fn resolve_consistency(
     shard: ShardRef<'_>,
     consistency: Consistency,
 ) -> Result<Consistency, RequestError> {
-    let id = ShardId::of(shard);
+    let id = shard_id(shard);
     let token = match consistency {
         Consistency::AsConfigured => None,
         Consistency::Since(token) if (token.database, token.log) == (id.database, id.log) => {
@@ -734,7 +734,7 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
     {
         return Err(too_many_snapshots(snapshots_max, "node"));
     }
-    let (id, number) = (cx.listed_shard(log).map(ShardId::of), cx.rng.next_u64());
+    let (id, number) = (cx.listed_shard(log).map(shard_id), cx.rng.next_u64());
     let (shard, id) = cx.shards.touch(log).zip(id).ok_or(missing)?;
     shard.begin_read_only(now, request, (id, number));
     Ok(())

@@ -11,7 +11,7 @@ pub(crate) mod tables;
 use std::time::SystemTime;
 
 use quorate_core::engine::SqlLimits;
-use quorate_core::feed::{Definition, FeedHead, FeedOrder, FeedWriter};
+use quorate_core::feed::{Definition, FeedOrder, FeedWriter, read_head};
 use quorate_core::sql::Rows;
 
 pub(super) use self::read::query;
@@ -37,7 +37,7 @@ impl Executor {
         if self.capture().feed.definition().is_none() {
             return Ok(0);
         }
-        Ok(FeedHead::read(&mut Stored(&self.conn)).map_err(|error| error.0)?.feed_bytes)
+        Ok(read_head(&mut Stored(&self.conn)).map_err(|error| error.0)?.feed_bytes)
     }
 
     /// Runs a transaction that has a feed order.

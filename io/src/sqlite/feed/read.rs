@@ -1,7 +1,7 @@
 //! Answers the queries of consumers.
 
 use quorate_core::feed::{
-    Definition, FeedHead, FeedQuery, Recorder, RowOp, SchemaChange, is_selected, read_page,
+    Definition, FeedQuery, Recorder, RowOp, SchemaChange, is_selected, read_head, read_page,
 };
 use quorate_core::sql::{Column, Rows};
 use rusqlite::Connection;
@@ -51,7 +51,7 @@ fn snapshot(
         let message = format!("the change feed does not capture the table '{name}'");
         return Err(StoreError::new(rusqlite::ffi::SQLITE_ERROR, message));
     }
-    emit(FeedHead::read(&mut Stored(conn))?.encode());
+    emit(read_head(&mut Stored(conn))?.encode());
     let mut recorder = Recorder::default();
     for (name, sql) in captured_tables(conn, &definition.settings)? {
         if !is_selected(selected, &name) {

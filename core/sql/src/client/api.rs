@@ -1,0 +1,200 @@
+//! Inputs, outputs, configuration and wire messages of the client state machine.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use quorate_raft::ids::{LogId, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::limits::ClientLimits;
+use crate::copy_report::CopyReport;
+use crate::layout::Layout;
+use crate::{Request, Response, ServerProcess};
+
+/// Identifies a connection to a server. Assigned by the client and never reused.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
+pub struct ConnectionId(pub u64);
+
+/// Identifies an application request. Assigned by the application and never reused.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
+pub struct TicketId(pub u64);
+
+/// How the client chooses the server for a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Strategy {
+    /// Stay with the current server until it fails.
+    #[default]
+    Sticky,
+    /// Stay with the current server; each new connection goes to the next server in turn.
+    RoundRobinConnect,
+    /// Keep connections to all servers and send each request to the next one in turn.
+    RoundRobinRequest,
+}
+
+/// Client settings.
+#[derive(Clone, PartialEq, Debug)]
+pub struct ClientConfig {
+    /// Initial server addresses. The client learns the other servers from any one of them.
+    pub seeds: Vec<SocketAddr>,
+    /// How servers are chosen.
+    pub strategy: Strategy,
+    /// The client's data centre. Servers in it are preferred.
+    pub data_center: Option<String>,
+    /// Maximum number of queued and in-flight requests. Further requests are rejected.
+    pub requests_max: usize,
+    /// Interval between pings on each connection.
+    pub ping_interval: Duration,
+    /// The client fails over if it receives nothing from a server for this long. Progress on a
+    /// large message counts as activity: see [`Input::Progress`].
+    pub idle_timeout: Duration,
+    /// How long to wait for a connection attempt before dialling the next server in parallel.
+    pub dial_stagger: Duration,
+    /// Initial retry delay. It doubles after each failure up to `backoff_max`; jitter reduces the
+    /// actual delay by up to half.
+    pub backoff_min: Duration,
+    /// Maximum retry delay.
+    pub backoff_max: Duration,
+    /// A transaction can be replayed after a failover while its statements and their arguments take
+    /// at most this many bytes.
+    pub replay_bytes_max: usize,
+    /// Limits on the client's own tables.
+    pub limits: ClientLimits,
+}
+
+impl ClientConfig {
+    /// Default settings with the given seed addresses.
+    #[must_use]
+    pub fn new(seeds: Vec<SocketAddr>) -> Self {
+        Self {
+            seeds,
+            strategy: Strategy::default(),
+            data_center: None,
+            requests_max: 4096,
+            ping_interval: Duration::from_millis(500),
+            idle_timeout: Duration::from_millis(1500),
+            dial_stagger: Duration::from_millis(200),
+            backoff_min: Duration::from_millis(10),
+            backoff_max: Duration::from_secs(1),
+            replay_bytes_max: 4 * 1024 * 1024,
+            limits: ClientLimits::default(),
+        }
+    }
+
+    /// Timeout of one attempt on one server. Without it, a server partitioned from the cluster
+    /// would hold the request until its deadline.
+    pub(super) fn attempt_timeout(&self) -> Duration {
+        self.idle_timeout * 2
+    }
+}
+
+/// A message from a client to a server.
+#[expect(clippy::large_enum_variant, reason = "nearly all messages are the large variant")]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum ToServer {
+    /// Runs a request. The server responds once, with [`ToClient::Reply`].
+    Sql {
+        /// Request ID, unique on this connection.
+        id: u64,
+        /// The request, with the time that the server may take to respond.
+        request: Request,
+    },
+    /// Liveness check. The server echoes the number in [`ToClient::Pong`].
+    Ping(u64),
+    /// The client no longer awaits this request, which still gets its response.
+    Cancel(u64),
+}
+
+/// A message from a server to a client.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum ToClient {
+    /// The first message on an accepted connection.
+    Welcome {
+        /// The server's node ID and incarnation.
+        server: ServerProcess,
+    },
+    /// The only message on a rejected connection.
+    Refused {
+        /// Why the client was rejected.
+        reason: String,
+        /// Whether other servers are expected to reject the client too.
+        permanent: bool,
+    },
+    /// The current cluster layout. Sent after the welcome and on every change.
+    Layout(Layout),
+    /// Status of the copies that are not healthy, by log and server. Sent when the set changes, and
+    /// every second while a sync makes progress. Until the first such message, the server knows of
+    /// none.
+    Copies(Vec<(LogId, NodeId, CopyReport)>),
+    /// Response to [`ToServer::Sql`].
+    Reply {
+        /// The request's ID.
+        id: u64,
+        /// The result.
+        response: Response,
+    },
+    /// This request is making progress, so its response may come after its timeout.
+    Progress(u64),
+    /// Response to [`ToServer::Ping`].
+    Pong(u64),
+}
+
+/// An input to the client state machine.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Input {
+    /// The time returned by [`super::Client::next_timeout`] has been reached.
+    Timer,
+    /// The application submits a request. It gets exactly one [`Output::Completed`].
+    ///
+    /// The client adds an idempotency key to each write and commit, and the position that it has
+    /// seen to each default read. After an error, a commit has closed its transaction.
+    Request(TicketId, Request),
+    /// The application cancels a request, and gets no response. A write may still be applied.
+    Cancel(TicketId),
+    /// A message arrived from a server.
+    Received(ConnectionId, ToClient),
+    /// Part of a large message was sent or received. This shows that the server is alive, and that
+    /// messages queued behind it will be late. Reported periodically while the message is in
+    /// transit.
+    Progress(ConnectionId),
+    /// A connection attempt failed or a connection closed. No further input refers to it.
+    Closed(ConnectionId),
+    /// The seed host names now resolve to these addresses.
+    Seeds(Vec<SocketAddr>),
+}
+
+/// An action that the client's driver must perform.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Output {
+    /// Open a connection. Followed by [`Input::Received`] or [`Input::Closed`].
+    Dial(ConnectionId, SocketAddr),
+    /// Send a message.
+    Send(ConnectionId, ToServer),
+    /// Close a connection. No input confirms this.
+    Close(ConnectionId),
+    /// Deliver a request's result to the application.
+    Completed(TicketId, Response),
+    /// Notify the application.
+    Event(Event),
+}
+
+/// A change that the application may want to observe.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Event {
+    /// The current server changed; `None` if the client is disconnected.
+    ServerChanged(Option<NodeId>),
+    /// The layout changed, or now describes a different cluster.
+    Layout(Layout),
+    /// The copies that are not healthy, by log and server, according to the current server.
+    Copies(Vec<(LogId, NodeId, CopyReport)>),
+    /// A server rejected this client.
+    Refused {
+        /// Why the client was rejected.
+        reason: String,
+        /// All known servers reject the client, so it pauses before it dials again.
+        permanent: bool,
+    },
+}

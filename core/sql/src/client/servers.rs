@@ -1,0 +1,449 @@
+//! Connection management for the client: dialling, health checks, server selection and failover.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use quorate_raft::ids::{LogId, NodeId};
+use quorate_raft::marks::sometimes;
+use quorate_raft::time::Time;
+
+use super::api::{ConnectionId, Event, Output, Strategy, ToServer};
+use super::connections::Connection;
+use super::{Client, backoff};
+use crate::copy_report::CopyReport;
+use crate::layout::Layout;
+use crate::{ServerProcess, ShardId};
+
+/// Maximum number of times that the interval between probes of a degraded server doubles.
+const PROBE_BACKOFF_DOUBLINGS_MAX: u32 = 5;
+
+/// How long a client that all servers rejected waits before dialling again. By then its token may
+/// have been reinstated, or the servers' clocks corrected.
+const REJECTION_BACKOFF: Duration = Duration::from_secs(30);
+
+impl Client {
+    /// Chooses the connection for the next request, other than `avoid` if possible.
+    pub(super) fn choose(&mut self, avoid: Option<ConnectionId>) -> Option<ConnectionId> {
+        let chosen = self.next_connection(avoid)?;
+        self.servers.choice_count += 1;
+        if let Some(connection) = self.servers.connections.get_mut(&chosen) {
+            connection.last_chosen = self.servers.choice_count;
+            // One request probes whether the server has recovered. The others go elsewhere
+            // meanwhile.
+            if connection.degraded && self.now >= connection.next_probe {
+                connection.probes = (connection.probes + 1).min(PROBE_BACKOFF_DOUBLINGS_MAX);
+                connection.next_probe =
+                    self.now + self.config.backoff_max * (1 << connection.probes);
+            }
+        }
+        Some(chosen)
+    }
+
+    fn next_connection(&mut self, avoid: Option<ConnectionId>) -> Option<ConnectionId> {
+        let servers = &self.servers;
+        let round_robin = self.config.strategy == Strategy::RoundRobinRequest;
+        let is_healthy =
+            |id: &ConnectionId| servers.connections.get(id).is_some_and(|c| !c.degraded);
+        if let Some(current) = servers.current.filter(is_healthy).filter(|_| !round_robin) {
+            // Other connections may still be draining, and get no new requests.
+            return Some(current);
+        }
+        let ready = |(id, c): (&ConnectionId, &Connection)| c.node.is_some().then_some(*id);
+        let mut open: Vec<ConnectionId> = servers.connections.iter().filter_map(ready).collect();
+        let is_eligible = |id: &ConnectionId| {
+            let connection = &servers.connections[id];
+            !connection.degraded || (round_robin && self.now >= connection.next_probe)
+        };
+        if open.iter().any(is_eligible) {
+            open.retain(is_eligible);
+        } else if !round_robin {
+            // All servers are degraded: use the least recently chosen one.
+            return open.into_iter().min_by_key(|id| servers.connections[id].last_chosen);
+        }
+        if open.len() > 1 {
+            open.retain(|id| Some(*id) != avoid);
+        }
+        if !round_robin {
+            return servers.current.filter(|id| open.contains(id)).or(open.first().copied());
+        }
+        let is_local = |id: &ConnectionId| self.is_local(servers.connections[id].address);
+        let local: Vec<ConnectionId> = open.iter().copied().filter(is_local).collect();
+        let candidates = if local.is_empty() { open } else { local };
+        let next = candidates
+            .iter()
+            .find(|id| **id > servers.round_robin_cursor)
+            .or(candidates.first())
+            .copied();
+        self.servers.round_robin_cursor = next.unwrap_or_default();
+        next
+    }
+
+    /// Whether the server is in the client's data centre. Always true if the client has none.
+    fn is_local(&self, address: SocketAddr) -> bool {
+        let Some(center) = &self.config.data_center else { return true };
+        let known = self.layout.servers.iter().find(|server| server.address == Some(address));
+        known.is_some_and(|server| server.data_centers.contains(center))
+    }
+
+    /// Closes idle and hung connections, sends pings, and dials as the strategy requires.
+    pub(super) fn maintain_connections(&mut self) {
+        let now = self.now;
+        let silent =
+            |c: &&Connection| now.since(c.last_heard.max(c.dialed_at)) >= self.config.idle_timeout;
+        let timed_out: Vec<ConnectionId> =
+            self.servers.connections.iter().filter(|(_, c)| silent(c)).map(|(id, _)| *id).collect();
+        timed_out.into_iter().for_each(|id| self.disconnect(id));
+        let due = |c: &&Connection| c.node.is_some() && now >= c.next_ping;
+        let ping_due: Vec<ConnectionId> =
+            self.servers.connections.iter().filter(|(_, c)| due(c)).map(|(id, _)| *id).collect();
+        for id in ping_due {
+            if self.is_hung(id) {
+                // Mark it as degraded, or it could win the race to accept the next connection.
+                self.set_healthy(id, false);
+                self.disconnect(id);
+            } else if let Some(connection) = self.servers.connections.get_mut(&id) {
+                connection.next_ping = now + self.config.ping_interval;
+                self.out.push_back(Output::Send(id, ToServer::Ping(now.as_millis())));
+            }
+        }
+        self.dial();
+        self.select_current();
+    }
+
+    /// Closes a connection and treats it as lost.
+    fn disconnect(&mut self, id: ConnectionId) {
+        self.out.push_back(Output::Close(id));
+        self.on_connection_lost(id);
+    }
+
+    /// Whether an established connection is not degraded.
+    fn has_healthy_connection(&self) -> bool {
+        self.servers.connections.values().any(|c| c.node.is_some() && !c.degraded)
+    }
+
+    /// Records whether the server handled its last request. A degraded server stays current until a
+    /// better one is connected.
+    pub(super) fn set_healthy(&mut self, id: ConnectionId, healthy: bool) {
+        if let Some(connection) = self.servers.connections.get_mut(&id) {
+            if !healthy && !connection.degraded {
+                (connection.probes, connection.next_probe) =
+                    (0, self.now + self.config.backoff_max);
+            }
+            connection.degraded = !healthy;
+            self.servers.targets.entry(connection.address).or_default().degraded = !healthy;
+        }
+    }
+
+    /// Dials the next address if another connection is needed.
+    fn dial(&mut self) {
+        let now = self.now;
+        let dial_all = self.config.strategy == Strategy::RoundRobinRequest;
+        let connected = self.has_healthy_connection();
+        let dialing = self.servers.connections.values().filter(|c| c.node.is_none()).count();
+        // Attempts are staggered, and the first server to respond is used.
+        let wanted = if connected {
+            dial_all && dialing == 0
+        } else {
+            dialing < self.config.limits.dials_max
+        };
+        let backing_off = self.refused.is_some() && now < self.servers.redial_at;
+        if backing_off || !wanted || (now < self.servers.next_dial && dialing > 0) {
+            return;
+        }
+        let Some(address) = self.next_address(connected) else { return };
+        self.servers.last_connection_id += 1;
+        self.servers.dial_count += 1;
+        let id = ConnectionId(self.servers.last_connection_id);
+        let target = self.servers.targets.entry(address).or_default();
+        target.last_dial = self.servers.dial_count;
+        let connection = Connection {
+            address,
+            node: None,
+            incarnation: 0,
+            dialed_at: now,
+            last_heard: now,
+            next_ping: now + self.config.ping_interval,
+            degraded: target.degraded,
+            next_probe: now,
+            probes: 0,
+            last_chosen: 0,
+            abandoned: None,
+            copies: Vec::new(),
+            layout: Layout::default(),
+        };
+        self.servers.connections.insert(id, connection);
+        self.servers.next_dial = now + self.config.dial_stagger;
+        self.out.push_back(Output::Dial(id, address));
+    }
+
+    /// Picks the next address to dial. Addresses that were skipped for many rounds come first, then
+    /// those in the client's data centre, least recently dialled first. If a healthy connection
+    /// exists (`open`), only servers in the layout are candidates, and only local ones if there are
+    /// any.
+    fn next_address(&mut self, open: bool) -> Option<SocketAddr> {
+        let now = self.now;
+        let listed = self.layout.servers.iter().filter_map(|server| server.address);
+        let mut addresses: Vec<SocketAddr> = listed.collect();
+        if !open {
+            addresses.extend(&self.config.seeds);
+        } else if addresses.iter().any(|address| self.is_local(*address)) {
+            addresses.retain(|address| self.is_local(*address));
+        }
+        addresses.sort_unstable();
+        addresses.dedup();
+        // The layout may be stale, and all preferred servers may be gone. Limit how often they can
+        // take precedence, so that every address is tried eventually.
+        let max_skips = 2 * addresses.len() as u64;
+        let connected: Vec<SocketAddr> =
+            self.servers.connections.values().map(|c| c.address).collect();
+        addresses.retain(|address| !connected.contains(address));
+        let targets = &self.servers.targets;
+        let target = |address: &SocketAddr| targets.get(address);
+        addresses.retain(|address| target(address).is_none_or(|t| now >= t.not_before));
+        let rank = |address: &SocketAddr| {
+            let failures = target(address).map_or(0, |t| t.failures);
+            let last_dial = target(address).map_or(0, |t| t.last_dial);
+            if self.servers.dial_count.saturating_sub(last_dial) > max_skips {
+                return (false, false, false, false, false, last_dial);
+            }
+            let online =
+                self.layout.servers.iter().all(|s| s.address != Some(*address) || s.is_online);
+            // Degraded servers rank last, even after unreachable ones. Otherwise the client could
+            // alternate between two of them forever.
+            let degraded = target(address).is_some_and(|t| t.degraded);
+            (true, degraded, !self.is_local(*address), !online, failures > 0, last_dial)
+        };
+        let best = addresses.iter().map(&rank).min()?;
+        let candidates: Vec<SocketAddr> =
+            addresses.iter().copied().filter(|address| rank(address) == best).collect();
+        // Break ties randomly, so that clients that start together spread over the servers.
+        let pick = self.random_below(candidates.len());
+        candidates.get(pick).copied()
+    }
+
+    /// Records activity on a connection. Returns `false` if the connection is unknown.
+    pub(super) fn record_activity(&mut self, id: ConnectionId) -> bool {
+        let now = self.now;
+        let Some(connection) = self.servers.connections.get_mut(&id) else { return false };
+        connection.last_heard = now;
+        true
+    }
+
+    /// Records progress on a large message, and extends the connection's response deadlines by the
+    /// time it took.
+    pub(super) fn on_progress(&mut self, id: ConnectionId) {
+        let now = self.now;
+        let Some(connection) = self.servers.connections.get_mut(&id) else { return };
+        let elapsed = now.since(std::mem::replace(&mut connection.last_heard, now));
+        if let Some((_, deadline)) = &mut connection.abandoned {
+            *deadline = *deadline + elapsed;
+        }
+        self.requests.extend_deadlines(id, elapsed);
+    }
+
+    /// Handles a server's welcome message.
+    pub(super) fn on_welcome(&mut self, id: ConnectionId, server: ServerProcess) {
+        let Some(connection) = self.servers.connections.get_mut(&id) else { return };
+        (connection.node, connection.incarnation) = (Some(server.node), server.incarnation);
+        (self.servers.ever_admitted, self.servers.refused_since, self.refused) = (true, None, None);
+        let target = self.servers.targets.entry(connection.address).or_default();
+        (target.failures, target.rejection) = (0, None);
+        let is_healthy = |current: ConnectionId| {
+            self.servers.connections.get(&current).is_some_and(|c| !c.degraded)
+        };
+        let spare = self.config.strategy != Strategy::RoundRobinRequest
+            && self.servers.current.is_some_and(|current| current != id && is_healthy(current));
+        if spare {
+            self.out.push_back(Output::Close(id));
+            self.servers.connections.remove(&id);
+        }
+    }
+
+    /// Handles a rejection. A server that has just started may not know the user yet, so a
+    /// rejection is final only when all known servers agree. If the client was admitted before,
+    /// they must also keep rejecting it for some time.
+    pub(super) fn on_refused(&mut self, id: ConnectionId, reason: String, permanent: bool) {
+        let Some(address) = self.servers.connections.get(&id).map(|c| c.address) else { return };
+        let before = self.servers.targets.get(&address).and_then(|target| target.rejection.clone());
+        self.disconnect(id);
+        // A client that retries after a permanent rejection may be rate-limited. That temporary
+        // rejection does not cancel the permanent one.
+        let permanent_reason = if permanent { Some(reason.clone()) } else { before };
+        let reason = permanent_reason.clone().unwrap_or(reason);
+        self.servers.targets.entry(address).or_default().rejection = permanent_reason;
+        let permanent = self.servers.targets[&address].rejection.is_some() && self.all_refuse();
+        if permanent {
+            sometimes!(RefusedByAll);
+            self.refused = Some(reason.clone());
+            self.servers.redial_at = self.now + REJECTION_BACKOFF;
+            self.refuse_all(&reason);
+        }
+        self.out.push_back(Output::Event(Event::Refused { reason, permanent }));
+    }
+
+    /// Whether all known servers reject this client. If it was never admitted, unreachable servers
+    /// count as rejecting it.
+    fn all_refuse(&mut self) -> bool {
+        let ever_admitted = self.servers.ever_admitted;
+        let refuses = |address: &SocketAddr| {
+            let target = self.servers.targets.get(address);
+            target.is_some_and(|t| t.rejection.is_some() || (!ever_admitted && t.failures > 0))
+        };
+        let listed = self.layout.servers.iter().filter_map(|server| server.address.as_ref());
+        if !listed.chain(&self.config.seeds).all(refuses) {
+            self.servers.refused_since = None;
+            return false;
+        }
+        let since = *self.servers.refused_since.get_or_insert(self.now);
+        !ever_admitted || self.now.since(since) >= self.config.attempt_timeout()
+    }
+
+    /// Selects the current connection, preferring one that is not degraded.
+    fn select_current(&mut self) {
+        let all = &self.servers.connections;
+        let previous = self.servers.current.filter(|current| all.contains_key(current));
+        let is_healthy = |id: &ConnectionId| all[id].node.is_some() && !all[id].degraded;
+        let open = || all.iter().find(|(_, c)| c.node.is_some()).map(|(id, _)| *id);
+        let better = || all.keys().copied().find(is_healthy);
+        let current = previous.filter(is_healthy).or_else(better).or(previous).or_else(open);
+        if current != self.servers.current {
+            self.servers.current = current;
+            let node = current.and_then(|id| self.servers.connections[&id].node);
+            self.out.push_back(Output::Event(Event::ServerChanged(node)));
+            if let Some(connection) = current.and_then(|id| self.servers.connections.get(&id)) {
+                self.merge_layout(connection.layout.clone());
+            }
+            self.emit_copy_reports();
+        }
+        self.close_spare_connections();
+    }
+
+    /// Closes the connections other than the current one.
+    ///
+    /// They stay open while the current server is degraded, or a slower but healthy server would
+    /// never get the chance to replace it. A connection with reads or transaction steps in flight
+    /// drains first: the client may have left that server because of a problem with a different
+    /// shard.
+    fn close_spare_connections(&mut self) {
+        let current = self.servers.current.filter(|id| !self.servers.connections[id].degraded);
+        if current.is_none() || self.config.strategy == Strategy::RoundRobinRequest {
+            return;
+        }
+        let others = self.servers.connections.keys().copied().filter(|id| Some(*id) != current);
+        let others: Vec<ConnectionId> = others.collect();
+        for id in others {
+            // Writes are deduplicated, so they can be resent on the current connection.
+            self.hand_over(id);
+            if !self.has_in_flight(id) {
+                self.out.push_back(Output::Close(id));
+                self.servers.connections.remove(&id);
+                self.requests_lost(id, None);
+            }
+        }
+    }
+
+    /// Handles a layout from a server. It is ignored if the current server belongs to a different
+    /// cluster.
+    pub(super) fn on_layout(&mut self, id: ConnectionId, layout: Layout) {
+        let Some(connection) = self.servers.connections.get_mut(&id) else { return };
+        connection.layout.clone_from(&layout);
+        let current =
+            self.servers.current.and_then(|current| self.servers.connections.get(&current));
+        let current_cluster = current.and_then(|current| current.layout.cluster);
+        if current_cluster.is_none_or(|cluster| layout.cluster == Some(cluster)) {
+            self.merge_layout(layout);
+        }
+    }
+
+    /// Whether a response came from a server's configuration rather than from a shard, and that
+    /// configuration is older than the client's layout.
+    pub(super) fn is_behind(&self, id: ConnectionId, shard: Option<ShardId>) -> bool {
+        let layout = &self.layout;
+        let is_older = |c: &Connection| {
+            c.layout.cluster == layout.cluster && c.layout.version < layout.version
+        };
+        shard.is_none() && self.servers.connections.get(&id).is_some_and(is_older)
+    }
+
+    fn merge_layout(&mut self, layout: Layout) {
+        let before = self.should_prune_seen().then(|| self.layout.clone());
+        if self.layout.merge(layout) {
+            self.prune_sessions();
+            if let Some(before) = before {
+                self.prune_seen(&before);
+            }
+            self.forget_addresses();
+            self.out.push_back(Output::Event(Event::Layout(self.layout.clone())));
+        }
+    }
+
+    /// Drops the dial state of addresses that are no longer in use.
+    fn forget_addresses(&mut self) {
+        let listed = self.layout.servers.iter().filter_map(|server| server.address);
+        let connected = self.servers.connections.values().map(|connection| connection.address);
+        let known: BTreeSet<SocketAddr> =
+            listed.chain(connected).chain(self.config.seeds.iter().copied()).collect();
+        self.servers.targets.retain(|address, _| known.contains(address));
+    }
+
+    /// Stores a server's report of copies that are not healthy.
+    pub(super) fn on_copy_reports(
+        &mut self,
+        id: ConnectionId,
+        copies: Vec<(LogId, NodeId, CopyReport)>,
+    ) {
+        if let Some(connection) = self.servers.connections.get_mut(&id) {
+            connection.copies = copies;
+        }
+        self.emit_copy_reports();
+    }
+
+    /// Emits the current server's copy report if it has changed. While disconnected, the last
+    /// report stands.
+    fn emit_copy_reports(&mut self) {
+        let current = self.servers.current.and_then(|id| self.servers.connections.get(&id));
+        let Some(connection) = current.filter(|connection| connection.copies != self.copies) else {
+            return;
+        };
+        self.copies.clone_from(&connection.copies);
+        self.out.push_back(Output::Event(Event::Copies(self.copies.clone())));
+    }
+
+    /// Handles a failed or closed connection: backs off from its address and fails over.
+    pub(super) fn on_connection_lost(&mut self, id: ConnectionId) {
+        let Some(connection) = self.servers.connections.remove(&id) else { return };
+        let retry = (self.config.backoff_min, self.config.backoff_max);
+        let target = self.servers.targets.entry(connection.address).or_default();
+        target.failures = target.failures.saturating_add(1);
+        target.rejection = None;
+        let wait = backoff(retry, target.failures, &mut self.rng);
+        target.not_before = self.now + wait;
+        self.servers.next_dial = self.now;
+        let incarnation = connection.incarnation;
+        self.requests_lost(id, connection.node.map(|node| ServerProcess { node, incarnation }));
+        self.select_current();
+    }
+
+    /// When connection maintenance is next due.
+    pub(super) fn connections_due(&self) -> Option<Time> {
+        let silence = self.config.idle_timeout;
+        let timers = self.servers.connections.values().map(|connection| {
+            let silent = connection.last_heard.max(connection.dialed_at) + silence;
+            if connection.node.is_some() { silent.min(connection.next_ping) } else { silent }
+        });
+        let backing_off = self.refused.is_some() && self.servers.redial_at > self.now;
+        let wants_dial = !backing_off
+            && (!self.has_healthy_connection()
+                || self.config.strategy == Strategy::RoundRobinRequest);
+        let dialing = self.servers.connections.values().any(|c| c.node.is_none());
+        // The next time at which an address leaves its backoff, or the stagger delay of a pending
+        // dial ends.
+        let retry = self.servers.targets.values().map(|target| target.not_before);
+        let retry = retry.filter(|at| *at > self.now).min();
+        let next = (dialing && !self.has_healthy_connection()).then_some(self.servers.next_dial);
+        let dial = next.filter(|at| *at > self.now).into_iter().chain(retry).min();
+        let retry = backing_off.then_some(self.servers.redial_at);
+        timers.chain(dial.filter(|_| wants_dial)).chain(retry).min()
+    }
+}

@@ -1,0 +1,107 @@
+//! The records in which a feed is stored, as far as the answer to a
+//! [`FeedQuery`](super::FeedQuery) contains them.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{FeedPosition, MalformedFeed};
+
+/// The small part of a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Header {
+    /// Changes whenever a new feed is created.
+    pub feed: u32,
+    /// The [`Event::lsn`](super::Event::lsn) of sequence number 0.
+    pub origin: u64,
+    /// The checksum of the preceding record.
+    pub previous: u64,
+    /// Covers the feed up to the end of this record.
+    pub checksum: u64,
+    /// The size of the feed since it began, up to the end of this record.
+    pub total_bytes: u64,
+    /// See [`Event::time_ms`](super::Event::time_ms).
+    pub time_ms: u64,
+    /// The first sequence number of the transaction.
+    pub transaction: u64,
+    /// The number of the transaction's events in earlier records.
+    pub earlier_events: u64,
+    /// The number of events that end in this record; 0 in a fragment.
+    pub events: u32,
+    /// Whether the transaction ends with this record.
+    pub is_last: bool,
+}
+
+/// A record without its body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Entry {
+    /// The sequence number of its last event, or its own in a fragment.
+    pub sequence: u64,
+    /// Its header.
+    pub header: Header,
+}
+
+impl Entry {
+    /// Decodes the row with this key.
+    ///
+    /// # Errors
+    /// The row is not a record.
+    pub fn decode(key: i64, header: &[u8]) -> Result<Self, MalformedFeed> {
+        let sequence = u64::try_from(key).map_err(|_| MalformedFeed)?;
+        Ok(Self { sequence, header: postcard::from_bytes(header)? })
+    }
+
+    /// The position at its end.
+    #[must_use]
+    pub fn position(&self) -> FeedPosition {
+        let Header { feed, checksum, .. } = self.header;
+        FeedPosition { feed, sequence: self.sequence, checksum }
+    }
+
+    /// The [`Event::lsn`](super::Event::lsn) at its end.
+    #[must_use]
+    pub fn lsn(&self) -> u64 {
+        self.header.origin + self.sequence
+    }
+}
+
+/// Records after a position, and the extent of the feed in the copy that was read.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Page {
+    /// The position before the oldest event that is kept.
+    pub start: FeedPosition,
+    /// The position after the latest event.
+    pub end: FeedPosition,
+    /// The key, header and body of each.
+    pub records: Vec<(i64, Bytes, Bytes)>,
+}
+
+/// The end of the feed in the state that a snapshot lists.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FeedHead {
+    /// The position from which the feed continues the snapshot.
+    pub position: FeedPosition,
+    /// The [`Event::lsn`](super::Event::lsn) of the snapshot's rows: at least that of each event
+    /// before the position, and less than that of each later one.
+    pub lsn: u64,
+    /// The time of the last transaction before it, as in [`Event`](super::Event).
+    pub time_ms: u64,
+    /// The size of the stored records.
+    pub feed_bytes: u64,
+}
+
+impl FeedHead {
+    /// The first value of a snapshot.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let bytes = postcard::to_allocvec(self);
+        bytes.unwrap_or_else(|error| unreachable!("a head always encodes: {error}"))
+    }
+
+    /// The inverse of [`Self::encode`].
+    ///
+    /// # Errors
+    /// `bytes` come from elsewhere.
+    pub fn decode(bytes: &[u8]) -> Result<Self, MalformedFeed> {
+        Ok(postcard::from_bytes(bytes)?)
+    }
+}

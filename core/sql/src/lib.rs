@@ -1,0 +1,44 @@
+//! The types in which SQL travels from a client to SQLite and back, and the client's side of the
+//! protocol as pure state machines.
+//!
+//! A request is an [`Op`] and a [`Transaction`]. Every hop passes both on unchanged, with its own
+//! id and deadline, and the [`Response`] returns the same way.
+//!
+//! This crate uses no sockets, files, clocks, threads or OS randomness. It executes no SQL, and knows
+//! a cluster only by its [`Layout`](client::Layout).
+#![forbid(unsafe_code)]
+
+pub mod client;
+pub mod connection;
+pub mod copy_report;
+pub mod feed;
+pub mod lexer;
+pub mod limits;
+pub mod spool;
+
+mod classify;
+mod error;
+mod ids;
+mod inputs;
+mod journal;
+mod layout;
+mod request;
+mod response;
+mod state;
+mod suspects;
+mod value;
+
+pub use classify::{BeginMode, SavepointCommand, StatementKind, resized_table};
+pub use error::{Applied, Failover, Loss, RequestError, SqlError, SqlErrorKind};
+pub use ids::{
+    ConsistencyToken, Home, IdempotencyKey, Position, SessionId, ShardId, TransactionId,
+    TransactionKey, UserId,
+};
+pub use inputs::{Inputs, random_stream};
+pub use journal::{Digest, Journal, JournalStep};
+pub use request::{Consistency, IsShared, Op, Origin, Request, Resume, StepCount, TransactionMode};
+pub use response::{Outcome, Reply, Response};
+pub use spool::handle::{SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
+pub use state::{ConnectionState, StateChange};
+pub use suspects::{ServerProcess, Suspects};
+pub use value::{Column, Description, Rows, Statement, Transaction, Value};

@@ -1,0 +1,200 @@
+//! Statements, their parameters and their results.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::classify::StatementKind;
+use super::state::ConnectionState;
+use super::suspects::Suspects;
+use crate::SpooledRows;
+
+/// A SQL parameter or column value.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Value {
+    /// NULL.
+    Null,
+    /// INTEGER.
+    Integer(i64),
+    /// REAL. Never NaN, which SQLite stores as NULL.
+    Real(f64),
+    /// TEXT.
+    Text(String),
+    /// BLOB.
+    Blob(#[serde(with = "serde_bytes")] Vec<u8>),
+}
+
+impl Value {
+    /// Approximate memory size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Text(text) => text.len(),
+                Self::Blob(bytes) => bytes.len(),
+                Self::Null | Self::Integer(_) | Self::Real(_) => 0,
+            }
+    }
+}
+
+/// One SQL statement with its parameters.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Statement {
+    /// The text of a single statement. Several statements are an error.
+    pub sql: String,
+    /// Positional parameters (`?` and `?NNN`), starting at `?1`.
+    pub args: Vec<Value>,
+    /// Named parameters (`:name`, `@name` and `$name`). The prefix is optional.
+    pub named: Vec<(String, Value)>,
+    /// Compile the statement without running it, and return its columns and [`Description`].
+    pub describe: bool,
+}
+
+impl Statement {
+    /// A statement without parameters.
+    #[must_use]
+    pub fn new(sql: impl Into<String>) -> Self {
+        Self { sql: sql.into(), ..Self::default() }
+    }
+
+    /// A statement with positional parameters.
+    #[must_use]
+    pub fn with(sql: impl Into<String>, args: impl Into<Vec<Value>>) -> Self {
+        Self { sql: sql.into(), args: args.into(), ..Self::default() }
+    }
+
+    /// A request for the [`Description`] of `sql`.
+    #[must_use]
+    pub fn described(sql: impl Into<String>) -> Self {
+        Self { describe: true, ..Self::new(sql) }
+    }
+
+    /// The kind of the statement. Describing any statement is a query.
+    #[must_use]
+    pub fn kind(&self) -> StatementKind {
+        if self.describe { StatementKind::Query } else { StatementKind::of(&self.sql) }
+    }
+
+    /// Approximate memory size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let named = self.named.iter().map(|(name, value)| name.len() + value.bytes());
+        let args = self.args.iter().map(Value::bytes);
+        size_of::<Self>() + self.sql.len() + args.chain(named).sum::<usize>()
+    }
+}
+
+/// Statements that run together, with the options that their client has chosen.
+///
+/// Clones share the statements. A request can be hundreds of megabytes long, and copying it would
+/// delay the node's heartbeats.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Transaction {
+    statements: Arc<Vec<Statement>>,
+    /// The state of the client's connection, if it acts as one. The response then reports changes.
+    pub state: Option<ConnectionState>,
+    /// The most bytes of rows that the response may contain; the engine's own limit applies too.
+    /// Further rows are [spooled](crate::spool). With `None` they are an error.
+    pub inline_bytes: Option<u32>,
+    /// Present if the client resends the request itself and keeps its suspects. A node then reports
+    /// [`Interrupted`](super::RequestError::Interrupted) instead of resending it.
+    pub suspects: Option<Suspects>,
+}
+
+impl Transaction {
+    /// A transaction that runs `statements` in order.
+    #[must_use]
+    pub fn new(statements: Vec<Statement>) -> Self {
+        Self { statements: Arc::new(statements), state: None, inline_bytes: None, suspects: None }
+    }
+
+    /// Whether a statement writes, judging by its keywords.
+    #[must_use]
+    pub fn writes(&self) -> bool {
+        self.statements.iter().any(|statement| statement.kind().writes())
+    }
+
+    /// Whether the statements leave nothing behind in their transaction, judging by their keywords.
+    #[must_use]
+    pub fn is_query(&self) -> bool {
+        let mut kinds = self.statements.iter().map(Statement::kind);
+        kinds.all(|kind| !kind.writes() && !kind.is_stateful())
+    }
+
+    /// The statements, in execution order.
+    #[must_use]
+    pub fn statements(&self) -> &[Statement] {
+        &self.statements
+    }
+
+    /// The statements, for modification. Copies them if a clone exists.
+    pub fn statements_mut(&mut self) -> &mut Vec<Statement> {
+        Arc::make_mut(&mut self.statements)
+    }
+
+    /// Takes the statements. Copies them if a clone exists.
+    #[must_use]
+    pub fn into_statements(self) -> Vec<Statement> {
+        Arc::unwrap_or_clone(self.statements)
+    }
+
+    /// Whether this is a single statement that may scan whole tables and that the application
+    /// cannot split into smaller ones: a schema change, `REINDEX`, `ANALYZE` or `VACUUM`.
+    #[must_use]
+    pub fn is_indivisible(&self) -> bool {
+        use StatementKind::{Analyze, Ddl, Vacuum};
+        matches!(self.statements(), [only] if matches!(only.kind(), Ddl | Analyze | Vacuum))
+    }
+
+    /// Approximate memory size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let temp = self.state.as_ref().map_or(0, |state| state.temp.len());
+        temp + self.statements.iter().map(Statement::bytes).sum::<usize>()
+    }
+}
+
+/// A result column.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Column {
+    /// Column name.
+    pub name: String,
+    /// The declared type, if this is a table column that has one.
+    pub decltype: Option<String>,
+}
+
+/// The properties of a compiled statement, apart from its columns.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Description {
+    /// The name of each parameter, with its prefix; `None` for `?` and for unused numbers.
+    pub parameters: Vec<Option<String>>,
+    /// Whether it is an `EXPLAIN`.
+    pub is_explain: bool,
+    /// Whether running it would change the database.
+    pub writes: bool,
+}
+
+/// The result of one statement.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Rows {
+    /// The columns; empty if the statement returns no data.
+    pub columns: Vec<Column>,
+    /// The rows.
+    pub rows: Vec<Vec<Value>>,
+    /// The handle to the rows if they did not fit in the response. `rows` is then empty.
+    pub spooled: Option<Box<SpooledRows>>,
+    /// Present if the statement was described instead of run.
+    pub description: Option<Box<Description>>,
+    /// Rows inserted, updated or deleted by the statement itself, not by triggers or cascades.
+    pub affected: u64,
+    /// The rowid of the last row that the statement inserted, if it inserted one.
+    pub last_insert_rowid: Option<i64>,
+}
+impl Rows {
+    /// Approximate memory size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let names = self.columns.iter().map(|column| size_of_val(column) + column.name.len());
+        size_of::<Self>() + self.rows.iter().flatten().map(Value::bytes).chain(names).sum::<usize>()
+    }
+}
