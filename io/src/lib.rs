@@ -1,5 +1,5 @@
-//! The I/O layer of a node: networking, discovery, the log store, the SQLite engine, configuration
-//! files and the Rust client.
+//! The I/O layer of a node: networking, discovery, the log store, the SQLite engine and
+//! configuration files.
 //!
 //! The cluster logic is in the pure state machines of `quorate-core`. This crate feeds them inputs
 //! and executes their outputs.
@@ -10,8 +10,6 @@
 mod allocator;
 #[cfg(feature = "node")]
 pub mod backup;
-#[cfg(feature = "client")]
-pub mod client;
 pub mod config;
 #[cfg(feature = "node")]
 pub mod discovery;

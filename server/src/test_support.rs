@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
+use quorate_client::Options;
 use quorate_core::client::{Layout, LayoutServer, LayoutShard};
 use quorate_core::configuration::{Addresses, ConfigCommand, Configuration, CopyStatus, apply};
 use quorate_core::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId, Term};
-use quorate_io::client::Options;
 use quorate_io::runtime::{Inbox, channel};
 
 use crate::auth::admin_token::AdminToken;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_io::client::Client;
+use quorate_client::Client;
 use quorate_tests::{Lab, Node, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate_io::client::Client;
+use quorate_client::Client;
 use serde_json::{Value, json};
 
 use crate::{CheckOutput as _, Lab, Node, eventually};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quorate_io::client::Options;
+use quorate_client::Options;
 
 use super::credentials::resolve_token;
 use super::endpoint::{connect_address, running_node};

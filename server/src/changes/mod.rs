@@ -16,10 +16,10 @@ use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use quorate_client::changes::{ChangeOptions, Subscription, Update};
 use quorate_core::configuration::MAIN;
 use quorate_core::feed::{FeedError, FeedSettings, MalformedPosition, Start};
 use quorate_core::sql::RequestError;
-use quorate_io::client::changes::{ChangeOptions, Subscription, Update};
 use serde::Deserialize;
 use serde_json::json;
 

@@ -7,8 +7,8 @@ use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::changes::Update;
 use quorate_core::feed::{Change, FeedError, FeedPosition, MalformedFeed};
-use quorate_io::client::changes::Update;
 
 use super::output::Output;
 use super::{Consumer, ServerUpdate, json};

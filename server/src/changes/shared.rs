@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
+use quorate_client::changes::{FeedSource, read_events};
 use quorate_core::feed::{Change, Cursor, Event, FeedError, FeedPosition, FeedQuery};
 use quorate_core::sql::{Op, Request, RequestError, Response, Transaction};
-use quorate_io::client::changes::{FeedSource, read_events};
 use quorate_io::runtime::Stopped;
 use tokio::sync::{OnceCell, Semaphore};
 

@@ -10,8 +10,8 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
+use quorate_client::changes::Update;
 use quorate_core::feed::{Change, FeedError, FeedPosition};
-use quorate_io::client::changes::Update;
 
 use super::output::Output;
 use super::{Consumer, ServerUpdate, describe, json};

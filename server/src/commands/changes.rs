@@ -4,13 +4,13 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_client::changes::{
+    Change, ChangeOptions, Event, FeedError, FeedHead, Message, RowChange, RowOp, Start,
+};
 use quorate_core::WallTime;
 use quorate_core::configuration::MAIN;
 use quorate_core::sql::{RequestError, Value};
 use quorate_io::backup::format_time;
-use quorate_io::client::changes::{
-    Change, ChangeOptions, Event, FeedError, FeedHead, Message, RowChange, RowOp, Start,
-};
 
 use super::script::literals::{blob_literal, quoted};
 use super::shell::connect::{ConnectArgs, connect};

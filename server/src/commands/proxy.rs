@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_io::client::{ConnectError, Options};
+use quorate_client::{ConnectError, Options};
 use tracing::{info, warn};
 
 use super::logging::LogArgs;

@@ -12,9 +12,9 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::GeneralPurpose;
+use quorate_client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
 use quorate_core::spool::{Cell, MalformedCell};
 use quorate_core::sql::{Reply, Request, SpoolId, SpooledRows, Transaction, Value};
-use quorate_io::client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
 use serde::Serialize;
 use serde_json::value::RawValue;
 

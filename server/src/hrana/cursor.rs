@@ -5,8 +5,8 @@
 //! baton at once. Large results wait in their spools until the client reads them.
 
 use axum::response::Response;
+use quorate_client::spool::IncompleteResult;
 use quorate_core::sql::Value;
-use quorate_io::client::spool::IncompleteResult;
 
 use super::batch::StepOutcome;
 use super::output::{Json as _, ROW_FORMAT, append};

@@ -151,7 +151,7 @@ impl Transport for StreamTransport<'_> {
     }
 
     fn transaction_key(&mut self) -> TransactionKey {
-        quorate_io::client::transaction_key()
+        quorate_client::transaction_key()
     }
 }
 

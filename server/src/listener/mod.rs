@@ -67,7 +67,7 @@ pub(crate) const HTTP: ListenerSpec = ListenerSpec { name: "HTTP", flag: "--http
 pub(crate) const CLIENTS: ListenerSpec = ListenerSpec {
     name: "the client listener",
     flag: "--client",
-    port: quorate_io::client::wire::PORT,
+    port: quorate_client::wire::PORT,
 };
 
 /// A bound socket that is not accepting connections yet.

@@ -12,14 +12,14 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use quorate_client::wire;
+use quorate_client::wire::{
+    HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
+};
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{DuplicateRequestId, Service, ToClient, ToServer};
 use quorate_core::sql::{Request, RequestError, Response};
-use quorate_io::client::wire;
-use quorate_io::client::wire::{
-    HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
-};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;

@@ -3,8 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
+use quorate_client::wire;
 use quorate_core::client::{Layout, ToClient};
-use quorate_io::client::wire;
 use quorate_io::runtime;
 use quorate_io::runtime::Handle;
 use tokio::sync::watch;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use quorate_client::{Client, ClusterView, Options, ReadConsistency};
 use quorate_core::NodeId;
 use quorate_core::client::Layout;
 use quorate_core::sql::{
     Consistency, Op, Reply, Request, RequestError, Response, Statement, Transaction,
 };
-use quorate_io::client::{Client, ClusterView, Options, ReadConsistency};
 use tokio::time::{Instant, timeout_at};
 
 use super::pool::TokenKey;

@@ -8,10 +8,10 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use futures_util::stream;
+use quorate_client::{Client, ClusterView};
 use quorate_core::NodeId;
 use quorate_core::client::Layout;
 use quorate_core::configuration::{CopyStatus, ServerStatus};
-use quorate_io::client::{Client, ClusterView};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 

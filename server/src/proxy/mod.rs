@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, header};
 use hyper::service::service_fn;
-use quorate_io::client::{ConnectError, Options};
+use quorate_client::{ConnectError, Options};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;

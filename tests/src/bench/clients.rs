@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all, try_join_all};
-use quorate_io::client::{Client, ClusterView};
+use quorate_client::{Client, ClusterView};
 use quorate_tests::{Lab, Node};
 use serde_json::json;
 

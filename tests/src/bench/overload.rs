@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate_io::client::Client;
+use quorate_client::Client;
 use quorate_tests::{Lab, Node};
 use serde_json::{Value, json};
 

@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use quorate_client::wire::{Hello, MAGIC, frame};
+use quorate_client::{Client, Error, ReadConsistency};
 use quorate_core::client::ToServer;
 use quorate_core::sql::{Consistency, Op, Request, Statement, Transaction};
-use quorate_io::client::wire::{Hello, MAGIC, frame};
-use quorate_io::client::{Client, Error, ReadConsistency};
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, connect, eventually, peak_resident_kb,
     resident_kb, url, with_user,

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate_io::client::{Client, ConnectError, Error, Options, ReadConsistency, Strategy};
+use quorate_client::{Client, ConnectError, Error, Options, ReadConsistency, Strategy};
 use quorate_tests::{
     Lab, Node, Running, add_user_with_token, add_writer, await_copies_online, await_exact_ids,
     connect, eventually, resident_kb, under_load, url, with_database_on, with_user,

@@ -1,6 +1,6 @@
 //! Requests far larger than a packet reach the owner through every interface.
 
-use quorate_io::client::Error;
+use quorate_client::Error;
 use quorate_tests::{
     Lab, Proxy, SETTLE_TIMEOUT, await_rows, connect, url, with_database_on, with_user,
 };

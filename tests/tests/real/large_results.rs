@@ -4,8 +4,8 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
+use quorate_client::{Error, ReadConsistency};
 use quorate_core::sql::SqlErrorKind;
-use quorate_io::client::{Error, ReadConsistency};
 use quorate_tests::drivers::{Language, script};
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_rows, connect, eventually, url,

@@ -99,7 +99,8 @@ fn endless_queries_block_no_reads_and_do_not_fill_a_small_disk() {
         let in_snapshot = scope.spawn(move || busy.run(ENDLESS));
         let run = || Stream::at(&lab, node, token).run(ENDLESS);
         // More than normally run at once.
-        let plain: Vec<_> = (0..quorate_io::cores().max(4)).map(|_| scope.spawn(run)).collect();
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let plain: Vec<_> = (0..cores.max(4)).map(|_| scope.spawn(run)).collect();
         let read = |_, running: quorate_tests::Running<'_>| {
             while running() {
                 assert_eq!(node.query("demo", "SELECT id FROM t WHERE id = 1").unwrap().len(), 1);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::process::Stdio;
 
-use quorate_io::client::ReadConsistency;
+use quorate_client::ReadConsistency;
 use quorate_tests::drivers::{Language, script};
 use quorate_tests::{
     Lab, Node, Proxy, SETTLE_TIMEOUT, await_copies_online, await_exact_ids, connect, eventually,

@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use quorate_client::{Client, Error, ReadConsistency};
 use quorate_core::sql::RequestError;
-use quorate_io::client::{Client, Error, ReadConsistency};
 use quorate_tests::{
     Lab, Running, SETTLE_TIMEOUT, connect, eventually, under_load, url, with_user,
 };

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use quorate_client::ClusterView;
 use quorate_core::NodeId;
 use quorate_core::configuration::CopyStatus;
 use quorate_core::node::{Blocked, ConditionReport};
-use quorate_io::client::ClusterView;
 
 use super::DATABASE;
 use super::nodes::ProcessState;

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate_client::Options;
 use quorate_core::State;
 use quorate_core::configuration::UserRole;
-use quorate_io::client::Options;
 
 use super::nodes::{NodeProcess, ProcessState};
 use super::{DATABASE, ports};

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorate_io::client::Client;
+use quorate_client::Client;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::SignalKind;

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use quorate_client as client;
 use quorate_core::node::ConditionReport;
-use quorate_io::client;
 
 use super::DATABASE;
 use super::board::Board;

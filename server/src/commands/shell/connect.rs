@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use quorate_io::client::{Client, Options};
+use quorate_client::{Client, Options};
 
 use super::errors::connect_failure;
 use crate::api_client::{add_credentials, local_node_options};

@@ -1,8 +1,8 @@
 //! Converts client errors to shell messages and exit codes.
 
+use quorate_client::{ConnectError, Error, SqlErrorKind};
 use quorate_core::client::Layout;
 use quorate_core::sql::RequestError;
-use quorate_io::client::{ConnectError, Error, SqlErrorKind};
 
 use crate::exit::Failure;
 use crate::hrana::StreamError;

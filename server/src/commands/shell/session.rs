@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_client::{self as client, Client};
 use quorate_core::client::{Layout, LayoutShard};
 use quorate_core::configuration::MAIN;
 use quorate_core::sql::{Rows, Statement, Value};
-use quorate_io::client::{self, Client};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind};
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate_io::client::Client;
+use quorate_client::Client;
 
 pub(crate) use self::http::{Http, admin_token};
 use crate::block_on;

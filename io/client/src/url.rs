@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_core::client::Strategy;
+use quorate_sql::client::Strategy;
 
 use super::wire::PORT;
 use super::{ConnectError, Options, ReadConsistency};

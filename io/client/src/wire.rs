@@ -1,7 +1,7 @@
 //! Framing of the native client protocol.
 //!
 //! Each frame is a 4-byte big-endian length followed by one postcard-encoded message of
-//! `quorate_core::client`. The client's first message is a [`Hello`].
+//! `quorate_sql::client`. The client's first message is a [`Hello`].
 //!
 //! Lengths are untrusted: an oversized frame is rejected before memory is allocated for it, and so
 //! is a frame with trailing bytes after its message.
@@ -24,7 +24,7 @@ pub const MAGIC: [u8; 5] = *b"QRTC\x07";
 /// Maximum size of a [`Hello`] in bytes.
 pub const HELLO_BYTES_MAX: usize = 4096;
 /// Maximum size of a request in bytes. A node may be configured with a lower limit.
-pub const REQUEST_BYTES_MAX: usize = quorate_core::wire::MESSAGE_BYTES_MAX;
+pub const REQUEST_BYTES_MAX: usize = quorate_sql::limits::MESSAGE_BYTES_MAX;
 /// Maximum size of a message from a node in bytes. Large enough for a 4 MiB result or a layout with
 /// many servers.
 pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -168,7 +168,7 @@ pub fn frame<T: Serialize>(message: &T, out: &mut BytesMut) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::client::{ToClient, ToServer};
+    use quorate_sql::client::{ToClient, ToServer};
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;

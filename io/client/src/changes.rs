@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use quorate_core::feed::{
+pub use quorate_sql::feed::{
     Change, ColumnOrigin, Event, FeedError, FeedHead, FeedPosition, Row, RowChange, RowOp,
     SchemaChange, Start, Table, TableColumn,
 };
-use quorate_core::feed::{Cursor, FeedQuery, MalformedFeed, TableFilter, decode_changes};
-use quorate_core::sql::{Consistency, Op, RequestError, Response, Transaction, Value};
+use quorate_sql::feed::{Cursor, FeedQuery, MalformedFeed, TableFilter, decode_changes};
+use quorate_sql::{Consistency, Op, RequestError, Response, Transaction, Value};
 
 use super::Client;
 use super::spool::{RowAssembler, SpoolLease};
@@ -58,8 +58,8 @@ pub enum Message {
 /// The changes of one shard, each once and in order, whichever servers fail.
 ///
 /// ```no_run
-/// # use quorate_io::client::Client;
-/// use quorate_io::client::changes::{ChangeOptions, FeedError, Message};
+/// # use quorate_client::Client;
+/// use quorate_client::changes::{ChangeOptions, FeedError, Message};
 ///
 /// # async fn example(client: Client) -> Result<(), FeedError> {
 /// let mut changes = client.changes(ChangeOptions::default());

@@ -1,6 +1,6 @@
 //! Conversion of Rust values to statement parameters.
 
-use quorate_core::sql::{Statement, Value};
+use quorate_sql::{Statement, Value};
 
 /// A value that can be bound to a statement parameter.
 pub trait ToValue: Sync {

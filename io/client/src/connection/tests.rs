@@ -5,11 +5,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quorate_core::client::greeting;
-use quorate_core::sql::{
+use quorate_raft::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
+use quorate_sql::client::greeting;
+use quorate_sql::{
     Consistency, Op, Position, Reply, Response, Rows, SessionId, ShardId, Statement, Value,
 };
-use quorate_core::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -50,7 +50,7 @@ async fn serve(stream: TcpStream) {
     let mut incoming = incoming.switch_to::<ToServer>(REQUEST_BYTES_MAX);
     let mut out = BytesMut::new();
     wire::frame(
-        &greeting(quorate_core::sql::ServerProcess { node: NodeId(1), incarnation: 1 }),
+        &greeting(quorate_sql::ServerProcess { node: NodeId(1), incarnation: 1 }),
         &mut out,
     );
     while writer.write_all_buf(&mut out).await.is_ok() {

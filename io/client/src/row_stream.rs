@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::spool::INLINE_BYTES;
-use quorate_core::sql::{Column, Rows as RawRows, SpoolId, SpooledRows, Transaction};
+use quorate_sql::spool::INLINE_BYTES;
+use quorate_sql::{Column, Rows as RawRows, SpoolId, SpooledRows, Transaction};
 
 use super::spool::{IncompleteResult, SpoolLease, SpoolReader};
 use super::{Client, Error, Op, Params, Reply, RequestError, Row, Statement, Value};
@@ -16,7 +16,7 @@ use super::{Client, Error, Op, Params, Reply, RequestError, Row, Statement, Valu
 /// rows until the stream is dropped.
 ///
 /// ```no_run
-/// # use quorate_io::client::{Client, Error};
+/// # use quorate_client::{Client, Error};
 /// # async fn example(client: Client) -> Result<(), Error> {
 /// let mut rows = client.query_stream("SELECT body FROM notes", ()).await?;
 /// while let Some(row) = rows.next().await? {

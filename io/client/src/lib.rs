@@ -2,7 +2,7 @@
 //! each write exactly once.
 //!
 //! ```no_run
-//! use quorate_io::client::Client;
+//! use quorate_client::Client;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::connect("quorate://10.0.0.1,10.0.0.2/demo?token=...").await?;
@@ -18,7 +18,7 @@
 //! A batch executes several statements atomically:
 //!
 //! ```no_run
-//! # use quorate_io::client::{Client, Error};
+//! # use quorate_client::{Client, Error};
 //! # async fn example(client: Client) -> Result<(), Error> {
 //! let results = client
 //!     .batch()
@@ -38,7 +38,7 @@
 //! so must one from [`Client::begin`].
 //!
 //! ```no_run
-//! # use quorate_io::client::{Client, Error};
+//! # use quorate_client::{Client, Error};
 //! # async fn example(client: Client) -> Result<(), Error> {
 //! let mut transaction = client.begin().await?;
 //! let (sum,) = transaction.fetch_one::<(i64,)>("SELECT sum FROM account WHERE id = ?", (1,)).await?;
@@ -55,7 +55,7 @@
 //! Watching membership and shard placement:
 //!
 //! ```no_run
-//! # use quorate_io::client::Client;
+//! # use quorate_client::Client;
 //! # async fn example(client: Client) {
 //! let mut view = client.watch();
 //! while view.changed().await.is_ok() {
@@ -69,7 +69,7 @@
 //! Watching the progress of snapshot transfers:
 //!
 //! ```no_run
-//! # use quorate_io::client::{Client, CopyState};
+//! # use quorate_client::{Client, CopyState};
 //! # async fn example(client: Client) {
 //! let mut view = client.watch();
 //! while view.changed().await.is_ok() {
@@ -95,8 +95,9 @@
 //!   [`Client::query_stream`] reads such a result without holding all of it in memory.
 //! * Clones of a client share connections and read positions.
 //!
-//! The logic is in `quorate_core::client`, a pure state machine that the simulator tests under
-//! crashes and partitions. This module supplies its sockets and clock.
+//! The logic is in `quorate_sql::client`, a pure state machine that the simulator tests under
+//! crashes and partitions. This crate supplies its sockets and clock.
+#![forbid(unsafe_code)]
 
 /// Invokes a macro with the tuples of one to eight elements, each given as type parameters with
 /// their indexes.
@@ -134,8 +135,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_core::client::{Client as Machine, ClientConfig};
-use quorate_core::sql::{Consistency, Request, Rows as RawRows, TransactionMode};
+use quorate_sql::client::{Client as Machine, ClientConfig};
+use quorate_sql::{Consistency, Request, Rows as RawRows, TransactionMode};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -143,11 +144,11 @@ use tokio::time::Instant;
 
 pub use driver::{ClusterView, IncompleteCopy};
 pub use params::{Params, ToValue};
-pub use quorate_core::client::{Layout, Strategy};
-pub use quorate_core::sql::{ConsistencyToken, RequestError};
-pub use quorate_core::sql::{Op, Reply, Response};
-pub use quorate_core::sql::{Position, SqlError, SqlErrorKind, Statement, Value};
-pub use quorate_core::transfer::{CopyProgress, CopyState};
+pub use quorate_sql::client::{Layout, Strategy};
+pub use quorate_sql::copy_report::{CopyProgress, CopyState};
+pub use quorate_sql::{ConsistencyToken, RequestError};
+pub use quorate_sql::{Op, Reply, Response};
+pub use quorate_sql::{Position, SqlError, SqlErrorKind, Statement, Value};
 pub use row_stream::RowStream;
 pub use rows::{ColumnError, ColumnIndex, FromRow, FromValue, Row, Rows};
 pub use transaction::{Transaction, transaction_key};
@@ -490,7 +491,7 @@ impl Client {
         };
         let (requests, inbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let (view_sender, view) = watch::channel(ClusterView::default());
-        let machine = Machine::new(config, seed, quorate_core::Time::ZERO);
+        let machine = Machine::new(config, seed, quorate_raft::time::Time::ZERO);
         let driver = Driver::new(machine, settings, resolver, inbox, view_sender);
         let has_transaction = Arc::clone(&driver.has_transaction);
         tokio::spawn(driver.run());
@@ -680,7 +681,7 @@ impl Client {
         Arc::clone(&self.view.borrow().layout)
     }
 
-    fn build_request(&self, op: Op, transaction: quorate_core::sql::Transaction) -> Box<Request> {
+    fn build_request(&self, op: Op, transaction: quorate_sql::Transaction) -> Box<Request> {
         let (database, shard) =
             (self.database.as_ref().to_owned(), self.shard.as_deref().map(str::to_owned));
         Box::new(Request { database, shard, op, transaction, timeout: self.timeout })
@@ -698,7 +699,7 @@ impl Client {
     ///
     /// This low-level call is meant for proxies. The caller reads spooled results (see [`spool`]),
     /// and ends the transactions that it begins.
-    pub async fn send(&self, op: Op, transaction: quorate_core::sql::Transaction) -> Response {
+    pub async fn send(&self, op: Op, transaction: quorate_sql::Transaction) -> Response {
         let max = wire::REQUEST_BYTES_MAX - REQUEST_OVERHEAD_BYTES;
         let query_bytes = if let Op::ReadFeed(_, query) = &op { query.bytes() } else { 0 };
         if encoded_len(&transaction).saturating_add(query_bytes) > max {
@@ -760,7 +761,7 @@ fn first_result(rows: Vec<RawRows>) -> Rows {
     Rows::from_raw(rows.into_iter().next().unwrap_or_default())
 }
 
-fn encoded_len(transaction: &quorate_core::sql::Transaction) -> usize {
+fn encoded_len(transaction: &quorate_sql::Transaction) -> usize {
     postcard::experimental::serialized_size(transaction).unwrap_or(usize::MAX)
 }
 

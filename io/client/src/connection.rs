@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use quorate_core::client::{ConnectionId, ToClient, ToServer};
+use quorate_sql::client::{ConnectionId, ToClient, ToServer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;

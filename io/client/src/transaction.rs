@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_core::sql::{
+use quorate_sql::{
     Loss, Op, Reply, RequestError, Rows as RawRows, Statement, StepCount, TransactionId,
     TransactionKey, TransactionMode,
 };

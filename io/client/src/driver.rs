@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_core::client::{
+use quorate_raft::ids::{LogId, NodeId};
+use quorate_raft::time::Time;
+use quorate_sql::client::{
     Client as Machine, ConnectionId, Event, Input, Layout, Output, TicketId, ToClient, ToServer,
 };
-use quorate_core::sql::{Request, Response};
-use quorate_core::transfer::{CopyReport, CopyState};
-use quorate_core::{LogId, NodeId, Time};
+use quorate_sql::copy_report::{CopyReport, CopyState};
+use quorate_sql::{Request, Response};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 

@@ -1,4 +1,4 @@
-//! Reads spooled results from their holder. See [`quorate_core::spool`] for the protocol.
+//! Reads spooled results from their holder. See [`quorate_sql::spool`] for the protocol.
 //!
 //! This low-level module is shared by the client and the server's gateways. Applications use
 //! [`super::RowStream`].
@@ -7,8 +7,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use quorate_core::spool::{Cell, CellDecoder, IDLE_TIMEOUT, MalformedCell};
-use quorate_core::sql::{Op, Reply, Response, SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
+use quorate_sql::spool::{Cell, CellDecoder, IDLE_TIMEOUT, MalformedCell};
+use quorate_sql::{Op, Reply, Response, SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::sql::{Column, Rows as Raw, Value};
+use quorate_sql::{Column, Rows as Raw, Value};
 use thiserror::Error;
 
 /// An error while reading a column of a row.
