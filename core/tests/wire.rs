@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quorate_core::configuration::{Addresses, ConfigCommand, Configuration};
 use quorate_core::raft::{Body, Entry, Latency, Message, Payload, Snapshot};
 use quorate_core::shard::{Ballot, HashUnavailable, Verdict, VerifyMark, VerifyStep};
-use quorate_core::sql::{Op, RequestError, Transaction};
+use quorate_core::sql::{Op, RequestError, Statements};
 use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::ClusterPacket;
@@ -119,7 +119,7 @@ fn config() -> Configuration {
 fn other_samples() -> Vec<Packet> {
     let (cluster, log, id) = (ClusterId(u128::MAX), LogId(u64::MAX), 1 << 50);
     let mark = VerifyMark { term: Term(1), number: 1 };
-    let (error, transaction) = (RequestError::Busy, Transaction::default());
+    let (error, transaction) = (RequestError::Busy, Statements::default());
     let message = |body| Message { term: Term(1 << 20), body };
     let raft = |body| {
         Packet::Cluster(ClusterPacket::Raft {

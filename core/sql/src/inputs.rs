@@ -7,7 +7,7 @@
 use quorate_raft::ids::ClusterSecret;
 use serde::{Deserialize, Serialize};
 
-use super::value::Transaction;
+use super::value::Statements;
 
 const TAG_CONTEXT: &str = "quorate 2026-12-27 step inputs";
 const RANDOM_CONTEXT: &str = "quorate 2026-12-27 step randomness";
@@ -35,16 +35,16 @@ impl Inputs {
     }
 
     /// Marks the inputs as drawn by an engine for the statements of `step`.
-    pub fn sign(&mut self, secret: ClusterSecret, step: &Transaction) {
+    pub fn sign(&mut self, secret: ClusterSecret, step: &Statements) {
         self.tag = self.expected_tag(secret, step).into();
     }
 
-    pub(crate) fn is_signed(&self, secret: ClusterSecret, step: &Transaction) -> bool {
+    pub(crate) fn is_signed(&self, secret: ClusterSecret, step: &Statements) -> bool {
         // This comparison takes constant time.
         self.expected_tag(secret, step) == self.tag
     }
 
-    fn expected_tag(&self, secret: ClusterSecret, step: &Transaction) -> blake3::Hash {
+    fn expected_tag(&self, secret: ClusterSecret, step: &Statements) -> blake3::Hash {
         let Self { times, nonce, tag: _ } = self;
         let inputs = postcard::to_allocvec(&(times, nonce));
         let inputs = inputs.unwrap_or_else(|error| unreachable!("inputs always encode: {error}"));
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn signature_covers_the_inputs_the_statements_and_the_secret() {
-        let step = |sql| Transaction::new(vec![Statement::new(sql)]);
+        let step = |sql| Statements::new(vec![Statement::new(sql)]);
         let (secret, signed_step) = (ClusterSecret(1), step("SELECT random()"));
         let mut inputs = Inputs { nonce: Some([1; 16]), times: vec![5], ..Inputs::default() };
         inputs.sign(secret, &signed_step);

@@ -9,7 +9,7 @@ use super::error::{RequestError, SqlError};
 use super::inputs::Inputs;
 use super::response::{Outcome, Reply, Response};
 use super::state::StateChange;
-use super::value::{Rows, Transaction};
+use super::value::{Rows, Statements};
 
 /// An error quotes at most this many bytes of a statement.
 const QUOTED_BYTES_MAX: usize = 200;
@@ -60,7 +60,7 @@ impl Digest {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct JournalStep {
     /// Its statements and connection state.
-    pub transaction: Transaction,
+    pub transaction: Statements,
     /// The digest of its result.
     pub digest: Digest,
     /// The inputs that it has used, if any.
@@ -76,7 +76,7 @@ impl JournalStep {
 
     /// The size of a step without inputs.
     #[must_use]
-    pub fn bytes_of(transaction: &Transaction) -> usize {
+    pub fn bytes_of(transaction: &Statements) -> usize {
         size_of::<Self>() + transaction.bytes()
     }
 }
@@ -125,8 +125,8 @@ impl Journal {
 
     /// The conflict of `step`, which has this index or would get it.
     #[must_use]
-    pub fn conflict(&self, index: usize, step: &Transaction) -> SqlError {
-        let count = |step: &Transaction| step.statements().iter().filter(|it| !it.describe).count();
+    pub fn conflict(&self, index: usize, step: &Statements) -> SqlError {
+        let count = |step: &Statements| step.statements().iter().filter(|it| !it.describe).count();
         let number = 1 + self.steps[..index].iter().map(|it| count(&it.transaction)).sum::<usize>();
         let sql = step.statements().first().map_or("", |statement| statement.sql.trim());
         let quoted = &sql[..sql.floor_char_boundary(QUOTED_BYTES_MAX)];

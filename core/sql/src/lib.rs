@@ -1,7 +1,7 @@
 //! The types in which SQL travels from a client to SQLite and back, and the client's side of the
 //! protocol as pure state machines.
 //!
-//! A request is an [`Op`] and a [`Transaction`]. Every hop passes both on unchanged, with its own
+//! A request is an [`Op`] and [`Statements`]. Every hop passes both on unchanged, with its own
 //! id and deadline, and the [`Response`] returns the same way.
 //!
 //! This crate uses no sockets, files, clocks, threads or OS randomness. It executes no SQL, and knows
@@ -41,4 +41,4 @@ pub use response::{Outcome, Reply, Response};
 pub use spool::handle::{SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
 pub use state::{ConnectionState, StateChange};
 pub use suspects::{ServerProcess, Suspects};
-pub use value::{Column, Description, Rows, Statement, Transaction, Value};
+pub use value::{Column, Description, Rows, Statement, Statements, Value};

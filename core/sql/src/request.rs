@@ -10,14 +10,14 @@ use super::ids::{
     ConsistencyToken, IdempotencyKey, Position, SessionId, TransactionId, TransactionKey,
 };
 use super::journal::Journal;
-use super::value::Transaction;
+use super::value::Statements;
 use crate::SpoolRequest;
 use crate::feed::FeedQuery;
 
 /// A request for one shard of a database. A node replaces `T` with a type that adds what it knows
 /// about the request, such as its caller.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Request<T = Transaction> {
+pub struct Request<T = Statements> {
     /// The name of the database.
     pub database: String,
     /// The shard name; `None` means `main`.
@@ -263,7 +263,7 @@ impl Op {
 
     /// The approximate memory size in bytes of a request with this operation and `transaction`.
     #[must_use]
-    pub fn bytes_with(&self, transaction: &Transaction) -> usize {
+    pub fn bytes_with(&self, transaction: &Statements) -> usize {
         let own = match self {
             Self::Resume(resume) => resume.journal.bytes(),
             Self::ReadFeed(_, query) => query.bytes(),

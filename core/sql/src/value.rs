@@ -89,7 +89,7 @@ impl Statement {
 /// Clones share the statements. A request can be hundreds of megabytes long, and copying it would
 /// delay the node's heartbeats.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Transaction {
+pub struct Statements {
     statements: Arc<Vec<Statement>>,
     /// The state of the client's connection, if it acts as one. The response then reports changes.
     pub state: Option<ConnectionState>,
@@ -101,7 +101,7 @@ pub struct Transaction {
     pub suspects: Option<Suspects>,
 }
 
-impl Transaction {
+impl Statements {
     /// A transaction that runs `statements` in order.
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::SqlLimits;
 use crate::ids::ClusterSecret;
-use crate::sql::{Inputs, Transaction, random_stream};
+use crate::sql::{Inputs, Statements, random_stream};
 
 /// The inputs of one execution of a step: those of an earlier execution for as long as they last,
 /// and then new ones.
@@ -42,7 +42,7 @@ impl InputSource {
 
     /// The inputs that `step` has used, if any.
     #[must_use]
-    pub fn finish(self, step: &Transaction) -> Option<Arc<Inputs>> {
+    pub fn finish(self, step: &Statements) -> Option<Arc<Inputs>> {
         let mut used = Some(self.used).filter(|used| !used.is_empty())?;
         used.sign(self.secret, step);
         Some(Arc::new(used))
@@ -60,7 +60,7 @@ mod tests {
             let mut random = [0; 40];
             source.fill_random(&mut random, || [clock; 16]);
             let times = Vec::from_iter((0..clock).map(|_| source.time(|| clock.into())));
-            (random, times, source.finish(&Transaction::default()))
+            (random, times, source.finish(&Statements::default()))
         };
         let (drawn, _, inputs) = run(None, 1);
         let (repeated, times, _) = run(inputs, 2);

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use crate::configuration::Caller;
 use crate::feed::{FeedOrder, FeedQuery};
-use crate::sql::{Journal, Op, Request, Statement, Transaction, UserId};
+use crate::sql::{Journal, Op, Request, Statement, Statements, UserId};
 
-/// What an engine runs: a client's [`Transaction`], to which this dereferences, and what the node
+/// What an engine runs: a client's [`Statements`], to which this dereferences, and what the node
 /// adds to it. It has no encoding, so a client cannot supply the additions.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Work {
-    statements: Transaction,
+    statements: Statements,
     /// Who sent the request, unless it has a node's admin token.
     pub caller: Option<Arc<Caller>>,
     kind: Kind,
@@ -30,12 +30,12 @@ impl Work {
     /// Work without a caller that runs `statements` in order.
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
-        Transaction::new(statements).into()
+        Statements::new(statements).into()
     }
 
     /// The work that `caller` asks for with `op` and `statements`.
     #[must_use]
-    pub fn of(op: &Op, statements: Transaction, caller: Option<Arc<Caller>>) -> Self {
+    pub fn of(op: &Op, statements: Statements, caller: Option<Arc<Caller>>) -> Self {
         let kind = match op {
             Op::ReadFeed(_, query) => Kind::ReadFeed(query.clone()),
             _ => Kind::Plain,
@@ -104,22 +104,22 @@ impl Work {
     }
 }
 
-impl From<Transaction> for Work {
-    fn from(statements: Transaction) -> Self {
+impl From<Statements> for Work {
+    fn from(statements: Statements) -> Self {
         Self { statements, caller: None, kind: Kind::Plain }
     }
 }
 
 impl Deref for Work {
-    type Target = Transaction;
+    type Target = Statements;
 
-    fn deref(&self) -> &Transaction {
+    fn deref(&self) -> &Statements {
         &self.statements
     }
 }
 
 impl DerefMut for Work {
-    fn deref_mut(&mut self) -> &mut Transaction {
+    fn deref_mut(&mut self) -> &mut Statements {
         &mut self.statements
     }
 }

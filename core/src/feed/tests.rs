@@ -6,7 +6,7 @@ use super::*;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{Engine as _, Reader as _, SqlLimits, Work};
 use crate::ids::{ClusterId, DatabaseId, Index, LogId, Term};
-use crate::sql::{Consistency, Op, Position, Reply, Statement, Transaction, Value};
+use crate::sql::{Consistency, Op, Position, Reply, Statement, Statements, Value};
 
 fn commit(copy: &mut MemoryEngine, transaction: Work) {
     let at = Position { index: copy.position().index.next(), term: Term(1) };
@@ -32,7 +32,7 @@ fn with_feed(settings: FeedSettings) -> MemoryEngine {
 
 /// The number of events in one read.
 fn read(cursor: &mut Cursor, copy: &mut MemoryEngine) -> Result<Option<usize>, FeedError> {
-    let query = Work::of(&cursor.read(), Transaction::default(), None);
+    let query = Work::of(&cursor.read(), Statements::default(), None);
     let (at, outcome) = copy.query(&query, &SqlLimits::default()).unwrap();
     let events = cursor.on_reply(Reply::Done { at, rows: outcome.result.unwrap() })?;
     Ok(events.map(|events| events.len()))
@@ -71,7 +71,7 @@ fn old_events_are_pruned_and_recent_ones_are_kept() {
 fn numbers_of_a_new_feed_exceed_those_of_the_feed_that_it_replaces() {
     let head = |copy: &mut MemoryEngine| {
         let op = Op::ReadFeed(Consistency::Local, FeedQuery::Snapshot(Arc::default()));
-        let query = Work::of(&op, Transaction::default(), None);
+        let query = Work::of(&op, Statements::default(), None);
         let rows = copy.query(&query, &SqlLimits::default()).unwrap().1.result.unwrap();
         let Value::Blob(bytes) = &rows[0].rows[0][0] else { panic!("{rows:?}") };
         FeedHead::decode(bytes).unwrap().lsn

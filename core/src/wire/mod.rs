@@ -19,7 +19,7 @@ use crate::ids::{ClusterId, ConfigVersion, Index, LogId, NodeId};
 use crate::node::Condition;
 use crate::shard::{Ballot, VerifyMark, VerifyStep};
 use crate::space::{DiskSpace, SpaceLevel};
-use crate::sql::{Op, Transaction};
+use crate::sql::{Op, Statements};
 use crate::stats::NodeStats;
 use crate::transfer::{CopyMessage, CopyReport};
 use crate::versions::SqliteVersion;
@@ -59,7 +59,7 @@ pub enum Packet {
         /// The operation.
         op: Op,
         /// The statements to run.
-        transaction: Transaction,
+        transaction: Statements,
         /// The request's remaining time, in milliseconds.
         timeout_ms: u32,
         /// See [`Work::caller`](crate::engine::Work::caller).

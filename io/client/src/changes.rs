@@ -10,7 +10,7 @@ pub use quorate_sql::feed::{
     SchemaChange, Start, Table, TableColumn,
 };
 use quorate_sql::feed::{Cursor, FeedQuery, MalformedFeed, TableFilter, decode_changes};
-use quorate_sql::{Consistency, Op, RequestError, Response, Transaction, Value};
+use quorate_sql::{Consistency, Op, RequestError, Response, Statements, Value};
 
 use super::Client;
 use super::spool::{RowAssembler, SpoolLease};
@@ -136,7 +136,7 @@ pub trait FeedSource: Clone + Send + Sync + 'static {
     fn describe(event: &Self::Event) -> (Option<&str>, bool);
 
     /// Sends a request to the shard.
-    fn send(&self, op: Op, transaction: Transaction) -> impl Future<Output = Response> + Send;
+    fn send(&self, op: Op, transaction: Statements) -> impl Future<Output = Response> + Send;
 
     /// Like [`read_events`].
     fn read(
@@ -152,7 +152,7 @@ impl FeedSource for Client {
         (event.change.table(), event.is_last)
     }
 
-    async fn send(&self, op: Op, transaction: Transaction) -> Response {
+    async fn send(&self, op: Op, transaction: Statements) -> Response {
         Self::send(self, op, transaction).await
     }
 
@@ -167,10 +167,10 @@ impl FeedSource for Client {
 /// See [`FeedError`].
 pub async fn read_events<F: Future<Output = Response>>(
     cursor: &mut Cursor,
-    send: impl Fn(Op, Transaction) -> F,
+    send: impl Fn(Op, Statements) -> F,
 ) -> Result<Vec<Event>, FeedError> {
     loop {
-        let response = send(cursor.read(), Transaction::default()).await;
+        let response = send(cursor.read(), Statements::default()).await;
         if let Some(events) = cursor.on_reply(response.reply)? {
             return Ok(events);
         }
@@ -313,7 +313,7 @@ async fn snapshot(
     read_events(&mut cursor, |op, transaction| source.send(op, transaction)).await?;
     let consistency = Consistency::AtLeast(cursor.caught_up_at().unwrap_or_default());
     let op = Op::ReadFeed(consistency, FeedQuery::Snapshot(tables.into()));
-    let mut transaction = Transaction::default();
+    let mut transaction = Statements::default();
     transaction.inline_bytes = Some(SNAPSHOT_INLINE_BYTES);
     let rows = source.send(op, transaction).await.reply.into_rows()?.pop().unwrap_or_default();
     let mut values = match rows.spooled {
@@ -321,7 +321,7 @@ async fn snapshot(
             let source = Arc::new(source.clone());
             let lease = SpoolLease::new(handle.id, move |op| {
                 let source = Arc::clone(&source);
-                async move { source.send(op, Transaction::default()).await }
+                async move { source.send(op, Statements::default()).await }
             });
             SnapshotValues::Spooled(Box::new(RowAssembler::new(&lease, *handle)))
         }

@@ -681,7 +681,7 @@ impl Client {
         Arc::clone(&self.view.borrow().layout)
     }
 
-    fn build_request(&self, op: Op, transaction: quorate_sql::Transaction) -> Box<Request> {
+    fn build_request(&self, op: Op, transaction: quorate_sql::Statements) -> Box<Request> {
         let (database, shard) =
             (self.database.as_ref().to_owned(), self.shard.as_deref().map(str::to_owned));
         Box::new(Request { database, shard, op, transaction, timeout: self.timeout })
@@ -699,7 +699,7 @@ impl Client {
     ///
     /// This low-level call is meant for proxies. The caller reads spooled results (see [`spool`]),
     /// and ends the transactions that it begins.
-    pub async fn send(&self, op: Op, transaction: quorate_sql::Transaction) -> Response {
+    pub async fn send(&self, op: Op, transaction: quorate_sql::Statements) -> Response {
         let max = wire::REQUEST_BYTES_MAX - REQUEST_OVERHEAD_BYTES;
         let query_bytes = if let Op::ReadFeed(_, query) = &op { query.bytes() } else { 0 };
         if encoded_len(&transaction).saturating_add(query_bytes) > max {
@@ -761,7 +761,7 @@ fn first_result(rows: Vec<RawRows>) -> Rows {
     Rows::from_raw(rows.into_iter().next().unwrap_or_default())
 }
 
-fn encoded_len(transaction: &quorate_sql::Transaction) -> usize {
+fn encoded_len(transaction: &quorate_sql::Statements) -> usize {
     postcard::experimental::serialized_size(transaction).unwrap_or(usize::MAX)
 }
 

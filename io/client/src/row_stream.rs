@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_sql::spool::INLINE_BYTES;
-use quorate_sql::{Column, Rows as RawRows, SpoolId, SpooledRows, Transaction};
+use quorate_sql::{Column, Rows as RawRows, SpoolId, SpooledRows, Statements};
 
 use super::spool::{IncompleteResult, SpoolLease, SpoolReader};
 use super::{Client, Error, Op, Params, Reply, RequestError, Row, Statement, Value};
@@ -113,7 +113,7 @@ impl Client {
 
     /// Sends a request whose results may be spooled.
     pub(super) async fn send_spooling(&self, statements: Vec<Statement>, op: Op) -> Reply {
-        let mut transaction = Transaction::new(statements);
+        let mut transaction = Statements::new(statements);
         transaction.inline_bytes = Some(INLINE_BYTES);
         self.send(op, transaction).await.reply
     }
@@ -149,7 +149,7 @@ impl Client {
         let client = self.clone();
         SpoolLease::new(id, move |op| {
             let client = client.clone();
-            async move { client.send(op, Transaction::default()).await }
+            async move { client.send(op, Statements::default()).await }
         })
     }
 }

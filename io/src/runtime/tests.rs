@@ -7,7 +7,7 @@ use quorate_core::ClusterError;
 use quorate_core::configuration::ConfigCommand;
 use quorate_core::shard::ShardLimits;
 use quorate_core::sql::{
-    Consistency, Op, Request, Statement, Transaction, TransactionKey, TransactionMode,
+    Consistency, Op, Request, Statement, Statements, TransactionKey, TransactionMode,
 };
 use quorate_core::{
     Command, CommandError, ConfigVersion, DatabaseId, NodeConfig, Reply, State, Status, StopReason,
@@ -137,7 +137,7 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
 }
 
 fn sql(op: Op, text: &str) -> Request {
-    let transaction = Transaction::new(vec![Statement::new(text)]);
+    let transaction = Statements::new(vec![Statement::new(text)]);
     let database = "demo".to_owned();
     Request { database, shard: None, transaction, op, timeout: TEST_TIMEOUT }
 }
@@ -164,7 +164,7 @@ async fn with_table() -> (TempDir, Running) {
 async fn abandoned_transactions_do_not_block_writes() {
     let (_scratch, node) = with_table().await;
     let begin = |key| sql(Op::Begin(TransactionKey(key), TransactionMode::Immediate), "");
-    let begin = |key| Request { transaction: Transaction::default(), ..begin(key) };
+    let begin = |key| Request { transaction: Statements::default(), ..begin(key) };
     let first = node.handle.sql(begin(0)).await.unwrap().reply;
     let quorate_core::sql::Reply::Began { transaction, .. } = first else { panic!("{first:?}") };
     for key in 1..=5 {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use axum::body::Bytes;
 use quorate_client::changes::{FeedSource, read_events};
 use quorate_core::feed::{Change, Cursor, Event, FeedError, FeedPosition, FeedQuery};
-use quorate_core::sql::{Op, Request, RequestError, Response, Transaction};
+use quorate_core::sql::{Op, Request, RequestError, Response, Statements};
 use quorate_io::runtime::Stopped;
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -205,14 +205,14 @@ impl Source {
         self.backend().is_revoked(&self.feed().database)
     }
 
-    fn request(&self, op: Op, transaction: Transaction) -> Request {
+    fn request(&self, op: Op, transaction: Statements) -> Request {
         let (database, shard) = (self.feed().database.clone(), Some(self.feed().shard.clone()));
         Request { database, shard, op, transaction, timeout: self.backend().request_timeout() }
     }
 
     /// Sends a read whose result others may use. At a node it must not depend on this consumer's
     /// rights, which are checked before anything is delivered.
-    async fn send_shared(&self, op: Op, transaction: Transaction) -> Response {
+    async fn send_shared(&self, op: Op, transaction: Statements) -> Response {
         let Backend::Node(app, _) = self.backend() else { return self.send(op, transaction).await };
         let response = app.handle.sql(self.request(op, transaction)).await;
         let stopped = |stopped: Stopped| RequestError::Unavailable(stopped.to_string()).into();
@@ -272,7 +272,7 @@ impl FeedSource for Source {
         (event.table.as_deref(), event.is_last)
     }
 
-    async fn send(&self, op: Op, transaction: Transaction) -> Response {
+    async fn send(&self, op: Op, transaction: Statements) -> Response {
         let _turn = match op {
             Op::ReadFeed(_, FeedQuery::Snapshot(_)) => self.feed().listings.acquire().await.ok(),
             _ => None,

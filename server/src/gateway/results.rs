@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::engine::GeneralPurpose;
 use quorate_client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
 use quorate_core::spool::{Cell, MalformedCell};
-use quorate_core::sql::{Reply, Request, SpoolId, SpooledRows, Transaction, Value};
+use quorate_core::sql::{Reply, Request, SpoolId, SpooledRows, Statements, Value};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -131,7 +131,7 @@ fn lease(backend: &Backend, database: &str, shard: Option<&str>, id: SpoolId) ->
         (backend.clone(), database.to_owned(), shard.map(String::from));
     SpoolLease::new(id, move |op| {
         let (backend, database, shard) = (backend.clone(), database.clone(), shard.clone());
-        let transaction = Transaction::default();
+        let transaction = Statements::default();
         async move {
             backend.sql(Request { database, shard, op, transaction, timeout: PAGE_TIMEOUT }).await
         }

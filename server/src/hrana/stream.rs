@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::connection::{BatchError, Connection, ConnectionError, Transport};
 use quorate_core::spool::INLINE_BYTES;
 use quorate_core::sql::{
-    BeginMode, Op, Request, Response, Rows, Statement, StatementKind, Transaction, TransactionKey,
+    BeginMode, Op, Request, Response, Rows, Statement, StatementKind, Statements, TransactionKey,
     Value, lexer,
 };
 use serde::{Deserialize, Serialize};
@@ -112,7 +112,7 @@ impl Drop for Stream {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (backend, database) = (self.backend.clone(), std::mem::take(&mut self.database));
-            let transaction = Transaction::default();
+            let transaction = Statements::default();
             let request = Request { database, shard: None, op, transaction, timeout: TIMEOUT };
             runtime.spawn(async move { backend.sql(request).await });
         }
@@ -136,7 +136,7 @@ struct StreamTransport<'r> {
 }
 
 impl Transport for StreamTransport<'_> {
-    async fn send(&mut self, op: Op, mut transaction: Transaction) -> Response {
+    async fn send(&mut self, op: Op, mut transaction: Statements) -> Response {
         let has_room = self.response_bytes < SPOOL_AFTER_BYTES;
         transaction.inline_bytes = Some(if has_room { INLINE_BYTES } else { SMALL_RESULT_BYTES });
         let (database, timeout) = (self.database.to_owned(), self.backend.request_timeout());

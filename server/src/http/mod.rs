@@ -80,7 +80,7 @@ use futures_util::future::Either;
 use quorate_core::Status;
 use quorate_core::configuration::{DatabaseRules, UserRole};
 use quorate_core::engine::Work;
-use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Transaction};
+use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
 use quorate_io::runtime::{Handle, Stopped};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
@@ -229,7 +229,7 @@ impl AppState {
         timeout: Duration,
     ) -> Result<Reply, Stopped> {
         let (database, shard) = (database.to_owned(), Some(shard.to_owned()));
-        let transaction = Transaction::new(vec![Statement::new(sql)]);
+        let transaction = Statements::new(vec![Statement::new(sql)]);
         let request = Request { database, shard, transaction, op: Op::Read(consistency), timeout };
         Ok(self.handle.sql(request).await?.reply)
     }

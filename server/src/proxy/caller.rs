@@ -8,7 +8,7 @@ use quorate_client::{Client, ClusterView, Options, ReadConsistency};
 use quorate_core::NodeId;
 use quorate_core::client::Layout;
 use quorate_core::sql::{
-    Consistency, Op, Reply, Request, RequestError, Response, Statement, Transaction,
+    Consistency, Op, Reply, Request, RequestError, Response, Statement, Statements,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -200,7 +200,7 @@ impl ProxyCaller {
         let request = Request {
             database: database.to_owned(),
             shard: None,
-            transaction: Transaction::new(vec![Statement::new("SELECT 1")]),
+            transaction: Statements::new(vec![Statement::new("SELECT 1")]),
             op: Op::Read(Consistency::Local),
             timeout: LOOKUP_TIMEOUT,
         };
@@ -238,7 +238,7 @@ fn to_rejection(error: &RequestError) -> AuthRejection {
 
 /// Sends a request, and repeats a read that only the client's own consistency token has made fail.
 /// That token belongs to a dropped database, which the caller may never have used.
-async fn send(client: &Client, op: Op, transaction: Transaction, deadline: Instant) -> Response {
+async fn send(client: &Client, op: Op, transaction: Statements, deadline: Instant) -> Response {
     let client = || client.timeout(deadline.saturating_duration_since(Instant::now()));
     if op.consistency() == Some(Consistency::AsConfigured) {
         let response = client().send(op.clone(), transaction.clone()).await;
@@ -297,7 +297,7 @@ mod tests {
         let request = Request {
             database: "demo".to_owned(),
             shard: None,
-            transaction: Transaction::new(vec![Statement::new("DELETE FROM t")]),
+            transaction: Statements::new(vec![Statement::new("DELETE FROM t")]),
             op: Op::Write,
             timeout: Duration::from_millis(300),
         };

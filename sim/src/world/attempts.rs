@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::sql::{IdempotencyKey, Op, Request, Transaction};
+use quorate_core::sql::{IdempotencyKey, Op, Request, Statements};
 
 use super::World;
 use super::clients::PendingRequest;
@@ -53,7 +53,7 @@ impl World {
         let request = Request {
             database: name,
             shard: Some(plan.shard.to_owned()),
-            transaction: Transaction::new(statements),
+            transaction: Statements::new(statements),
             op: Op::IdempotentWrite(key),
             timeout: Duration::from_millis(timeout_ms),
         };

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use quorate_core::connection::{Connection, ConnectionError, Transport};
 use quorate_core::sql::{
-    Applied, Op, Response, Rows, Statement, Transaction, TransactionKey, TransactionMode,
+    Applied, Op, Response, Rows, Statement, Statements, TransactionKey, TransactionMode,
 };
 
 use super::workload::append;
@@ -31,7 +31,7 @@ pub(super) struct Call {
 #[derive(Debug)]
 pub(super) enum CallState {
     /// It waits for the response to this request.
-    Sends(Op, Transaction),
+    Sends(Op, Statements),
     /// It has ended, and left the connection in this state.
     Done(Connection, Result<Vec<Rows>, ConnectionError>),
 }
@@ -40,11 +40,11 @@ pub(super) enum CallState {
 struct Recorded<'a> {
     responses: std::slice::Iter<'a, Response>,
     key: TransactionKey,
-    unanswered: Option<(Op, Transaction)>,
+    unanswered: Option<(Op, Statements)>,
 }
 
 impl Transport for Recorded<'_> {
-    async fn send(&mut self, op: Op, transaction: Transaction) -> Response {
+    async fn send(&mut self, op: Op, transaction: Statements) -> Response {
         if let Some(response) = self.responses.next() {
             return response.clone();
         }

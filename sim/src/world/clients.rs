@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_core::configuration::ExecutionMode;
 use quorate_core::engine::Work;
-use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Transaction};
+use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Statements};
 use quorate_core::{Command, CommandId, LinkId, LogId};
 
 use super::fresh_reads::FreshRead;
@@ -246,7 +246,7 @@ impl World {
                     }
                     _ => Op::Write,
                 };
-                (operation, op, Transaction::new(statements))
+                (operation, op, Statements::new(statements))
             }
         };
         let request = Request {

@@ -9,7 +9,7 @@ use quorate_core::engine::Work;
 use quorate_core::feed::{
     Cursor, FeedError, FeedHead, FeedPosition, FeedQuery, Start, decode_changes,
 };
-use quorate_core::sql::{Consistency, Op, Reply, Request, Transaction, Value};
+use quorate_core::sql::{Consistency, Op, Reply, Request, Statements, Value};
 
 use super::outputs::DeferredCheck;
 use super::{Probe, SimEvent, World};
@@ -80,7 +80,7 @@ impl World {
         let id = CommandId(self.clients.next());
         (consumer.pending, consumer.shard) = (Some((id, self.now)), key);
         self.consumers.senders.insert(id, index);
-        let (shard, transaction) = (Some(shard.to_owned()), Transaction::default());
+        let (shard, transaction) = (Some(shard.to_owned()), Statements::default());
         let request = Request { database, shard, op, transaction, timeout: TIMEOUT };
         self.deliver_sql(host, id, Work::request(request, None))
     }

@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_core::connection::{Connection, ConnectionError};
 use quorate_core::shard::ShardLimits;
 use quorate_core::sql::{
-    Consistency, Loss, Op, Reply, Request, RequestError, Response, Rows, Statement, StepCount,
-    Transaction, TransactionId, TransactionKey, TransactionMode,
+    Consistency, Loss, Op, Reply, Request, RequestError, Response, Rows, Statement, Statements,
+    StepCount, TransactionId, TransactionKey, TransactionMode,
 };
 
 use super::World;
@@ -161,7 +161,7 @@ impl Transfer {
     }
 
     /// The next request, or `None` if the transfer needs no more.
-    fn next_request(&mut self) -> Option<(Op, Transaction)> {
+    fn next_request(&mut self) -> Option<(Op, Statements)> {
         if let Some(connection) = &self.connection {
             let call = self.call.take();
             let call =
@@ -177,10 +177,10 @@ impl Transfer {
             Stage::Rollback => Op::Rollback(self.transaction?),
             Stage::Read | Stage::Write | Stage::Script | Stage::AddKey => {
                 let op = Op::Step(self.transaction?, self.steps);
-                return Some((op, Transaction::new(self.statements())));
+                return Some((op, Statements::new(self.statements())));
             }
         };
-        Some((op, Transaction::default()))
+        Some((op, Statements::default()))
     }
 
     /// Checks the rows of a read. Returns false if the account does not exist.
@@ -250,7 +250,7 @@ impl World {
         &mut self,
         client_index: usize,
         id: ShardKey,
-    ) -> Result<Option<(Operation, Op, Transaction)>, Violation> {
+    ) -> Result<Option<(Operation, Op, Statements)>, Violation> {
         let open = self.clients.transactions.open.get(&client_index);
         if open.is_some_and(|transfer| transfer.shard != id) {
             self.drop_transfer(client_index);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::sql::{Op, Reply, Request, RequestError, Transaction};
+use quorate_core::sql::{Op, Reply, Request, RequestError, Statements};
 use quorate_core::{ClusterId, LogId};
 
 use super::World;
@@ -136,7 +136,7 @@ impl World {
             }
             Some(None) => append(self.clients.unique()),
         };
-        let transaction = Transaction::new(statements);
+        let transaction = Statements::new(statements);
         let timeout = Duration::from_secs(3).max(self.retry_time(&(host, cluster, log)));
         let request = Request { database, shard, op: Op::Write, transaction, timeout };
         let id = self.clients.peek_next();

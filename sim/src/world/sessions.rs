@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::sql::{Op, Reply, Request, RequestError, SessionId, Statement, Transaction};
+use quorate_core::sql::{Op, Reply, Request, RequestError, SessionId, Statement, Statements};
 
 use super::clients::PendingRequest;
 use super::outputs::DeferredCheck;
@@ -127,7 +127,7 @@ impl World {
         let request = Request {
             database: name,
             shard: Some(plan.shard.to_owned()),
-            transaction: Transaction::default(),
+            transaction: Statements::default(),
             op: Op::OpenSession,
             timeout: Duration::from_millis(plan.timeout_ms),
         };

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use quorate_core::engine::Work;
 use quorate_core::sql::{
-    Consistency, Op, Reply, Request, RequestError, Rows, Transaction, TransactionId,
-    TransactionKey, TransactionMode,
+    Consistency, Op, Reply, Request, RequestError, Rows, Statements, TransactionId, TransactionKey,
+    TransactionMode,
 };
 use quorate_core::{CommandId, Input};
 
@@ -20,14 +20,14 @@ use crate::outcome::{CheckResult, Violation};
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReads {
     /// The open read-only transaction of each client, with its first read and the result.
-    open: BTreeMap<usize, (TransactionId, Transaction, Vec<Rows>)>,
+    open: BTreeMap<usize, (TransactionId, Statements, Vec<Rows>)>,
     in_flight: BTreeMap<CommandId, (usize, Expected)>,
 }
 
 #[derive(Debug)]
 enum Expected {
     /// A new snapshot for these statements.
-    Opened(Transaction, Option<FreshRead>),
+    Opened(Statements, Option<FreshRead>),
     /// The same rows as when the snapshot was opened.
     Repeated(Vec<Rows>),
     Closed,
@@ -49,7 +49,7 @@ impl World {
             }
             Some((open, ..)) if self.rng.client.one_in(8) => {
                 self.clients.snapshots.open.remove(&client);
-                (request.op, request.transaction) = (Op::Rollback(open), Transaction::default());
+                (request.op, request.transaction) = (Op::Rollback(open), Statements::default());
                 Expected::Closed
             }
             Some((open, first, rows)) => {

@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use quorate_client::wire::{Hello, MAGIC, frame};
 use quorate_client::{Client, Error, ReadConsistency};
 use quorate_core::client::ToServer;
-use quorate_core::sql::{Consistency, Op, Request, Statement, Transaction};
+use quorate_core::sql::{Consistency, Op, Request, Statement, Statements};
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, connect, eventually, peak_resident_kb,
     resident_kb, url, with_user,
@@ -171,7 +171,7 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
             let request = Request {
                 database: "demo".to_owned(),
                 shard: None,
-                transaction: Transaction::new(statements.clone()),
+                transaction: Statements::new(statements.clone()),
                 op: Op::Read(Consistency::Local),
                 timeout: Duration::from_secs(60),
             };

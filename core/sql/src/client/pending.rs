@@ -8,7 +8,7 @@ use quorate_raft::time::Time;
 
 use super::api::{ConnectionId, TicketId};
 use super::session::{SeenPosition, Session, SessionKey};
-use crate::{Op, Request, RequestError, Suspects, Transaction};
+use crate::{Op, Request, RequestError, Statements, Suspects};
 
 /// How long a lost quorum is retried before it is reported. A cluster needs about six seconds to
 /// continue without a failed dynamic server.
@@ -21,7 +21,7 @@ impl Request {
     /// A request without statements.
     pub(super) fn to((database, shard): &ShardKey, op: Op, timeout: Duration) -> Self {
         let (database, shard) = (database.clone(), shard.clone());
-        Self { database, shard, op, transaction: Transaction::default(), timeout }
+        Self { database, shard, op, transaction: Statements::default(), timeout }
     }
 
     pub(super) fn shard_key(&self) -> ShardKey {

@@ -2,7 +2,7 @@
 
 use super::{Connection, ConnectionError, Transport};
 use crate::{
-    BeginMode, Op, RequestError, Rows, SqlErrorKind, Statement, StatementKind, Transaction,
+    BeginMode, Op, RequestError, Rows, SqlErrorKind, Statement, StatementKind, Statements,
 };
 
 /// Why [`Connection::execute_batch`] failed.
@@ -36,7 +36,7 @@ impl Connection {
         statements: Vec<Statement>,
     ) -> Result<Vec<Rows>, BatchError> {
         debug_assert!(self.is_autocommit(), "a batch is a transaction of its own");
-        let request = Transaction::new(statements);
+        let request = Statements::new(statements);
         let kinds = || request.statements().iter().map(Statement::kind);
         let first_write = match kinds().position(|kind| !kind.may_only_read()) {
             Some(index) => index,

@@ -26,7 +26,7 @@ use self::savepoints::Savepoints;
 use self::transaction::TransactionState;
 use crate::{
     Column, ConnectionState, Consistency, ConsistencyToken, Op, Reply, RequestError, Response,
-    Rows, SavepointCommand, SqlErrorKind, Statement, StatementKind, Transaction, TransactionKey,
+    Rows, SavepointCommand, SqlErrorKind, Statement, StatementKind, Statements, TransactionKey,
     TransactionMode, Value,
 };
 
@@ -34,7 +34,7 @@ use crate::{
 pub trait Transport {
     /// Sends a request and returns its response. A client without the required role gets
     /// [`RequestError::Denied`].
-    fn send(&mut self, op: Op, transaction: Transaction) -> impl Future<Output = Response>;
+    fn send(&mut self, op: Op, transaction: Statements) -> impl Future<Output = Response>;
 
     /// Returns a key that no other transaction has.
     fn transaction_key(&mut self) -> TransactionKey;
@@ -149,7 +149,7 @@ impl Connection {
         if self.is_writing() {
             return self.execute_all(transport, statements).await.map(first);
         }
-        let request = Transaction::new(statements);
+        let request = Statements::new(statements);
         let described = match self.read(transport, request.clone()).await {
             // The copy may lag and lack a new column.
             Err(error) if is_prepare_error(&error) && !self.in_transaction() => {
@@ -167,7 +167,7 @@ impl Connection {
         statement: Statement,
         kind: StatementKind,
     ) -> Result<Vec<Rows>, ConnectionError> {
-        let (request, only_reads) = (Transaction::new(vec![statement]), self.in_transaction());
+        let (request, only_reads) = (Statements::new(vec![statement]), self.in_transaction());
         if !kind.may_only_read() {
             return match only_reads {
                 true => Err(ConnectionError::ReadOnlyTransaction),
@@ -197,7 +197,7 @@ impl Connection {
     async fn autocommit_write(
         &mut self,
         transport: &mut impl Transport,
-        request: Transaction,
+        request: Statements,
     ) -> Result<Vec<Rows>, ConnectionError> {
         assert!(!self.in_transaction(), "a connection in a transaction never autocommits");
         self.check_not_rolled_back()?;
@@ -223,7 +223,7 @@ impl Connection {
     async fn read(
         &mut self,
         transport: &mut impl Transport,
-        request: Transaction,
+        request: Statements,
     ) -> Result<Vec<Rows>, RequestError> {
         let consistency = self.seen.map_or(Consistency::AsConfigured, Consistency::Since);
         let op = match self.transaction {
@@ -247,7 +247,7 @@ impl Connection {
         &mut self,
         transport: &mut impl Transport,
         op: Op,
-        mut request: Transaction,
+        mut request: Statements,
     ) -> Reply {
         if !request.statements().is_empty() {
             request.state = Some(self.state.clone());

@@ -25,14 +25,14 @@ const SELECT: &str = "SELECT 1";
 /// Records requests. Each succeeds, unless a response is scripted.
 #[derive(Default)]
 struct Script {
-    sent: Vec<(Op, Transaction)>,
+    sent: Vec<(Op, Statements)>,
     responses: VecDeque<Response>,
     keys: u64,
     hangs: bool,
 }
 
 impl Transport for Script {
-    async fn send(&mut self, op: Op, transaction: Transaction) -> Response {
+    async fn send(&mut self, op: Op, transaction: Statements) -> Response {
         let rows = vec![Rows::default(); transaction.statements().len()];
         let reply = match op {
             Op::Begin(_, TransactionMode::ReadOnly(_)) => {

@@ -11,7 +11,7 @@ use super::savepoints::Savepoints;
 use super::{Connection, ConnectionError, Transport};
 use crate::{
     Applied, BeginMode, Loss, Op, Reply, RequestError, Rows, SqlError, SqlErrorKind, Statement,
-    StatementKind, StepCount, Transaction, TransactionId, TransactionKey, TransactionMode,
+    StatementKind, Statements, StepCount, TransactionId, TransactionKey, TransactionMode,
 };
 
 /// The transaction state of a connection.
@@ -106,7 +106,7 @@ impl Connection {
     /// transaction once it is idle.
     pub async fn roll_back(&mut self, transport: &mut impl Transport) {
         if let Some(op) = self.abandon() {
-            Box::pin(transport.send(op, Transaction::default())).await;
+            Box::pin(transport.send(op, Statements::default())).await;
         }
     }
 
@@ -178,7 +178,7 @@ impl Connection {
         self.transaction = TransactionState::Beginning(key);
         self.may_have_committed = false;
         self.transaction = match self
-            .send(transport, Op::Begin(key, mode), Transaction::default())
+            .send(transport, Op::Begin(key, mode), Statements::default())
             .await
         {
             Reply::Began { transaction: id, .. } => TransactionState::Open(OpenTransaction {
@@ -208,13 +208,13 @@ impl Connection {
         transport: &mut impl Transport,
         statements: Vec<Statement>,
     ) -> Result<Vec<Rows>, ConnectionError> {
-        self.step(transport, Transaction::new(statements)).await
+        self.step(transport, Statements::new(statements)).await
     }
 
     async fn step(
         &mut self,
         transport: &mut impl Transport,
-        request: Transaction,
+        request: Statements,
     ) -> Result<Vec<Rows>, ConnectionError> {
         let TransactionState::Open(open) = &mut self.transaction else {
             return Err(ConnectionError::Lost(Loss::aborted("it is not open at the owner")));
@@ -275,11 +275,11 @@ impl Connection {
         transport: &mut impl Transport,
         id: TransactionId,
     ) -> Result<(), ConnectionError> {
-        transport.send(Op::Rollback(id), Transaction::default()).await;
+        transport.send(Op::Rollback(id), Statements::default()).await;
         if !self.may_have_committed {
             return Ok(());
         }
-        match self.send(transport, Op::outcome_of(id), Transaction::default()).await {
+        match self.send(transport, Op::outcome_of(id), Statements::default()).await {
             Reply::Failed(RequestError::TransactionLost { .. }) => Ok(()),
             Reply::Done { .. } | Reply::Failed(RequestError::AlreadyDone { .. }) => {
                 self.transaction = TransactionState::Outdated(id);
@@ -297,7 +297,7 @@ impl Connection {
     pub(super) async fn run_and_commit(
         &mut self,
         transport: &mut impl Transport,
-        request: Transaction,
+        request: Statements,
     ) -> Result<Vec<Rows>, ConnectionError> {
         self.begin(transport, BeginMode::Exclusive).await?;
         let result = self.step(transport, request).await;
@@ -350,7 +350,7 @@ impl Connection {
         OpenTransaction { id, steps, .. }: OpenTransaction,
     ) -> Result<(), ConnectionError> {
         let reply =
-            self.send(transport, Op::Commit(id, steps, None, false), Transaction::default()).await;
+            self.send(transport, Op::Commit(id, steps, None, false), Statements::default()).await;
         let error = match reply.into_rows() {
             Ok(_) => {
                 self.transaction = TransactionState::Autocommit;
@@ -390,7 +390,7 @@ impl Connection {
         id: TransactionId,
     ) -> ConnectionError {
         self.transaction = TransactionState::Outdated(id);
-        transport.send(Op::Rollback(id), Transaction::default()).await;
+        transport.send(Op::Rollback(id), Statements::default()).await;
         ConnectionError::Outdated
     }
 

@@ -5,11 +5,11 @@
 //! and releases its locks, however slowly the client reads. The client then pulls the file page by
 //! page through any node with [`SpoolRequest`]s, and decodes it with a [`CellDecoder`].
 //!
-//! A request opts in with [`Transaction::inline_bytes`]. Without it, a large result is an error.
+//! A request opts in with [`Statements::inline_bytes`]. Without it, a large result is an error.
 //!
 //! [`SpooledRows`]: crate::SpooledRows
 //! [`SpoolRequest`]: crate::SpoolRequest
-//! [`Transaction::inline_bytes`]: crate::Transaction::inline_bytes
+//! [`Statements::inline_bytes`]: crate::Statements::inline_bytes
 
 mod cells;
 pub(crate) mod handle;

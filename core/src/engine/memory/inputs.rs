@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::engine::{InputSource, SqlLimits};
-use crate::sql::{Inputs, Transaction};
+use crate::sql::{Inputs, Statements};
 
 /// The sources of inputs, which the writer and the workspaces of a copy share.
 #[derive(Clone, Debug, Default)]
@@ -45,7 +45,7 @@ impl Generator<'_> {
         i64::from_le_bytes(bytes)
     }
 
-    pub(super) fn finish(self, step: &Transaction) -> Option<Arc<Inputs>> {
+    pub(super) fn finish(self, step: &Statements) -> Option<Arc<Inputs>> {
         self.inputs.finish(step)
     }
 }

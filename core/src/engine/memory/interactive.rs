@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::inputs::{Generator, Sources};
 use super::{Change, MemoryEngine, Tables, encode, outcome_of, revert, sql};
 use crate::engine::{ExecuteResult, Fault, SqlLimits, StepResult, Work};
-use crate::sql::{Inputs, Journal, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
+use crate::sql::{Inputs, Journal, Rows, SqlError, SqlErrorKind, Statement, Statements, Value};
 
 /// Fixed overhead counted for each value in a result.
 const VALUE_BYTES: usize = 16;
@@ -41,7 +41,7 @@ impl Interactive {
     pub(super) fn step(
         &mut self,
         (tables, sources): (&mut Tables, &mut Sources),
-        step: &Transaction,
+        step: &Statements,
         inputs: Option<Arc<Inputs>>,
     ) -> StepResult {
         self.results_left = self.limits.result_bytes;

@@ -32,14 +32,14 @@ use super::{
 };
 use crate::engine::Work;
 use crate::feed::TABLE as FEED_TABLE;
-use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction, Value};
+use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Statements, Value};
 pub use flaw::Flaw;
 use inputs::Sources;
 use interactive::Interactive;
 use workspace::Workspace;
 
 /// The outcome of `transaction`. This engine leaves a client's connection state as it is.
-fn outcome_of(transaction: &Transaction, result: Result<Vec<Rows>, SqlError>) -> Outcome {
+fn outcome_of(transaction: &Statements, result: Result<Vec<Rows>, SqlError>) -> Outcome {
     Outcome { result, state: transaction.state.as_ref().map(|state| state.report()) }
 }
 

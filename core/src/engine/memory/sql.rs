@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::inputs::Generator;
 use super::{Change, Tables};
 use crate::engine::WriteRights;
-use crate::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
+use crate::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, Statements, Value};
 
 /// The words of an `INSERT` that follow the table name.
 const INSERT_TAIL: [&str; 11] = ["(", "k", ",", "v", ")", "values", "(", "?", ",", "?", ")"];
@@ -13,7 +13,7 @@ const INSERT_TAIL: [&str; 11] = ["(", "k", ",", "v", ")", "values", "(", "?", ",
 /// Runs one transaction and records its changes in `changes`, even if it fails.
 pub(super) fn run(
     tables: &mut Tables,
-    transaction: &Transaction,
+    transaction: &Statements,
     (rights, generator): (WriteRights, &mut Generator<'_>),
     changes: &mut Vec<Change>,
 ) -> Result<Vec<Rows>, SqlError> {

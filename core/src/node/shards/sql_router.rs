@@ -27,7 +27,7 @@ use crate::node::{Output, State};
 use crate::shard::{RequestId, ShardRequest, shard_id, too_many_snapshots};
 use crate::sql::{
     Applied, Consistency, Failover, Loss, Op, Reply, Request, RequestError, Response,
-    ServerProcess, ShardId, Transaction,
+    ServerProcess, ShardId, Statements,
 };
 use crate::time::Time;
 use crate::transfer::CopyState;
@@ -321,7 +321,7 @@ impl SqlRouter {
             return self.retry_later(cx.now, id);
         }
         let (log, op) = (pending.log, pending.op.clone());
-        let mut transaction = Transaction::clone(&pending.transaction);
+        let mut transaction = Statements::clone(&pending.transaction);
         let caller = pending.transaction.caller.clone();
         transaction.suspects = pending.suspicion.forwarded();
         self.set_location(id, SqlLocation::Remote(link));
@@ -555,7 +555,7 @@ impl SqlRouter {
                 self.last_id += 1;
                 let (id, log, op) = (self.last_id, pending.log, Op::Rollback(transaction));
                 let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
-                let (transaction, caller) = (Transaction::default(), None);
+                let (transaction, caller) = (Statements::default(), None);
                 cx.send_packet(link, &Packet::Sql { id, log, op, transaction, timeout_ms, caller });
                 aborted("the server that runs the transaction did not respond in time")
             }

@@ -20,7 +20,7 @@ use crate::shard::api::{RequestId, ShardRequest};
 use crate::shard::reads::{Read, SnapshotAccess};
 use crate::sql::{
     Consistency, Failover, Journal, JournalStep, Loss, Position, RequestError, SqlError, Statement,
-    StatementKind, Transaction, TransactionId,
+    StatementKind, Statements, TransactionId,
 };
 
 /// The state of a transaction that runs in a workspace.
@@ -82,7 +82,7 @@ impl Private {
 }
 
 /// Whether a step does more than describe statements or manage savepoints.
-fn uses_data(step: &Transaction) -> bool {
+fn uses_data(step: &Statements) -> bool {
     let uses_data = |it: &Statement| !it.describe && it.kind() != StatementKind::Savepoint;
     step.statements().iter().any(uses_data)
 }
@@ -124,7 +124,7 @@ impl Transactions {
     }
 
     /// Consults the profile of `step` if that is the transaction's first. Returns whether it is.
-    fn predict(&mut self, cx: &TransactionContext, id: TransactionId, step: &Transaction) -> bool {
+    fn predict(&mut self, cx: &TransactionContext, id: TransactionId, step: &Statements) -> bool {
         let Some(private) = self.open.get_mut(&id).and_then(|open| open.private_mut()) else {
             return false;
         };
@@ -336,7 +336,7 @@ impl Transactions {
         private.rows.extend(touched.rows.into_iter().take(room));
         private.moved_ends.extend(touched.moved_ends);
         if request.op.begins().is_none() && !is_void {
-            let transaction = Transaction::clone(&request.transaction);
+            let transaction = Statements::clone(&request.transaction);
             let inputs = result.inputs.clone();
             let (step, before) =
                 (JournalStep { transaction, digest, inputs }, private.journal.bytes());

@@ -12,7 +12,7 @@ use super::private::Private;
 use crate::engine::Fingerprint;
 use crate::shard::api::ShardLimits;
 use crate::sql::lexer::{Token, Tokens};
-use crate::sql::{SqlError, Transaction};
+use crate::sql::{SqlError, Statements};
 use crate::time::Time;
 
 /// Only this many bytes at the start of a step count towards its shape.
@@ -26,7 +26,7 @@ const LOCKED_PERIOD_MAX: Duration = Duration::from_secs(32);
 const VAIN_WAITS_MAX: u8 = 3;
 
 /// The shape of a step.
-pub(super) fn shape_of(step: &Transaction) -> Fingerprint {
+pub(super) fn shape_of(step: &Statements) -> Fingerprint {
     Fingerprint::build(|hasher| {
         let mut left = SHAPE_BYTES_MAX;
         for sql in step.statements().iter().map(|statement| statement.sql.as_str()) {
@@ -190,7 +190,7 @@ impl Profiles {
     }
 
     /// Whether `step` gains nothing from claims, like a query of data that rarely changes.
-    pub(super) fn waits_in_vain(&self, step: &Transaction) -> bool {
+    pub(super) fn waits_in_vain(&self, step: &Statements) -> bool {
         self.has_vain_waits
             && self.by_shape.get(&shape_of(step)).is_some_and(|it| it.vain_waits >= VAIN_WAITS_MAX)
     }
@@ -202,7 +202,7 @@ mod tests {
     use crate::sql::{Journal, Statement};
 
     fn shape(sql: &str) -> Fingerprint {
-        shape_of(&Transaction::new(vec![Statement::new(sql)]))
+        shape_of(&Statements::new(vec![Statement::new(sql)]))
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::engine::{Fingerprint, PrivateStep, SnapshotKey};
 use crate::ids::Index;
 use crate::marks::sometimes;
 use crate::shard::api::{ShardLimits, ShardRequest};
-use crate::sql::{Op, Position, Transaction, TransactionId, Value};
+use crate::sql::{Op, Position, Statements, TransactionId, Value};
 use crate::time::Time;
 
 /// A step is repeated at most this often. Each repetition may change other rows.
@@ -37,7 +37,7 @@ pub(super) struct Attempt {
 }
 
 /// Identifies a query by its text and arguments.
-fn query_key(step: &Transaction) -> Fingerprint {
+fn query_key(step: &Statements) -> Fingerprint {
     Fingerprint::build(|hasher| {
         for statement in step.statements() {
             statement.sql.hash(hasher);
@@ -94,12 +94,7 @@ impl Transactions {
     }
 
     /// The claims that protect the result of a step.
-    fn keys_of(
-        &self,
-        id: TransactionId,
-        step: &Transaction,
-        ran: &PrivateStep,
-    ) -> Vec<Fingerprint> {
+    fn keys_of(&self, id: TransactionId, step: &Statements, ran: &PrivateStep) -> Vec<Fingerprint> {
         let Some(private) = self.open.get(&id).and_then(|open| open.private()) else {
             return Vec::new();
         };

@@ -11,7 +11,7 @@ use std::time::Instant;
 use quorate_core::engine::{Fault, InputSource, SqlLimits, StepResult, Work};
 use quorate_core::sql::{
     ConnectionState, Inputs, Outcome, Rows, SavepointCommand, SqlError, SqlErrorKind, StateChange,
-    Statement, Transaction,
+    Statement, Statements,
 };
 
 use super::executor::Executor;
@@ -105,7 +105,7 @@ impl Executor {
     pub(super) fn own_step(
         &mut self,
         txn: &mut InteractiveState,
-        step: &Transaction,
+        step: &Statements,
         earlier: Option<Arc<Inputs>>,
     ) -> Result<StepResult, Fault> {
         txn.started = Instant::now();
@@ -122,7 +122,7 @@ impl Executor {
     pub(super) fn run_step(
         &mut self,
         txn: &mut InteractiveState,
-        step: &Transaction,
+        step: &Statements,
         earlier: Option<Arc<Inputs>>,
         records: bool,
     ) -> Result<(Outcome, Option<Arc<Inputs>>), Fault> {
@@ -134,7 +134,7 @@ impl Executor {
     fn step_statements(
         &mut self,
         txn: &mut InteractiveState,
-        step: &Transaction,
+        step: &Statements,
     ) -> Result<Outcome, Fault> {
         txn.results = ResultBudget::new(&txn.limits, step.inline_bytes);
         let state = step.state.as_ref();

@@ -7,7 +7,7 @@ use quorate_core::feed::{
     Change, ColumnOrigin, Cursor, Event, FeedError, FeedHead, FeedOrder, FeedQuery, FeedSettings,
     RowChange, SchemaChange, Start, decode_changes,
 };
-use quorate_core::sql::{Consistency, Op, Reply, ShardId, Transaction};
+use quorate_core::sql::{Consistency, Op, Reply, ShardId, Statements};
 use quorate_core::{ClusterId, ConfigVersion, DatabaseId, LogId};
 
 use super::large::{fill, spooling};
@@ -26,7 +26,7 @@ pub(super) fn order(version: u64, settings: Option<FeedSettings>) -> Work {
 fn read_events(cursor: &mut Cursor, copy: &SqliteEngine) -> Result<Vec<Event>, FeedError> {
     let (mut reader, mut events) = (copy.reader().unwrap(), Vec::new());
     loop {
-        let query = Work::of(&cursor.read(), Transaction::default(), None);
+        let query = Work::of(&cursor.read(), Statements::default(), None);
         let (at, outcome) = reader.query(&query, &default_limits()).unwrap();
         events.extend(cursor.on_reply(Reply::Done { at, rows: outcome.result.unwrap() })?);
         if cursor.caught_up_at().is_some() {
@@ -52,7 +52,7 @@ pub(super) struct Mirror {
 impl Mirror {
     pub(super) fn of(copy: &SqliteEngine) -> Self {
         let op = Op::ReadFeed(Consistency::Local, FeedQuery::Snapshot(Arc::default()));
-        let query = Work::of(&op, Transaction::default(), None);
+        let query = Work::of(&op, Statements::default(), None);
         let rows = read_request(copy, &query).unwrap().remove(0).rows.concat();
         let mut parts = rows.iter().map(|part| match part {
             Value::Blob(bytes) => bytes,

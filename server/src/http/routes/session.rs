@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::sql::Response as SqlResponse;
 use quorate_core::sql::{
-    IdempotencyKey, Op, Position, Reply, Request, RequestError, SessionId, Transaction,
+    IdempotencyKey, Op, Position, Reply, Request, RequestError, SessionId, Statements,
 };
 use quorate_core::{ClusterId, Index, LogId, Term};
 use serde::Deserialize;
@@ -72,7 +72,7 @@ pub(crate) async fn open(
     let request = Request {
         database,
         shard: params.shard,
-        transaction: Transaction::default(),
+        transaction: Statements::default(),
         op: Op::OpenSession,
         timeout: TIMEOUT,
     };

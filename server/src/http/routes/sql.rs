@@ -14,7 +14,7 @@ use quorate_core::configuration::UserRole;
 use quorate_core::spool::INLINE_BYTES;
 use quorate_core::sql::{
     Applied, Consistency, ConsistencyToken, Op, Position, Request, RequestError, Rows, ShardId,
-    Statement, Transaction, Value,
+    Statement, Statements, Value,
 };
 use quorate_core::{DatabaseId, Index, LogId, Term};
 use serde::{Deserialize, Serialize};
@@ -177,7 +177,7 @@ fn parse_token(text: &str) -> Result<ConsistencyToken, String> {
     })
 }
 
-fn transaction(body: SqlBody) -> Result<Transaction, String> {
+fn transaction(body: SqlBody) -> Result<Statements, String> {
     let single = body.sql.map(|sql| StatementBody { sql, args: body.args });
     let statements: Vec<StatementBody> = single.into_iter().chain(body.statements).collect();
     if statements.is_empty() {
@@ -187,7 +187,7 @@ fn transaction(body: SqlBody) -> Result<Transaction, String> {
         return Err(format!("a transaction can have at most {STATEMENTS_MAX} statements"));
     }
     let statements = statements.into_iter().map(statement).collect::<Result<_, _>>()?;
-    Ok(Transaction::new(statements))
+    Ok(Statements::new(statements))
 }
 
 fn statement(body: StatementBody) -> Result<Statement, String> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_core::Time;
 use quorate_core::client::{Input, TicketId};
 use quorate_core::sql::{
-    Consistency, Op, Reply, Request, RequestError, Response, Statement, Transaction, Value,
+    Consistency, Op, Reply, Request, RequestError, Response, Statement, Statements, Value,
 };
 
 use super::interactive::Transfer;
@@ -177,7 +177,7 @@ impl World {
         let counter = op.counter();
         let bound = app.guarantees.bound();
         let kind = read_level.map_or(Op::Write, Op::Read);
-        let request = request(&app.plan, kind, Transaction::new(statements.clone()), timeout);
+        let request = request(&app.plan, kind, Statements::new(statements.clone()), timeout);
         let pending = AppRequest {
             operation,
             counter,
@@ -422,7 +422,7 @@ impl World {
 pub(super) fn request(
     plan: &AppPlan,
     op: Op,
-    transaction: Transaction,
+    transaction: Statements,
     timeout: Duration,
 ) -> Request {
     Request {

@@ -14,7 +14,7 @@ use quorate_core::Index;
 use quorate_core::client::{Input, TicketId};
 use quorate_core::connection::{Connection, ConnectionError};
 use quorate_core::sql::{
-    Op, Position, Reply, RequestError, Response, Rows, Transaction, TransactionId,
+    Op, Position, Reply, RequestError, Response, Rows, Statements, TransactionId,
 };
 
 use super::World;
@@ -99,7 +99,7 @@ impl World {
         app_index: usize,
         transfer: Transfer,
         kind: Op,
-        mut statements: Transaction,
+        mut statements: Statements,
     ) -> CheckResult {
         self.fatal.mark(true, statements.statements_mut());
         let key = transfer.key_inserted.then_some(transfer.key);

@@ -11,7 +11,7 @@ use super::super::*;
 use super::world::*;
 use crate::{
     Consistency, ConsistencyToken, Op, Position, Request, RequestError, Response, SqlError,
-    SqlErrorKind, Transaction,
+    SqlErrorKind, Statements,
 };
 
 #[test]
@@ -204,7 +204,7 @@ fn explicit_and_default_main_shard_share_a_read_position() {
             let ticket = world.submit_request(Request {
                 database: "demo".to_owned(),
                 shard: shard.map(str::to_owned),
-                transaction: Transaction::default(),
+                transaction: Statements::default(),
                 op,
                 timeout: Duration::from_secs(5),
             });

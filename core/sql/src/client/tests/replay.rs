@@ -7,7 +7,7 @@ use super::super::*;
 use super::transactions::begin;
 use super::world::*;
 use crate::{
-    Consistency, Op, RequestError, Statement, Transaction, TransactionId, TransactionKey,
+    Consistency, Op, RequestError, Statement, Statements, TransactionId, TransactionKey,
     TransactionMode,
 };
 
@@ -256,7 +256,7 @@ fn partly_replayed_transaction_cannot_be_committed() {
 fn transaction_with_a_step_through_another_client_is_not_replayed() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
-    world.run_step(&Transaction::new(vec![insert(1)]));
+    world.run_step(&Statements::new(vec![insert(1)]));
     world.request_ok(Op::Step(txn, 1), 2);
     world.change_owner();
     let step = world.request(Op::Step(txn, 1), 0, 1000);

@@ -12,7 +12,7 @@ use super::super::*;
 use crate::{
     Applied, Consistency, Digest, Failover, Home, IdempotencyKey, Loss, Op, Origin, Outcome,
     Position, Reply, Request, RequestError, Response, Resume, Rows, ServerProcess, SessionId,
-    ShardId, SqlError, SqlErrorKind, Statement, StepCount, Transaction, TransactionId,
+    ShardId, SqlError, SqlErrorKind, Statement, Statements, StepCount, TransactionId,
     TransactionKey, TransactionMode, UserId, Value,
 };
 
@@ -336,7 +336,7 @@ impl World {
         self.submit_request(Request {
             database: name.to_owned(),
             shard: None,
-            transaction: Transaction::new(vec![sql]),
+            transaction: Statements::new(vec![sql]),
             op,
             timeout: Duration::from_millis(ms),
         })
@@ -562,14 +562,14 @@ impl World {
     }
 
     /// Runs a step of the open transaction.
-    pub(super) fn run_step(&mut self, step: &Transaction) {
+    pub(super) fn run_step(&mut self, step: &Statements) {
         let (_, keys) = self.open.as_mut().expect("a transaction is open");
         keys.extend(Some(key_of(step)).filter(|key| *key >= 0));
         self.open_steps += 1;
     }
 
     /// The outcome of a step. A negative key simulates a constraint violation.
-    fn outcome(&self, step: &Transaction) -> Outcome {
+    fn outcome(&self, step: &Statements) -> Outcome {
         match key_of(step) {
             0.. => Ok(vec![self.statement_result()]).into(),
             key => {
@@ -702,7 +702,7 @@ pub(super) fn insert(key: i64) -> Statement {
     Statement::with("INSERT", [Value::Integer(key)])
 }
 
-fn key_of(transaction: &Transaction) -> i64 {
+fn key_of(transaction: &Statements) -> i64 {
     match transaction.statements().first().and_then(|statement| statement.args.first()) {
         Some(Value::Integer(key)) => *key,
         _ => 0,

@@ -13,7 +13,7 @@ use crate::ids::LogId;
 use crate::node::context::Context;
 use crate::node::shards::registry::ShardRegistry;
 use crate::shard::{OpenTransaction, RequestId, SnapshotShares};
-use crate::sql::{Op, RequestError, Transaction, TransactionId, UserId};
+use crate::sql::{Op, RequestError, Statements, TransactionId, UserId};
 use crate::time::Time;
 
 /// The requests that were answered while the engine was executing them, each with the time at which
@@ -205,7 +205,7 @@ fn abort(cx: &mut Context, transactions: impl IntoIterator<Item = TransactionId>
 }
 
 /// The start of a request's SQL.
-fn summary(op: &Op, transaction: &Transaction) -> String {
+fn summary(op: &Op, transaction: &Statements) -> String {
     let mut text = match op {
         Op::Begin(..) | Op::Resume(_) => "BEGIN",
         Op::Commit(..) => "COMMIT",

@@ -10,7 +10,7 @@ use super::{SqlContext, SqlRequester, SqlRouter};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
 use crate::shard::RequestId;
-use crate::sql::{Op, RequestError, ServerProcess, Suspects, Transaction};
+use crate::sql::{Op, RequestError, ServerProcess, Statements, Suspects};
 use crate::time::Time;
 use quorate_cluster::Link;
 
@@ -29,7 +29,7 @@ pub(super) struct Suspicion {
 
 impl Suspicion {
     /// Takes the suspects out of a request that has just arrived.
-    pub(super) fn take(now: Time, transaction: &mut Transaction) -> Self {
+    pub(super) fn take(now: Time, transaction: &mut Statements) -> Self {
         let is_senders = transaction.suspects.is_some();
         let mut suspects = transaction.suspects.take().unwrap_or_default();
         suspects.truncate();
