@@ -98,6 +98,7 @@ pub use read_permit::ReadPermit;
 pub use session::{CachedResponse, Session};
 pub use transactions::TransactionCounters;
 pub(crate) use transactions::{OpenTransaction, SnapshotShares, too_many_snapshots};
+pub(crate) use types::shard_id;
 pub use types::{
     Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
     SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep,
@@ -284,7 +285,7 @@ impl Shard {
     pub fn request(&mut self, now: Time, request: ShardRequest) {
         self.env.now = now;
         match request.op {
-            Op::Read(consistency) => {
+            Op::Read(consistency) | Op::ReadFeed(consistency, _) => {
                 let ShardRequest { id, transaction, deadline, .. } = request;
                 let read = Read { id, transaction, consistency, snapshot: None, deadline };
                 self.with_reads(|reads, cx| reads.queue_read(cx, read));

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use super::inputs::Generator;
 use super::{Change, Tables};
 use crate::engine::WriteRights;
-use crate::feed::FeedQuery;
-use crate::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
+use crate::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, Statements, Value};
 
 /// The words of an `INSERT` that follow the table name.
 const INSERT_TAIL: [&str; 11] = ["(", "k", ",", "v", ")", "values", "(", "?", ",", "?", ")"];
@@ -14,7 +13,7 @@ const INSERT_TAIL: [&str; 11] = ["(", "k", ",", "v", ")", "values", "(", "?", ",
 /// Runs one transaction and records its changes in `changes`, even if it fails.
 pub(super) fn run(
     tables: &mut Tables,
-    transaction: &Transaction,
+    transaction: &Statements,
     (rights, generator): (WriteRights, &mut Generator<'_>),
     changes: &mut Vec<Change>,
 ) -> Result<Vec<Rows>, SqlError> {
@@ -29,9 +28,6 @@ pub(super) fn run_one(
     (rights, generator): (WriteRights, &mut Generator<'_>),
     changes: &mut Vec<Change>,
 ) -> Result<Rows, SqlError> {
-    if let Some(query) = FeedQuery::parse(statement) {
-        return super::feed::query(tables, &query);
-    }
     let inserts = words(&statement.sql).first().is_some_and(|word| word == "insert");
     let result = match rights {
         WriteRights::Caretaker if inserts => {

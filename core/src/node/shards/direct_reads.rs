@@ -13,9 +13,10 @@ use std::sync::Arc;
 
 use super::sql_router::resolve_consistency;
 use crate::configuration::{Configuration, MAIN};
+use crate::engine::Work;
 use crate::ids::{Index, LogId};
 use crate::node::Output;
-use crate::shard::ReadPermit;
+use crate::shard::{ReadPermit, shard_id};
 use crate::sql::{Op, Outcome, Position, Reply, Request, Response, ShardId};
 
 /// A change to a node's [`ReadPermits`].
@@ -47,8 +48,10 @@ impl ReadPermits {
 
     /// Admits `request` if it is a read that the local copy can serve without waiting.
     #[must_use]
-    pub fn admit(&self, request: &Request) -> Option<DirectRead> {
-        let Op::Read(consistency) = request.op else { return None };
+    pub fn admit(&self, request: &Request<Work>) -> Option<DirectRead> {
+        let (Op::Read(consistency) | Op::ReadFeed(consistency, _)) = request.op else {
+            return None;
+        };
         // Only the router knows whether a request with suspects may run.
         if request.transaction.suspects.as_ref().is_some_and(|it| !it.is_empty()) {
             return None;
@@ -57,7 +60,7 @@ impl ReadPermits {
         let shard = self.configuration.as_ref()?.shard(&request.database, name)?;
         let permit = self.copies.get(&shard.shard.log)?;
         let at_least = permit.position_for(resolve_consistency(shard, consistency).ok()?)?.index;
-        Some(DirectRead { shard: ShardId::of(shard), epoch: permit.epoch(), at_least })
+        Some(DirectRead { shard: shard_id(shard), epoch: permit.epoch(), at_least })
     }
 }
 

@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_core::engine::{Fault, InputSource, SqlLimits, StepResult};
+use quorate_core::engine::{Fault, InputSource, SqlLimits, StepResult, Work};
 use quorate_core::sql::{
     ConnectionState, Inputs, Outcome, Rows, SavepointCommand, SqlError, SqlErrorKind, StateChange,
-    Statement, Transaction,
+    Statement, Statements,
 };
 
 use super::executor::Executor;
@@ -91,7 +91,7 @@ impl Executor {
     pub(crate) fn step(
         &mut self,
         txn: &mut InteractiveState,
-        step: &Transaction,
+        step: &Work,
     ) -> Result<StepResult, Fault> {
         if let Some(journal) = step.journal()
             && let Err(error) = self.repeat(txn, journal, None)?
@@ -105,7 +105,7 @@ impl Executor {
     pub(super) fn own_step(
         &mut self,
         txn: &mut InteractiveState,
-        step: &Transaction,
+        step: &Statements,
         earlier: Option<Arc<Inputs>>,
     ) -> Result<StepResult, Fault> {
         txn.started = Instant::now();
@@ -122,7 +122,7 @@ impl Executor {
     pub(super) fn run_step(
         &mut self,
         txn: &mut InteractiveState,
-        step: &Transaction,
+        step: &Statements,
         earlier: Option<Arc<Inputs>>,
         records: bool,
     ) -> Result<(Outcome, Option<Arc<Inputs>>), Fault> {
@@ -134,7 +134,7 @@ impl Executor {
     fn step_statements(
         &mut self,
         txn: &mut InteractiveState,
-        step: &Transaction,
+        step: &Statements,
     ) -> Result<Outcome, Fault> {
         txn.results = ResultBudget::new(&txn.limits, step.inline_bytes);
         let state = step.state.as_ref();
