@@ -30,7 +30,7 @@ fn linked() -> (Network, Queue<SimEvent>, LinkRef) {
 /// The tag of an ordinary packet. The next constant is the tag of a low-priority one, which may be
 /// overtaken.
 const IN_ORDER: u8 = 5;
-const LOW_PRIORITY: u8 = 9;
+const LOW_PRIORITY: u8 = 1;
 
 fn send(network: &mut Network, queue: &mut Queue<SimEvent>, now: u64, link: LinkRef, number: u8) {
     send_as(network, queue, now, link, [IN_ORDER, number]);

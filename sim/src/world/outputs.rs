@@ -13,7 +13,9 @@ use quorate_core::sql::SessionId;
 use quorate_core::stats::Traffic;
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::ClusterPacket;
-use quorate_core::wire::{CoordinatorRequest, CoordinatorResponse, PACKET_BYTES_MAX, Packet};
+use quorate_core::wire::{
+    CoordinatorRequest, CoordinatorResponse, PACKET_BYTES_MAX, Packet, PacketKind,
+};
 use quorate_core::{
     ClusterId, Command, ConfigVersion, Event, Generation, Index, Input, LinkId, LogId, NodeId,
     Output, PersistId, Reply, State, StorageOp, Term, Transition, wire,
@@ -71,12 +73,6 @@ pub(super) enum DeferredCheck {
     /// The consumer of a change feed with this index has received a reply.
     FeedReply(usize, quorate_core::sql::Reply),
 }
-
-/// The tags (first bytes) of packets that no check inspects, so that decoding them can be skipped:
-/// `Stale`, `Alive`, `Copies`, `Verify`, `Verified` and `StatsRequest`.
-const UNCHECKED_PACKET_TAGS: [u8; 6] = [2, KEEPALIVE_TAG, 11, 13, 14, 15];
-/// The tag of `Alive`.
-const KEEPALIVE_TAG: u8 = 5;
 
 /// The time that the transport takes to report its traffic counters.
 const TRAFFIC_REPORT_DELAY: u64 = MS / 10;
@@ -415,7 +411,9 @@ impl World {
         self.fingerprint.bytes(&bytes);
         let (link, side) = LinkRef::from_id(id);
         let (mut pre_vote, mut trace_id) = (false, None);
-        let is_checked = !bytes.first().is_some_and(|first| UNCHECKED_PACKET_TAGS.contains(first));
+        let kind = PacketKind::of(&bytes);
+        // No check inspects these, so decoding them can be skipped.
+        let is_checked = !matches!(kind, PacketKind::Alive | PacketKind::Comparisons);
         if is_checked || self.trace.is_on() {
             (pre_vote, trace_id) = self.inspect_packet(host, link, side, &bytes)?;
         }
@@ -430,8 +428,7 @@ impl World {
                 bytes.len()
             )
         })?;
-        let is_keepalive = bytes.first() == Some(&KEEPALIVE_TAG);
-        let appends = if is_keepalive { self.hosts[host].appends_synced } else { 0 };
+        let appends = if kind == PacketKind::Alive { self.hosts[host].appends_synced } else { 0 };
         let packet = StreamPacket { pre_vote, appends, trace_id, bytes };
         self.network.send(&mut self.queue, self.now, id, packet);
         Ok(())
