@@ -479,8 +479,12 @@ impl Client {
             (_, RequestError::Interrupted(by)) => return self.request_lost(ticket, Some(*by)),
             (_, RequestError::WouldRunOn(process)) => {
                 pending.suspects.set_executor(*process);
-                // Another server might run a read itself.
-                return self.send_on(ticket, connection);
+                // The timer may be late, in which case the request is about to expire.
+                if self.now < pending.deadline {
+                    // Another server might run a read itself.
+                    self.send_on(ticket, connection);
+                }
+                return;
             }
             (Op::Step(..), RequestError::OutcomeUnknown) => {
                 return self.lose_transaction(ticket, Failover::OwnerSilent.into());

@@ -85,3 +85,18 @@ fn server_that_only_holds_a_retried_write_does_not_become_a_suspect() {
         assert_eq!(next_suspects(&mut world, Op::runs_statements).as_ref(), Some(&expected));
     }
 }
+
+/// Simulator seed 52071471.
+#[test]
+fn expired_write_is_not_sent_to_the_process_that_would_run_it() {
+    let mut world = World::of(3);
+    world.write_ok(0);
+    let own = world.server();
+    world.set_behavior(own, Behavior::Fails(RequestError::WouldRunOn(process(NodeId(own.into())))));
+    let write = world.write(1, 40);
+    while world.deliver_to_server() {}
+    world.now = world.now + std::time::Duration::from_millis(50);
+    while world.deliver_to_client() {}
+    assert!(world.results[&write].is_err());
+    assert!(!world.to_servers.iter().any(|(_, message)| matches!(message, ToServer::Sql { .. })));
+}
