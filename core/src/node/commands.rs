@@ -38,7 +38,7 @@ impl ShardHost {
                 pass(ClusterCommand::AnnounceStop { is_intended })
             }
             Command::Merge { into } => pass(ClusterCommand::Merge { into }),
-            Command::Change(command) => pass(ClusterCommand::Change(command)),
+            Command::Change(command) => pass(ClusterCommand::Change(command.into())),
             Command::RemoveServer { server } => pass(change(server, OperatorChange::Remove)),
             Command::SetRole { server, role } => pass(change(server, OperatorChange::Role(role))),
             Command::SetRegistration { server, registration } => {

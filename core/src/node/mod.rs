@@ -111,7 +111,7 @@ impl Node {
         self.host.out.pop_front()
     }
 
-    /// When [`Input::Timer`] is due; `None` once stopped.
+    /// When the [`Timer`](crate::ClusterInput::Timer) input is due; `None` once stopped.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Time> {
         self.cluster.next_timeout()

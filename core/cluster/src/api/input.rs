@@ -139,5 +139,5 @@ pub enum Command {
         into: ClusterId,
     },
     /// Propose a change to the cluster configuration.
-    Change(ConfigCommand),
+    Change(Box<ConfigCommand>),
 }

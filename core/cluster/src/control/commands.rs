@@ -58,7 +58,7 @@ impl Cluster {
             }
             Command::Change(change) => {
                 self.check_available()?;
-                self.submit_request(CoordinatorRequest::Change(change), Purpose::Command(id));
+                self.submit_request(CoordinatorRequest::Change(*change), Purpose::Command(id));
             }
         }
         Ok(())

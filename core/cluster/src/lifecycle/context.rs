@@ -99,7 +99,7 @@ macro_rules! lifecycle_context {
             out: &mut $node.out,
             rng: &mut $node.rng,
             counters: &mut $node.counters,
-            replicas: &mut *$host,
+            replicas: $host,
             requests: &mut $node.requests,
             dialer: &mut $node.dialer,
             schedule: &mut $node.schedule,
