@@ -37,6 +37,8 @@ mod proxy;
 mod pty;
 mod resource_usage;
 mod seaweedfs;
+#[cfg(test)]
+mod structure;
 mod view;
 mod wait;
 mod watchdog;
