@@ -378,7 +378,8 @@ impl Cluster {
         let action = self.lifecycle.on_peer_info(view!(self), info);
         self.carry_out(host, action);
         if !self.stopped {
-            let action = lifecycle::follow_dissolution(lifecycle_context!(self, host), peer);
+            let cx = lifecycle_context!(self, host);
+            let action = lifecycle::follow_dissolution(cx, peer);
             self.carry_out(host, action);
             self.send_info(host, link);
             host.notify(self, Notice::PeerInfo(link));
