@@ -1,4 +1,4 @@
-//! What the lifecycle needs to know about the replicated logs that its node hosts.
+//! The lifecycle's view of the replicated logs that its node hosts.
 
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::raft::Raft;

@@ -1,4 +1,4 @@
-//! What this node has last reported to its peers and its operator.
+//! This node's last reports to its peers and its operator.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ pub(crate) fn committed_membership_index(raft: &Raft) -> Option<Index> {
     (raft.is_established_leader() && membership_is_committed(raft)).then(|| raft.membership_index())
 }
 
-/// What this node last reported, so that only changes are reported again.
+/// This node's last reports, kept so that only changes are reported again.
 #[derive(Default, Debug)]
 pub(crate) struct Reported {
     leaderless_since: Option<Time>,

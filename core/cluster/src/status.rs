@@ -106,7 +106,7 @@ impl Cluster {
     }
 }
 
-/// What this node knows about the other servers.
+/// The state of the other servers, as this node sees it.
 impl Cluster {
     /// The members that run on this host.
     #[must_use]

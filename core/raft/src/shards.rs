@@ -1,4 +1,4 @@
-//! What both the cluster configuration and a client's layout say about shards.
+//! The shard types that the cluster configuration and a client's layout share.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What a node tells its peers and its clients about one of its copies.
+//! A node's report on one of its copies, for its peers and its clients.
 
 use quorate_raft::ids::{Index, NodeId};
 use serde::{Deserialize, Serialize};

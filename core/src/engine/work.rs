@@ -7,8 +7,8 @@ use crate::configuration::Caller;
 use crate::feed::{FeedOrder, FeedQuery};
 use crate::sql::{Journal, Op, Request, Statement, Statements, UserId};
 
-/// What an engine runs: a client's [`Statements`], to which this dereferences, and what the node
-/// adds to it. It has no encoding, so a client cannot supply the additions.
+/// The input of an engine: a client's [`Statements`], to which this dereferences, and the node's
+/// additions. It has no encoding, so a client cannot supply those.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Work {
     statements: Statements,

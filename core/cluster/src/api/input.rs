@@ -100,7 +100,7 @@ pub enum Input {
         link: LinkId,
         /// The replica's log.
         log: LogId,
-        /// What the replica holds.
+        /// The replica's content.
         content: Content,
     },
 }

@@ -1,4 +1,4 @@
-//! What the lifecycle reports to operators.
+//! The lifecycle's reports to operators.
 
 use serde::{Deserialize, Serialize};
 

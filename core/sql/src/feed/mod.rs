@@ -89,7 +89,7 @@ impl From<postcard::Error> for MalformedFeed {
     }
 }
 
-/// What an [`Op::ReadFeed`](crate::Op::ReadFeed) reads. Each row of the result is one BLOB.
+/// The query of an [`Op::ReadFeed`](crate::Op::ReadFeed). Each row of the result is one BLOB.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FeedQuery {
     /// Returns one row for a [`Cursor`], with the records after this sequence number if any.
@@ -109,7 +109,7 @@ impl FeedQuery {
         }
     }
 
-    /// What a log line or a list of requests shows instead of SQL.
+    /// The text that a log line or a list of requests shows instead of SQL.
     #[must_use]
     pub fn summary(&self) -> &'static str {
         match self {
