@@ -58,8 +58,11 @@ impl World {
     pub(super) fn misreported_keys(&self) -> Vec<String> {
         let has_keys = self.plan.backup.is_some_and(|plan| plan.keys.is_some());
         let misreports = |(host, node): &(usize, &Node)| {
-            let Some(config) = node.configuration() else { return false };
-            let (set, name) = (&config.backup_recipients, config.name_of(node.id()));
+            let Some((config, latest)) = node.configuration().zip(node.latest_config()) else {
+                return false;
+            };
+            // A damaged node applies nothing, but may know of later keys from a relayed configuration.
+            let (set, name) = (&latest.backup_recipients, config.name_of(node.id()));
             let is_named = node.conditions().iter().any(|condition| {
                 matches!(condition.cause, Cause::BackupRecipientsDiffer { .. })
                     && condition.subject.server() == Some(&name)
