@@ -255,7 +255,7 @@ impl World {
         let calls = std::mem::take(&mut self.hosts[host].file_calls);
         for (log, mut calls) in calls {
             let Some(call) = calls.pop_front() else { continue };
-            if self.rng.engine.one_in(2) {
+            if self.rng.engine.one_in(2) && self.file_space_fault(host, log, &call).is_none() {
                 let archives = matches!(call, CopyCall::Cleanup { .. });
                 let _unreported = self.execute_file_call(host, dir, log, call);
                 if archives {

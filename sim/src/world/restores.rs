@@ -92,10 +92,14 @@ impl World {
             }
         };
         let copy = copy.map(|copy| with_marker_row(copy, number));
+        let file = copy.as_ref().map_or_else(|| b"rubbish".to_vec(), |copy| copy.to_file());
+        // The server refuses an upload that would reach into the log reserve.
+        if self.measure(host).is_some_and(|space| space.spare() < file.len() as u64) {
+            return Ok(());
+        }
         if let Some(copy) = &copy {
             self.checks.record_upload(target, number, copy);
         }
-        let file = copy.map_or_else(|| b"rubbish".to_vec(), |copy| copy.to_file());
         self.disks.get_mut(dir).files(target.1).store.uploads.insert(number, file);
         self.counts.add(Count::ContentRestores);
         let (shard, timeout) = (Some(shard.to_owned()), RESTORE_TIMEOUT);
