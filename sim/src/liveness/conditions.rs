@@ -49,6 +49,7 @@ fn is_configured(world: &World, cause: &Cause) -> bool {
         Cause::BackupRecipientsDiffer { is_uploading } => {
             *is_uploading && world.plan.backup.is_some_and(|plan| plan.keys.is_some())
         }
+        Cause::ClockWrong { is_outvoted: false, .. } if world.has_wall_clock_jumped() => true,
         Cause::ClockWrong { .. } => {
             // A wrong monotonic clock looks like a jump of the wall clock.
             world.disturbs_monotonic_clock(|_| true)

@@ -38,6 +38,18 @@ impl World {
         WallTime(self.true_time().0.saturating_add_signed(ahead * 1_000_000))
     }
 
+    /// Whether a wall clock has jumped so recently that a node without a peer to ask still distrusts
+    /// it, even if it is now right.
+    pub(crate) fn has_wall_clock_jumped(&self) -> bool {
+        let Some(plan) = self.plan.backup else { return false };
+        let patience = u64::try_from(plan.settings.clock_patience.as_millis()).unwrap_or(u64::MAX);
+        let (now, end) = (self.now / MS, self.now.min(self.plan.faults_until) / MS);
+        plan.wrong_clock.is_some_and(|clock| {
+            let last_jump = end - end % clock.period_ms;
+            last_jump > 0 && now - last_jump < patience
+        })
+    }
+
     /// How far the times in the backup may be off, in microseconds.
     pub(super) fn clock_slack(&self) -> u64 {
         self.plan.backup.and_then(|plan| plan.wrong_clock).map_or(0, |_| SLACK_MICROS)
