@@ -193,7 +193,7 @@ fn packet_kind_is_derived_from_the_first_bytes() {
     // Empty input, an unknown packet type, truncated and endless varints, and an unknown Raft
     // message type.
     let endless = [&[0, 4][..], &[0xff; 40]].concat();
-    for bytes in [&[][..], &[99], &[4], &endless, &[4, 1, 1, 1, 99]] {
+    for bytes in [&[][..], &[99], &[0], &[0, 4], &endless, &[0, 4, 1, 1, 1, 99]] {
         assert_eq!(PacketKind::of(bytes), PacketKind::Unknown, "{bytes:?}");
     }
 }

@@ -141,11 +141,11 @@ mod tests {
         let peer = table.link_opened(NodeId(1));
         (0..5).for_each(|_| peer.submitted(10));
         let mut batch = BatchTally::default();
-        batch.add(&[5; 10]);
-        batch.add(&[6; 10]);
+        batch.add(&[0, 5, 0, 0, 0, 0, 0, 0, 0, 0]);
+        batch.add(&[10; 10]);
         peer.sent(&batch);
         peer.dropped(single_packet(10));
-        peer.received(&[5; 7]);
+        peer.received(&[0, 5, 0, 0, 0, 0, 0]);
         let snapshot = table.snapshot();
         let (node, traffic) = &snapshot[0];
         assert_eq!((*node, snapshot.len(), traffic.links), (NodeId(1), 1, 1));

@@ -74,7 +74,7 @@ async fn packets_for_a_stalled_peer_count_as_queued_then_dropped() {
     a.net.send(link, packet.clone());
     let counters = traffic_to(&a, 2);
     assert_eq!(counters.queued, PacketCount::default());
-    let sent = counters.sent[PacketKind::Alive as usize];
+    let sent = counters.sent[PacketKind::Comparisons as usize];
     assert!(sent.messages > 0 && counters.dropped.messages > 0, "{counters:?}");
     assert_eq!(sent.messages + counters.dropped.messages, submitted, "{counters:?}");
     assert_eq!(counters.dropped.bytes, counters.dropped.messages * packet.len() as u64);

@@ -23,12 +23,13 @@ use crate::net::{Credentials, NetConfig, NetEvent, NetLimits, NetNotice, StartEr
 #[tokio::test]
 async fn packets_of_all_lengths_arrive_in_order_in_both_directions() {
     let (mut a, link_a, mut b, link_b) = linked_pair().await;
+    // No packet begins with one of these bytes, so none has a low priority.
     let lengths = [0, 1, 1200, 65_515, 65_519, 65_520, 300_000, PACKET_BYTES_MAX, 5];
-    for (n, length) in (0_u8..).zip(lengths) {
+    for (n, length) in (100_u8..).zip(lengths) {
         a.net.send(link_a, vec![n; length].into());
         b.net.send(link_b, vec![n; length].into());
     }
-    for (n, length) in (0_u8..).zip(lengths) {
+    for (n, length) in (100_u8..).zip(lengths) {
         assert!(b.packet().await == vec![n; length]);
         assert!(a.packet().await == vec![n; length]);
     }
