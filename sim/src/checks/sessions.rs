@@ -31,6 +31,8 @@ pub(crate) struct SessionModel {
     live: BTreeMap<u64, Session>,
     /// The checksum of the record that names the last shared commit, or 0 if there is none.
     shared_commit: u64,
+    /// The positions of all shared commits.
+    shared_commits: BTreeSet<Position>,
     /// A checksum of all session records, from each index on.
     checksums: Vec<(Index, u64)>,
     /// The operation behind each request that was sent.
@@ -117,6 +119,7 @@ impl SessionModel {
             let record = mix_bytes(SessionRecords::SHARED_COMMIT_KEY, &at.index.0.to_be_bytes());
             sum = sum.wrapping_sub(self.shared_commit).wrapping_add(record);
             self.shared_commit = record;
+            self.shared_commits.insert(at);
         }
         self.checksums.push((at.index, sum));
         Ok(())
@@ -267,7 +270,10 @@ impl SessionModel {
             Reply::Failed(RequestError::CommittedBelowQuorum { at }) => {
                 is_same_position(at) && outcome.is_none_or(|outcome| outcome.is_ok())
             }
-            Reply::Failed(RequestError::AlreadyDone { at }) => is_same_position(at),
+            // An earlier attempt of a shared commit may have had no key, or another one.
+            Reply::Failed(RequestError::AlreadyDone { at }) => {
+                is_same_position(at) || executed.is_none() && self.shared_commits.contains(at)
+            }
             // This error is final, so the transaction must not have been committed.
             Reply::Failed(RequestError::TransactionLost { .. }) => executed.is_none(),
             Reply::Failed(RequestError::Superseded) => {
