@@ -60,11 +60,17 @@ fn verify_compares_at_one_lsn_under_load_and_detects_a_modified_copy() {
             (code, output) if !output.contains("no answer") => Ok((code, output)),
             other => Err(format!("{other:?}")),
         });
-    assert_eq!(output.0, 11, "{output:?}");
-    let line =
-        |name: &str| output.1.lines().find(|line| line.contains(name)).expect("the server's line");
-    assert!(line(" n3 ").contains("DIFFERENT"), "{}", output.1);
-    assert!(line(" n1 ").contains("equal") && line(" n2 ").contains("equal"), "{}", output.1);
+    if output.0 == 0 {
+        // An earlier comparison has already had the copy replaced.
+        assert!(nodes.iter().any(|node| node.log().contains(r#"outvoted="n3""#)), "{output:?}");
+    } else {
+        assert_eq!(output.0, 11, "{output:?}");
+        let line = |name: &str| {
+            output.1.lines().find(|line| line.contains(name)).expect("the server's line")
+        };
+        assert!(line(" n3 ").contains("DIFFERENT"), "{}", output.1);
+        assert!(line(" n1 ").contains("equal") && line(" n2 ").contains("equal"), "{}", output.1);
+    }
     let (code, output) = nodes[0].sql("demo", "INSERT INTO t (number) VALUES (0)");
     assert_eq!(code, 0, "writes must still work: {output}");
 
