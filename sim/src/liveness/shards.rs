@@ -282,9 +282,17 @@ impl ShardCheck<'_> {
                 position < rejected && self.flaw(other) == self.flaw(member)
             })
         };
+        // A copy that the log has excluded receives no marks, so no comparison counts it.
+        let logs = self.members.iter().filter_map(|member| self.shadow(member));
+        let latest = logs.max_by_key(|log| (log.last_term(), log.last_index()));
+        let is_excluded = |node: NodeId| {
+            !self.shard.shard.copies.contains_key(&node)
+                && latest.and_then(ShadowLog::membership).is_some_and(|it| !it.contains(node))
+        };
         let is_independent = |member: &&&RunningNode<'_>| {
             let record = member.directory.durable.logs.get(&self.log());
             holders.contains(&member.id)
+                && !is_excluded(member.id)
                 && self.has_intact_copy(member)
                 && !is_behind_rejection(member)
                 && self.local(member).is_some_and(|s| s.is_open() && s.needs_full_sync().is_none())
