@@ -52,6 +52,12 @@ const PATCHES: &[(&str, &str)] = &[
         "if( pCsr->isAgg ) goto statNextRestart;",
         "if( sqlite3_is_interrupted(pTab->db) ) return SQLITE_INTERRUPT; ",
     ),
+    // The authorizer must hear of every table that a query reads, whichever of its columns are used.
+    // Test: `authorizer_is_asked_about_every_table_of_a_query`.
+    (
+        "if( pItem->colUsed==0 && pItem->zName!=0 ){",
+        "if( pItem->colUsed && pItem->zName ) sqlite3AuthCheck(pParse, SQLITE_READ, pItem->zName, \"\", 0); ",
+    ),
     // The C library chooses its math functions by the processor, and their last bits differ. The
     // definitions also reach FTS5's `bm25`. `sqrt`, `fmod` and rounding have only one valid result.
     // Test: `math_functions_give_the_same_bits_on_every_platform`.

@@ -460,6 +460,21 @@ fn clients_can_neither_read_nor_change_the_table() {
     assert_eq!(query(&copies.follower, "SELECT name FROM sqlite_schema"), [[text("t")]]);
 }
 
+/// The protection of the reserved tables must not depend on how a query refers to their columns.
+#[test]
+fn authorizer_is_asked_about_every_table_of_a_query() {
+    use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+    let conn = rusqlite::Connection::open_in_memory().unwrap();
+    conn.execute_batch("CREATE TABLE t (v); CREATE TABLE other (v)").unwrap();
+    let deny_whole_table = |context: AuthContext<'_>| match context.action {
+        AuthAction::Read { table_name: "t", column_name: "" } => Authorization::Deny,
+        _ => Authorization::Allow,
+    };
+    conn.authorizer(Some(deny_whole_table)).unwrap();
+    assert!(conn.prepare("SELECT v FROM other").is_ok());
+    assert!(conn.prepare("SELECT v FROM t").is_err());
+}
+
 #[test]
 fn no_statement_reads_the_feed() {
     let (copies, _) = Copies::with(&[T]).mirrored();
