@@ -313,7 +313,8 @@ fn stalled_consumers_of_large_rows_take_bounded_memory() {
         stream.set_read_timeout(Some(DEADLINE)).and_then(|()| stream.peek(&mut [0])).unwrap();
     }
     let grown_kb = peak_resident_kb(nodes[0].id()) - before_kb;
-    assert!(grown_kb < 400_000, "each of the 80 has a copy of 9 MB: {grown_kb} kB");
+    // It grows by 330 to 400 MB. A copy for each consumer would take over 720 MB.
+    assert!(grown_kb < 550_000, "each of the 80 has a copy of 9 MB: {grown_kb} kB");
     drop(stalled);
     let (changes, _) = read_all(&nodes[0], &start);
     assert_eq!(changes[0]["after"]["number"].as_str().map(str::len), Some(9_333_336));
