@@ -464,7 +464,7 @@ fn clients_can_neither_read_nor_change_the_table() {
 #[test]
 fn authorizer_is_asked_about_every_table_of_a_query() {
     use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-    let conn = rusqlite::Connection::open_in_memory().unwrap();
+    let mut conn = rusqlite::Connection::open_in_memory().unwrap();
     conn.execute_batch("CREATE TABLE t (v); CREATE TABLE other (v)").unwrap();
     let deny_whole_table = |context: AuthContext<'_>| match context.action {
         AuthAction::Read { table_name: "t", column_name: "" } => Authorization::Deny,
