@@ -10,7 +10,7 @@ use super::inputs::Inputs;
 use super::state::StateChange;
 use super::value::Rows;
 
-/// What the engine returns for [`Statements`](super::Statements).
+/// The result of running [`Statements`](super::Statements).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Outcome {
     /// The result of each statement, or the error of the one that failed.

@@ -51,7 +51,7 @@ pub struct Connection {
     sees_autocommit: bool,
     /// See [`Self::expect_repeated_commit`].
     may_have_committed: bool,
-    /// What the last response reported; see [`crate::StateChange`].
+    /// The state in the last response; see [`crate::StateChange`].
     #[serde(skip)]
     failed_with_changes: bool,
 }
