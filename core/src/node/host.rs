@@ -11,9 +11,11 @@ use quorate_cluster::{Cluster, Host, LogBatch, Notice, Replica, Replicas, StopRe
 use super::barrier::{Barriers, barrier_check};
 use super::context::{context, view};
 use super::shards::backups::Backups;
+use super::shards::direct_reads::PermitPublisher;
 use super::shards::duties::ShardDuties;
-use super::shards::imports;
+use super::shards::imports::Imports;
 use super::shards::owner_commands::OwnerCommands;
+use super::shards::pending::PendingLogs;
 use super::shards::registry::ShardRegistry;
 use super::shards::sql_router::{SqlRouter, sql_context};
 use super::shards::sqlite_versions::SqliteVersions;
@@ -43,6 +45,9 @@ pub(super) struct ShardHost {
     pub(super) fragments: BTreeMap<LinkId, Reassembly>,
 
     pub(super) shards: ShardRegistry,
+    pub(super) pending: PendingLogs,
+    pub(super) imports: Imports,
+    pub(super) permits: PermitPublisher,
     pub(super) duties: ShardDuties,
     pub(super) sql: SqlRouter,
     pub(super) sqlite_versions: SqliteVersions,
@@ -60,7 +65,7 @@ pub(super) struct ShardHost {
 impl ShardHost {
     pub(super) fn new(node_config: NodeConfig, id: NodeId, now: Time) -> Self {
         let mut shards = ShardRegistry::default();
-        shards.now = now;
+        shards.begin_input(now, None);
         Self {
             id,
             node_config,
@@ -69,6 +74,9 @@ impl ShardHost {
             stopping: None,
             fragments: BTreeMap::new(),
             shards,
+            pending: PendingLogs::default(),
+            imports: Imports::default(),
+            permits: PermitPublisher::default(),
             duties: ShardDuties::default(),
             sql: SqlRouter::default(),
             sqlite_versions: SqliteVersions::default(),
@@ -87,8 +95,8 @@ impl ShardHost {
     pub(super) fn begin_input(&mut self, now: Time) {
         debug_assert!(self.out.is_empty(), "drain all outputs before the next input");
         self.now = self.now.max(now);
-        self.shards.now = self.now;
-        self.shards.wall = self.backups.begin_input(self.now, self.node_config.backup.as_ref());
+        let wall = self.backups.begin_input(self.now, self.node_config.backup.as_ref());
+        self.shards.begin_input(self.now, wall);
     }
 
     /// Emits the last outputs of an input, which the cluster has finished.
@@ -96,7 +104,7 @@ impl ShardHost {
         self.collect_outputs(cluster);
         let is_serving = !cluster.is_stopped() && cluster.view().accepts_requests();
         let serving = cluster.configuration().filter(|_| is_serving);
-        self.shards.permits.publish(serving, &mut self.out);
+        self.permits.publish(serving, &mut self.out);
         if let Some(reason) = self.stopping.take() {
             if matches!(reason, StopReason::Left | StopReason::LeftUnacknowledged) {
                 self.backups.finish_all(context!(self, cluster));
@@ -138,7 +146,7 @@ impl ShardHost {
 
 impl Replicas for ShardHost {
     fn logs(&self) -> Vec<LogId> {
-        self.shards.matching(|_| true)
+        self.shards.logs().collect()
     }
 
     fn replica(&self, log: LogId) -> Option<Replica<'_>> {
@@ -159,7 +167,7 @@ impl Replicas for ShardHost {
     }
 
     fn is_initializing(&self) -> bool {
-        !self.shards.initializing.is_empty()
+        self.pending.is_any_initializing()
     }
 
     fn has_pending_requests(&self) -> bool {
@@ -196,7 +204,7 @@ impl Host for ShardHost {
     fn notify(&mut self, cluster: &mut Cluster, notice: Notice<'_>) {
         self.collect_outputs(cluster);
         match notice {
-            Notice::Recovered(logs) => self.shards.recovered = logs,
+            Notice::Recovered(logs) => self.pending.set_recovered(logs),
             Notice::StateChanged => self.shards.wake_all(),
             Notice::Paused => self.shards.each_shard(self.now, |shard, now| shard.paused(now)),
             Notice::Keepalive => {
@@ -239,13 +247,13 @@ impl Host for ShardHost {
             }
             Notice::PeerLost(peer) => {
                 self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, peer));
-                self.shards.early.forget_peer(peer);
+                self.pending.forget_peer(peer);
                 self.copies.receiver.link_lost(context!(self, cluster), peer);
                 self.restores.link_lost(peer);
             }
             Notice::PeerRestarted(peer) => {
                 self.shards.each_shard(self.now, |shard, _| shard.restarted(peer));
-                self.shards.early.forget_peer(peer);
+                self.pending.forget_peer(peer);
             }
             Notice::Persisted(tickets) => {
                 self.advance_dropped_shards(cluster);
@@ -267,9 +275,9 @@ impl Host for ShardHost {
         }
         // This node may be about to initialize the log.
         let is_expected = cluster.configuration().is_some_and(|config| log > config.last_log)
-            || self.shards.initializing.contains_key(&log);
+            || self.pending.is_initializing(log);
         let held_max = self.node_config.node_limits.early_messages_max;
-        if !(is_expected && self.shards.early.hold(log, from, message, held_max)) {
+        if !(is_expected && self.pending.hold(log, from, message, held_max)) {
             cluster.share().counters.messages_dropped += 1;
         }
     }
@@ -284,7 +292,7 @@ impl Host for ShardHost {
         self.run_shards(cluster);
         let cx = context!(self, cluster);
         self.space.drive(cx);
-        imports::run_imports(cx);
+        self.imports.drive(cx);
         self.copies.dropped.retry_archiving(cx);
         self.run_copies(cluster);
         self.run_owner_tasks(cluster);
@@ -308,7 +316,7 @@ impl Host for ShardHost {
 
     fn next_timeout(&self, cluster: &Cluster) -> Option<Time> {
         let deadlines = [
-            imports::next_import(view!(self, cluster), &self.shards),
+            self.imports.next(view!(self, cluster)),
             self.copies.dropped.next_archive_retry(),
             self.shards.next(),
             self.sql.next(),
@@ -319,7 +327,7 @@ impl Host for ShardHost {
             self.space.next(),
             self.backups.next(),
             self.barriers.next(),
-            (!self.shards.all.is_empty()).then(|| self.copies.next()).flatten(),
+            (!self.shards.is_empty()).then(|| self.copies.next()).flatten(),
         ];
         deadlines.into_iter().flatten().min()
     }

@@ -91,7 +91,7 @@ impl Node {
     /// The time of day with which the latest input labelled entries, if this node backs up.
     #[must_use]
     pub fn time_of_day(&self) -> Option<Stamp> {
-        self.host.shards.wall
+        self.host.shards.wall()
     }
 
     /// The latest report about the continuous backup of the shard with this log.
@@ -151,7 +151,7 @@ impl Node {
     #[must_use]
     pub fn layout(&self) -> Option<Layout> {
         let config = self.configuration()?;
-        Some(crate::layout::from_config(config, &self.host.shards.owners))
+        Some(crate::layout::from_config(config, self.host.shards.owners()))
     }
 
     /// The applied cluster configuration.

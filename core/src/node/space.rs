@@ -5,7 +5,6 @@
 //! durable, the driver removes the obsolete log segments and archives, and measures the disk.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use quorate_cluster::Cluster;
 
@@ -179,13 +178,13 @@ impl SpaceManager {
 
     /// Publishes the state of a disk to the shards. Returns whether its level has changed.
     fn record(&self, cx: &mut Context, node: NodeId, mut disk: Disk) -> bool {
-        let known = cx.shards.disks.get(&node);
+        let known = cx.shards.disks().get(&node);
         // Earlier requests were not sent to a node whose disk was unknown.
         let answered = known.map_or(self.last_request, |known| known.answered);
         disk.answered = disk.answered.clamp(answered, self.last_request);
         let has_changed = known.map_or(SpaceLevel::Ample, |known| known.level) != disk.level;
         if known != Some(&disk) {
-            Arc::make_mut(&mut cx.shards.disks).insert(node, disk);
+            cx.shards.disks_mut().insert(node, disk);
         }
         has_changed
     }
@@ -217,7 +216,7 @@ impl SpaceManager {
     }
 
     fn give_up_requests(&self, cx: &mut Context, node: NodeId) {
-        if let Some(disk) = Arc::make_mut(&mut cx.shards.disks).get_mut(&node) {
+        if let Some(disk) = cx.shards.disks_mut().get_mut(&node) {
             disk.answered = self.last_request;
         }
     }
@@ -251,13 +250,13 @@ impl ShardHost {
 
     /// Handles a closed link to `peer`, with which a request or its answer may have been lost.
     pub(super) fn on_disk_link_down(&mut self, cluster: &mut Cluster, peer: NodeId) {
-        if !self.shards.disks.contains_key(&peer) {
+        if !self.shards.disks().contains_key(&peer) {
             return;
         }
         let was_short = self.shards.space_level(peer) > SpaceLevel::Ample;
         self.space.give_up_requests(context!(self, cluster), peer);
         if !cluster.view().links.all.values().any(|link| link.peer == peer) {
-            Arc::make_mut(&mut self.shards.disks).remove(&peer);
+            self.shards.disks_mut().remove(&peer);
         }
         self.on_disks_changed(cluster, was_short, true);
     }

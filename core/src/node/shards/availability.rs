@@ -12,7 +12,7 @@ use crate::sql::RequestError;
 /// Whether the reachable nodes are known not to form a quorum of the shard's log.
 pub(crate) fn is_quorum_unreachable(cx: &View, shards: &ShardRegistry, log: LogId) -> bool {
     let reachable = |node| cx.is_connected(node);
-    if let Some(local) = shards.all.get(&log).filter(|local| local.log().last_index().0 > 0) {
+    if let Some(local) = shards.shard(log).filter(|local| local.log().last_index().0 > 0) {
         return !Quorum::of(local.log().membership()).is_met(reachable);
     }
     let shard = cx.listed_shard(log);
@@ -33,7 +33,7 @@ pub(crate) fn has_outgoing_owner(cx: &View, shards: &ShardRegistry, shard: Shard
 pub(crate) fn unavailability_error(cx: &View, shards: &ShardRegistry, log: LogId) -> RequestError {
     let Some(config) = cx.cluster_config else { return RequestError::TimedOut };
     let Some(shard) = config.shard_of(log) else { return RequestError::TimedOut };
-    let local = shards.all.get(&log).map(|local| local.log().membership());
+    let local = shards.shard(log).map(|local| local.log().membership());
     let voters: BTreeSet<NodeId> = match local {
         Some(membership) => membership.voters(),
         None => shard.masters().map(|(node, _)| node).collect(),

@@ -218,7 +218,7 @@ impl Backups {
 
     /// Runs the work that is due. Called after every input. Returns a command for the coordinator.
     pub(crate) fn drive(&mut self, cx: &mut Context) -> Option<ConfigCommand> {
-        let (settings, wall, mut command) = (cx.node_config.backup?, cx.shards.wall?, None);
+        let (settings, wall, mut command) = (cx.node_config.backup?, cx.shards.wall()?, None);
         if self.recipients.has_news(cx) || self.next_reading.is_none_or(|at| at <= cx.now) {
             self.greet_servers(cx);
             command = self.recipients.first_setting(cx);
@@ -228,7 +228,7 @@ impl Backups {
             self.find_overdue_calls(cx, settings);
             self.drive_manifests(cx, settings, wall);
         }
-        if cx.shards.all.is_empty() {
+        if cx.shards.is_empty() {
             self.next_tick = None;
             return command;
         }
@@ -287,15 +287,14 @@ impl Backups {
         // Until a restoration has finished, the shards hold nothing that its source lacks.
         let is_restoring = cx.cluster_config.is_some_and(|config| config.restoration.is_some());
         let mut ended = Vec::new();
-        for (log, shard) in &mut cx.shards.all {
+        for log in &Vec::from_iter(cx.shards.logs()) {
+            let Some(shard) = cx.shards.bookkeeping(*log) else { continue };
             let is_archived = shard.log().is_established_leader() && !is_restoring;
             let term = is_archived.then(|| shard.log().term());
             match (self.archivers.get(log).map(Archiver::term), term) {
                 (Some(started), _) if Some(started) != term => ended.push(*log),
                 (None, Some(term)) => {
-                    let Some((database, name)) = cx.shards.names.get(log).cloned() else {
-                        continue;
-                    };
+                    let (database, name) = cx.shards.name_of(*log);
                     let timeline = Timeline { database, shard: name, cluster, log: *log };
                     let uptime = self.reports.get(log).map(|report| report.uptime);
                     let uptime = (uptime.unwrap_or_default(), cx.view.now);
@@ -314,7 +313,7 @@ impl Backups {
         self.reading.remove(&log);
         let Some(archiver) = self.archivers.remove(&log) else { return };
         let caller = Caller::Upload(log, archiver.term());
-        if let (Some(wall), Some(shard)) = (cx.shards.wall, cx.shards.shard(log))
+        if let (Some(wall), Some(shard)) = (cx.shards.wall(), cx.shards.shard(log))
             && self.may_upload(cx)
             && let Some(op) = archiver.finish(cx.now, wall.time, shard.log())
         {
@@ -328,7 +327,7 @@ impl Backups {
             self.finish(cx, log);
         }
         if let (Some(archiver), Some(wall), Some(config)) =
-            (self.manifests.take(), cx.shards.wall, cx.cluster_config)
+            (self.manifests.take(), cx.shards.wall(), cx.cluster_config)
             && self.may_upload(cx)
             && let Some(op) = archiver.finish(cx.now, wall, config)
         {
@@ -350,7 +349,7 @@ impl Backups {
         let obstacle = obstacle.filter(|_| self.blocked_since.is_some_and(has_lasted));
         for (log, archiver) in &mut self.archivers {
             let watermarks_max = cx.node_config.node_limits.backup_watermarks_max;
-            let Some(shard) = cx.shards.all.get_mut(log) else { continue };
+            let Some(shard) = cx.shards.bookkeeping(*log) else { continue };
             archiver.note_keys(keys, shard.log().commit());
             archiver.track_commit(wall, shard.log(), watermarks_max);
             if !shard.is_idle() || !archiver.is_up_to_date(now, wall, shard) {
@@ -392,7 +391,7 @@ impl Backups {
         {
             let known = self.reports.entry(log).or_default();
             if report.term >= known.term {
-                let shard = cx.shards.all.get_mut(&log);
+                let shard = cx.shards.bookkeeping(log);
                 if shard.is_some_and(|shard| shard.set_archived(report.archived)) {
                     cx.shards.wake(log);
                 }

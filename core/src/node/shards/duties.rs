@@ -44,7 +44,7 @@ impl ShardDuties {
     ) -> Option<ConfigCommand> {
         let (log, me) = (shard.shard.log, cx.id());
         let bootstrap = shard.shard.bootstrap.as_ref()?;
-        let local = cx.shards.all.get(&log)?;
+        let local = cx.shards.shard(log)?;
         // An imported shard exists only here. Its server cannot be removed while it is a pending
         // voter, nor once its copy is online. Wait for the latter, so that the protection has no
         // gap.
@@ -78,7 +78,7 @@ impl ShardDuties {
         for (node, status) in &shard.shard.copies {
             let online = shard.config.servers.get(node);
             let online = online.is_some_and(|s| s.status == ServerStatus::Online);
-            let local = cx.shards.all.get(&log)?;
+            let local = cx.shards.shard(log)?;
             let caught_up = local.log().is_caught_up(now, *node);
             let has_committed = local.log().has_all_committed(now, *node);
             let (copy, committed) = ((log, *node), (local.log().term(), local.log().commit()));

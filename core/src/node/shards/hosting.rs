@@ -8,9 +8,8 @@ use quorate_cluster::{Cluster, has_pending_dissolution};
 
 use super::cleanup::ARCHIVE_BACKOFF;
 use super::duties;
-use super::imports::{PendingImport, is_uninitialized};
+use super::imports::is_uninitialized;
 use super::policy::PolicyInputs;
-use super::registry::ShardRegistry;
 use super::sql_router::sql_context;
 use crate::configuration::{Configuration, ShardRef};
 use crate::engine::Fault;
@@ -47,12 +46,11 @@ impl ShardHost {
         let has_drops = changes.is_none_or(|changes| {
             changes.iter().any(|change| change.dropped_logs().next().is_some())
         });
-        if has_drops || !self.shards.recovered.is_empty() {
+        if has_drops || !self.pending.recovered().is_empty() {
             self.close_dropped_shards(cluster, config);
         }
-        let ShardRegistry { early, initializing, .. } = &mut self.shards;
-        early.retain_logs(|log| log > config.last_log || initializing.contains_key(&log));
-        self.shards.next_leader_tasks = (!self.shards.all.is_empty()).then_some(self.now);
+        self.pending.drop_unexpected_messages(config.last_log);
+        self.shards.set_leader_tasks(self.now);
     }
 
     /// Forgets everything about shards and servers that `config` no longer lists.
@@ -60,22 +58,16 @@ impl ShardHost {
         let listed = config.shards_by_log();
         // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
         // shards.
-        let was_dropped = |log: &&LogId| **log <= config.last_log && !listed.contains_key(*log);
-        let dropped: Vec<LogId> = self.shards.all.keys().filter(was_dropped).copied().collect();
-        for log in dropped {
+        let was_dropped = |log: &LogId| *log <= config.last_log && !listed.contains_key(log);
+        for log in Vec::from_iter(self.shards.logs().filter(was_dropped)) {
             self.forget_shard(cluster, log);
         }
-        let dropped: Vec<LogId> =
-            self.shards.importing.keys().filter(was_dropped).copied().collect();
-        for log in dropped {
-            self.shards.importing.remove(&log);
+        for log in self.imports.cancel(was_dropped) {
             self.drop_log(cluster, log);
         }
         // These shards were dropped while this node was down.
-        let dropped: Vec<LogId> =
-            self.shards.recovered.keys().filter(was_dropped).copied().collect();
-        for log in dropped {
-            self.shards.recovered.remove(&log);
+        for log in Vec::from_iter(self.pending.recovered().keys().copied().filter(was_dropped)) {
+            self.pending.take_recovered(log);
             self.drop_log(cluster, log);
         }
         self.backups.retain_shards(|log| listed.contains_key(log));
@@ -119,29 +111,26 @@ impl ShardHost {
         let first = shard.shard.first_entry(me, ConfigVersion::ZERO);
         // A server that lost its placement keeps voting until the shard's log has committed its
         // exclusion.
-        let on_disk = self.shards.recovered.contains_key(&log);
+        let on_disk = self.pending.recovered().contains_key(&log);
         if !shard.shard.copies.contains_key(&me) && first.is_none() && !on_disk {
             return;
         }
-        let name = (shard.database_name.to_owned(), shard.name.to_owned());
-        self.shards.names.insert(log, name);
-        if self.shards.all.contains_key(&log)
-            || self.shards.initializing.contains_key(&log)
-            || self.shards.importing.contains_key(&log)
+        self.shards.set_name(log, shard.database_name, shard.name);
+        if self.shards.shard(log).is_some()
+            || self.pending.is_initializing(log)
+            || self.imports.contains(log)
         {
             return;
         }
         let origin = shard.shard.bootstrap.as_ref().and_then(|bootstrap| bootstrap.origin);
-        match (self.shards.recovered.remove(&log), first) {
+        match (self.pending.take_recovered(log), first) {
             // The first writes of an interrupted import do not count as an initialized log.
             (recovered, Some(first))
-                if origin.is_some()
+                if let Some(origin) = origin
                     && may_initialize
                     && recovered.as_ref().is_none_or(is_uninitialized) =>
             {
-                let import =
-                    origin.map(|origin| (log, PendingImport::new(first, origin, self.now)));
-                self.shards.importing.extend(import);
+                self.imports.add(self.now, log, first, origin);
             }
             (Some(recovered), _) => self.open_shard(cluster, log, recovered),
             (None, _) if !may_initialize => {}
@@ -156,14 +145,8 @@ impl ShardHost {
     /// Closes the copy of a dropped shard. Its log id is never reused.
     fn forget_shard(&mut self, cluster: &mut Cluster, log: LogId) {
         self.backups.finish(context!(self, cluster), log);
-        let closed = self.shards.all.remove(&log);
-        assert!(closed.is_some(), "the shard is not open");
-        self.shards.permits.set(log, None);
-        self.shards.owners.remove(&log);
-        self.shards.touched.remove(log);
-        self.shards.awake.remove(&log);
-        self.shards.idle.remove(log);
-        self.shards.clear_timer(log);
+        self.shards.remove(log);
+        self.permits.set(log, None);
         self.out.push_back(Output::CloseEngine { log });
         self.sql.on_shard_dropped(context!(self, cluster), log);
         self.drop_log(cluster, log);
@@ -180,14 +163,12 @@ impl ShardHost {
         let state = StorageOp::HardState { log, state: hard_state };
         persist.initialize(log, state);
         let recovered = RecoveredLog { hard_state, entries, ..RecoveredLog::default() };
-        let previous = self.shards.initializing.insert(log, recovered);
-        assert!(previous.is_none(), "the log is already being initialized");
+        self.pending.begin_initializing(log, recovered);
     }
 
     pub(crate) fn on_shard_log_initialized(&mut self, cluster: &mut Cluster, log: LogId) {
-        let Some(recovered) = self.shards.initializing.remove(&log) else { return };
+        let Some((recovered, early)) = self.pending.finish_initializing(log) else { return };
         let Some(config) = cluster.view().latest_config().cloned() else { return };
-        let early = self.shards.early.take(log);
         if let Some(shard) = cluster.view().shard_index.find(&config, log) {
             self.open_shard(cluster, log, recovered);
             self.refresh_policy(cluster, shard);
@@ -221,7 +202,7 @@ impl ShardHost {
 
     fn refresh_policy(&mut self, cluster: &mut Cluster, shard: ShardRef<'_>) {
         let (now, log) = (self.now, shard.shard.log);
-        if !self.shards.all.contains_key(&log) {
+        if self.shards.shard(log).is_none() {
             return;
         }
         let inputs = PolicyInputs {
@@ -246,11 +227,7 @@ impl ShardHost {
         if has_pending_dissolution(view!(self, cluster)) {
             shard.seal(self.now, true);
         }
-        let previous = self.shards.all.insert(log, Box::new(shard));
-        assert!(previous.is_none(), "the shard is already open");
-        self.shards.awake.insert(log);
-        self.shards.touched.insert(log);
-        self.shards.next_leader_tasks = Some(self.now);
+        self.shards.insert(log, shard);
     }
 
     pub(crate) fn run_shards(&mut self, cluster: &mut Cluster) {
@@ -259,9 +236,8 @@ impl ShardHost {
         if !revisited.is_empty() {
             self.refresh_policies(cluster, &revisited);
         }
-        if self.shards.next_leader_tasks.is_some_and(|at| cluster.is_due(at)) {
-            self.shards.next_leader_tasks = (!self.shards.all.is_empty())
-                .then_some(self.now + self.node_config.timings.heartbeat);
+        if self.shards.next_leader_tasks().is_some_and(|at| cluster.is_due(at)) {
+            self.shards.set_leader_tasks(self.now + self.node_config.timings.heartbeat);
             self.run_leader_tasks(cluster);
             cluster.notify_removed_peers(self);
             self.collect_outputs(cluster);
@@ -274,7 +250,7 @@ impl ShardHost {
         self.duties.expire(self.now, self.node_config.timings.retry);
         let Some(config) = cluster.view().latest_config().cloned() else { return };
         for log in self.shards.awake_logs() {
-            if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader())
+            if self.shards.shard(log).is_some_and(|local| local.log().is_established_leader())
                 && let Some(shard) = cluster.view().shard_index.find(&config, log)
             {
                 if let Some(change) =
@@ -320,13 +296,12 @@ impl ShardHost {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
         let cluster_id = cluster.cluster_id().filter(|_| !cluster.is_stopped());
         let writes = cluster.persist().synced();
-        for (to, log, message) in self.shards.idle.drain_messages() {
+        for (to, log, message) in self.shards.drain_idle_messages() {
             if let Some(link) = cluster.view().links.usable(to) {
                 coalesced.entry(link).or_default().push((log, message));
             }
         }
-        while let Some(log) = self.shards.touched.pop_first() {
-            let Some(shard) = self.shards.all.get_mut(&log) else { continue };
+        while let Some((log, shard, new_owner)) = self.shards.next_touched() {
             while let Some((to, message)) = shard.next_message() {
                 let (Some(id), Some(link)) = (cluster_id, cluster.view().links.usable(to)) else {
                     continue;
@@ -365,18 +340,13 @@ impl ShardHost {
             if let Some(index) = shard.log().committed_conflict() {
                 stop_reason = Some(StopReason::CommittedEntryLost { log, index });
             }
-            let leadership = shard.log().leader().map(|leader| (leader, shard.log().term()));
-            let mut new_owner = None;
-            if let Some((node, term)) = leadership
-                && self.shards.owners.insert(log, (node, term)) != leadership
-            {
+            if let Some((node, term)) = new_owner {
                 self.out.push_back(Output::Event(Event::Owner { log, node, term }));
-                new_owner = Some(node);
             }
             if let Some(index) = shard.take_unreadable() {
                 self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
             }
-            self.shards.permits.set(log, shard.read_permit());
+            self.permits.set(log, shard.read_permit());
             let install = shard.next_restore_install();
             let used_stage = shard.take_used_stage();
             let restored = shard.copy().last_restored();
@@ -399,7 +369,7 @@ impl ShardHost {
             for (id, response) in replies {
                 self.sql.on_shard_response(sql_context!(self, cluster), id, response);
             }
-            if let Some(owner) = new_owner {
+            if let Some((owner, _)) = new_owner {
                 self.sql.on_owner_changed(context!(self, cluster), log, owner);
             }
             if let Some(install) = install {
@@ -439,7 +409,7 @@ impl ShardHost {
         self.copies.drop_copies(context!(self, cluster), log);
         let ended = [self.restores.forget(log), self.verifications.forget(log)];
         self.complete_owner_tasks(cluster, ended.into_iter().flatten());
-        self.shards.names.remove(&log);
+        self.shards.forget_name(log);
         let drop_index = cluster.view().raft.map(|raft| raft.applied()).unwrap_or_default();
         self.copies.dropped.insert(log, drop_index, name);
         self.advance_dropped_shards(cluster);

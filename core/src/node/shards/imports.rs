@@ -1,13 +1,13 @@
 //! Installs the shards that this node brings from its former cluster, after it has joined.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::registry::ShardRegistry;
+use super::pending::PendingLogs;
 use crate::configuration::ImportOrigin;
 use crate::engine;
 use crate::ids::{Generation, Index, LogId};
 use crate::node::context::{Context, View};
-
 use crate::node::{Event, Output, State};
 use crate::raft::{Entry, Payload, Snapshot};
 use crate::shard::CopyIdentity;
@@ -18,72 +18,87 @@ use crate::transfer::CopyCall;
 
 const IMPORT_BACKOFF: Duration = Duration::from_secs(3);
 
-/// A shard that this node must import from its former data directory.
+const IMPORTED_GENERATION: Generation = Generation(1);
+
+/// The shards that this node has yet to import from its former data directory.
+#[derive(Default, Debug)]
+pub(crate) struct Imports(BTreeMap<LogId, Import>);
+
 #[derive(Debug)]
-pub(crate) struct PendingImport {
+struct Import {
     first_entry: Entry,
     origin: ImportOrigin,
     /// When to start the file import; `None` while it is in flight.
     due: Option<Time>,
 }
 
-impl PendingImport {
-    pub(crate) fn new(first_entry: Entry, origin: ImportOrigin, now: Time) -> Self {
-        Self { first_entry, origin, due: Some(now) }
+impl Imports {
+    pub(super) fn add(&mut self, now: Time, log: LogId, first_entry: Entry, origin: ImportOrigin) {
+        self.0.insert(log, Import { first_entry, origin, due: Some(now) });
     }
-}
 
-const IMPORTED_GENERATION: Generation = Generation(1);
-
-/// Starts the file imports that are due.
-///
-/// Imports wait until the cluster has confirmed this incarnation. A data directory restored
-/// from a backup may not know that the import already happened and was followed by more writes.
-/// The shard's own log would not detect that, because this node is its only initial voter.
-pub(crate) fn run_imports(cx: &mut Context) {
-    if cx.shards.importing.is_empty() || cx.state != State::Member {
-        return;
+    pub(super) fn contains(&self, log: LogId) -> bool {
+        self.0.contains_key(&log)
     }
-    let now = cx.now;
-    let origin = cx.cluster_config.map(|config| config.origin);
-    let due = cx.shards.importing.iter_mut().filter(|(_, i)| i.due.is_some_and(|d| d <= now));
-    for (log, import) in due {
-        import.due = None;
-        let at = Position { index: import.first_entry.index, term: import.first_entry.term };
-        let identity = origin.map(|origin| CopyIdentity::new(origin, *log).to_record());
-        let metadata = identity.into_iter().collect();
-        let (origin, generation) = (import.origin, IMPORTED_GENERATION);
-        let call = CopyCall::Import { origin, at, metadata, generation };
-        cx.out.push_back(Output::Copy { log: *log, call });
-    }
-}
 
-pub(crate) fn next_import(cx: &View, shards: &ShardRegistry) -> Option<Time> {
-    let due = shards.importing.values().filter_map(|import| import.due).min();
-    due.filter(|_| cx.state == State::Member)
-}
-
-/// Handles the result of a file import. On success the copy is complete and durable.
-pub(crate) fn on_imported(cx: &mut Context, log: LogId, result: Result<(), engine::Fault>) {
-    let (database, shard) = cx.shards.name_of(log);
-    let Some(import) = cx.shards.importing.get_mut(&log) else { return };
-    if let Err(fault) = result {
-        import.due = Some(cx.view.now + IMPORT_BACKOFF);
-        let reason = fault.to_string();
-        cx.emit(Event::ImportFailed { database, shard, reason });
-        return;
+    /// Gives up the imports of the logs that match `filter`, and returns those logs.
+    pub(super) fn cancel(&mut self, filter: impl Fn(&LogId) -> bool) -> Vec<LogId> {
+        self.0.extract_if(.., |log, _| filter(log)).map(|(log, _)| log).collect()
     }
-    let Some(PendingImport { first_entry, .. }) = cx.shards.importing.remove(&log) else {
-        return;
-    };
-    init_log_from_import(cx, log, first_entry);
-    cx.emit(Event::ShardImported { database, shard });
+
+    /// Starts the file imports that are due.
+    ///
+    /// Imports wait until the cluster has confirmed this incarnation. A data directory restored
+    /// from a backup may not know that the import already happened and was followed by more writes.
+    /// The shard's own log would not detect that, because this node is its only initial voter.
+    pub(crate) fn drive(&mut self, cx: &mut Context) {
+        if self.0.is_empty() || cx.state != State::Member {
+            return;
+        }
+        let now = cx.now;
+        let origin = cx.cluster_config.map(|config| config.origin);
+        for (log, import) in self.0.iter_mut().filter(|(_, i)| i.due.is_some_and(|d| d <= now)) {
+            import.due = None;
+            let at = Position { index: import.first_entry.index, term: import.first_entry.term };
+            let identity = origin.map(|origin| CopyIdentity::new(origin, *log).to_record());
+            let metadata = identity.into_iter().collect();
+            let (origin, generation) = (import.origin, IMPORTED_GENERATION);
+            let call = CopyCall::Import { origin, at, metadata, generation };
+            cx.out.push_back(Output::Copy { log: *log, call });
+        }
+    }
+
+    pub(crate) fn next(&self, cx: &View) -> Option<Time> {
+        let due = self.0.values().filter_map(|import| import.due).min();
+        due.filter(|_| cx.state == State::Member)
+    }
+
+    /// Handles the result of a file import. On success the copy is complete and durable.
+    pub(crate) fn on_imported(
+        &mut self,
+        cx: &mut Context,
+        pending: &mut PendingLogs,
+        log: LogId,
+        result: Result<(), engine::Fault>,
+    ) {
+        let (database, shard) = cx.shards.name_of(log);
+        let Some(import) = self.0.get_mut(&log) else { return };
+        if let Err(fault) = result {
+            import.due = Some(cx.view.now + IMPORT_BACKOFF);
+            let reason = fault.to_string();
+            cx.emit(Event::ImportFailed { database, shard, reason });
+            return;
+        }
+        let Some(Import { first_entry, .. }) = self.0.remove(&log) else { return };
+        init_log_from_import(cx, pending, log, first_entry);
+        cx.emit(Event::ShardImported { database, shard });
+    }
 }
 
 /// Initializes the log with a snapshot at its first entry, backed by the imported copy. The
 /// snapshot is written last: a restart that finds only the hard state and the copy imports
 /// again.
-fn init_log_from_import(cx: &mut Context, log: LogId, first: Entry) {
+fn init_log_from_import(cx: &mut Context, pending: &mut PendingLogs, log: LogId, first: Entry) {
     let Payload::Membership(membership) = first.payload else { return };
     let (index, term) = (first.index, first.term);
     let snapshot = Snapshot { index, term, membership, data: bytes::Bytes::new() };
@@ -95,8 +110,7 @@ fn init_log_from_import(cx: &mut Context, log: LogId, first: Entry) {
     cx.persist.initialize(log, op);
     let copy = Some(IMPORTED_GENERATION);
     let recovered = RecoveredLog { hard_state, snapshot, copy, ..RecoveredLog::default() };
-    let previous = cx.shards.initializing.insert(log, recovered);
-    assert!(previous.is_none(), "the log is already being initialized");
+    pending.begin_initializing(log, recovered);
 }
 
 /// Whether storage holds nothing of a log except what an import writes before the snapshot.

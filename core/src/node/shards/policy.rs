@@ -46,7 +46,7 @@ impl PolicyInputs<'_> {
             preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
-            local_shard_count: self.shards.all.len(),
+            local_shard_count: self.shards.len(),
             ddl_refusal: self.sqlite_versions.ddl_refusal(self.cx, shard),
             concurrent_transactions: settings.concurrent_transactions,
             quota_bytes,
@@ -68,8 +68,7 @@ impl PolicyInputs<'_> {
         if node == self.cx.id() {
             return self
                 .shards
-                .all
-                .get(&log)
+                .shard(log)
                 .is_some_and(|local| local.copy().is_apply_slow(self.cx.now));
         }
         let report = self.reports.report(log, node);

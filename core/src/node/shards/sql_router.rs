@@ -729,7 +729,7 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
         return Ok(());
     }
     let snapshots_max = cx.node_config.node_limits.snapshots_max;
-    if cx.shards.all.values().map(|shard| shard.snapshot_count()).sum::<usize>() >= snapshots_max
+    if cx.shards.iter().map(|(_, shard)| shard.snapshot_count()).sum::<usize>() >= snapshots_max
         && !activity::reclaim_snapshot(cx, request.transaction.user())
     {
         return Err(too_many_snapshots(snapshots_max, "node"));
@@ -867,7 +867,7 @@ pub(crate) fn shard_named<'a>(
 /// owner knows the outcome of a commit with an idempotency key.
 fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, op: &Op) -> Option<Reply> {
     let transaction = op.transaction().filter(|_| op.idempotency_key().is_none())?;
-    let shard = shards.all.get(&log).filter(|shard| shard.is_term_over(transaction))?;
+    let shard = shards.shard(log).filter(|shard| shard.is_term_over(transaction))?;
     match (op, shard.ended_transaction_error(transaction, op)) {
         (Op::Rollback(_), _) => Some(Reply::EMPTY),
         (Op::Commit(..), RequestError::OutcomeUnknown) => None,
@@ -876,7 +876,7 @@ fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, op: &Op) -> Opti
 }
 
 fn can_run_locally(cx: &Context, log: LogId, op: &Op) -> bool {
-    let Some(shard) = cx.shards.all.get(&log) else { return false };
+    let Some(shard) = cx.shards.shard(log) else { return false };
     if !op.can_use_any_copy() {
         return shard.log().is_leader();
     }

@@ -75,7 +75,7 @@ impl Inspector<'_> {
     }
 
     fn disk_shortage(&self) -> Option<Cause> {
-        let Disk { space, level, .. } = self.shards.disks.get(&self.id())?;
+        let Disk { space, level, .. } = self.shards.disks().get(&self.id())?;
         let (free, missing) = (space.free_bytes, space.missing_bytes());
         match level {
             SpaceLevel::Ample => None,

@@ -73,7 +73,7 @@ impl Exports {
 
     fn serve_copy(&mut self, cx: &mut Context, log: LogId, to: (NodeId, u64), at_least: Index) {
         let now = cx.now;
-        let local = cx.shards.all.get(&log);
+        let local = cx.shards.shard(log);
         let Some((local, position)) = local.and_then(|s| Some((s, s.servable_index()?))) else {
             refuse_copy(cx, log, to, CopyRefusal::NoCopy);
             return;
@@ -172,7 +172,7 @@ impl Exports {
                 }
             }
             CopyResult::Exported { export, at, bytes } => {
-                let base = cx.shards.all.get(&log).and_then(|local| local.snapshot_at(at));
+                let base = cx.shards.shard(log).and_then(|local| local.snapshot_at(at));
                 if let Some((_, donor)) = self.outgoing.get_mut(&export) {
                     // An uploaded file has no log position yet.
                     let base = if donor.is_upload() { Some(Snapshot::default()) } else { base };

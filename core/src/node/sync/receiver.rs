@@ -161,7 +161,7 @@ impl Receiver {
         shards: &ShardRegistry,
         log: LogId,
     ) -> Option<CopyReport> {
-        let local = shards.all.get(&log)?;
+        let local = shards.shard(log)?;
         let state = match (self.incoming.get(&log), local.blocked_reason()) {
             (Some(receiving), _) => CopyState::Receiving(receiving.machine.progress()),
             (None, Some(reason)) => {
@@ -181,9 +181,9 @@ impl Receiver {
         &self,
         shards: &ShardRegistry,
     ) -> BTreeMap<LogId, LocalCopyStatus> {
-        let statuses = shards.all.iter().map(|(log, local)| {
-            let order = self.resyncs.status(*log);
-            (*log, LocalCopyStatus { generation: local.generation(), order })
+        let statuses = shards.iter().map(|(log, local)| {
+            let order = self.resyncs.status(log);
+            (log, LocalCopyStatus { generation: local.generation(), order })
         });
         statuses.collect()
     }
@@ -208,7 +208,7 @@ impl Receiver {
     ) -> SyncMethod {
         let (log, me) = (shard.shard.log, cx.id());
         let (Some(status), Some(local)) =
-            (shard.shard.copies.get(&me).copied(), cx.shards.all.get(&log))
+            (shard.shard.copies.get(&me).copied(), cx.shards.shard(log))
         else {
             return SyncMethod::NotHere;
         };
@@ -250,7 +250,7 @@ impl Receiver {
     pub(super) fn watch_installed_copies(&mut self, now: Time, shards: &ShardRegistry) {
         let Self { newly_installed, next, .. } = self;
         newly_installed.retain(|log, goal| {
-            let Some(local) = shards.all.get(log).filter(|local| local.blocked_reason().is_none())
+            let Some(local) = shards.shard(*log).filter(|local| local.blocked_reason().is_none())
             else {
                 return false;
             };
@@ -301,7 +301,7 @@ impl Receiver {
     /// the last copy survives.
     fn check_corrupt_copy(&mut self, cx: &mut Context, reports: &Reports, shard: ShardRef<'_>) {
         let (log, me) = (shard.shard.log, cx.id());
-        let local = cx.shards.all.get(&log);
+        let local = cx.shards.shard(log);
         let Some((since, fault)) = local.and_then(|local| local.copy().corruption()).cloned()
         else {
             return;
@@ -322,7 +322,7 @@ impl Receiver {
     fn check_empty_copy(&mut self, cx: &mut Context, reports: &Reports, shard: ShardRef<'_>) {
         let log = shard.shard.log;
         let Some(EmptyCopy { since, failed_donors }) = self.empty_copies.get(&log) else { return };
-        let Some(local) = cx.shards.all.get(&log) else { return };
+        let Some(local) = cx.shards.shard(log) else { return };
         let donors = self.donors(cx, reports, shard);
         let viable =
             donors.iter().filter(|d| d.usable && !d.in_backoff && !failed_donors.contains(&d.node));
@@ -386,7 +386,7 @@ impl Receiver {
 
     /// If this node needs a snapshot of the shard, the minimum index that the snapshot must cover.
     fn required_snapshot_index(&self, cx: &Context, shard: ShardRef<'_>) -> Option<Index> {
-        let local = cx.shards.all.get(&shard.shard.log)?;
+        let local = cx.shards.shard(shard.shard.log)?;
         // A member of the log is repaired even if it is offline or no longer placed here: the
         // quorum may depend on its vote, and the shard could not move without it.
         let wanted = local.log().membership().contains(cx.id())
@@ -421,7 +421,7 @@ impl Receiver {
         if self.is_transfer_blocked(cx, log) {
             return;
         }
-        let Some(local) = cx.shards.all.get(&log) else { return };
+        let Some(local) = cx.shards.shard(log) else { return };
         let commit = local.log().commit();
         let need = SyncNeed { applied: local.applied(), commit, full: Some(min_index) };
         let generation = local.copy().next_generation();
@@ -514,7 +514,7 @@ impl Receiver {
         }
         receiving.last_hold = Some(cx.now);
         let mut keepers = BTreeSet::from([receiving.machine.donor()]);
-        if let Some(local) = cx.shards.all.get(&log) {
+        if let Some(local) = cx.shards.shard(log) {
             keepers.extend(local.log().leader());
             keepers.extend(local.log().membership().voters());
         }
@@ -653,7 +653,7 @@ fn may_need_snapshot(cx: &Context, log: LogId) -> bool {
     let shard = cx.listed_shard(log);
     let status = shard.and_then(|shard| shard.shard.copies.get(&cx.id()).copied());
     let behind = matches!(status, Some(CopyStatus::NotAvailable | CopyStatus::Synchronizing));
-    let local = cx.shards.all.get(&log);
+    let local = cx.shards.shard(log);
     behind || local.is_some_and(|s| s.needs_full_sync().is_some() || s.log().leader().is_none())
 }
 

@@ -136,7 +136,7 @@ pub(super) fn send_reports(
     }
     let Some(config) = cx.latest_config() else { return };
     // A removed server that still leads a shard needs the reports to know when it can hand over.
-    let leaders = cx.shards.owners.values().map(|(leader, _)| *leader);
+    let leaders = cx.shards.owners().values().map(|(leader, _)| *leader);
     let removed: BTreeSet<NodeId> =
         leaders.filter(|leader| !config.servers.contains_key(leader)).collect();
     let peers = config.servers.keys().chain(&removed);

@@ -191,7 +191,7 @@ impl Restores {
     /// Asks the copies to stage the file, and proposes the entry once enough have.
     fn drive_staging(&mut self, cx: &mut Context, log: LogId) -> Option<OwnerOutcome> {
         let (now, me) = (cx.now, cx.id());
-        let (Some(running), Some(local)) = (self.running.get_mut(&log), cx.shards.all.get(&log))
+        let (Some(running), Some(local)) = (self.running.get_mut(&log), cx.shards.shard(log))
         else {
             return Some(OwnerOutcome::Failed(RequestError::NotOwner { owner: None }));
         };
@@ -245,7 +245,7 @@ impl Restores {
         copies: &Copies,
         log: LogId,
     ) -> Option<OwnerOutcome> {
-        let (Some(running), Some(local)) = (self.running.get(&log), cx.shards.all.get(&log)) else {
+        let (Some(running), Some(local)) = (self.running.get(&log), cx.shards.shard(log)) else {
             return Some(OwnerOutcome::Failed(RequestError::OutcomeUnknown));
         };
         let late = cx.now >= running.deadline;
@@ -313,7 +313,7 @@ impl Restores {
         stage: StageId,
         upload: Upload,
     ) {
-        let Some(local) = cx.shards.all.get(&log) else {
+        let Some(local) = cx.shards.shard(log) else {
             let failed = Some("the server has no copy of the shard".to_owned());
             return self.report_staged(cx, leader, log, stage, failed);
         };
@@ -516,7 +516,7 @@ impl Restores {
 
 /// Whether a write quorum of voters has applied the restore entry.
 fn restore_reached_quorum(cx: &Context, copies: &Copies, log: LogId, index: Index) -> bool {
-    let Some(local) = cx.shards.all.get(&log) else { return false };
+    let Some(local) = cx.shards.shard(log) else { return false };
     let restored = |node: &NodeId| {
         let report = copies.report_of(cx, cx.shards, log, *node);
         report.is_some_and(|r| r.applied >= index && r.state == CopyState::Healthy)

@@ -8,14 +8,13 @@ use crate::ids::LogId;
 use crate::node::Event;
 use crate::node::context::{context, view};
 use crate::node::host::ShardHost;
-use crate::node::shards::imports;
 use crate::transfer::{CopyResult, CopyState};
 use crate::wire::Content;
 
 impl ShardHost {
     /// Advances transfers, starts those that are needed, and reports local copies to peers.
     pub(crate) fn run_copies(&mut self, cluster: &mut Cluster) {
-        if self.shards.all.is_empty() && self.copies.exports.is_empty() {
+        if self.shards.is_empty() && self.copies.exports.is_empty() {
             return;
         }
         self.copies.receiver.watch_installed_copies(self.now, &self.shards);
@@ -76,7 +75,7 @@ impl ShardHost {
                 cluster.process(self, ClusterInput::SpaceChecked { is_sufficient: result.is_ok() })
             }
             CopyResult::Imported { result } => {
-                imports::on_imported(context!(self, cluster), log, result)
+                self.imports.on_imported(context!(self, cluster), &mut self.pending, log, result)
             }
             CopyResult::CleanedUp { live, result } => {
                 self.on_files_cleaned_up(cluster, log, live, result)

@@ -115,7 +115,7 @@ impl Verifications {
     ) -> Result<(), RequestError> {
         let (now, me, nodes) = (cx.now, cx.id(), participants(cx, log));
         // Marks are named by term, so only that term's leader may create them.
-        if !cx.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
+        if !cx.shards.shard(log).is_some_and(|local| local.log().is_established_leader()) {
             return Err(RequestError::NotOwner { owner: None });
         }
         let is_awaited = self.running.get(&log).is_some_and(|running| running.request.is_some());

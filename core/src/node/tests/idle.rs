@@ -29,15 +29,3 @@ fn partitioned_node_is_not_idle_until_it_has_a_leader_again() {
     world.heal();
     assert!(world.until(SECOND * 10, |w| all_idle(w, 3)), "never idle again: {world:?}");
 }
-
-#[test]
-fn dirty_logs_are_deduplicated_and_sorted() {
-    let mut touched = DirtyLogs::default();
-    [5, 2, 9, 5, 2, 7].into_iter().for_each(|log| touched.insert(LogId(log)));
-    touched.remove(LogId(7));
-    touched.remove(LogId(8));
-    assert_eq!(touched.pop_first(), Some(LogId(2)));
-    [3, 9, 1].into_iter().for_each(|log| touched.insert(LogId(log)));
-    let rest: Vec<u64> = std::iter::from_fn(|| touched.pop_first()).map(|log| log.0).collect();
-    assert_eq!(rest, [1, 3, 5, 9]);
-}

@@ -9,7 +9,7 @@ fn awake(world: &World, at: usize) -> usize {
 }
 
 fn touches(world: &World) -> usize {
-    (0..3).map(|at| world.node(at).host.shards.touches).sum()
+    (0..3).map(|at| world.node(at).host.shards.touches()).sum()
 }
 
 fn all_idle(world: &World, nodes: &[usize]) -> bool {
@@ -38,7 +38,7 @@ fn idle_cluster() -> World {
 #[test]
 fn idle_shards_keep_their_owners_with_almost_no_visits() {
     let mut world = idle_cluster();
-    let owners = world.node(0).host.shards.owners.clone();
+    let owners = world.node(0).host.shards.owners().clone();
     let (before, calls) = (touches(&world), world.engine_calls);
     // Long enough to revisit every shard. Each visit of an awake shard is a touch, and without the
     // idle state there are at least ten per second.
@@ -46,7 +46,7 @@ fn idle_shards_keep_their_owners_with_almost_no_visits() {
     let per_copy = (touches(&world) - before) / (3 * DATABASES);
     assert!(per_copy <= 15, "{per_copy} visits per copy");
     assert_eq!(world.engine_calls, calls, "an engine call would reopen the copy's file");
-    assert_eq!(world.node(0).host.shards.owners, owners);
+    assert_eq!(*world.node(0).host.shards.owners(), owners);
     assert!(world.node(0).shards().all(|(_, shard)| shard.log().window_bytes() == 0));
     assert_done(&insert_into(&mut world, 1, "db7", 1));
     await_keys_everywhere(&mut world, "db7", MAIN, &[1]);

@@ -1,61 +1,92 @@
 //! The registry of local shard copies, with their timers and the set that an input has affected.
 
+mod idle;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use quorate_cluster::LogBatch;
 
-use super::direct_reads::PermitPublisher;
-use super::early_messages::EarlyMessages;
-use super::idle::IdleShards;
-use super::imports::PendingImport;
+use self::idle::IdleShards;
 use crate::backup::Stamp;
 use crate::configuration::MAIN;
 use crate::ids::{LogId, NodeId, Term};
 use crate::shard::{BacklogLimits, Shard};
 use crate::space::{Disks, SpaceLevel};
-use crate::storage::RecoveredLog;
 use crate::time::Time;
+
+type Leadership = (NodeId, Term);
 
 #[derive(Default, Debug)]
 pub(crate) struct ShardRegistry {
-    pub all: BTreeMap<LogId, Box<Shard>>,
+    all: BTreeMap<LogId, Box<Shard>>,
     /// The database and shard names, kept for use after the configuration has dropped them.
-    pub(crate) names: BTreeMap<LogId, (String, String)>,
-    /// Logs recovered from storage that the applied configuration does not mention yet.
-    pub(crate) recovered: BTreeMap<LogId, RecoveredLog>,
-    /// Logs whose first entry is being written to disk.
-    pub(crate) initializing: BTreeMap<LogId, RecoveredLog>,
-    /// Shards that this node has yet to import.
-    pub(crate) importing: BTreeMap<LogId, PendingImport>,
-    /// Messages that arrived before their log was initialized.
-    pub(crate) early: EarlyMessages,
-    pub(crate) permits: PermitPublisher,
+    names: BTreeMap<LogId, (String, String)>,
     /// The shards that are not idle. Periodic work covers only these.
-    pub(super) awake: BTreeSet<LogId>,
-    pub(super) idle: IdleShards,
+    awake: BTreeSet<LogId>,
+    idle: IdleShards,
     /// The next timer of each shard that is not idle.
     due: BTreeMap<LogId, Time>,
     timers: BTreeSet<(Time, LogId)>,
     /// Shards affected by the current input.
-    pub(super) touched: DirtyLogs,
-    pub(super) next_leader_tasks: Option<Time>,
+    touched: DirtyLogs,
+    next_leader_tasks: Option<Time>,
     /// The last reported leader and term of each shard.
-    pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
+    owners: BTreeMap<LogId, Leadership>,
     /// The wall-clock time of the current input, if this node backs up its shards.
-    pub(crate) wall: Option<Stamp>,
+    wall: Option<Stamp>,
     /// The bytes that each log may retain for the backup. A log gets its limit when it is touched.
     backlog: BacklogLimits,
     /// The disks of this node and its peers, which each shard gets when it is touched.
-    pub(crate) disks: Arc<Disks>,
+    disks: Arc<Disks>,
     /// The time of the current input.
-    pub(crate) now: Time,
-    /// The number of calls of [`ShardRegistry::touch`].
+    now: Time,
     #[cfg(test)]
-    pub(crate) touches: usize,
+    touches: usize,
 }
 
 impl ShardRegistry {
+    pub(crate) fn begin_input(&mut self, now: Time, wall: Option<Stamp>) {
+        (self.now, self.wall) = (now, wall);
+    }
+
+    /// The wall-clock time of the current input, if this node backs up its shards.
+    pub(crate) fn wall(&self) -> Option<Stamp> {
+        self.wall
+    }
+
+    /// Adds a shard, which starts awake.
+    pub(super) fn insert(&mut self, log: LogId, shard: Shard) {
+        let previous = self.all.insert(log, Box::new(shard));
+        assert!(previous.is_none(), "the shard is already open");
+        self.awake.insert(log);
+        self.touched.insert(log);
+        self.next_leader_tasks = Some(self.now);
+    }
+
+    /// Removes a shard, but keeps its name.
+    pub(super) fn remove(&mut self, log: LogId) {
+        let closed = self.all.remove(&log);
+        assert!(closed.is_some(), "the shard is not open");
+        self.owners.remove(&log);
+        self.touched.remove(log);
+        self.awake.remove(&log);
+        self.idle.remove(log);
+        self.clear_timer(log);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(crate) fn logs(&self) -> impl Iterator<Item = LogId> {
+        self.all.keys().copied()
+    }
+
     pub(crate) fn next(&self) -> Option<Time> {
         let first = self.timers.first().map(|(at, _)| *at);
         first.into_iter().chain(self.next_leader_tasks).chain(self.idle.next_tick()).min()
@@ -64,6 +95,23 @@ impl ShardRegistry {
     /// Brings the shard leaders' tasks forward to `now`.
     pub(crate) fn schedule_leader_tasks(&mut self, now: Time) {
         self.next_leader_tasks = self.next_leader_tasks.map(|at| at.min(now));
+    }
+
+    pub(super) fn next_leader_tasks(&self) -> Option<Time> {
+        self.next_leader_tasks
+    }
+
+    /// Sets the time of the shard leaders' next tasks, if there is a shard.
+    pub(super) fn set_leader_tasks(&mut self, at: Time) {
+        self.next_leader_tasks = (!self.all.is_empty()).then_some(at);
+    }
+
+    pub(super) fn set_name(&mut self, log: LogId, database: &str, shard: &str) {
+        self.names.insert(log, (database.to_owned(), shard.to_owned()));
+    }
+
+    pub(super) fn forget_name(&mut self, log: LogId) {
+        self.names.remove(&log);
     }
 
     /// The database and shard names of a log, or placeholders if this node never learned them.
@@ -91,6 +139,41 @@ impl ShardRegistry {
         Some(shard)
     }
 
+    /// The number of calls of [`ShardRegistry::touch`].
+    #[cfg(test)]
+    pub(crate) fn touches(&self) -> usize {
+        self.touches
+    }
+
+    /// Borrows a shard without waking it. The caller must wake it if it has caused any work.
+    pub(super) fn bookkeeping(&mut self, log: LogId) -> Option<&mut Shard> {
+        self.all.get_mut(&log).map(AsMut::as_mut)
+    }
+
+    /// Returns the next shard whose outputs must be collected, and its new leader and term if they
+    /// have changed since the last time.
+    pub(super) fn next_touched(&mut self) -> Option<(LogId, &mut Shard, Option<Leadership>)> {
+        let log = self.touched.pop_first()?;
+        let shard = self.all.get_mut(&log).expect("a removed shard is not touched");
+        let leadership = shard.log().leader().map(|leader| (leader, shard.log().term()));
+        Some((log, shard, leadership.filter(|now| self.owners.insert(log, *now) != leadership)))
+    }
+
+    /// The last reported leader and term of each shard.
+    pub(crate) fn owners(&self) -> &BTreeMap<LogId, Leadership> {
+        &self.owners
+    }
+
+    /// The disks of this node and its peers.
+    pub(crate) fn disks(&self) -> &Disks {
+        &self.disks
+    }
+
+    /// Each shard sees a change when it is next touched.
+    pub(crate) fn disks_mut(&mut self) -> &mut Disks {
+        Arc::make_mut(&mut self.disks)
+    }
+
     /// Divides `budget` bytes among the logs of the node `me` that the backup has yet to store, and
     /// lets those that exceed their part compact.
     pub(super) fn share_backlog_budget(&mut self, me: NodeId, budget: u64) {
@@ -106,7 +189,7 @@ impl ShardRegistry {
         }
     }
 
-    pub(super) fn clear_timer(&mut self, log: LogId) {
+    fn clear_timer(&mut self, log: LogId) {
         if let Some(at) = self.due.remove(&log) {
             self.timers.remove(&(at, log));
         }
@@ -182,10 +265,10 @@ impl ShardRegistry {
 /// A sorted set of logs that keeps its allocation. It is filled and drained for every input,
 /// usually with a single log.
 #[derive(Default, Debug)]
-pub(crate) struct DirtyLogs(VecDeque<LogId>);
+struct DirtyLogs(VecDeque<LogId>);
 
 impl DirtyLogs {
-    pub(crate) fn insert(&mut self, log: LogId) {
+    fn insert(&mut self, log: LogId) {
         match self.0.back() {
             Some(last) if *last >= log => {
                 if let Err(place) = self.0.binary_search(&log) {
@@ -196,13 +279,30 @@ impl DirtyLogs {
         }
     }
 
-    pub(crate) fn remove(&mut self, log: LogId) {
+    fn remove(&mut self, log: LogId) {
         if let Ok(place) = self.0.binary_search(&log) {
             self.0.remove(place);
         }
     }
 
-    pub(crate) fn pop_first(&mut self) -> Option<LogId> {
+    fn pop_first(&mut self) -> Option<LogId> {
         self.0.pop_front()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dirty_logs_are_deduplicated_and_sorted() {
+        let mut touched = DirtyLogs::default();
+        [5, 2, 9, 5, 2, 7].into_iter().for_each(|log| touched.insert(LogId(log)));
+        touched.remove(LogId(7));
+        touched.remove(LogId(8));
+        assert_eq!(touched.pop_first(), Some(LogId(2)));
+        [3, 9, 1].into_iter().for_each(|log| touched.insert(LogId(log)));
+        let rest: Vec<u64> = std::iter::from_fn(|| touched.pop_first()).map(|log| log.0).collect();
+        assert_eq!(rest, [1, 3, 5, 9]);
     }
 }

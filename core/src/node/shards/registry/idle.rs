@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::registry::ShardRegistry;
+use super::ShardRegistry;
 use crate::Timings;
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
@@ -39,11 +39,6 @@ pub(super) struct IdleShards {
 impl IdleShards {
     pub(super) fn next_tick(&self) -> Option<Time> {
         self.next_tick
-    }
-
-    /// Removes the heartbeats and replies to send, each with its recipient and log.
-    pub(super) fn drain_messages(&mut self) -> impl Iterator<Item = (NodeId, LogId, Message)> {
-        self.messages.drain(..)
     }
 
     /// Removes a shard that wakes or is dropped. Returns its responder if it is a follower.
@@ -82,6 +77,11 @@ impl ShardRegistry {
         self.idle.search_requested = true;
     }
 
+    /// Removes the heartbeats and replies of idle shards, each with its recipient and log.
+    pub(crate) fn drain_idle_messages(&mut self) -> impl Iterator<Item = (NodeId, LogId, Message)> {
+        self.idle.messages.drain(..)
+    }
+
     /// Handles a routine message for an idle shard. Returns any other message.
     pub(crate) fn receive_if_idle(
         &mut self,
@@ -101,12 +101,10 @@ impl ShardRegistry {
             None => Some(message),
         }
     }
-}
 
-impl ShardRegistry {
     /// Once per heartbeat interval: sends the heartbeats of idle shards, and wakes those whose
     /// peers have fallen silent. Returns the shards that are due to be revisited.
-    pub(super) fn tick_idle_shards(&mut self, timings: &Timings) -> Vec<LogId> {
+    pub(crate) fn tick_idle_shards(&mut self, timings: &Timings) -> Vec<LogId> {
         let Self { now, all, idle, .. } = self;
         let now = *now;
         if idle.next_tick.is_none_or(|at| now < at) {
@@ -146,7 +144,7 @@ impl ShardRegistry {
     }
 
     /// Marks the shards without any work as idle, if a search was requested.
-    pub(super) fn find_idle_shards(
+    pub(crate) fn find_idle_shards(
         &mut self,
         timings: &Timings,
         has_periodic_work: impl Fn(&Self, LogId, &Shard) -> bool,
