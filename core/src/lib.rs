@@ -84,7 +84,7 @@ pub use ids::{
     LinkId, LogId, NodeId, PersistId, Term,
 };
 pub use node::{
-    Command, CommandError, Event, Input, Node, NodeConfig, Output, Reply, Status, SyncMethod,
+    Command, CommandError, CommandReply, Event, Input, Node, NodeConfig, Output, Status, SyncMethod,
 };
 pub use protocol::Protocol;
 pub use raft::Limits;

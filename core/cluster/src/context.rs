@@ -12,7 +12,7 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
-use crate::api::{ClusterOptions, Counters, Event, Output, Reply};
+use crate::api::{ClusterOptions, CommandReply, Counters, Event, Output};
 use crate::configuration::{Configuration, ShardRef};
 use crate::identity::LocalIdentity;
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
@@ -193,7 +193,7 @@ impl Context<'_> {
         self.out.push_back(Output::Packet(link, wire::encode_packet(packet).into()));
     }
 
-    pub(super) fn reply(&mut self, id: CommandId, reply: Reply) {
+    pub(super) fn reply(&mut self, id: CommandId, reply: CommandReply) {
         self.out.push_back(Output::Reply(id, reply));
     }
 

@@ -15,7 +15,7 @@ use crate::node::context::{View, push_packet};
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::shards::stuck::stuck_shard;
 use crate::node::sync::Copies;
-use crate::node::{Output, Reply};
+use crate::node::{CommandReply, Output};
 use crate::shard::Shard;
 use crate::time::Time;
 use crate::transfer::CopyState;
@@ -90,7 +90,7 @@ impl Barriers {
         mut barrier: Barrier,
     ) {
         if barrier.pending.is_empty() || now >= barrier.deadline {
-            let reply = Reply::Barrier { pending: barrier.pending.into_iter().collect() };
+            let reply = CommandReply::Barrier { pending: barrier.pending.into_iter().collect() };
             out.push_back(Output::Reply { id, reply });
         } else {
             let interval = POLL_MIN.max(now.since(barrier.started) / 8);

@@ -8,7 +8,7 @@ use super::context::{context, view};
 use super::host::ShardHost;
 use super::shards::owner_commands::{Assignment, Completion};
 use super::shards::sql_router::shard_named;
-use super::{Command, CommandError, Reply};
+use super::{Command, CommandError, CommandReply};
 use crate::configuration::{MAIN, OperatorChange, Rejection};
 use crate::engine::Pace;
 use crate::ids::{CommandId, NodeId};
@@ -20,7 +20,7 @@ use crate::{ClusterError, ClusterInput};
 impl ShardHost {
     pub(super) fn on_command(&mut self, cluster: &mut Cluster, id: CommandId, command: Command) {
         if let Err(error) = self.start_command(cluster, id, command) {
-            context!(self, cluster).reply(id, Reply::Failed(error));
+            context!(self, cluster).reply(id, CommandReply::Failed(error));
         }
     }
 
@@ -59,7 +59,7 @@ impl ShardHost {
                     context!(self, cluster).send_packet(link, &Packet::Cancel(activity));
                 }
                 let version = view!(self, cluster).config_version();
-                context!(self, cluster).reply(id, Reply::Done { version });
+                context!(self, cluster).reply(id, CommandReply::Done { version });
             }
             Command::Barrier { version, scope, timeout } => {
                 self.barriers.start(view!(self, cluster), id, version, scope, timeout)
@@ -92,7 +92,7 @@ impl ShardHost {
                 for command in commands {
                     cluster.request_change(command);
                 }
-                context!(self, cluster).reply(id, Reply::Syncing { shards });
+                context!(self, cluster).reply(id, CommandReply::Syncing { shards });
             }
             Command::BackupSnapshot { database, shard, timeout } => {
                 cluster.check_available()?;

@@ -10,7 +10,7 @@ use quorate_cluster::{Counters, PersistQueue, Shared};
 use rand_chacha::ChaCha8Rng;
 
 use super::shards::registry::ShardRegistry;
-use super::{Event, NodeConfig, Output, Reply};
+use super::{CommandReply, Event, NodeConfig, Output};
 use crate::ids::{CommandId, LinkId, LogId, NodeId};
 use crate::shard::CopyIdentity;
 use crate::transfer::CopyMessage;
@@ -70,7 +70,7 @@ impl<'a> Context<'a> {
         push_packet(self.out, link, packet);
     }
 
-    pub(super) fn reply(&mut self, id: CommandId, reply: Reply) {
+    pub(super) fn reply(&mut self, id: CommandId, reply: CommandReply) {
         self.out.push_back(Output::Reply { id, reply });
     }
 

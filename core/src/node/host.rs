@@ -25,7 +25,7 @@ use super::status::stats::StatsCollector;
 use super::sync::Copies;
 use super::sync::restore::Restores;
 use super::sync::verify::Verifications;
-use super::{Event, NodeConfig, Output, Reply};
+use super::{CommandReply, Event, NodeConfig, Output};
 use crate::ids::{Index, LinkId, LogId, NodeId};
 use crate::raft::Message;
 use crate::space::SpaceLevel;
@@ -130,8 +130,10 @@ impl ShardHost {
             Dial(addr) => Output::Dial { addr },
             Close(link) => Output::Close { link },
             Packet(link, bytes) => Output::Packet { link, bytes },
-            Reply(id, Ok(version)) => Output::Reply { id, reply: self::Reply::Done { version } },
-            Reply(id, Err(error)) => Output::Reply { id, reply: self::Reply::Failed(error.into()) },
+            Reply(id, Ok(version)) => Output::Reply { id, reply: CommandReply::Done { version } },
+            Reply(id, Err(error)) => {
+                Output::Reply { id, reply: CommandReply::Failed(error.into()) }
+            }
             CheckSpace(copies) => {
                 Output::Copy { log: copies[0].0, call: CopyCall::CheckSpace { copies } }
             }

@@ -15,7 +15,8 @@ use quorate_core::shard::{self, EngineResponse};
 use quorate_core::space::DiskSpace;
 use quorate_core::sql::{Outcome, Request, Response, SqlError};
 use quorate_core::{
-    CommandId, Event, Generation, Input, LogId, Node, NodeId, Output, Reply, StopReason, Term, Time,
+    CommandId, CommandReply, Event, Generation, Input, LogId, Node, NodeId, Output, StopReason,
+    Term, Time,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
@@ -237,7 +238,7 @@ pub(super) struct Driver {
     pub(super) layout: Option<LayoutPublisher>,
     /// Inputs to deliver once the outputs of the current one are drained.
     pub(super) inputs: VecDeque<Input>,
-    pub(super) replies: BTreeMap<CommandId, oneshot::Sender<Reply>>,
+    pub(super) replies: BTreeMap<CommandId, oneshot::Sender<CommandReply>>,
     pub(super) sql_replies: BTreeMap<CommandId, PendingSql>,
     pub(super) last_command_id: u64,
     /// When the event loop wakes up at the latest.

@@ -12,7 +12,7 @@ use quorate_core::node::{Condition, Departure, LocalPeers, NotReady, QuorumLoss,
 use quorate_core::sql::{Request, Response};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
-use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
+use quorate_core::{Command, CommandReply, LogId, NodeId, Status, StopReason, Term};
 use thiserror::Error;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -60,7 +60,7 @@ pub(super) enum NodeRequest {
     QuorumLoss(Departure, oneshot::Sender<Option<QuorumLoss>>),
     Stats(oneshot::Sender<NodeStats>),
     Usage(oneshot::Sender<UsageProbe>),
-    Command(Box<Command>, oneshot::Sender<Reply>),
+    Command(Box<Command>, oneshot::Sender<CommandReply>),
     Snapshot { database: String, shard: String, reply_tx: oneshot::Sender<SnapshotResult> },
     Upload { database: String, shard: String, reply_tx: oneshot::Sender<UploadResult> },
 }
@@ -297,7 +297,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`Stopped`] if the node stopped before it replied.
-    pub async fn command(&self, command: Command) -> Result<Reply, Stopped> {
+    pub async fn command(&self, command: Command) -> Result<CommandReply, Stopped> {
         self.request(|reply_tx| NodeRequest::Command(Box::new(command), reply_tx)).await
     }
 

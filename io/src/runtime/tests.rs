@@ -10,7 +10,8 @@ use quorate_core::sql::{
     Consistency, Op, Request, Statement, Statements, TransactionKey, TransactionMode,
 };
 use quorate_core::{
-    Command, CommandError, ConfigVersion, DatabaseId, NodeConfig, Reply, State, Status, StopReason,
+    Command, CommandError, CommandReply, ConfigVersion, DatabaseId, NodeConfig, State, Status,
+    StopReason,
 };
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -89,7 +90,7 @@ async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
     let unknown = Command::RemoveServer { server: "nobody".to_owned() };
     let reply = timeout(TEST_TIMEOUT, node.handle.command(unknown)).await.unwrap().unwrap();
     assert!(
-        matches!(reply, Reply::Failed(CommandError::Cluster(ClusterError::Refused(_)))),
+        matches!(reply, CommandReply::Failed(CommandError::Cluster(ClusterError::Refused(_)))),
         "{reply:?}"
     );
 
@@ -153,7 +154,7 @@ async fn with_table() -> (TempDir, Running) {
     wait_for(&node.handle, "the node becomes coordinator", |s| s.coordinator == Some(s.node)).await;
     let create = ConfigCommand::create_database("demo", DatabaseId(7));
     let reply = node.handle.command(Command::Change(create)).await.unwrap();
-    assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
+    assert!(matches!(reply, CommandReply::Done { .. }), "{reply:?}");
     let table = node.handle.sql(sql(Op::Write, "CREATE TABLE t (k)")).await.unwrap().reply;
     assert!(matches!(table, quorate_core::sql::Reply::Done { .. }), "{table:?}");
     (scratch, node)
@@ -195,7 +196,7 @@ async fn dropping_a_database_interrupts_long_statements() {
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     let reply = timeout(TEST_TIMEOUT, node.handle.command(Command::Change(drop))).await;
     let reply = reply.expect("the node responds").unwrap();
-    assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
+    assert!(matches!(reply, CommandReply::Done { .. }), "{reply:?}");
     node.handle.status().await.unwrap();
     // The files are archived once the engine threads have exited.
     let (shards, backups) = (scratch.path().join("shards"), "backup/databases/demo");

@@ -156,13 +156,13 @@ impl TraceEvent<'_> {
     }
 }
 
-impl From<&quorate_core::Reply> for RequestOutcome {
-    fn from(reply: &quorate_core::Reply) -> Self {
+impl From<&quorate_core::CommandReply> for RequestOutcome {
+    fn from(reply: &quorate_core::CommandReply) -> Self {
         match reply {
-            quorate_core::Reply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown)) => {
-                Self::Unknown
-            }
-            quorate_core::Reply::Failed(_) => Self::Failed,
+            quorate_core::CommandReply::Failed(CommandError::Cluster(
+                ClusterError::OutcomeUnknown,
+            )) => Self::Unknown,
+            quorate_core::CommandReply::Failed(_) => Self::Failed,
             _ => Self::Done,
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::configuration::{ConfigCommand, Configuration};
 use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, CommandId, ConfigVersion, DatabaseId, Input, Reply};
+use quorate_core::{Command, CommandId, CommandReply, ConfigVersion, DatabaseId, Input};
 
 use super::{ProcessId, World};
 use crate::checks::workloads::Operation;
@@ -36,7 +36,7 @@ pub(crate) struct IssuedCommand {
     /// to this version.
     pub since: ConfigVersion,
     /// The reply, once it has arrived.
-    pub reply: Option<Reply>,
+    pub reply: Option<CommandReply>,
 }
 
 impl World {
@@ -238,7 +238,7 @@ impl World {
         &mut self,
         host: usize,
         id: CommandId,
-        reply: &Reply,
+        reply: &CommandReply,
     ) -> CheckResult {
         let event = TraceEvent::Response(RequestRef::Command(id.0), RequestOutcome::from(reply));
         trace_event!(self, event, "host {host} replies to command {}: {reply:?}", id.0);
@@ -259,7 +259,7 @@ impl World {
             Some(issued) => issued.reply = Some(reply.clone()),
         }
         let IssuedCommand { command, since, at, .. } = self.issued[index].clone();
-        if let Reply::Stats { servers } = reply {
+        if let CommandReply::Stats { servers } = reply {
             let is_complete = servers.iter().all(|(_, stats)| stats.is_ok());
             self.counts.add(if is_complete { Count::StatsComplete } else { Count::StatsPartial });
             let servers_max = Configuration::SERVERS_MAX + 1;

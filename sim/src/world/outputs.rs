@@ -17,8 +17,8 @@ use quorate_core::wire::{
     CoordinatorRequest, CoordinatorResponse, PACKET_BYTES_MAX, Packet, PacketKind,
 };
 use quorate_core::{
-    ClusterId, Command, ConfigVersion, Event, Generation, Index, Input, LinkId, LogId, NodeId,
-    Output, PersistId, Reply, State, StorageOp, Term, Transition, wire,
+    ClusterId, Command, CommandReply, ConfigVersion, Event, Generation, Index, Input, LinkId,
+    LogId, NodeId, Output, PersistId, State, StorageOp, Term, Transition, wire,
 };
 
 use super::clients::AckKind;
@@ -525,8 +525,13 @@ impl World {
     }
 
     /// Queues the check of an acknowledged operator command.
-    pub(super) fn acknowledge(&mut self, command: Command, since: ConfigVersion, reply: &Reply) {
-        if let Reply::Done { version } = reply {
+    pub(super) fn acknowledge(
+        &mut self,
+        command: Command,
+        since: ConfigVersion,
+        reply: &CommandReply,
+    ) {
+        if let CommandReply::Done { version } = reply {
             self.counts.add(Count::Acknowledged);
             // A node that stops without ever having been a member has no version to report.
             if !matches!(command, Command::Stop | Command::Cancel { .. }) {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_core::ClusterError;
-use quorate_core::sql::{Position, Reply as SqlReply, RequestError};
-use quorate_core::{Command, CommandError, CommandId, Input, Reply};
+use quorate_core::sql::{Position, Reply, RequestError};
+use quorate_core::{Command, CommandError, CommandId, CommandReply, Input};
 
 use super::World;
 use super::outputs::DeferredCheck;
@@ -23,8 +23,8 @@ pub(super) fn is_owner_command(id: CommandId) -> bool {
 }
 
 /// A completed restore, as the write that it is to the checks.
-pub(super) fn restore_as_write(at: Position) -> SqlReply {
-    SqlReply::Done { at, rows: Vec::new() }
+pub(super) fn restore_as_write(at: Position) -> Reply {
+    Reply::Done { at, rows: Vec::new() }
 }
 
 impl World {
@@ -46,7 +46,7 @@ impl World {
         &mut self,
         host: usize,
         id: CommandId,
-        reply: &Reply,
+        reply: &CommandReply,
     ) -> CheckResult {
         let id = id.0 - ID_OFFSET;
         let unexpected = || {
@@ -54,7 +54,7 @@ impl World {
             Violation::new("unexpected-reply", detail)
         };
         let as_write = match reply {
-            Reply::Compared { copies } => {
+            CommandReply::Compared { copies } => {
                 let event = TraceEvent::Response(RequestRef::Request(id), RequestOutcome::Done);
                 trace_event!(self, event, "host {host} replies to {id}: {reply:?}");
                 let process = self.process_of(host);
@@ -69,14 +69,14 @@ impl World {
                 }
                 return Ok(());
             }
-            Reply::Restored { at, .. } => restore_as_write(*at),
-            Reply::Failed(CommandError::Shard(error)) => SqlReply::Failed(error.clone()),
+            CommandReply::Restored { at, .. } => restore_as_write(*at),
+            CommandReply::Failed(CommandError::Shard(error)) => Reply::Failed(error.clone()),
             // These promise that nothing was changed.
-            Reply::Failed(
+            CommandReply::Failed(
                 error @ (CommandError::Restoring
                 | CommandError::NotStaged(_)
                 | CommandError::Cluster(ClusterError::Busy)),
-            ) => SqlReply::Failed(RequestError::Unavailable(error.to_string())),
+            ) => Reply::Failed(RequestError::Unavailable(error.to_string())),
             _ => return Err(unexpected()),
         };
         self.on_sql_reply(host, CommandId(id), &as_write.into())

@@ -9,5 +9,5 @@ mod status;
 pub use self::event::Event;
 pub use self::input::{Command, DialError, Input};
 pub use self::options::{ClusterLimits, ClusterOptions, JoinOptions, Timings};
-pub use self::output::{ArchivedShard, CommandError, MergeError, Output, Reply, StopReason};
+pub use self::output::{ArchivedShard, CommandError, CommandReply, MergeError, Output, StopReason};
 pub use self::status::{Counters, NoQuorum, RecoveryAdvice};

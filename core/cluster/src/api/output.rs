@@ -35,7 +35,7 @@ pub enum Output {
     /// Send an encoded packet. Packets must arrive in order or the link must close.
     Packet(LinkId, Bytes),
     /// Reply to the [`Input::Command`](super::Input::Command) with this id.
-    Reply(CommandId, Reply),
+    Reply(CommandId, CommandReply),
     /// Check that the disk can hold these replicas a second time, as an import needs. Then send
     /// [`Input::SpaceChecked`](super::Input::SpaceChecked). The list is never empty.
     CheckSpace(Vec<(LogId, Generation)>),
@@ -56,7 +56,7 @@ pub enum Output {
 }
 
 /// The result of a command: a configuration version that includes its change, or why it failed.
-pub type Reply = Result<ConfigVersion, CommandError>;
+pub type CommandReply = Result<ConfigVersion, CommandError>;
 
 /// Why a command failed.
 #[derive(Clone, PartialEq, Debug, Error)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::config_log::encode_command;
-use crate::api::{CommandError, NoQuorum, Reply};
+use crate::api::{CommandError, CommandReply, NoQuorum};
 use crate::configuration::{Applied, ConfigCommand, CopyStatus, Rejection};
 use crate::context::{Context, View};
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
@@ -92,7 +92,7 @@ pub(crate) struct Requests {
     awaiting_apply: Vec<(CommandId, ConfigVersion, Time)>,
     next: Option<Time>,
     /// The response to the leave request, until the lifecycle takes it.
-    leave_reply: Option<Reply>,
+    leave_reply: Option<CommandReply>,
 }
 
 impl Requests {
@@ -138,7 +138,7 @@ impl Requests {
     }
 
     /// Takes the coordinator's response to this node's leave request.
-    pub(super) fn take_leave_reply(&mut self) -> Option<Reply> {
+    pub(super) fn take_leave_reply(&mut self) -> Option<CommandReply> {
         self.leave_reply.take()
     }
 

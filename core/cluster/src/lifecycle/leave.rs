@@ -7,7 +7,7 @@ use super::action::Action;
 use super::context::LifecycleContext;
 use super::join::JoinState;
 use super::state::Transition;
-use crate::api::{CommandError, Reply, StopReason};
+use crate::api::{CommandError, CommandReply, StopReason};
 use crate::configuration::{Configuration, Registration, Rejection, Server};
 use crate::context::{View, context, view};
 use crate::control::coordinator::membership_is_committed;
@@ -135,7 +135,7 @@ impl LeaveState {
     }
 
     /// Handles the coordinator's response to the leave request.
-    pub(super) fn on_response(&mut self, cx: &View, reply: &Reply) {
+    pub(super) fn on_response(&mut self, cx: &View, reply: &CommandReply) {
         // The last master cannot be removed; the cluster stops with it.
         let last_master = CommandError::Refused(Rejection::LastMaster { name: cx.name() });
         let reason = match reply {

@@ -28,7 +28,7 @@ use self::leave::LeaveState;
 use self::merge::MergeState;
 use self::split::Splits;
 use self::state::State;
-use crate::api::{CommandError, MergeError, NoQuorum, Reply, StopReason};
+use crate::api::{CommandError, CommandReply, MergeError, NoQuorum, StopReason};
 use crate::configuration::{ImportReservation, Rejection};
 use crate::context::{Context, View, view};
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
@@ -216,7 +216,7 @@ impl Lifecycle {
     }
 
     /// Handles the coordinator's response to an [`Action::RequestLeave`].
-    pub(super) fn on_left(&mut self, cx: &View, reply: &Reply) {
+    pub(super) fn on_left(&mut self, cx: &View, reply: &CommandReply) {
         self.leaving.on_response(cx, reply);
     }
 

@@ -17,7 +17,7 @@ pub(super) struct Machine {
     pub password: &'static str,
     pub sync_latency: Duration,
     pub events: Vec<Event>,
-    pub replies: BTreeMap<CommandId, Reply>,
+    pub replies: BTreeMap<CommandId, CommandReply>,
     pub stopped: Option<StopReason>,
     /// Batches that are not durable yet, each with the time at which it will be.
     unsynced: VecDeque<(Time, Vec<StorageOp>)>,

@@ -11,7 +11,7 @@ use crate::ids::{ClusterId, CommandId, ConfigVersion, LogId, NodeId};
 use crate::raft::{Entry, ReadId, UnreadableEntry};
 use crate::shard::{EngineResponse, RequestId};
 use crate::space::DiskSpace;
-use crate::sql::{Reply as SqlReply, Request};
+use crate::sql::{Reply, Request};
 use crate::stats::Traffic;
 use crate::transfer::CopyResult;
 use crate::wire::BarrierScope;
@@ -65,7 +65,7 @@ pub enum Input {
         /// The id of the request.
         id: RequestId,
         /// The reply for the client.
-        reply: SqlReply,
+        reply: Reply,
     },
     /// A measurement of the disk that holds the logs and copies. Send one whenever it changes,
     /// and before an engine response that has a [`Footprint`](crate::engine::Footprint).
@@ -191,7 +191,7 @@ pub enum Command {
         timeout: Duration,
     },
     /// Dissolve this cluster into another, archiving conflicting databases and importing the rest.
-    /// [`Reply::Done`](super::Reply::Done) means that the merge is in progress. The caller repeats
+    /// [`CommandReply::Done`](super::CommandReply::Done) means that the merge is in progress. The caller repeats
     /// the command until the node has joined; otherwise the merge is cancelled after 15 seconds.
     Merge {
         /// The cluster that remains.

@@ -11,5 +11,5 @@ pub use self::config::NodeConfig;
 pub use self::event::Event;
 pub use self::input::{Command, Input};
 pub use self::limits::NodeLimits;
-pub use self::output::{CommandError, Output, Reply, SyncMethod};
+pub use self::output::{CommandError, CommandReply, Output, SyncMethod};
 pub use self::status::Status;

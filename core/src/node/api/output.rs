@@ -49,7 +49,7 @@ pub enum SyncMethod {
 
 /// The reply to a [`Command`](super::Command).
 #[derive(Clone, PartialEq, Debug)]
-pub enum Reply {
+pub enum CommandReply {
     /// The command succeeded.
     Done {
         /// A configuration version that includes the change.
@@ -155,7 +155,7 @@ pub enum Output {
         /// The command's id.
         id: CommandId,
         /// The reply.
-        reply: Reply,
+        reply: CommandReply,
     },
     /// An [`Input::Sql`](super::Input::Sql) is making progress, so its reply may come after its
     /// timeout. If its client is gone, answer with [`Input::CancelSql`](super::Input::CancelSql).

@@ -7,7 +7,7 @@ use super::availability;
 use crate::backup::SnapshotFailure;
 use crate::ids::{CommandId, LinkId, LogId, NodeId};
 use crate::node::context::Context;
-use crate::node::{CommandError, Reply};
+use crate::node::{CommandError, CommandReply};
 use crate::sql::{RequestError, ShardId};
 use crate::time::Time;
 use crate::wire::{OwnerOutcome, OwnerTask, Packet};
@@ -198,11 +198,11 @@ impl OwnerCommands {
     }
 }
 
-fn reply(task: OwnerTask, outcome: OwnerOutcome) -> Reply {
-    Reply::Failed(match outcome {
-        OwnerOutcome::Compared(copies) => return Reply::Compared { copies },
-        OwnerOutcome::Restored(log, at) => return Reply::Restored { log, at },
-        OwnerOutcome::BackupSnapshot(Ok(name)) => return Reply::BackupSnapshot(name),
+fn reply(task: OwnerTask, outcome: OwnerOutcome) -> CommandReply {
+    CommandReply::Failed(match outcome {
+        OwnerOutcome::Compared(copies) => return CommandReply::Compared { copies },
+        OwnerOutcome::Restored(log, at) => return CommandReply::Restored { log, at },
+        OwnerOutcome::BackupSnapshot(Ok(name)) => return CommandReply::BackupSnapshot(name),
         OwnerOutcome::BackupSnapshot(Err(failure)) => failure.into(),
         OwnerOutcome::Restoring => CommandError::Restoring,
         OwnerOutcome::NotStaged(reason) => CommandError::NotStaged(reason),
@@ -232,7 +232,7 @@ mod tests {
             commands.pending.get_mut(&id).unwrap().progress = Progress::Sent(Some(LinkId(5)));
         }
         assert!(commands.drive(&mut node.context(), false).is_empty());
-        let unknown = Reply::Failed(RequestError::OutcomeUnknown.into());
+        let unknown = CommandReply::Failed(RequestError::OutcomeUnknown.into());
         assert!(matches!(&node.outputs()[..], [Output::Reply { reply, .. }] if *reply == unknown));
         assert!(matches!(commands.pending[&2].progress, Progress::Waiting(_)));
     }

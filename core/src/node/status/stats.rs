@@ -8,7 +8,7 @@ use super::inspector::Inspector;
 use crate::ClusterError;
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::node::context::Context;
-use crate::node::{CommandError, Output, Reply};
+use crate::node::{CommandError, CommandReply, Output};
 use crate::raft::Latency;
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable, Traffic};
 use crate::time::Time;
@@ -56,7 +56,7 @@ impl StatsCollector {
         with_activity: bool,
     ) {
         if self.collections.len() >= cx.node_config.node_limits.stats_collections_max {
-            cx.reply(id, Reply::Failed(CommandError::Cluster(ClusterError::Busy)));
+            cx.reply(id, CommandReply::Failed(CommandError::Cluster(ClusterError::Busy)));
             return;
         }
         self.last_id += 1;
@@ -161,7 +161,7 @@ impl StatsCollector {
             let StatsCollection { id, waiting, mut responses, .. } = collection;
             responses
                 .extend(waiting.into_keys().map(|node| (node, Err(StatsUnavailable::TooLate))));
-            cx.reply(id, Reply::Stats { servers: responses.into_iter().collect() });
+            cx.reply(id, CommandReply::Stats { servers: responses.into_iter().collect() });
         }
     }
 }
@@ -214,7 +214,8 @@ mod tests {
         collector.collect(&mut node.context(), CommandId(1), Duration::from_secs(1), false);
         node.now = collector.next().unwrap();
         collector.drive(&mut node.context());
-        let late = Reply::Stats { servers: vec![(NodeId(1), Err(StatsUnavailable::TooLate))] };
+        let late =
+            CommandReply::Stats { servers: vec![(NodeId(1), Err(StatsUnavailable::TooLate))] };
         assert!(matches!(node.outputs().pop(), Some(Output::Reply { reply, .. }) if reply == late));
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn add_user(world: &mut World, name: &str, role: UserRole) -> Arc<Cal
 
 fn change_user(world: &mut World, name: &str, requested: UserChange) {
     let command = ConfigCommand::User { name: name.to_owned(), change: requested };
-    assert_matches!(change(world, 0, command), Reply::Done { .. });
+    assert_matches!(change(world, 0, command), CommandReply::Done { .. });
     world.run(SECOND / 5);
 }
 
@@ -30,7 +30,7 @@ pub(super) fn try_begin(
     at: usize,
     caller: &Arc<Caller>,
     mode: TransactionMode,
-) -> SqlReply {
+) -> Reply {
     let op = world.begin_op(mode);
     let statements = if op.is_read_only() { select_all() } else { Work::default() };
     world.query(at, "demo", op, by(caller, statements))
@@ -41,14 +41,14 @@ pub(super) fn commit_as(
     at: usize,
     caller: &Arc<Caller>,
     id: TransactionId,
-) -> SqlReply {
+) -> Reply {
     world.query(at, "demo", world.commit_op(id, None), by(caller, Work::default()))
 }
 
 /// The activity of the cluster, as the node `at` collects it.
 fn list(world: &mut World, at: usize) -> Vec<(NodeId, Activity)> {
     let reply = world.call(at, SECOND * 2, Command::CollectActivity { timeout: SECOND });
-    let Reply::Stats { servers } = reply else { panic!("{reply:?}") };
+    let CommandReply::Stats { servers } = reply else { panic!("{reply:?}") };
     let own = |(node, stats): (NodeId, Result<NodeStats, _>)| {
         stats.unwrap().activity.into_iter().map(move |activity| (node, activity))
     };
@@ -82,7 +82,7 @@ fn lock_holder_and_blocked_write_are_listed_and_cancelled_through_another_node()
     assert_eq!(Vec::from_iter(shown), expected);
 
     cancel(&mut world, other, &listed[1]);
-    assert_eq!(await_reply(&mut world, other, blocked), SqlReply::Failed(RequestError::Cancelled));
+    assert_eq!(await_reply(&mut world, other, blocked), Reply::Failed(RequestError::Cancelled));
     cancel(&mut world, other, &listed[0]);
     assert_eq!(list(&mut world, other), []);
     assert_lost(&commit_as(&mut world, other, &ada, holder), "cancelled");
@@ -106,13 +106,10 @@ fn revocation_ends_only_the_work_that_is_no_longer_allowed() {
     change_user(&mut world, "bob", demoted);
     assert_matches!(
         await_reply(&mut world, other, blocked),
-        SqlReply::Failed(RequestError::Denied(_))
+        Reply::Failed(RequestError::Denied(_))
     );
     assert_lost(&world.run_step(other, concurrent, by(&bob, insert(3))), "revoked");
-    assert_matches!(
-        world.run_step(other, snapshot, by(&bob, select_all())),
-        SqlReply::Stepped { .. }
-    );
+    assert_matches!(world.run_step(other, snapshot, by(&bob, select_all())), Reply::Stepped { .. });
 
     change_user(&mut world, "bob", UserChange::DropToken { name: "t".to_owned() });
     assert_lost(&world.run_step(other, snapshot, by(&bob, select_all())), "revoked");
@@ -166,7 +163,7 @@ fn user_with_most_snapshots_cannot_evict_the_idle_one_of_another() {
     world.run(SECOND * 16);
     let opened = [(); 3].map(|()| try_begin(&mut world, 0, &bob, mode).error().is_none());
     assert_eq!(opened, [true, true, false]);
-    assert_matches!(world.run_step(0, idle, by(&ada, select_all())), SqlReply::Stepped { .. });
+    assert_matches!(world.run_step(0, idle, by(&ada, select_all())), Reply::Stepped { .. });
 }
 
 #[test]

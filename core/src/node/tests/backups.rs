@@ -266,7 +266,10 @@ fn outage_beside_idle_databases() -> (World, LogId, u64) {
     let bytes = world.shard(0, log).log().appended_bytes() - before;
     world.store.only = Some(log);
     for number in 0..8 {
-        assert_matches!(world.call(0, SECOND, create(&format!("d{number}"))), Reply::Done { .. });
+        assert_matches!(
+            world.call(0, SECOND, create(&format!("d{number}"))),
+            CommandReply::Done { .. }
+        );
     }
     world[0].config.backup.as_mut().unwrap().backlog_bytes = bytes * 3;
     world.restart(0);
@@ -469,12 +472,15 @@ fn snapshot_is_stored_on_request_through_any_node() {
     for at in 0..3 {
         let reply = request(&mut world, at);
         let newest = *world.store.snapshots.last_key_value().unwrap().0;
-        assert_eq!((reply, world.store.snapshots.len()), (Reply::BackupSnapshot(newest), at + 2));
+        assert_eq!(
+            (reply, world.store.snapshots.len()),
+            (CommandReply::BackupSnapshot(newest), at + 2)
+        );
         assert_eq!(newest.at, world.shard(at, log).position());
     }
     world.store.unreachable = true;
     let failure = SnapshotFailure::Failed("unreachable".to_owned());
-    assert_eq!(request(&mut world, 0), Reply::Failed(failure.into()));
+    assert_eq!(request(&mut world, 0), CommandReply::Failed(failure.into()));
 }
 
 /// Writes a row per second and takes a snapshot every other one. The owner's clock is `ahead`
@@ -595,7 +601,7 @@ fn key_set(letters: &str) -> RecipientKeys {
 
 fn set_keys(world: &mut World, letters: &str) {
     let command = ConfigCommand::SetBackupRecipients(key_set(letters), RecipientSource::Operator);
-    assert_matches!(change(world, 0, command), Reply::Done { .. });
+    assert_matches!(change(world, 0, command), CommandReply::Done { .. });
 }
 
 fn restart_with_keys(world: &mut World, at: usize, letters: &str) {

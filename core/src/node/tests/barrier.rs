@@ -5,7 +5,7 @@ use super::*;
 fn wait(world: &mut World, scope: BarrierScope) -> Vec<NodeId> {
     let version = world.config(0).version;
     match world.call(0, SECOND * 20, Command::Barrier { version, scope, timeout: SECOND * 5 }) {
-        Reply::Barrier { pending } => pending,
+        CommandReply::Barrier { pending } => pending,
         other => panic!("{other:?}"),
     }
 }

@@ -2,7 +2,6 @@
 
 use super::clients::*;
 use super::*;
-use crate::sql::Reply;
 use crate::sql::TransactionMode::{Concurrent, Deferred, Exclusive, Immediate};
 
 type Limit = fn(&mut ShardLimits);

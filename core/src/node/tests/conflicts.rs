@@ -45,7 +45,7 @@ fn assert_stays_split(world: &mut World, at: usize) {
     assert_done(&insert_into(world, at, "demo", key));
 }
 
-fn request_merge(world: &mut World, at: usize, target: usize) -> Reply {
+fn request_merge(world: &mut World, at: usize, target: usize) -> CommandReply {
     let into = world.node(target).cluster().unwrap();
     let id = world.command(at, Command::Merge { into });
     world[at].replies[&id].clone()
@@ -137,7 +137,7 @@ fn a_written_database_without_tables_does_not_replace_data() {
     create_database(&mut world, 0, "demo", 7, DatabaseRules::default());
     let no_statements = Work::new(Vec::new());
     let reply = world.query(0, "demo", Op::OpenSession, no_statements);
-    assert_matches!(reply, SqlReply::Session { .. });
+    assert_matches!(reply, Reply::Session { .. });
     fill(&mut world, 1, "demo", 10..13);
     set_join_target(&mut world, 1, 0);
     world.restart(1);
@@ -207,7 +207,7 @@ fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
     change(&mut world, 0, drop_database("demo"));
     fill(&mut world, 1, "demo", 5..6);
     world.run(SECOND * 3);
-    let changed = Reply::Failed(ClusterError::Merge(MergeError::DatabasesChanged).into());
+    let changed = CommandReply::Failed(ClusterError::Merge(MergeError::DatabasesChanged).into());
     assert_eq!(request_merge(&mut world, JOINER, 0), changed);
     assert_stays_split(&mut world, JOINER);
 }
@@ -311,7 +311,7 @@ fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
         fill_with(&mut world, leader, "solo", rules, 20..22);
         world.heal();
         world.run(SECOND * 3);
-        assert!(matches!(request_merge(&mut world, follower, 0), Reply::Done { .. }));
+        assert!(matches!(request_merge(&mut world, follower, 0), CommandReply::Done { .. }));
         assert_eq!(archived_rows(&mut world, follower), rows(10..13));
         await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
         await_keys_everywhere(&mut world, "solo", "main", &rows(20..22));
@@ -341,7 +341,7 @@ fn opposite_requests_and_duplicate_server_names_are_refused() {
     assert_stays_split(&mut world, JOINER);
     assert_eq!(
         request_merge(&mut world, JOINER, 0),
-        Reply::Failed(ClusterError::Merge(MergeError::Opposed).into())
+        CommandReply::Failed(ClusterError::Merge(MergeError::Opposed).into())
     );
 
     world[3].config.name = Some("n1".to_owned());
@@ -349,7 +349,7 @@ fn opposite_requests_and_duplicate_server_names_are_refused() {
     world.run(SECOND * 3);
     request_merge(&mut world, JOINER, 0);
     world.run(SECOND * 2);
-    let Reply::Failed(CommandError::Cluster(ClusterError::Merge(error))) =
+    let CommandReply::Failed(CommandError::Cluster(ClusterError::Merge(error))) =
         request_merge(&mut world, JOINER, 0)
     else {
         panic!("{world:?}");
@@ -368,7 +368,7 @@ fn an_abandoned_cluster_and_its_recovered_successor_merge_in_either_direction() 
         world.start(0);
         world.run(SECOND * 8);
         assert_done(&insert_into(&mut world, at, "demo", 3));
-        assert!(matches!(request_merge(&mut world, at, target), Reply::Done { .. }));
+        assert!(matches!(request_merge(&mut world, at, target), CommandReply::Done { .. }));
         assert_eq!(archived_rows(&mut world, at), rows(0..4));
         restart_dissolved(&mut world);
         assert!(await_single_cluster(&mut world, 30), "{world:?}");

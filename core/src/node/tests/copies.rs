@@ -95,7 +95,7 @@ fn resync_runs_with_a_donor_and_expires_without_one() {
     world.run(SECOND * 40);
     let request_id = world.command(owner, force_resync());
     let expected = vec![("main".to_owned(), SyncMethod::NobodyElse)];
-    assert_eq!(world[owner].replies[&request_id], Reply::Syncing { shards: expected });
+    assert_eq!(world[owner].replies[&request_id], CommandReply::Syncing { shards: expected });
     let expired = |event: &&Event| match event {
         Event::TransferFailed { donor: None, reason, .. } => reason.contains("expired"),
         _ => false,
@@ -148,7 +148,7 @@ fn resync_fails_and_is_reported_when_the_disk_is_full() {
     world[2].files.get_mut(&log).unwrap().fail = Some(Fault::Full("no space".into()));
     let request_id = world.command(2, force_resync());
     let expected = vec![("main".to_owned(), SyncMethod::Full { replaces: live })];
-    assert_eq!(world[2].replies[&request_id], Reply::Syncing { shards: expected });
+    assert_eq!(world[2].replies[&request_id], CommandReply::Syncing { shards: expected });
     assert_eq!(local_copy(&world).order, Some(ResyncStatus::Stands));
     world.run(SECOND * 20);
     let LocalCopyStatus { generation, order } = local_copy(&world);

@@ -138,5 +138,5 @@ fn coordinator_is_elected_with_disks_slower_than_the_election_timeout() {
     let (server, registration) = (format!("n{old_leader}"), Registration::Dynamic);
     let id = world.command(survivors[0], Command::SetRegistration { server, registration });
     world.run(SECOND * 10);
-    assert_matches!(world[survivors[0]].replies.get(&id), Some(Reply::Done { .. }));
+    assert_matches!(world[survivors[0]].replies.get(&id), Some(CommandReply::Done { .. }));
 }

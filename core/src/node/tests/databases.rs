@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::RecoveredLog;
-use crate::sql::Reply;
 
 fn read(world: &mut World, at: usize, consistency: Consistency) -> Vec<Vec<Value>> {
     match world.query(at, "demo", Op::Read(consistency), select_all()) {
@@ -390,7 +389,7 @@ fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
 
 fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, HashResult> {
     match world.call(at, SECOND * 8, compare_demo()) {
-        crate::Reply::Compared { copies } => {
+        CommandReply::Compared { copies } => {
             copies.into_iter().map(|copy| (copy.node, copy.hashed)).collect()
         }
         other => panic!("{other:?}"),
@@ -769,7 +768,7 @@ fn comparison_is_restarted_by_the_next_owner() {
     assert!(world.until(SECOND * 4, deposed), "the owner is deposed");
     world.heal();
     world.wait(SECOND * 2, |w| w[owner].replies.contains_key(&id));
-    let crate::Reply::Compared { copies } = &world[owner].replies[&id] else {
+    let CommandReply::Compared { copies } = &world[owner].replies[&id] else {
         panic!("{:?}", world[owner].replies[&id]);
     };
     assert!(copies.len() == 3 && copies.iter().all(|copy| copy.hashed.is_ok()), "{copies:?}");

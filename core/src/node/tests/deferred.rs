@@ -2,7 +2,6 @@
 
 use super::clients::*;
 use super::*;
-use crate::sql::Reply;
 use crate::sql::TransactionMode::{Concurrent, Deferred, Immediate};
 
 /// Teaches the owner what transactions do that begin with [`select`].

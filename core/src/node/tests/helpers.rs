@@ -72,14 +72,14 @@ impl World {
 
     /// Runs a command and returns its reply, which must arrive within `limit`.
     #[track_caller]
-    pub(super) fn call(&mut self, at: usize, limit: Duration, command: Command) -> Reply {
+    pub(super) fn call(&mut self, at: usize, limit: Duration, command: Command) -> CommandReply {
         let id = self.command(at, command);
         self.wait(limit, |w| w[at].replies.contains_key(&id));
         self[at].replies[&id].clone()
     }
 
     /// Runs a SQL request and returns its reply.
-    pub(super) fn query(&mut self, at: usize, db: &str, op: Op, sql: Work) -> SqlReply {
+    pub(super) fn query(&mut self, at: usize, db: &str, op: Op, sql: Work) -> Reply {
         let id = self.sql(at, db, op, sql);
         await_reply(self, at, id)
     }
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Runs the next step of a transaction on `demo`.
-    pub(super) fn run_step(&mut self, at: usize, txn: TransactionId, sql: Work) -> SqlReply {
+    pub(super) fn run_step(&mut self, at: usize, txn: TransactionId, sql: Work) -> Reply {
         let op = self.step_op(txn);
         self.query(at, "demo", op, sql)
     }
@@ -121,7 +121,7 @@ impl World {
         at: usize,
         txn: TransactionId,
         key: Option<IdempotencyKey>,
-    ) -> SqlReply {
+    ) -> Reply {
         self.query(at, "demo", self.commit_op(txn, key), Work::default())
     }
 
@@ -181,13 +181,13 @@ pub(super) fn with_replica(name: &str) -> Defaults {
 }
 
 #[track_caller]
-pub(super) fn assert_done(reply: &SqlReply) {
+pub(super) fn assert_done(reply: &Reply) {
     assert!(is_success(reply), "{reply:?}");
 }
 
 #[track_caller]
-pub(super) fn began(reply: &SqlReply) -> TransactionId {
-    let SqlReply::Began { transaction, .. } = reply else { panic!("{reply:?}") };
+pub(super) fn began(reply: &Reply) -> TransactionId {
+    let Reply::Began { transaction, .. } = reply else { panic!("{reply:?}") };
     *transaction
 }
 
@@ -207,7 +207,7 @@ pub(super) fn drop_database(name: &str) -> ConfigCommand {
 
 #[track_caller]
 pub(super) fn assert_dropped(world: &mut World, at: usize, name: &str) {
-    assert!(matches!(change(world, at, drop_database(name)), Reply::Done { .. }));
+    assert!(matches!(change(world, at, drop_database(name)), CommandReply::Done { .. }));
 }
 
 /// Submits new rules for `demo` without waiting for the reply.
@@ -232,7 +232,7 @@ pub(super) fn insert_keys(world: &mut World, at: usize, keys: Range<i64>) {
 /// Opens a session on `demo` and returns the key for its first write.
 pub(super) fn open_session(world: &mut World, at: usize) -> IdempotencyKey {
     let reply = world.query(at, "demo", Op::OpenSession, Work::default());
-    let SqlReply::Session { session } = reply else { panic!("{reply:?}") };
+    let Reply::Session { session } = reply else { panic!("{reply:?}") };
     let (cluster, log) = (world.node(at).cluster().unwrap(), log(world, at, "demo"));
     IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 }
 }
@@ -349,7 +349,7 @@ pub(super) fn online_count(world: &World, at: usize, database: &str) -> usize {
     copies.values().filter(|status| **status == CopyStatus::Online).count()
 }
 
-pub(super) fn write(world: &mut World, at: usize, transaction: Work) -> SqlReply {
+pub(super) fn write(world: &mut World, at: usize, transaction: Work) -> Reply {
     world.query(at, "demo", Op::Write, transaction)
 }
 
@@ -357,14 +357,14 @@ pub(super) fn select_all() -> Work {
     sql("SELECT k, v FROM t ORDER BY k", &[])
 }
 
-pub(super) fn await_reply(world: &mut World, at: usize, id: CommandId) -> SqlReply {
+pub(super) fn await_reply(world: &mut World, at: usize, id: CommandId) -> Reply {
     let replied = world.until(SECOND * 8, |w| w[at].sql_replies.contains_key(&id));
     assert!(replied, "no reply: {world:?}");
     world[at].sql_replies[&id].clone()
 }
 
-pub(super) fn is_success(reply: &SqlReply) -> bool {
-    matches!(reply, SqlReply::Done { .. })
+pub(super) fn is_success(reply: &Reply) -> bool {
+    matches!(reply, Reply::Done { .. })
 }
 
 pub(super) fn create_demo(rules: DatabaseRules) -> ConfigCommand {
@@ -433,8 +433,8 @@ pub(super) fn online_with_rows(settings: &Settings) -> (World, LogId) {
 }
 
 #[track_caller]
-pub(super) fn assert_lost(reply: &SqlReply, cause: &str) {
-    let SqlReply::Failed(RequestError::TransactionLost { reason }) = reply else {
+pub(super) fn assert_lost(reply: &Reply, cause: &str) {
+    let Reply::Failed(RequestError::TransactionLost { reason }) = reply else {
         panic!("{reply:?}")
     };
     assert!(reason.to_string().contains(cause), "{reason}");
@@ -503,13 +503,13 @@ pub(super) fn create_database(
     name: &str,
     id: u128,
     rules: DatabaseRules,
-) -> Reply {
+) -> CommandReply {
     let rules = Box::new(rules);
     let create = ConfigCommand::CreateDatabase { name: name.to_owned(), id: DatabaseId(id), rules };
     change(world, at, create)
 }
 
-pub(super) fn change(world: &mut World, at: usize, command: ConfigCommand) -> Reply {
+pub(super) fn change(world: &mut World, at: usize, command: ConfigCommand) -> CommandReply {
     world.call(at, SECOND * 6, Command::Change(command))
 }
 
@@ -528,7 +528,7 @@ pub(super) fn send_write(
 pub(super) const INSERT: &str = "INSERT INTO t (k, v) VALUES (?, ?)";
 pub(super) const TABLE: &str = "CREATE TABLE t (k INTEGER PRIMARY KEY, v)";
 
-pub(super) fn insert_into(world: &mut World, at: usize, database: &str, key: i64) -> SqlReply {
+pub(super) fn insert_into(world: &mut World, at: usize, database: &str, key: i64) -> Reply {
     let id = send_write(world, at, database, "main", INSERT, key);
     await_reply(world, at, id)
 }
@@ -543,7 +543,7 @@ pub(super) fn fill_with(
 ) {
     let shards: Vec<String> = rules.shards.keys().cloned().chain(["main".to_owned()]).collect();
     let id = u128::from(name.as_bytes()[0]) << 64 | u128::try_from(at).unwrap();
-    assert!(matches!(create_database(world, at, name, id, rules), Reply::Done { .. }));
+    assert!(matches!(create_database(world, at, name, id, rules), CommandReply::Done { .. }));
     for shard in shards {
         let table = send_write(world, at, name, &shard, TABLE, 0);
         assert_done(&await_reply(world, at, table));
@@ -600,6 +600,6 @@ pub(super) fn restore_demo(upload: u64, timeout: Duration) -> Command {
 }
 
 #[track_caller]
-pub(super) fn assert_restored(reply: &Reply) {
-    assert_matches!(reply, Reply::Restored { .. });
+pub(super) fn assert_restored(reply: &CommandReply) {
+    assert_matches!(reply, CommandReply::Restored { .. });
 }

@@ -20,7 +20,7 @@ fn create_numbered(world: &mut World, number: usize) {
     let (name, id) = (format!("db{number}"), number as u128);
     assert_matches!(
         create_database(world, 0, &name, id, DatabaseRules::default()),
-        Reply::Done { .. }
+        CommandReply::Done { .. }
     );
     let table = send_write(world, 0, &name, MAIN, TABLE, 0);
     assert_done(&await_reply(world, 0, table));

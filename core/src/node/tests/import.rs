@@ -372,7 +372,10 @@ fn reservation_is_kept_until_the_importer_joins() {
         server: "n3".to_owned(),
         cluster: world.config(0).reservation_for("solo").unwrap().0,
     };
-    assert_eq!(refused, Reply::Failed(CommandError::Cluster(ClusterError::Refused(rejection))));
+    assert_eq!(
+        refused,
+        CommandReply::Failed(CommandError::Cluster(ClusterError::Refused(rejection)))
+    );
     // The offer stays open, so the target cannot dissolve meanwhile.
     assert!(world.config(0).absorbed.values().any(|a| *a == Absorption::Offered));
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
@@ -472,7 +475,7 @@ fn database_whose_reservation_was_dropped_is_not_imported() {
     world.await_stop(SECOND * 10, SOLO);
     assert_dropped(&mut world, 0, "solo");
     let created = create_database(&mut world, 1, "solo", 5, DatabaseRules::default());
-    assert!(matches!(created, Reply::Done { .. }));
+    assert!(matches!(created, CommandReply::Done { .. }));
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
     await_keys_everywhere(&mut world, "two", "main", &rows(0..5));
     let config = world.config(0);
@@ -542,7 +545,7 @@ fn reservation_is_released_when_the_source_dissolves_empty() {
     // Neither of its servers is restarted.
     world.wait(SECOND * 5, |w| !reserved(w, 0, "solo"));
     let created = create_database(&mut world, 1, "solo", 5, DatabaseRules::default());
-    assert!(matches!(created, Reply::Done { .. }));
+    assert!(matches!(created, CommandReply::Done { .. }));
 }
 
 #[test]
@@ -612,11 +615,13 @@ fn importer_cannot_be_removed_before_its_import_finishes() {
     let reply = world.call(0, SECOND * 5, remove("n3"));
     assert_matches!(
         reply,
-        Reply::Failed(CommandError::Cluster(ClusterError::Refused(Rejection::LastCopy { .. })))
+        CommandReply::Failed(CommandError::Cluster(ClusterError::Refused(
+            Rejection::LastCopy { .. }
+        )))
     );
     let write = insert_into(&mut world, 0, "solo", 700);
     assert!(!is_success(&write), "a shard must not accept writes before its import: {write:?}");
-    assert!(!matches!(write, SqlReply::Failed(RequestError::UnknownDatabase { .. })));
+    assert!(!matches!(write, Reply::Failed(RequestError::UnknownDatabase { .. })));
     world[SOLO].archived = archived;
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
 }
@@ -712,7 +717,7 @@ fn imported_shard_is_always_pending_or_has_a_complete_copy() {
 #[test]
 fn token_from_before_the_import_is_stale() {
     let mut world = demo_and_solo();
-    let SqlReply::Done { at, .. } = insert_into(&mut world, SOLO, "solo", 20) else { panic!() };
+    let Reply::Done { at, .. } = insert_into(&mut world, SOLO, "solo", 20) else { panic!() };
     let config = world.config(SOLO);
     let database = config.databases["solo"].id;
     let token =
@@ -722,7 +727,7 @@ fn token_from_before_the_import_is_stale() {
     await_keys_everywhere(&mut world, "solo", "main", &rows(0..21));
     let read = Op::Read(Consistency::Since(token));
     let reply = world.query(0, "solo", read, sql("SELECT k FROM t", &[]));
-    assert_matches!(reply, SqlReply::Failed(RequestError::StaleToken { .. }));
+    assert_matches!(reply, Reply::Failed(RequestError::StaleToken { .. }));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use super::*;
 use crate::engine::memory::Flaw;
 use crate::shard::Verdict;
-use crate::sql::Reply;
 
 fn update(key: i64) -> Work {
     sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, key])
@@ -38,7 +37,7 @@ fn filled(servers: usize) -> (World, LogId, Vec<usize>) {
 
 fn compare(world: &mut World, at: usize) -> Vec<Verdict> {
     match world.call(at, SECOND * 8, compare_demo()) {
-        crate::Reply::Compared { copies } => copies.into_iter().map(|copy| copy.verdict).collect(),
+        CommandReply::Compared { copies } => copies.into_iter().map(|copy| copy.verdict).collect(),
         other => panic!("{other:?}"),
     }
 }

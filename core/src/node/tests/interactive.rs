@@ -1,7 +1,6 @@
 //! Interactive transactions on complete nodes. Any node accepts the calls, and the owner runs them.
 
 use super::*;
-use crate::sql::Reply;
 use crate::sql::TransactionMode::{Immediate, ReadOnly};
 
 fn send_begin(world: &mut World, at: usize) -> CommandId {

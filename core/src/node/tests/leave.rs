@@ -24,8 +24,8 @@ fn reply_to_a_leaving_sender_has_the_version_with_its_change() {
     world.wait(SECOND, |w| w.config(leader).databases.contains_key("brief"));
     let dropped = world.command(leader, Command::Change(drop_database("brief")));
     world.run(SECOND * 3);
-    assert!(matches!(world[leader].replies[&dropped], Reply::Done { .. }));
-    let Reply::Done { version } = world[leaver].replies[&created] else {
+    assert!(matches!(world[leader].replies[&dropped], CommandReply::Done { .. }));
+    let CommandReply::Done { version } = world[leaver].replies[&created] else {
         panic!("{:?}", world[leaver].replies)
     };
     let replied = configs(&world, third).find(|config| config.version == version);
@@ -204,7 +204,7 @@ fn shard_created_while_its_owner_leaves_gets_a_leader() {
         let stopped = |w: &World| w[leaver].stopped.is_some();
         assert!(world.until(SECOND * 12, stopped), "{wait}: {world:?}");
         assert_eq!(world[leaver].stopped, Some(StopReason::Left), "{wait}");
-        if matches!(reply, Reply::Done { .. }) {
+        if matches!(reply, CommandReply::Done { .. }) {
             created += 1;
             let log = log(&world, at, "side");
             let has_leader = |w: &World| w.leads(at, log);
@@ -240,7 +240,7 @@ fn five_with_a_database_on(servers: &[&str]) -> World {
 }
 
 /// Creates the database `side` on `servers`.
-fn create_side(world: &mut World, servers: &[&str], owner: Option<&str>) -> Reply {
+fn create_side(world: &mut World, servers: &[&str], owner: Option<&str>) -> CommandReply {
     let places = servers.iter().map(|name| PlacementRule::Server((*name).to_owned())).collect();
     let owner = owner.map(str::to_owned);
     let rules = ShardRules { placements: Some(places), owner, ..ShardRules::default() };
@@ -288,7 +288,7 @@ fn removed_servers_do_not_wait_for_a_dropped_database() {
     let mut world = five_with_a_database_on(&["n3", "n4"]);
     (0..3).for_each(|n| (3..5).for_each(|away| world.cut(n, away)));
     for change in [Command::Change(drop_database("side")), remove("n3"), remove("n4")] {
-        assert_matches!(world.call(0, SECOND * 5, change), Reply::Done { .. });
+        assert_matches!(world.call(0, SECOND * 5, change), CommandReply::Done { .. });
     }
     world.heal();
     world.wait(SECOND * 5, |w| (3..5).all(|n| w[n].stopped == Some(StopReason::Removed)));

@@ -7,16 +7,14 @@ fn expect_rejects_the_first_database_until_enough_servers_joined() {
     let mut world = cluster(2, &Defaults { expect: 3, ..Defaults::default() });
     let id = world.command(0, create("demo"));
     world.run(SECOND);
-    let refused =
-        Reply::Failed(CommandError::Cluster(ClusterError::Refused(Rejection::ExpectNotMet {
-            expected: 3,
-            present: 2,
-        })));
+    let refused = CommandReply::Failed(CommandError::Cluster(ClusterError::Refused(
+        Rejection::ExpectNotMet { expected: 3, present: 2 },
+    )));
     assert_eq!(world[0].replies.get(&id), Some(&refused));
     assert_eq!(world.status(0).expect, Some((1, 3)));
     world.launch("n2", Defaults::default());
     world.converge(SECOND * 3, &[0, 1, 2]);
     let id = world.command(0, create("demo"));
     world.run(SECOND);
-    assert!(matches!(world[0].replies.get(&id), Some(Reply::Done { .. })));
+    assert!(matches!(world[0].replies.get(&id), Some(CommandReply::Done { .. })));
 }

@@ -46,7 +46,7 @@ fn two_clusters_with_databases_report_a_split_and_keep_serving() {
         }
         let id = world.command(group[1], create("more"));
         world.run(SECOND);
-        assert_matches!(&world[group[1]].replies[&id], Reply::Done { .. });
+        assert_matches!(&world[group[1]].replies[&id], CommandReply::Done { .. });
     }
 }
 
@@ -150,8 +150,11 @@ fn server_unaware_of_its_admission_does_not_count_for_expect() {
     world.run(SECOND);
     let refused = &world[0].replies[&ids[0]];
     let not_met = Rejection::ExpectNotMet { expected: 3, present: 2 };
-    assert_eq!(*refused, Reply::Failed(CommandError::Cluster(ClusterError::Refused(not_met))));
-    assert!(matches!(world[2].replies[&ids[1]], Reply::Done { .. }));
+    assert_eq!(
+        *refused,
+        CommandReply::Failed(CommandError::Cluster(ClusterError::Refused(not_met)))
+    );
+    assert!(matches!(world[2].replies[&ids[1]], CommandReply::Done { .. }));
 }
 
 #[test]

@@ -67,13 +67,12 @@ use crate::engine::memory::MemoryEngine;
 use crate::engine::{Engine, Fault, SqlLimits, Work};
 use crate::ids::*;
 use crate::marks::reaches;
-use crate::node::shards::registry::DirtyLogs;
 use crate::node::*;
 use crate::raft::{Raft, Snapshot};
 use crate::shard::{HashResult, HashUnavailable, ShardLimits, Upload};
 use crate::sql::{
-    Consistency, ConsistencyToken, IdempotencyKey, Op, Position, Reply as SqlReply, RequestError,
-    Statement, TransactionId, TransactionKey, TransactionMode, Value,
+    Consistency, ConsistencyToken, IdempotencyKey, Op, Position, Reply, RequestError, Statement,
+    TransactionId, TransactionKey, TransactionMode, Value,
 };
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
 use crate::transfer::CopyState;

@@ -9,7 +9,7 @@ fn add_users(world: &mut World) -> [Arc<Caller>; 2] {
         .map(|(name, role)| add_user(world, name, role))
 }
 
-fn send(world: &mut World, at: usize, caller: &Arc<Caller>, op: Op) -> SqlReply {
+fn send(world: &mut World, at: usize, caller: &Arc<Caller>, op: Op) -> Reply {
     let statements = match op {
         Op::Step(..) | Op::IdempotentWrite(_) => insert(99),
         _ => Work::default(),
@@ -26,8 +26,8 @@ fn requests_for(id: TransactionId) -> [Op; 4] {
 }
 
 #[track_caller]
-fn assert_denied(reply: &SqlReply) {
-    assert_matches!(*reply, SqlReply::Failed(RequestError::Denied(_)));
+fn assert_denied(reply: &Reply) {
+    assert_matches!(*reply, Reply::Failed(RequestError::Denied(_)));
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn another_user_can_neither_continue_nor_end_a_transaction() {
             }
         }
         let reply = world.run_step(other, id, by(&ada, select_all()));
-        assert_matches!(reply, SqlReply::Stepped { .. });
+        assert_matches!(reply, Reply::Stepped { .. });
         assert_done(&commit_as(&mut world, other, &ada, id));
         assert_denied(&commit_as(&mut world, other, &bob, id));
     }
@@ -81,7 +81,7 @@ fn session_belongs_to_its_user_across_restarts_and_a_failover() {
     let (mut world, log, owner, other) = owner_and_follower();
     let [ada, bob] = add_users(&mut world);
     let reply = send(&mut world, other, &ada, Op::OpenSession);
-    let SqlReply::Session { session } = reply else { panic!("{reply:?}") };
+    let Reply::Session { session } = reply else { panic!("{reply:?}") };
     let cluster = world.node(other).cluster().unwrap();
     let key = |sequence| IdempotencyKey { cluster, log, session, sequence, acknowledged: 0 };
     let write_after_bob = |world: &mut World, row: i64| {

@@ -3,7 +3,6 @@
 use super::*;
 use crate::node::Input;
 use crate::shard::Supervision;
-use crate::sql::Reply;
 use crate::wire::{self, Packet};
 
 /// Makes the owner's next engine call take `duration`, and sends a request through `at`.

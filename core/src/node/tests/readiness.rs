@@ -66,8 +66,8 @@ fn a_cluster_below_its_expected_size_does_not_claim_that_a_database_is_unknown()
     let mut world = cluster(1, &defaults);
     let read =
         |world: &mut World| world.query(0, "demo", Op::Read(Consistency::Local), select_all());
-    assert_matches!(read(&mut world), SqlReply::Failed(RequestError::Unavailable(_)));
+    assert_matches!(read(&mut world), Reply::Failed(RequestError::Unavailable(_)));
     world.launch("n1", defaults);
     world.converge(SECOND * 10, &[0, 1]);
-    assert_matches!(read(&mut world), SqlReply::Failed(RequestError::UnknownDatabase { .. }));
+    assert_matches!(read(&mut world), Reply::Failed(RequestError::UnknownDatabase { .. }));
 }

@@ -23,7 +23,7 @@ fn start_restore(world: &mut World, at: usize, content: Vec<u8>) -> CommandId {
     world.command(at, restore_demo(number, SECOND * 5))
 }
 
-fn await_restore(world: &mut World, at: usize, id: CommandId) -> Reply {
+fn await_restore(world: &mut World, at: usize, id: CommandId) -> CommandReply {
     world.wait(SECOND * 8, |w| w[at].replies.contains_key(&id));
     world[at].replies[&id].clone()
 }
@@ -46,7 +46,7 @@ fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
     assert!(world[slow].files[&log].backups.len() == 1, "the slow copy used its staged file");
 }
 
-pub(super) fn restore(world: &mut World, at: usize, content: Vec<u8>) -> Reply {
+pub(super) fn restore(world: &mut World, at: usize, content: Vec<u8>) -> CommandReply {
     let id = start_restore(world, at, content);
     await_restore(world, at, id)
 }
@@ -130,7 +130,7 @@ fn restore_replaces_all_copies_and_keeps_the_log_index_increasing() {
             let (mut world, log) = with_small_chunks(count);
             let before = lsn(&world, at, log);
             let reply = restore(&mut world, at, file(FILE));
-            let Reply::Restored { at: entry, .. } = reply else { panic!("{reply:?}") };
+            let CommandReply::Restored { at: entry, .. } = reply else { panic!("{reply:?}") };
             assert!(entry.index > before.index, "{entry:?} {before:?}");
             world.run(SECOND);
             for machine in &world.machines {
@@ -154,18 +154,18 @@ fn restore_discards_earlier_writes_and_keeps_later_ones() {
     let mut acked = Vec::new();
     while !world[1].replies.contains_key(&id) {
         match write(&mut world, 0, insert(key)) {
-            SqlReply::Done { at, .. } => acked.push((at, key)),
+            Reply::Done { at, .. } => acked.push((at, key)),
             other => panic!("{other:?}"),
         }
         key += 1;
         assert!(key < 3000, "{world:?}");
     }
     for _ in 0..10 {
-        let SqlReply::Done { at, .. } = write(&mut world, 2, insert(key)) else { panic!() };
+        let Reply::Done { at, .. } = write(&mut world, 2, insert(key)) else { panic!() };
         acked.push((at, key));
         key += 1;
     }
-    let Reply::Restored { at: entry, .. } = await_restore(&mut world, 1, id) else {
+    let CommandReply::Restored { at: entry, .. } = await_restore(&mut world, 1, id) else {
         panic!("the restore failed")
     };
     world.run(SECOND);
@@ -197,12 +197,13 @@ fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
                 (None, true) => None,
                 (None, false) => Some(await_restore(&mut world, at, id)),
             };
-            let restored =
-                outcome.as_ref().is_some_and(|reply| matches!(reply, Reply::Restored { .. }));
+            let restored = outcome
+                .as_ref()
+                .is_some_and(|reply| matches!(reply, CommandReply::Restored { .. }));
             ever_restored |= restored;
             assert_converged(&mut world, log, restored);
             let stored = keys(&world, 0, log);
-            if let Some(Reply::Failed(error)) = &outcome
+            if let Some(CommandReply::Failed(error)) = &outcome
                 && !matches!(error, CommandError::Shard(RequestError::OutcomeUnknown))
                 && !matches!(error, CommandError::Shard(RequestError::CommittedBelowQuorum { .. }))
             {
@@ -295,7 +296,7 @@ fn restore_needs_the_write_quorum_of_its_own_entry() {
     let reply = await_restore(&mut world, owner, id);
     assert_matches!(
         reply,
-        Reply::Failed(CommandError::Shard(RequestError::CommittedBelowQuorum { .. }))
+        CommandReply::Failed(CommandError::Shard(RequestError::CommittedBelowQuorum { .. }))
     );
     assert_eq!(keys(&world, owner, log), FILE.collect::<Vec<i64>>());
 }
@@ -306,7 +307,7 @@ fn concurrent_restore_is_rejected() {
     let first = start_restore(&mut world, 0, file(FILE));
     world.run(STEP * 3);
     let second = restore(&mut world, 1, file(0..3));
-    assert_eq!(second, Reply::Failed(CommandError::Restoring));
+    assert_eq!(second, CommandReply::Failed(CommandError::Restoring));
     assert_restored(&await_restore(&mut world, 0, first));
     assert_converged(&mut world, log, true);
     // A new restore is allowed after the first has finished.
@@ -324,7 +325,7 @@ fn dropping_the_database_during_a_restore_leaves_no_busy_timer() {
     world.wait(SECOND, |w| w.node(0).shard(log).is_none());
     assert_eq!(
         world[0].replies[&id],
-        Reply::Failed(CommandError::Shard(RequestError::OutcomeUnknown))
+        CommandReply::Failed(CommandError::Shard(RequestError::OutcomeUnknown))
     );
     world.run(SECOND * 5);
     let sleeps = (0..20).any(|_| {
@@ -339,7 +340,7 @@ fn invalid_file_is_rejected_and_changes_nothing() {
     let (mut world, log) = with_small_chunks(3);
     let before = lsn(&world, 0, log);
     let reply = restore(&mut world, 1, vec![255; 300]);
-    let Reply::Failed(CommandError::NotStaged(reason)) = &reply else { panic!("{reply:?}") };
+    let CommandReply::Failed(CommandError::NotStaged(reason)) = &reply else { panic!("{reply:?}") };
     assert!(reason.contains("the file is not a database"), "{reason}");
     world.run(SECOND);
     assert_eq!(lsn(&world, 0, log), before);
@@ -362,7 +363,7 @@ fn restore_tolerates_a_full_disk_only_on_a_minority() {
         match full {
             1 => assert_restored(&reply),
             _ => {
-                let refused = matches!(&reply, Reply::Failed(CommandError::NotStaged(reason))
+                let refused = matches!(&reply, CommandReply::Failed(CommandError::NotStaged(reason))
                     if reason.contains("no space"));
                 assert!(refused, "{reply:?}");
                 assert_eq!(keys(&world, owner, log).len(), 20);
@@ -379,7 +380,7 @@ fn restore_without_a_quorum_leaves_no_staged_file() {
     let id = start_restore(&mut world, owner, file(FILE));
     (0..3).filter(|m| *m != owner).for_each(|other| world.kill(other));
     let reply = await_restore(&mut world, owner, id);
-    assert_matches!(reply, Reply::Failed(_));
+    assert_matches!(reply, CommandReply::Failed(_));
     (0..3).filter(|m| *m != owner).for_each(|other| world.start(other));
     assert_converged(&mut world, log, false);
     assert_eq!(keys(&world, 0, log).len(), 21);
@@ -390,7 +391,7 @@ fn restore_without_a_quorum_leaves_no_staged_file() {
 #[test]
 fn token_from_before_a_restore_is_still_valid() {
     let (mut world, _) = with_small_chunks(3);
-    let SqlReply::Done { at, .. } = write(&mut world, 0, insert(300)) else { panic!() };
+    let Reply::Done { at, .. } = write(&mut world, 0, insert(300)) else { panic!() };
     assert_restored(&restore(&mut world, 2, file(FILE)));
     let all = select_all();
     for machine in 0..3 {

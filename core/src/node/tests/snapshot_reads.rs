@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::engine::SnapshotKey;
-use crate::sql::Reply;
 
 const WITHOUT_COPY: usize = 3;
 

@@ -53,9 +53,9 @@ fn delete(keys: std::ops::Range<i64>) -> Work {
 }
 
 #[track_caller]
-fn refusal(reply: SqlReply) -> String {
+fn refusal(reply: Reply) -> String {
     match reply {
-        SqlReply::Failed(RequestError::Sql(error)) if error.is_disk_full() => error.message,
+        Reply::Failed(RequestError::Sql(error)) if error.is_disk_full() => error.message,
         other => panic!("{other:?}"),
     }
 }
@@ -66,9 +66,9 @@ fn fill_disks(world: &mut World) -> i64 {
     (0..2_000).find(is_refused).expect("the disks fill up")
 }
 
-fn interactively(world: &mut World, statements: Work) -> SqlReply {
+fn interactively(world: &mut World, statements: Work) -> Reply {
     let txn = world.begin(0, TransactionMode::Immediate);
-    assert_matches!(world.run_step(0, txn, statements), SqlReply::Stepped { .. });
+    assert_matches!(world.run_step(0, txn, statements), Reply::Stepped { .. });
     world.commit(0, txn, None)
 }
 
@@ -206,7 +206,7 @@ fn static_owner_yields_only_when_it_cannot_write_at_all() {
     leave_free(&mut world, 1, RESERVE / 2);
     world.wait(SECOND * 10, |w| w.leads(0, log) || w.leads(2, log));
     assert_done(&write(&mut world, 0, update(7)));
-    let SqlReply::Failed(error) = write(&mut world, 0, insert(1)) else { panic!("inserted") };
+    let Reply::Failed(error) = write(&mut world, 0, insert(1)) else { panic!("inserted") };
     assert!(error.to_string().contains("server set-owner"), "{error}");
     assert!(has_condition(&world, 0, "static_owner_full"));
 }

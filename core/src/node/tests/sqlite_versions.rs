@@ -1,7 +1,6 @@
 //! DDL is refused while a shard's servers run different SQLite versions.
 
 use super::*;
-use crate::sql::Reply;
 
 fn three_servers() -> World {
     let mut world = demo(3).0;

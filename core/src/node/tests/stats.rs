@@ -7,7 +7,7 @@ type CollectedStats = Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>;
 
 fn collect(world: &mut World, at: usize) -> CollectedStats {
     match world.call(at, SECOND * 2, Command::CollectStats { timeout: SECOND }) {
-        Reply::Stats { servers } => servers,
+        CommandReply::Stats { servers } => servers,
         other => panic!("{other:?}"),
     }
 }
@@ -79,7 +79,7 @@ fn server_that_disconnects_during_collection_is_unreachable() {
     world.kill(1);
     world.kill(2);
     world.wait(SECOND * 5, |w| w[0].replies.contains_key(&id));
-    let Some(Reply::Stats { servers }) = world[0].replies.remove(&id) else {
+    let Some(CommandReply::Stats { servers }) = world[0].replies.remove(&id) else {
         panic!("{world:?}");
     };
     assert_eq!(*stats_of(&servers, &world, 1), Err(StatsUnavailable::OutOfReach));
@@ -103,7 +103,7 @@ fn too_many_concurrent_collections_are_rejected_as_busy() {
         (0..17).map(|_| world.command(0, Command::CollectStats { timeout: SECOND })).collect();
     world.run(Duration::from_millis(1));
     let last = world[0].replies.get(&ids[16]);
-    assert_eq!(last, Some(&Reply::Failed(CommandError::Cluster(ClusterError::Busy))));
+    assert_eq!(last, Some(&CommandReply::Failed(CommandError::Cluster(ClusterError::Busy))));
     world.run(SECOND * 2);
     assert!(ids.iter().all(|id| world[0].replies.contains_key(id)));
 }

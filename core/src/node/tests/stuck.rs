@@ -1,7 +1,6 @@
 //! Recovery from a committed entry that fails on every copy.
 
 use super::*;
-use crate::sql::Reply;
 
 /// Commits keys 0 to 9, then replays them in one batch in which key 5 fails on the first
 /// `poisoned` servers. Returns the index of that entry.

@@ -13,13 +13,13 @@ use crate::configuration::{Defaults, ImportOrigin};
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{Engine as _, Fault, MetadataRecord, Reader as _, SqlLimits, Work};
 use crate::shard::{EngineCall, EngineCallKind, EngineResponse, ShardLimits, Supervision};
-use crate::sql::{Inputs, Op, Position, Reply as SqlReply, Request, StepCount, TransactionId};
+use crate::sql::{Inputs, Op, Position, Reply, Request, StepCount, TransactionId};
 use crate::stats::Traffic;
 use crate::transfer::memory::MemoryFiles;
 use crate::transfer::{CopyCall, CopyResult};
 use crate::{
-    Command, CommandId, DialError, Event, Generation, Input, LinkId, LogId, Node, NodeConfig,
-    NodeId, Output, Recovered, Reply, State, StopReason, StorageOp, Time,
+    Command, CommandId, CommandReply, DialError, Event, Generation, Input, LinkId, LogId, Node,
+    NodeConfig, NodeId, Output, Recovered, State, StopReason, StorageOp, Time,
 };
 
 /// Data directories archived after a dissolution, by former node id.
@@ -32,8 +32,8 @@ pub(super) struct Machine {
     pub disk: Recovered,
     pub events: Vec<Event>,
     pub stopped: Option<StopReason>,
-    pub replies: BTreeMap<CommandId, Reply>,
-    pub sql_replies: BTreeMap<CommandId, SqlReply>,
+    pub replies: BTreeMap<CommandId, CommandReply>,
+    pub sql_replies: BTreeMap<CommandId, Reply>,
     /// The inputs that came with some of those replies.
     pub sql_inputs: BTreeMap<CommandId, Arc<Inputs>>,
     pub sql_progress: Vec<CommandId>,
@@ -563,7 +563,7 @@ impl World {
             }
             WorldEvent::Spool(id) => {
                 let page = vec![u8::try_from(due.to).unwrap()];
-                Input::Spool { id, reply: SqlReply::Page(page) }
+                Input::Spool { id, reply: Reply::Page(page) }
             }
             WorldEvent::Copied(log, answer) => Input::Copy { log, answer },
             WorldEvent::Backup(call) => {

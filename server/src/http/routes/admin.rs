@@ -7,7 +7,7 @@ use quorate_core::ClusterError;
 use quorate_core::configuration::{ConfigCommand, RecipientSource, Registration, Role};
 use quorate_core::node::Departure;
 use quorate_core::wire::BarrierScope;
-use quorate_core::{ClusterId, Command, CommandError, Reply};
+use quorate_core::{ClusterId, Command, CommandError, CommandReply};
 use quorate_io::backup::recipient_keys;
 use serde_json::json;
 
@@ -82,7 +82,7 @@ pub(crate) async fn merge(
     };
     let reply = app.handle.command(Command::Merge { into }).await;
     Json(change_response(
-        reply.unwrap_or(Reply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown))),
+        reply.unwrap_or(CommandReply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown))),
     ))
 }
 
@@ -91,16 +91,16 @@ pub(crate) async fn archives(State(app): State<App>) -> Response {
 }
 
 /// Converts the node's reply to a command into a response body.
-pub(crate) fn change_response(reply: Reply) -> ChangeResponse {
+pub(crate) fn change_response(reply: CommandReply) -> ChangeResponse {
     match reply {
-        Reply::Done { version } => ChangeResponse::done(version.0, Vec::new()),
-        Reply::Failed(error @ CommandError::Cluster(ClusterError::NoQuorum(_))) => {
+        CommandReply::Done { version } => ChangeResponse::done(version.0, Vec::new()),
+        CommandReply::Failed(error @ CommandError::Cluster(ClusterError::NoQuorum(_))) => {
             ChangeResponse::NoQuorum { error: error.to_string() }
         }
-        Reply::Failed(error @ CommandError::Cluster(ClusterError::OutcomeUnknown)) => {
+        CommandReply::Failed(error @ CommandError::Cluster(ClusterError::OutcomeUnknown)) => {
             ChangeResponse::OutcomeUnknown { error: error.to_string() }
         }
-        Reply::Failed(error) => ChangeResponse::Refused { error: error.to_string() },
+        CommandReply::Failed(error) => ChangeResponse::Refused { error: error.to_string() },
         _ => {
             ChangeResponse::OutcomeUnknown { error: "internal error: unexpected reply type".into() }
         }

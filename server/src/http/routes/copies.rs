@@ -12,7 +12,7 @@ use futures_util::stream;
 use quorate_core::ClusterError;
 use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::sql::{Consistency, Position};
-use quorate_core::{Command, CommandError, Reply, Status, sql};
+use quorate_core::{Command, CommandError, CommandReply, Status, sql};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
 use serde_json::json;
 
@@ -72,15 +72,16 @@ pub(crate) async fn sync(
     app.auth.audit.action(&principal, "sync requested", detail);
     let command = Command::Sync { database, shard, full, force };
     let reply = app.handle.command(command).await;
-    match reply.unwrap_or(Reply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown))) {
-        Reply::Syncing { shards } => {
+    match reply.unwrap_or(CommandReply::Failed(CommandError::Cluster(ClusterError::OutcomeUnknown)))
+    {
+        CommandReply::Syncing { shards } => {
             let started = shards.into_iter().map(|(shard, start)| SyncStarted { shard, start });
             Json(started.collect::<Vec<_>>()).into_response()
         }
-        Reply::Failed(error @ CommandError::Cluster(ClusterError::Refused(_))) => {
+        CommandReply::Failed(error @ CommandError::Cluster(ClusterError::Refused(_))) => {
             error_response(StatusCode::NOT_FOUND, &error.to_string())
         }
-        Reply::Failed(error) => unavailable(error),
+        CommandReply::Failed(error) => unavailable(error),
         reply => Json(change_response(reply)).into_response(),
     }
 }

@@ -12,9 +12,9 @@ use futures_util::StreamExt as _;
 use quorate_core::configuration::MAIN;
 use quorate_core::engine::Fault;
 use quorate_core::node::StuckShard;
-use quorate_core::sql::{Consistency, Reply as SqlReply, RequestError, Value};
+use quorate_core::sql::{Consistency, Reply, RequestError, Value};
 use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, ConfigVersion, Reply};
+use quorate_core::{Command, CommandReply, ConfigVersion};
 use quorate_io::snapshot::UploadFile;
 use quorate_io::sqlite::AdoptError;
 use serde::Deserialize;
@@ -80,7 +80,7 @@ pub(super) async fn restore_with_warnings(
     let response = app.handle.command(command).await;
     drop(file);
     match response {
-        Ok(Reply::Restored { log, at }) => {
+        Ok(CommandReply::Restored { log, at }) => {
             let lsn = at.index.0;
             info!(database, shard, lsn, "restore completed");
             if let Some(stuck) = &recovered_from {
@@ -95,7 +95,7 @@ pub(super) async fn restore_with_warnings(
             Json(RestoreResponse { shard, lsn, bytes, recovered_from, pending, warnings })
                 .into_response()
         }
-        Ok(Reply::Failed(error)) => {
+        Ok(CommandReply::Failed(error)) => {
             warn!(database, shard, %error, "restore failed or its outcome is unknown");
             command_error_response(&app, &error)
         }
@@ -108,7 +108,7 @@ pub(super) async fn restore_with_warnings(
 async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
     let (sql, timeout) = ("PRAGMA foreign_keys", Duration::from_secs(3));
     let reply = app.read((database, shard), sql, Consistency::Linearizable, timeout).await;
-    let Ok(SqlReply::Done { rows, .. }) = reply else {
+    let Ok(Reply::Done { rows, .. }) = reply else {
         warn!(database, shard, "foreign key setting unavailable for restore; defaulting to on");
         return true;
     };

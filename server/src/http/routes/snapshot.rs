@@ -9,7 +9,7 @@ use axum::{Extension, Json};
 use quorate_core::ClusterError;
 use quorate_core::backup::SnapshotFailure;
 use quorate_core::configuration::MAIN;
-use quorate_core::{Command, CommandError, Reply};
+use quorate_core::{Command, CommandError, CommandReply};
 use quorate_io::backup::format_time;
 
 use super::sql::ShardParam;
@@ -32,26 +32,26 @@ pub(crate) async fn snapshot(
     let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
     let command = Command::BackupSnapshot { database, shard: shard.clone(), timeout };
     match app.handle.command(command).await {
-        Ok(Reply::BackupSnapshot(name)) => {
+        Ok(CommandReply::BackupSnapshot(name)) => {
             let shard = shard.unwrap_or_else(|| MAIN.to_owned());
             let (lsn, time) = (name.at.index.0, format_time(name.taken.time));
             Json(SnapshotView { shard, lsn, time }).into_response()
         }
-        Ok(Reply::Failed(error @ CommandError::Cluster(ClusterError::Refused(_)))) => {
+        Ok(CommandReply::Failed(error @ CommandError::Cluster(ClusterError::Refused(_)))) => {
             error_response(StatusCode::NOT_FOUND, &error.to_string())
         }
-        Ok(Reply::Failed(error @ CommandError::BackupSnapshot(SnapshotFailure::Disabled))) => {
-            error_response(StatusCode::CONFLICT, &error.to_string())
-        }
+        Ok(CommandReply::Failed(
+            error @ CommandError::BackupSnapshot(SnapshotFailure::Disabled),
+        )) => error_response(StatusCode::CONFLICT, &error.to_string()),
         // The cause may name the backup store.
-        Ok(Reply::Failed(CommandError::BackupSnapshot(SnapshotFailure::Failed(_))))
+        Ok(CommandReply::Failed(CommandError::BackupSnapshot(SnapshotFailure::Failed(_))))
             if app.check(&principal, Need::Monitor).is_err() =>
         {
             unavailable(
                 "the snapshot was not stored; the cause requires a role on the whole cluster",
             )
         }
-        Ok(Reply::Failed(error)) => unavailable(error),
+        Ok(CommandReply::Failed(error)) => unavailable(error),
         _ => unavailable(CommandError::Cluster(ClusterError::Stopping)),
     }
 }

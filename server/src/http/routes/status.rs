@@ -18,7 +18,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use quorate_core::ClusterError;
 use quorate_core::stats::{NodeStats, StatsUnavailable};
-use quorate_core::{Command, CommandError, NodeId, Reply};
+use quorate_core::{Command, CommandError, CommandReply, NodeId};
 use serde::Deserialize;
 
 use crate::api::cluster_stats::{ClusterStats, ClusterStatsBuilder, StatsSections};
@@ -89,8 +89,8 @@ pub(super) async fn collect(
     command: Command,
 ) -> Result<Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>, Response> {
     match app.handle.command(command).await {
-        Ok(Reply::Stats { servers }) => Ok(servers),
-        Ok(Reply::Failed(CommandError::Cluster(ClusterError::Busy))) => {
+        Ok(CommandReply::Stats { servers }) => Ok(servers),
+        Ok(CommandReply::Failed(CommandError::Cluster(ClusterError::Busy))) => {
             Err(unavailable("too many concurrent statistics requests; try again shortly"))
         }
         _ => Err(unavailable("the node has stopped")),

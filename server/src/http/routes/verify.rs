@@ -9,7 +9,7 @@ use quorate_core::configuration::{Configuration, MAIN, Role, ShardRef};
 use quorate_core::engine::ContentHash;
 use quorate_core::shard::{CopyHash, HashUnavailable, Verdict};
 use quorate_core::sql::RequestError;
-use quorate_core::{Command, Reply};
+use quorate_core::{Command, CommandReply};
 
 use super::sql::{ShardParam, command_error_response, shard_error_response};
 use crate::api::maintenance::{Comparison, CopyView, VerifyBody};
@@ -30,8 +30,8 @@ pub(crate) async fn verify(
     let command =
         Command::Compare { database: database.clone(), shard: params.shard.clone(), timeout };
     let copies = match app.handle.command(command).await {
-        Ok(Reply::Compared { copies }) => copies,
-        Ok(Reply::Failed(error)) => return command_error_response(&app, &error),
+        Ok(CommandReply::Compared { copies }) => copies,
+        Ok(CommandReply::Failed(error)) => return command_error_response(&app, &error),
         _ => return shard_error_response(&app, &RequestError::TimedOut),
     };
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
