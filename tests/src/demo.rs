@@ -56,8 +56,11 @@ pub fn create_big_table(node: &Node, thousands: usize) {
 /// Waits until `quorate verify` reports that all copies have equal content.
 #[track_caller]
 pub fn await_verified(node: &Node, database: &str) {
-    eventually(&format!("all copies of {database} are equal"), SETTLE_TIMEOUT, || {
-        let (code, output) = node.run(&["verify", database, "--timeout", "5"]);
+    // A copy that is not back yet uses up the whole timeout, and a busy machine needs a long one.
+    let mut seconds = 2;
+    eventually(&format!("all copies of {database} are equal"), 4 * SETTLE_TIMEOUT, || {
+        seconds = (seconds * 2).min(60);
+        let (code, output) = node.run(&["verify", database, "--timeout", &seconds.to_string()]);
         assert!(!output.contains("DIFFERENT"), "{output}");
         if code == 0 { Ok(()) } else { Err(format!("{code} {output}")) }
     });

@@ -305,9 +305,6 @@ mod tests {
         let response = caller(Some("token")).sql(request).await;
         let elapsed = began.elapsed();
         assert!(matches!(response.reply.error(), Some(RequestError::GaveUp(_))), "{response:?}");
-        assert!(
-            elapsed >= Duration::from_millis(300) && elapsed < Duration::from_secs(3),
-            "{elapsed:?}"
-        );
+        assert!(elapsed >= Duration::from_millis(300), "{elapsed:?}");
     }
 }

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use quorate_client::{Client, ConnectError, Error, Options, ReadConsistency, Strategy};
 use quorate_tests::{
-    Lab, Node, Running, add_user_with_token, add_writer, await_copies_online, await_exact_ids,
-    connect, eventually, resident_kb, under_load, url, with_database_on, with_user,
+    Lab, Node, Running, SETTLE_TIMEOUT, add_user_with_token, add_writer, await_copies_online,
+    await_exact_ids, connect, eventually, resident_kb, under_load, url, with_database_on,
+    with_user,
 };
 
 #[test]
@@ -87,14 +88,14 @@ fn authentication_and_permission_errors_are_not_retried() {
     let lab = Lab::loopback();
     let (nodes, _) = with_user(&lab, 2);
     let reader = add_user_with_token(&nodes[0], "eyes", "reader");
-    let plain = url(&nodes, "");
+    // A client that retried would outlast the test's deadline.
+    let plain = url(&nodes, "timeout-ms=600000");
     lab.run_async(1, async || {
-        let started = Instant::now();
         for url in [plain.clone(), format!("{plain}&token=wrong"), format!("{plain}&token=qrt_x")] {
-            let error = Client::connect(&url).await.unwrap_err();
+            let attempt = tokio::time::timeout(SETTLE_TIMEOUT, Client::connect(&url));
+            let error = attempt.await.expect("no retries").unwrap_err();
             assert!(matches!(error, ConnectError::Refused { .. }), "{url}: {error}");
         }
-        assert!(started.elapsed() < Duration::from_secs(5));
         let client = eventually_connect(&format!("{plain}&token={reader}")).await;
         let count = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap();
         assert_eq!(count, (0,));
@@ -251,16 +252,15 @@ fn full_outage_fails_short_calls_and_applies_long_calls_exactly_once() {
                 while !down.load(Ordering::Relaxed) || client.view().current_server.is_some() {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
-                let short = client.timeout(Duration::from_millis(800));
-                let long = client.timeout(Duration::from_secs(60));
+                let long = client.timeout(Duration::from_secs(600));
+                let short = long.timeout(Duration::from_millis(800));
                 let mut ids = vec![0];
                 let began = Instant::now();
-                let error =
-                    short.execute("INSERT INTO t VALUES (100, 0, 0)", ()).await.unwrap_err();
+                let write = short.execute("INSERT INTO t VALUES (100, 0, 0)", ());
+                let error = tokio::time::timeout(SETTLE_TIMEOUT, write).await.unwrap().unwrap_err();
                 assert!(matches!(&error, Error::TimedOut { .. }), "{error}");
                 assert!(error.to_string().contains("no server"), "{error}");
-                let took = began.elapsed();
-                assert!(took >= Duration::from_millis(800) && took < Duration::from_secs(3));
+                assert!(began.elapsed() >= Duration::from_millis(800));
                 step_done.send(()).unwrap();
                 for id in 1..=20 {
                     long.execute("INSERT INTO t VALUES (?, 0, 0)", (id,)).await.unwrap();

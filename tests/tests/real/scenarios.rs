@@ -467,22 +467,17 @@ fn consistency_token_gives_read_your_writes_and_read_quorum_is_enforced() {
 
     // With a read quorum of 2, a lone node serves only reads with local consistency.
     configure(&lab, &nodes[0], r#"{ "readQuorum": 2 }"#);
-    let select = json!({ "sql": "SELECT 1" });
+    // The read must fail long before its deadline.
+    let select = json!({ "sql": "SELECT 1", "timeout_ms": 300_000 });
     nodes[0].post_ok("/db/demo/query", &select).unwrap();
     nodes[1].kill();
     nodes[2].kill();
-    let begin = Instant::now();
     eventually("the read is rejected", SETTLE_TIMEOUT, || {
         match nodes[0].post("/db/demo/query", &select)? {
             (503, output) if output["kind"] == "no-quorum" => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
-    assert!(
-        begin.elapsed() < Duration::from_secs(9),
-        "the read must fail before its deadline, but took {:?}",
-        begin.elapsed()
-    );
     let local = json!({ "sql": "SELECT 1", "consistency": "local" });
     nodes[0].post_ok("/db/demo/query", &local).unwrap();
 }

@@ -199,16 +199,20 @@ fn certificate_is_reloaded_without_restart_and_an_invalid_one_is_ignored() {
         check_issuer(&node, &authorities[1])
     });
     let pair = authorities[2].sign(&lab, "n1", &LOCAL_NAMES, 2099);
-    node.send_sighup();
-    eventually("SIGHUP reloads the certificate immediately", Duration::from_secs(3), || {
-        check_issuer(&node, &authorities[2])
-    });
+    eventually("the node reloads it again", WAIT_TIMEOUT, || check_issuer(&node, &authorities[2]));
     for (file, content) in [(&pair.key, "no key"), (&pair.certificate, "")] {
         fs::write(file, content).expect("written");
         node.send_sighup();
         node.await_log(&format!("{file}: "), WAIT_TIMEOUT);
         check_issuer(&node, &authorities[2]).expect("the previous certificate stays in use");
     }
+    // The files are unchanged, so only the signal causes this reload.
+    let reloads = || node.log().matches("TLS reload failed").count();
+    let before = reloads();
+    node.send_sighup();
+    eventually("SIGHUP reloads the certificate", WAIT_TIMEOUT, || {
+        (reloads() > before).then_some(()).ok_or_else(|| node.log())
+    });
 }
 
 #[test]
