@@ -10,32 +10,7 @@ if [ "$(id -u)" -ne 0 ]; then
     exit 2
 fi
 
-missing=()
-for pair in ip:iproute2 npm:npm sqlite3:sqlite3 sqldiff:sqlite3-tools chromium:chromium \
-    dpkg-shlibdeps:dpkg-dev age:age zstd:zstd; do
-    command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
-done
-python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
-daemons=()
-for name in nginx haproxy; do
-    [ -x "/usr/sbin/$name" ] || daemons+=("$name")
-done
-if [ $((${#missing[@]} + ${#daemons[@]})) -gt 0 ]; then
-    apt-get update -qq
-    (
-        # The tests start their own balancers, so the packages must not start theirs.
-        if [ ! -e /usr/sbin/policy-rc.d ]; then
-            trap 'rm /usr/sbin/policy-rc.d' EXIT
-            printf '#!/bin/sh\nexit 101\n' | install /dev/stdin /usr/sbin/policy-rc.d
-        fi
-        DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-            "${missing[@]}" "${daemons[@]}"
-    )
-    for name in "${daemons[@]}"; do
-        update-rc.d "$name" disable
-    done
-fi
-tests/install-cloud-tools.sh
+tests/install-prerequisites.sh
 echo "Installed the prerequisites in $SECONDS s."
 
 TEST_TIMES=$(mktemp)
