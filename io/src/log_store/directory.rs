@@ -536,23 +536,10 @@ fn has_nothing_to_archive(fs: &dyn FileSystem, path: &Path) -> bool {
     fs.list(path).is_ok_and(|names| names.iter().all(|name| is_excluded(name)))
 }
 
-/// Formats a time as `20260131T235959Z`, which sorts chronologically. The date algorithm is from
-/// <https://howardhinnant.github.io/date_algorithms.html>.
+/// Formats a time as `20260131T235959Z`, which sorts chronologically.
 pub(crate) fn utc_timestamp(now: SystemTime) -> String {
-    let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let (days, rest) = (seconds / 86_400, seconds % 86_400);
-    let shifted = days + 719_468;
-    let era = shifted / 146_097;
-    let day_of_era = shifted % 146_097;
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    let year = year_of_era + era * 400 + u64::from(month <= 2);
-    let (hour, minute, second) = (rest / 3_600, rest / 60 % 60, rest % 60);
-    format!("{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z")
+    let now = jiff::Timestamp::try_from(now.max(UNIX_EPOCH)).unwrap_or(jiff::Timestamp::MAX);
+    format!("{now:.0}").replace(['-', ':'], "")
 }
 
 /// Whether `dir` is a node's data directory, locked or not. During archiving FORMAT may already be
