@@ -1,17 +1,20 @@
 //! Sets up logging to standard error, as text or JSON.
 
-use std::io;
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
+use std::sync::mpsc::{self, SyncSender};
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::exit::Failure;
 
 /// Maximum number of buffered lines. Further lines are dropped.
 const BUFFERED_LINES_MAX: usize = 10_000;
+/// How long an exiting process waits for the buffered lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The logging flags of long-running commands.
 #[derive(Args, Debug)]
@@ -32,34 +35,80 @@ enum LogFormat {
     Json,
 }
 
-/// Starts logging until the returned guard is dropped. A separate thread writes the lines, so that
-/// a paused terminal or full pipe cannot block the node.
+/// Passes lines to the thread that writes them, and never blocks.
+#[derive(Clone)]
+struct LineQueue(SyncSender<Queued>);
+
+enum Queued {
+    Line(Vec<u8>),
+    /// Dropped once all earlier lines are written.
+    Flush {
+        _done: mpsc::Sender<()>,
+    },
+}
+
+impl LineQueue {
+    fn start(mut output: impl Write + Send + 'static) -> io::Result<Self> {
+        let (queue, queued) = mpsc::sync_channel(BUFFERED_LINES_MAX);
+        std::thread::Builder::new().name("log".into()).spawn(move || {
+            for item in queued {
+                if let Queued::Line(line) = item {
+                    // A full disk or closed terminal must not stop the node.
+                    let _ = output.write_all(&line);
+                }
+            }
+        })?;
+        Ok(Self(queue))
+    }
+}
+
+impl Write for LineQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let _ = self.0.try_send(Queued::Line(line.to_vec()));
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Waits for the buffered lines when it is dropped, at most for [`FLUSH_TIMEOUT`].
+pub(crate) struct LogGuard(LineQueue);
+
+impl Drop for LogGuard {
+    fn drop(&mut self) {
+        let (done, flushed) = mpsc::channel();
+        // The error must outlive the wait, so that a full queue has the whole time to drain.
+        let _rejected = self.0.0.try_send(Queued::Flush { _done: done });
+        let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
+    }
+}
+
+/// Starts logging. A separate thread writes the lines, so that a paused terminal or full pipe cannot
+/// block the node.
 ///
 /// # Errors
 /// [`Failure::Usage`] for an invalid filter.
-pub(crate) fn start(args: &LogArgs) -> Result<WorkerGuard, Failure> {
-    let filter = filter(&args.log)?;
-    let (writer, guard) =
-        NonBlockingBuilder::default().buffered_lines_limit(BUFFERED_LINES_MAX).finish(io::stderr());
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(writer)
-        // Otherwise a failed write is reported to stderr, which panics if that fails too, so a full
-        // disk or closed terminal would stop the node.
-        .log_internal_errors(false)
-        .with_target(false);
+pub(crate) fn start(args: &LogArgs) -> Result<LogGuard, Failure> {
+    let failed = |error: String| Failure::Refused(format!("cannot initialize logging: {error}"));
+    let subscriber = tracing_subscriber::registry().with(filter(&args.log)?);
+    let queue = LineQueue::start(io::stderr()).map_err(|error| failed(error.to_string()))?;
+    let guard = LogGuard(queue.clone());
+    let layer =
+        tracing_subscriber::fmt::layer().with_writer(move || queue.clone()).with_target(false);
     let colors = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let result = match args.log_format {
-        LogFormat::Text => builder.with_ansi(colors).try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+        LogFormat::Text => subscriber.with(layer.with_ansi(colors)).try_init(),
+        LogFormat::Json => subscriber.with(layer.json().flatten_event(true)).try_init(),
     };
-    result.map_err(|error| Failure::Refused(format!("cannot initialize logging: {error}")))?;
+    result.map_err(|error| failed(error.to_string()))?;
     Ok(guard)
 }
 
-/// Parses the filter, requiring each bare word to be a level. `EnvFilter` would treat a misspelled
+/// Parses the filter, requiring each bare word to be a level. `Targets` would treat a misspelled
 /// level as a module name and silence everything else.
-fn filter(log: &str) -> Result<EnvFilter, Failure> {
+fn filter(log: &str) -> Result<Targets, Failure> {
     let invalid = |problem: &str| {
         Failure::Usage(format!(
             "--log {log}: {problem}; expected a level (off, error, warn, info, debug, trace) or \
@@ -67,13 +116,14 @@ fn filter(log: &str) -> Result<EnvFilter, Failure> {
         ))
     };
     let is_level = |part: &&str| part.parse::<LevelFilter>().is_ok();
-    let mut words = log.split(',').map(str::trim).filter(|part| !part.contains(['=', '[']));
+    let parts = Vec::from_iter(log.split(',').map(str::trim).filter(|part| !part.is_empty()));
+    let mut words = parts.iter().copied().filter(|part| !part.contains('='));
     if let Some(word) = words.find(|word| !is_level(word)) {
         return Err(invalid(&format!("unknown level '{word}'")));
     }
+    let targets = parts.join(",").parse::<Targets>().map_err(|e| invalid(&e.to_string()))?;
     // The HTTP client and the AWS signer log requests and responses, including credentials.
-    EnvFilter::try_new(format!("{log},ureq=off,reqsign=off"))
-        .map_err(|error| invalid(&error.to_string()))
+    Ok(targets.with_targets([("ureq", LevelFilter::OFF), ("reqsign", LevelFilter::OFF)]))
 }
 
 #[cfg(test)]
@@ -87,8 +137,31 @@ mod tests {
             assert!(problem.contains("unknown level") && problem.contains("trace"), "{problem}");
         }
         assert!(filter("quorate_io=loud").is_err());
-        for log in ["warn", "INFO", "off", "warn,quorate_io=debug", "[join]=trace"] {
+        for log in ["warn", "INFO", "off", "warn,quorate_io=debug", "warn, quorate_io=debug,"] {
             assert!(filter(log).is_ok(), "{log}");
         }
+    }
+
+    #[test]
+    fn libraries_that_log_credentials_are_silenced() {
+        let targets = filter("trace").unwrap();
+        assert!(targets.would_enable("quorate_io::net", &tracing::Level::TRACE));
+        for target in ["ureq::run", "ureq_proto", "reqsign_aws_v4::sign"] {
+            assert!(!targets.would_enable(target, &tracing::Level::ERROR), "{target}");
+        }
+    }
+
+    #[test]
+    fn lines_are_dropped_while_the_output_blocks() {
+        let (reader, writer) = io::pipe().unwrap();
+        let mut queue = LineQueue::start(writer).unwrap();
+        for number in 0..3 * BUFFERED_LINES_MAX {
+            queue.write_all(format!("{number:099}\n").as_bytes()).unwrap();
+        }
+        drop(LogGuard(queue));
+        let written = io::read_to_string(reader).unwrap();
+        let numbers = Vec::from_iter(written.lines().map(|line| line.parse::<usize>().unwrap()));
+        assert!(numbers.is_sorted() && numbers.starts_with(&[0, 1, 2]));
+        assert!((BUFFERED_LINES_MAX..3 * BUFFERED_LINES_MAX).contains(&numbers.len()));
     }
 }
