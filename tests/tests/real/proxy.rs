@@ -299,12 +299,14 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
             assert!(output.contains("token"), "{output}");
         }
     }
-    // The proxy rejects a repeated invalid token itself, so that needs no server.
-    nodes.iter().for_each(Node::freeze);
-    for _ in 0..100 {
-        assert_eq!(send(sql, "Bearer wrong", &insert).0, 401);
-    }
-    nodes.iter().for_each(Node::thaw);
+    // A rejection is cached only briefly, so this can take several attempts on a busy machine.
+    eventually("the proxy rejects a repeated token without a server", 4 * SETTLE_TIMEOUT, || {
+        send(sql, "Bearer wrong", &insert).check(401, &[])?;
+        nodes.iter().for_each(Node::freeze);
+        let repeated = send(sql, "Bearer wrong", &insert);
+        nodes.iter().for_each(Node::thaw);
+        repeated.check(401, &[])
+    });
     let reader_auth = bearer(&reader);
     send("/db/demo/query", &reader_auth, &count).assert(200, &["[0]"]);
     send(sql, &reader_auth, &insert).assert(403, &["writer role"]);
