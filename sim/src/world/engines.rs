@@ -157,6 +157,9 @@ impl World {
         };
         self.fingerprint.word(0x300 + host as u64);
         trace_host!(self, host, Copies(log), "host {host} {log:?} engine returns {answer:?}");
+        if let EngineResponse::Executed(executed) = &answer {
+            self.note_rejected_writes(host, log, &executed.outcomes);
+        }
         let ran_out = |outcome: &Outcome| outcome.error().is_some_and(SqlError::is_disk_full);
         if matches!(&answer, EngineResponse::Executed(executed)
             if executed.footprint.is_some() || executed.outcomes.iter().any(ran_out))

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use quorate_core::node::{Blocked, Cause, Condition, NodeLimits, ShardName, Subject};
 use quorate_core::shard::ShardLimits;
-use quorate_core::sql::{Op, Reply, RequestError, SqlErrorKind};
-use quorate_core::{Index, Timings};
+use quorate_core::sql::{Op, Outcome, Reply, RequestError, SqlErrorKind};
+use quorate_core::{Index, LogId, Timings};
 
 use super::clients::PendingRequest;
 use super::host::Host;
@@ -29,7 +29,8 @@ const FORGET_AFTER: u64 = 15_000 * MS;
 /// How often the nodes with an outage are asked for their conditions.
 const SAMPLE_INTERVAL: u64 = 250 * MS;
 
-/// Consecutive failed writes to one shard through one process, during which the shard did not change.
+/// Consecutive failed writes to one shard through one process, during which the shard neither changed
+/// nor rejected a statement.
 #[derive(Debug)]
 struct Outage {
     /// The shard's last entry with content.
@@ -105,6 +106,17 @@ impl World {
                 self.node(host).map(quorate_core::Node::conditions).unwrap_or_default()
             )
         })
+    }
+
+    /// Ends the outages of a shard whose owner has rejected a write for its SQL. Like a commit, that
+    /// shows that the shard works, even if the reply comes too late for the client.
+    pub(super) fn note_rejected_writes(&mut self, host: usize, log: LogId, outcomes: &[Outcome]) {
+        let mut errors = outcomes.iter().filter_map(Outcome::error);
+        if errors.any(|error| error.kind == SqlErrorKind::Statement && !error.is_disk_full())
+            && let Some(cluster) = self.node(host).and_then(quorate_core::Node::cluster)
+        {
+            self.refusals.outages.retain(|(_, shard), _| *shard != (cluster, log));
+        }
     }
 
     /// Asks the nodes with an outage for their conditions, if that is due.
