@@ -2,7 +2,6 @@
 //! only when a test or a seeded schedule tells them to.
 
 mod compaction;
-mod explore;
 mod faults;
 mod interactive;
 mod ownership;

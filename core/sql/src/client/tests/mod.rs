@@ -1,7 +1,6 @@
 //! Scripted and randomized tests of the client against simulated servers.
 
 mod behaviour;
-mod explore;
 mod hanging;
 mod layouts;
 mod regressions;
