@@ -225,6 +225,11 @@ impl Ledger {
         self.base
     }
 
+    /// The position of the content with which the history starts.
+    pub(crate) fn initial_position(&self) -> Position {
+        self.initial_content.position()
+    }
+
     /// The last committed index.
     pub(crate) fn commit(&self) -> Index {
         Index(self.base.0 + self.committed.len() as u64)

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, Role, ShardRef};
+use quorate_core::engine::Engine as _;
 use quorate_core::node::{Cause, StuckShard};
 use quorate_core::raft::Membership;
 use quorate_core::shard::Shard;
@@ -187,7 +188,7 @@ impl ShardCheck<'_> {
                 || self.has_lost_records()
                 || self.is_behind_unreadable_entry(member)
         });
-        if (damaged || self.intact_copy_departed())
+        if (damaged || self.intact_copy_departed() || self.was_recovered_without_content())
             && self.members.iter().all(|member| self.lacks_usable_copy(member, log))
         {
             // No donor is left. All servers with an intact copy were abandoned, removed or left
@@ -345,6 +346,19 @@ impl ShardCheck<'_> {
         let ended = self.world.hosts.iter().filter(|host| host.end_reason.is_some());
         let mut directories = ended.filter_map(|host| Some(self.world.disks.get(host.dir?)));
         directories.any(|directory| directory.has_intact_copy(self.log()) == Some(true))
+    }
+
+    /// Whether the cluster comes from an unsafe recovery, and no copy has ever had the content that
+    /// the survivor's log describes. That log may restore a file that the survivor never received.
+    fn was_recovered_without_content(&self) -> bool {
+        let checks = &self.world.checks;
+        let Some(ledger) = checks.shard(self.cluster, self.log()) else { return false };
+        let lacks_content = |member: &&RunningNode<'_>| {
+            let copy = member.directory.live_copy(self.log());
+            copy.map_or(Index::ZERO, |copy| copy.position().index) < ledger.initial_position().index
+        };
+        checks.config_ledger(self.cluster).is_some_and(|config| config.base() > Index::ZERO)
+            && self.members.iter().all(lacks_content)
     }
 
     /// Whether a member's copy is corrupt, missing, or behind the leader's compacted log. The last
