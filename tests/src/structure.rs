@@ -65,3 +65,28 @@ fn no_statement_is_recognized_by_its_exact_text() {
         }
     }
 }
+
+/// The Markdown files under `directory`, apart from hidden files, build output and dependencies.
+fn documents(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
+    let found = entries.flat_map(|entry| match entry.file_name().to_string_lossy().as_ref() {
+        name if name.starts_with('.') || ["target", "node_modules"].contains(&name) => Vec::new(),
+        _ if entry.file_type().unwrap().is_dir() => documents(&entry.path()),
+        _ => Vec::from_iter(Some(entry.path()).filter(|it| it.extension() == Some("md".as_ref()))),
+    });
+    found.collect()
+}
+
+#[test]
+fn documents_link_to_files_that_exist() {
+    let link = regex_lite::Regex::new(r"\]\(([\w./-]+)[#)]").unwrap();
+    let mut checked = 0;
+    for path in documents(Path::new(ROOT)) {
+        for found in link.captures_iter(&fs::read_to_string(&path).unwrap()) {
+            let target = path.with_file_name(&found[1]);
+            assert!(target.exists(), "{} links to {}", path.display(), &found[1]);
+            checked += 1;
+        }
+    }
+    assert!(checked > 100, "only {checked} links were found");
+}
