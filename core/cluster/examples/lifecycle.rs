@@ -25,6 +25,7 @@ impl World {
     fn start(&mut self, name: &str, port: u16) {
         let mut options = ClusterOptions::loopback("demo", port);
         options.name = Some(name.to_owned());
+        // Servers are static by default.
         options.defaults.new_node_strategy = Registration::Dynamic;
         options.defaults.auto_remove = AutoRemove::Immediately;
         let (disk, seed) = (Recovered::fresh(NodeId(port.into())), [port.to_le_bytes()[0]; 32]);
@@ -108,6 +109,7 @@ fn servers(node: &Cluster) -> String {
 }
 
 fn main() {
+    println!("{:<51} members (dynamic unless marked)", "simulated time and event");
     let mut world = World::default();
     for (name, port) in [("a", 1), ("b", 2), ("c", 3)] {
         world.start(name, port);
