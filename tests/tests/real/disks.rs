@@ -15,14 +15,16 @@ fn node_exits_on_a_full_disk_and_rejoins_with_its_state() {
     let disk = SmallDisk::mount(&nodes[2].data, 4);
     let before = lab.start(&mut nodes);
     disk.fill();
-    // Keep changing the cluster configuration until n3 cannot append to its log.
-    let mut changes = ["set-dynamic", "set-static"].into_iter().cycle();
-    eventually("n3 exits", Duration::from_secs(90), || {
-        let change = changes.next().unwrap_or_default();
-        let (code, output) = nodes[0].run(&["server", change, "n2"]);
-        assert_eq!(code, 0, "the other nodes must keep a quorum: {output}");
-        if nodes[2].is_running() { Err("still running".to_owned()) } else { Ok(()) }
+    // Keep changing the cluster configuration until n3 has used up the space that its log has
+    // allocated in advance. That takes a few hundred changes.
+    let has_exited = ["set-dynamic", "set-static"].into_iter().cycle().take(2_000).any(|change| {
+        eventually("the other nodes keep a quorum", SETTLE_TIMEOUT, || {
+            let (code, output) = nodes[0].run(&["server", change, "n2"]);
+            if code == 0 { Ok(()) } else { Err(output) }
+        });
+        !nodes[2].is_running()
     });
+    assert!(has_exited, "n3 is still running");
     assert_eq!(nodes[2].exit_code(), 7, "{}", nodes[2].log());
     let log = nodes[2].log();
     assert!(log.contains("No space left") && log.contains(&nodes[2].name), "{log}");

@@ -74,8 +74,16 @@ fn damaged_page_of_a_donor_is_not_copied() {
         let _ = std::fs::remove_file(&backup);
         node.run(&["backup", "demo", &backup])
     };
+    let await_equal = || {
+        eventually("all copies are equal", SETTLE_TIMEOUT, || {
+            let (code, output) = nodes[0].run(&["verify", "demo"]);
+            if code == 0 { Ok(()) } else { Err(output) }
+        });
+    };
     // A fresh copy has all its pages in the file, and none in the WAL.
     full_sync(donor);
+    // Otherwise the automatic comparison of the fresh copy may find the damage before the backup.
+    await_equal();
     let damage = || {
         let file = std::fs::OpenOptions::new().write(true).open(donor.newest_copy());
         file.and_then(|file| file.write_all_at(&[0xff; 4096], 100 * 4096)).expect("written");
@@ -99,12 +107,7 @@ fn damaged_page_of_a_donor_is_not_copied() {
         (_, output) => Err(output),
     });
     await_all_rows(&nodes, 500);
-    eventually("all copies are equal", SETTLE_TIMEOUT, || {
-        match nodes[0].run(&["verify", "demo"]) {
-            (0, _) => Ok(()),
-            (_, output) => Err(output),
-        }
-    });
+    await_equal();
 }
 
 #[test]

@@ -20,15 +20,14 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Inserts `megabytes` of 2 kB rows. SQLite generates the data, so the requests are small.
 fn fill(node: &Node, megabytes: u64) {
-    let client = HttpClient::for_node(node);
-    let run = |sql: &str| {
-        let response = client.post("/db/demo/execute", &json!({ "sql": sql }));
-        assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
-    };
-    run("CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)");
-    for _ in 0..megabytes.div_ceil(2) {
-        run("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)
-             INSERT INTO big (v) SELECT randomblob(2000) FROM n");
+    // An election may interrupt any statement, so each can be repeated.
+    let run = |sql: &str| eventually(sql, WAIT_TIMEOUT, || node.execute("demo", sql));
+    run("CREATE TABLE IF NOT EXISTS big (id INTEGER PRIMARY KEY, v BLOB)");
+    for before in (0..megabytes.div_ceil(2)).map(|batch| batch * 1000) {
+        run(&format!(
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)
+             INSERT OR IGNORE INTO big SELECT {before} + i, randomblob(2000) FROM n"
+        ));
     }
 }
 
