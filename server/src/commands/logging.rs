@@ -22,7 +22,7 @@ pub(crate) struct LogArgs {
     /// Log output format
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
-    /// Log filter: a level, or `target=level,...`
+    /// Log filter: a level, and `target=level` for exceptions, such as `warn,quorate_io::net=debug`
     #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
     log: String,
 }
@@ -107,7 +107,7 @@ pub(crate) fn start(args: &LogArgs) -> Result<LogGuard, Failure> {
 }
 
 /// Parses the filter, requiring each bare word to be a level. `Targets` would treat a misspelled
-/// level as a module name and silence everything else.
+/// level as a module name. Without a bare level, other targets are logged at `info`.
 fn filter(log: &str) -> Result<Targets, Failure> {
     let invalid = |problem: &str| {
         Failure::Usage(format!(
@@ -116,7 +116,8 @@ fn filter(log: &str) -> Result<Targets, Failure> {
         ))
     };
     let is_level = |part: &&str| part.parse::<LevelFilter>().is_ok();
-    let parts = Vec::from_iter(log.split(',').map(str::trim).filter(|part| !part.is_empty()));
+    let given = log.split(',').map(str::trim).filter(|part| !part.is_empty());
+    let parts = Vec::from_iter(std::iter::once("info").chain(given));
     let mut words = parts.iter().copied().filter(|part| !part.contains('='));
     if let Some(word) = words.find(|word| !is_level(word)) {
         return Err(invalid(&format!("unknown level '{word}'")));
@@ -140,6 +141,14 @@ mod tests {
         for log in ["warn", "INFO", "off", "warn,quorate_io=debug", "warn, quorate_io=debug,"] {
             assert!(filter(log).is_ok(), "{log}");
         }
+    }
+
+    #[test]
+    fn level_is_info_unless_the_filter_sets_it() {
+        let level = |log| filter(log).unwrap().default_level();
+        assert_eq!([level(""), level("quorate_io=debug")], [Some(LevelFilter::INFO); 2]);
+        assert_eq!(level("warn,quorate_io=debug"), Some(LevelFilter::WARN));
+        assert!(!filter("warn").unwrap().would_enable("quorate", &tracing::Level::INFO));
     }
 
     #[test]
