@@ -114,6 +114,24 @@ fn a_backup_is_restored_on_every_node() {
 }
 
 #[test]
+fn a_restart_does_not_log_earlier_configuration_changes_again() {
+    let lab = Lab::unprivileged();
+    let mut nodes = cluster(&lab, 1);
+    // The commit of a change is stored with the next one.
+    run(&lab, &nodes[0], &["db", "create", "other"]);
+    nodes[0].kill();
+    let before = nodes[0].log().len();
+    nodes[0].start();
+    let log = eventually("the node is a member again", TIMEOUT, || {
+        let log = nodes[0].log().split_off(before);
+        if log.contains("this node is a cluster member") { Ok(log) } else { Err(log) }
+    });
+    assert!(log.contains("cluster configuration loaded"), "{log}");
+    let mut created = log.lines().filter(|line| line.contains("database created"));
+    assert!(!created.any(|line| line.contains("demo")), "{log}");
+}
+
+#[test]
 fn status_waits_for_the_expected_nodes() {
     let lab = Lab::unprivileged();
     let mut nodes = [1, 2].map(|number| lab.node(number).with(["--expect", "2"]));

@@ -9,7 +9,7 @@ use quorate_core::configuration::{
 };
 use quorate_core::shard::{CopyHash, Verdict};
 use quorate_core::space::{DiskSpace, SpaceLevel};
-use quorate_core::{Event, NoQuorum, NodeId, State};
+use quorate_core::{ConfigVersion, Event, NoQuorum, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
@@ -21,13 +21,15 @@ use super::log_throttle::LogThrottle;
 pub(super) struct EventLogger {
     me: NodeId,
     last_config: Option<Arc<Configuration>>,
+    /// The version that the node had stored when it started, until that version has been logged.
+    stored: Option<ConfigVersion>,
     state: Option<State>,
     auth_failure: LogThrottle,
 }
 
 impl EventLogger {
-    pub(super) fn new(me: NodeId) -> Self {
-        Self { me, last_config: None, state: None, auth_failure: LogThrottle::default() }
+    pub(super) fn new(me: NodeId, stored: Option<ConfigVersion>) -> Self {
+        Self { me, last_config: None, stored, state: None, auth_failure: LogThrottle::default() }
     }
 
     /// Logs one event.
@@ -192,6 +194,11 @@ impl EventLogger {
     }
 
     fn log_configuration(&mut self, new: &Arc<Configuration>) {
+        // A starting node replays its log. Those changes were logged when they happened.
+        if self.stored.is_some_and(|stored| new.version < stored) {
+            return;
+        }
+        self.stored = None;
         let old = self.last_config.replace(Arc::clone(new));
         // The first configuration after a start or join is logged as one line. Later changes get
         // one line each.

@@ -156,10 +156,11 @@ impl Runtime {
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(RuntimeError::Random)?;
         let node = Node::new(config, recovered, seed, clock.now());
+        let event_logger = EventLogger::new(id, node.configuration().map(|config| config.version));
         let spool_sweeper = tokio::spawn(spooler.clone().sweep_forever());
         let driver = Driver {
             node,
-            event_logger: EventLogger::new(id),
+            event_logger,
             commit_timer: CommitTimer::default(),
             data,
             clock,
