@@ -91,14 +91,24 @@ impl Piped {
 
     /// Writes `line` to standard input.
     pub fn send(&mut self, line: &str) {
-        writeln!(self.child.stdin.as_mut().expect("a pipe"), "{line}").expect("the program reads");
+        if let Err(error) = writeln!(self.child.stdin.as_mut().expect("a pipe"), "{line}") {
+            panic!("the program does not read ({error}): {}", self.final_errors());
+        }
     }
 
     /// Sends `line` and returns the next line of standard output that satisfies `is_match`.
     pub fn send_and_await(&mut self, line: &str, is_match: impl Fn(&str) -> bool) -> String {
         self.send(line);
         let mut lines = (&mut self.stdout).lines().map_while(Result::ok);
-        lines.find(|line| is_match(line)).expect("the program answers before it exits")
+        let answer = lines.find(|line| is_match(line));
+        answer.unwrap_or_else(|| panic!("the program did not answer: {}", self.final_errors()))
+    }
+
+    /// The standard error of a program that has closed its input or output.
+    fn final_errors(&mut self) -> String {
+        let _ = self.child.kill();
+        let errors = self.child.stderr.take().map(std::io::read_to_string);
+        errors.and_then(Result::ok).unwrap_or_default()
     }
 
     /// Closes standard input and waits for the exit. Returns the exit code and standard error.
