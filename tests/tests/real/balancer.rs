@@ -92,21 +92,23 @@ fn rolling_restart(name: &str, config: &str, start: impl FnOnce(&Lab, &str) -> C
 
     let writer = |language, name, scheme: &str, id| {
         let url = format!("{scheme}://{BALANCER}/db/demo/");
-        Piped::start(driver(&lab, language, name, &[&url, &token, id]))
+        driver(&lab, language, name, &[&url, &token, id])
     };
     let assert_no_errors = |writer: Piped| {
         let (code, errors) = writer.finish();
         assert_eq!(code, 0, "{errors}");
     };
     // A WebSocket connection ends with its node, so it takes no part in the restarts.
-    let mut socket = writer(Language::JavaScript, "balanced.mjs", "ws", "0");
+    let mut socket = Piped::start(writer(Language::JavaScript, "balanced.mjs", "ws", "0"));
     socket.send_and_await("", |_| true);
     assert_no_errors(socket);
 
+    // Installing a driver may take minutes, so neither writer starts before both are installed.
     let mut writers = [
         writer(Language::JavaScript, "balanced.mjs", "http", "1"),
         writer(Language::Python, "balanced.py", "http", "2"),
-    ];
+    ]
+    .map(Piped::start);
     let mut await_commits = || writers.each_mut().map(|it| it.send_and_await("", |_| true));
     await_commits();
     for node in &mut nodes {

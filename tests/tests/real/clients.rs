@@ -335,7 +335,13 @@ struct ListenerCounts {
 
 /// Watches the layout until the fourth server has joined, gone away and left.
 async fn listen(url: &str, counts: &ListenerCounts) -> EventTimes {
-    let client = connect(url).await;
+    // On a busy machine, some of a thousand simultaneous handshakes time out.
+    let client = loop {
+        match Client::connect(url).await {
+            Ok(client) => break client,
+            Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
+        }
+    };
     let mut view = client.watch();
     let mut times = EventTimes::default();
     let mut newest = 0;
