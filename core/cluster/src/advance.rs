@@ -177,6 +177,9 @@ impl Cluster {
         let (now, log) = (self.now, LogId::CONFIGURATION);
         let raft = self.raft.as_mut()?;
         raft.flush(now);
+        // The next entry may be far off. Until then, a restart would undo the last change, such as
+        // the revocation of a token.
+        raft.write_commit();
         let (ticket, ops) = raft.take_batch(now)?;
         Some(LogBatch { log, ticket, ops })
     }

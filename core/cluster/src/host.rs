@@ -141,14 +141,6 @@ impl Cluster {
         self.submit_background_request(command);
     }
 
-    /// Makes the commit index of the configuration log durable now, and not with its next write.
-    pub fn persist_commit(&mut self) {
-        if let Some(raft) = &mut self.raft {
-            raft.write_commit();
-            self.schedule.mark_dirty();
-        }
-    }
-
     /// Tells removed servers which logs no longer need them.
     pub fn notify_removed_peers(&mut self, replicas: &dyn Replicas) {
         for link in self.links.matching(|link| !view!(self).is_server(link.peer)) {

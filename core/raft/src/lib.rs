@@ -517,8 +517,8 @@ impl Raft {
 
     /// The next batch of storage operations to persist. Batches must complete in order.
     pub fn take_batch(&mut self, now: Time) -> Option<(Ticket, Vec<StorageOp>)> {
-        if self.outbox.has_ops() && self.commit > self.commit_written && !self.abstains {
-            self.write_hard_state(false);
+        if self.outbox.has_ops() {
+            self.write_commit();
         }
         self.outbox.take_batch(now, self.term, self.log.last_index())
     }
@@ -526,7 +526,7 @@ impl Raft {
     /// Persists the commit index even if there is nothing else to write, for callers that need it
     /// to survive a restart.
     pub fn write_commit(&mut self) {
-        if self.commit > self.commit_written {
+        if self.commit > self.commit_written && !self.abstains {
             self.write_hard_state(false);
         }
     }

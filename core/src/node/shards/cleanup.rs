@@ -88,20 +88,16 @@ impl DroppedLogs {
         retries.min()
     }
 
-    /// Starts the next step of each drop. Returns whether any waits for a later commit index than
-    /// the `durable` one.
-    pub(super) fn advance_drops(&mut self, cx: &mut Context, durable: Index) -> bool {
+    /// Starts the next step of each drop that the `durable` commit index covers.
+    pub(super) fn advance_drops(&mut self, cx: &mut Context, durable: Index) {
         let in_state = |files| move |(_, dropped): &(&LogId, &DroppedShard)| dropped.files == files;
         let pending = self.logs.iter().filter(in_state(ArchiveState::AwaitingDurableDrop));
-        let (ready, pending): (Vec<_>, Vec<_>) =
-            pending.partition(|(_, d)| d.drop_index <= durable);
-        let waiting = !pending.is_empty();
-        let ready: Vec<LogId> = ready.into_iter().map(|(log, _)| *log).collect();
+        let ready = pending.filter(|(_, dropped)| dropped.drop_index <= durable);
+        let ready: Vec<LogId> = ready.map(|(log, _)| *log).collect();
         ready.into_iter().for_each(|log| self.archive_dropped(cx, log));
         for (log, _) in self.logs.extract_if(.., |_, dropped| dropped.files == ArchiveState::Done) {
             cx.persist.write(StorageOp::DropLog { log });
         }
-        waiting
     }
 }
 
@@ -115,10 +111,10 @@ mod tests {
         let (mut node, log) = (Fixture::new(), LogId(1));
         let mut dropped = DroppedLogs::default();
         dropped.insert(log, Index(5), Default::default());
-        assert!(dropped.advance_drops(&mut node.context(), Index(4)));
+        dropped.advance_drops(&mut node.context(), Index(4));
         assert!(node.outputs().is_empty());
 
-        assert!(!dropped.advance_drops(&mut node.context(), Index(5)));
+        dropped.advance_drops(&mut node.context(), Index(5));
         let outputs = node.outputs();
         assert!(matches!(outputs[..], [Output::Copy { call: CopyCall::Cleanup { .. }, .. }]));
         assert!(node.context().persist.is_empty());

@@ -439,11 +439,7 @@ impl ShardHost {
     /// archived.
     pub(crate) fn advance_dropped_shards(&mut self, cluster: &mut Cluster) {
         let durable = cluster.persist().commit();
-        if self.copies.dropped.advance_drops(context!(self, cluster), durable) {
-            // Persist the commit index now: the next write may be far off, and the disk space is
-            // needed.
-            cluster.persist_commit();
-        }
+        self.copies.dropped.advance_drops(context!(self, cluster), durable);
     }
 }
 
