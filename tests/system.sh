@@ -14,11 +14,15 @@ tests/install-prerequisites.sh
 echo "Installed the prerequisites in $SECONDS s."
 
 TEST_TIMES=$(mktemp)
+output=$(mktemp)
 export TEST_TIMES
 report() {
     printf '\nThe slowest system tests:\n'
     sort -rn "$TEST_TIMES" | awk '!seen[$3]++ && ++count <= 10'
-    rm "$TEST_TIMES"
+    # The logs of a failed test's nodes push its message far up.
+    awk '/panicked at/ { left = 40; print "" } /^(note: run with|---- )/ { left = 0 } left-- > 0' \
+        "$output" | cut -c 1-500
+    rm "$TEST_TIMES" "$output"
 }
 trap report EXIT
 
@@ -30,7 +34,10 @@ binaries=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
 export QUORATE_BIN=${QUORATE_BIN:-$binaries/quorate}
 export QUORATE_SIM_BIN=${QUORATE_SIM_BIN:-$binaries/quorate-sim}
 cargo test --workspace --locked --lib -- --ignored --skip explore "$@"
-run() { cargo test --workspace --locked --no-fail-fast --features quorate-tests/system "$@"; }
+run() {
+    cargo test --workspace --locked --no-fail-fast --features quorate-tests/system "$@" |
+        tee -a "$output"
+}
 if [ $# -gt 0 ]; then
     run --test real --test simulator --test view -- "$@"
 else
