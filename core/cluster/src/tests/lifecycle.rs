@@ -4,6 +4,8 @@ use super::*;
 
 /// Suspends a process for `duration`. It misses everything that is sent to it meanwhile.
 fn pause(world: &mut World, at: usize, duration: Duration) {
+    // A real process would not miss the completion of a write.
+    world.wait(SECOND, |w| w[at].unsynced.is_empty());
     let node = world[at].node.take().unwrap();
     world.run(duration);
     world[at].node = Some(node);

@@ -20,7 +20,7 @@ pub(super) struct Machine {
     pub replies: BTreeMap<CommandId, CommandReply>,
     pub stopped: Option<StopReason>,
     /// Batches that are not durable yet, each with the time at which it will be.
-    unsynced: VecDeque<(Time, Vec<StorageOp>)>,
+    pub unsynced: VecDeque<(Time, Vec<StorageOp>)>,
     /// The number of dials in flight.
     dialing: usize,
     starts: u8,
