@@ -13,7 +13,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
 use crate::api::{ClusterOptions, CommandReply, Counters, Event, Output};
-use crate::configuration::{Configuration, ShardRef};
+use crate::configuration::{Configuration, ServerStatus, ShardRef};
 use crate::identity::LocalIdentity;
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::lifecycle::state::State;
@@ -66,6 +66,16 @@ impl<'a> View<'a> {
     /// The version of the applied configuration; zero without one.
     pub fn config_version(&self) -> ConfigVersion {
         self.cluster_config.map(|config| config.version).unwrap_or_default()
+    }
+
+    /// Whether the applied configuration lists this run of the node as online, and so contains every
+    /// change from before its start.
+    pub fn is_listed_online(&self) -> bool {
+        let entry = self.cluster_config.and_then(|config| config.servers.get(&self.id()));
+        entry.is_some_and(|entry| {
+            entry.status == ServerStatus::Online
+                && entry.incarnation == Some(self.identity.incarnation())
+        })
     }
 
     /// The shard with this log in the applied configuration.

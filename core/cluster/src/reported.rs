@@ -35,6 +35,7 @@ pub(crate) fn committed_membership_index(raft: &Raft) -> Option<Index> {
 pub(crate) struct Reported {
     leaderless_since: Option<Time>,
     no_quorum: Option<NoQuorum>,
+    is_config_current: bool,
     info_inputs: Option<InfoInputs>,
     intends_to_stop: bool,
 }
@@ -83,6 +84,20 @@ impl Reported {
     pub(super) fn track_leader(&mut self, cx: &View) {
         let leaderless = cx.raft.is_some_and(|raft| raft.leader().is_none());
         self.leaderless_since = leaderless.then(|| self.leaderless_since.unwrap_or(cx.now));
+    }
+
+    /// Returns an event if the configuration has caught up or may fall behind. Once it has caught up,
+    /// the brief lag behind each further change does not count.
+    pub(super) fn update_currency(&mut self, cx: &View) -> Option<Event> {
+        let has_caught_up = |leader| match cx.links.info(leader) {
+            Some(info) => info.version <= cx.config_version(),
+            None => cx.is_coordinator(),
+        };
+        let is_current = cx.raft.and_then(Raft::leader).is_some_and(|leader| {
+            self.is_config_current || cx.is_listed_online() && has_caught_up(leader)
+        });
+        (std::mem::replace(&mut self.is_config_current, is_current) != is_current)
+            .then_some(Event::ConfigurationCurrent(is_current))
     }
 
     /// Returns an event if the quorum was lost or restored, or the missing voters changed.

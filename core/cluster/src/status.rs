@@ -23,9 +23,11 @@ use crate::wire::{Packet, PeerInfo};
 
 /// Reports to peers.
 impl Cluster {
-    /// Emits an event when the quorum is lost or restored, or the missing voters change.
+    /// Emits an event when the quorum is lost or restored, the missing voters change, or the
+    /// configuration falls behind or catches up.
     pub(super) fn watch_quorum(&mut self) {
         self.reported.track_leader(view!(self));
+        self.out.extend(self.reported.update_currency(view!(self)).map(Output::Event));
         let lost = self.no_quorum();
         self.out.extend(self.reported.update_quorum(lost).map(Output::Event));
     }

@@ -512,6 +512,9 @@ impl Driver {
                     layout.configuration = Some(configuration);
                 })
             }
+            Event::Cluster(ClusterEvent::ConfigurationCurrent(is_current)) => {
+                layout.publish(|layout| layout.is_current = is_current)
+            }
             Event::Cluster(ClusterEvent::Coordinator { node, term }) => layout.publish(|layout| {
                 layout.coordinator = node;
                 layout.term = term;

@@ -84,7 +84,9 @@ impl EventLogger {
                 "rejected a peer with a restored or cloned data directory; restart it with \
                  `quorate start --new-identity`"
             ),
-            Event::Copies(_) | Event::Cluster(ClusterEvent::LocalPeers(_)) => {}
+            Event::Copies(_)
+            | Event::Cluster(ClusterEvent::LocalPeers(_) | ClusterEvent::ConfigurationCurrent(_)) =>
+                {}
             Event::Owner { log, node, term } => {
                 debug!(log = log.0, owner = self.name(*node), term = term.0, "shard owner changed")
             }

@@ -32,6 +32,8 @@ const CHANGES_MAX: usize = 64;
 pub struct Layout {
     /// The most recently applied cluster configuration.
     pub configuration: Option<Arc<Configuration>>,
+    /// Whether `configuration` keeps up with the cluster's.
+    pub is_current: bool,
     /// The current coordinator, if known.
     pub coordinator: Option<NodeId>,
     /// The coordinator's Raft term.
@@ -311,6 +313,14 @@ impl Handle {
     #[must_use]
     pub fn configuration(&self) -> Option<Arc<Configuration>> {
         self.layout.borrow().configuration.clone()
+    }
+
+    /// Returns the most recently applied cluster configuration, and whether it keeps up with the
+    /// cluster's. It does not after a start or the loss of the coordinator, until it has caught up.
+    #[must_use]
+    pub fn configuration_and_currency(&self) -> (Option<Arc<Configuration>>, bool) {
+        let layout = self.layout.borrow();
+        (layout.configuration.clone(), layout.is_current)
     }
 
     /// Whether `token` is the admin token of a member on this host.

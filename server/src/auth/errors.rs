@@ -51,8 +51,8 @@ pub(super) enum AuthError {
     )]
     InvalidCredentials,
     #[error(
-        "cannot authenticate: this node does not know these credentials, and cannot reach the \
-         coordinator to learn of new ones; retry later or use another node"
+        "cannot authenticate: this node does not know these credentials, and has not caught up \
+         with the coordinator, so they may be new; retry later or use another node"
     )]
     UsersOutdated,
     #[error(

@@ -312,11 +312,6 @@ impl Authenticator {
     }
 }
 
-/// Whether this node's list of users may be outdated, as it is just after a start.
-fn is_behind(app: &App) -> bool {
-    app.handle.layout().coordinator.is_none()
-}
-
 /// Authenticates an HTTP request without logging or counting a failure. Returns `None` if it has a
 /// password that needs a slow verification.
 pub(crate) fn authenticate_now(
@@ -341,7 +336,7 @@ pub(crate) fn authenticate_client(
     peer: &Peer,
     token: Option<&str>,
 ) -> Result<Principal, (String, bool)> {
-    let config = app.handle.configuration();
+    let (config, is_current) = app.handle.configuration_and_currency();
     let foreign = token.filter(|token| {
         admin_token::has_admin_format(token) && !app.auth.admin_token.matches(token)
     });
@@ -366,7 +361,7 @@ pub(crate) fn authenticate_client(
             if foreign.is_some() =>
         {
             let reason = "the admin token does not belong to a cluster member on this host";
-            return Err((reason.to_owned(), has_formed(config.as_deref()) && !is_behind(app)));
+            return Err((reason.to_owned(), has_formed(config.as_deref()) && is_current));
         }
         AuthResult::Authenticated(principal) => {
             return peer.admit(principal).map_err(|error| (error.to_string(), false));
@@ -381,7 +376,7 @@ pub(crate) fn authenticate_client(
         AuthResult::VerifyPassword { .. } => AuthError::InvalidCredentials,
     };
     app.auth.record_failure(peer, None, &error);
-    let is_node_specific = is_behind(app)
+    let is_node_specific = !is_current
         || is_blank
         || matches!(
             error,
@@ -511,7 +506,7 @@ pub(crate) async fn authenticate(
     peer: &Peer,
     headers: &HeaderMap,
 ) -> Result<Principal, AuthRejection> {
-    let config = app.handle.configuration();
+    let (config, is_current) = app.handle.configuration_and_currency();
     let admit = |principal| peer.admit(principal).map_err(|error| AuthRejection::from(&error));
     let (error, user) = match app.auth.authenticate_request(peer, headers, config.as_ref()) {
         AuthResult::Authenticated(principal) => return admit(principal),
@@ -527,7 +522,7 @@ pub(crate) async fn authenticate(
     };
     app.auth.record_failure(peer, user.as_deref(), &error);
     Err(AuthRejection::from(match error {
-        AuthError::InvalidCredentials if is_behind(app) => &AuthError::UsersOutdated,
+        AuthError::InvalidCredentials if !is_current => &AuthError::UsersOutdated,
         _ => &error,
     }))
 }

@@ -157,9 +157,8 @@ fn node_that_may_have_missed_a_new_token_asks_for_a_retry() {
     let lab = Lab::loopback();
     let mut nodes = with_users(&lab, 3);
     let get = |node: &Node, token: &str| send_request(node, "GET", "/status", &bearer(token), "");
-    // A node stores the commit index with a later entry, so these make it remember the users.
+    // The node replies once it has applied this change, and so has stored the earlier ones.
     add_token(&nodes[2], "eve", "first");
-    add_token(&nodes[2], "eve", "second");
     nodes[2].kill();
     eventually("the other nodes have a coordinator", 6 * WAIT_TIMEOUT, || {
         nodes[0].run(&["user", "role", "eve", "writer"]).check(0, &[])
@@ -168,11 +167,13 @@ fn node_that_may_have_missed_a_new_token_asks_for_a_retry() {
     nodes[..2].iter_mut().for_each(Node::kill);
     nodes[2].start();
     eventually("the node asks for a retry", 3 * WAIT_TIMEOUT, || {
-        get(&nodes[2], &new)?.check(503, &["cannot reach the coordinator"])
+        get(&nodes[2], &new)?.check(503, &["has not caught up"])
     });
     nodes[..2].iter_mut().for_each(Node::start);
     eventually("the node accepts the token", 6 * WAIT_TIMEOUT, || {
-        get(&nodes[2], &new)?.check(200, &[])
+        let response = get(&nodes[2], &new)?;
+        assert_ne!(response.0, 401, "{response:?}");
+        response.check(200, &[])
     });
 }
 

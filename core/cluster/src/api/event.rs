@@ -15,6 +15,10 @@ use crate::wire::StaleReason;
 pub enum Event {
     /// A new configuration version was committed and applied on this node.
     Configuration(Arc<Configuration>),
+    /// Whether the applied configuration keeps up with the cluster's. It does not after a start or
+    /// the loss of the coordinator, until the node has caught up. Meanwhile, a user that it lacks may
+    /// exist.
+    ConfigurationCurrent(bool),
     /// The node's lifecycle state changed.
     State(State),
     /// The coordinator changed or was lost.

@@ -219,3 +219,51 @@ fn server_that_commits_its_own_old_leave_after_a_restart_rejoins() {
     world.start(1);
     world.converge(SECOND * 10, &[0, 1]);
 }
+
+/// Adds an admin through node `at`, and waits for the reply.
+fn add_user(world: &mut World, at: usize, name: &str) {
+    let change = UserChange::Add { grants: Grants::cluster(UserRole::Admin), password: None };
+    let command = ConfigCommand::User { name: name.to_owned(), change };
+    let id = world.command(at, Command::Change(Box::new(command)));
+    world.wait(SECOND * 10, |w| succeeded(w, at, id));
+}
+
+#[test]
+fn restart_without_a_quorum_keeps_the_last_change() {
+    let mut world = cluster(3, &Defaults::default());
+    add_user(&mut world, 0, "ada");
+    world.run(SECOND);
+    (0..3).for_each(|at| world.crash(at, 0));
+    for at in 0..3 {
+        world.start(at);
+        world.run(SECOND);
+        assert!(world.config(at).users.contains_key("ada"), "node {at}");
+        world.kill(at);
+    }
+}
+
+#[test]
+fn configuration_is_current_only_once_it_has_the_changes_that_the_node_missed() {
+    for restarts in [true, false] {
+        let mut world = cluster(3, &Defaults::default());
+        let (away, others) = (0, [1, 2]);
+        world.run(SECOND);
+        world[away].events.clear();
+        world.partition(&[away], &others);
+        if restarts {
+            world.restart(away);
+        }
+        world.run(SECOND * 5);
+        add_user(&mut world, others[0], "ada");
+        // A new coordinator makes itself known before it has found out what the node lacks.
+        others.into_iter().for_each(|at| world.restart(at));
+        world.run(SECOND * 5);
+        world.heal();
+        let is_current = |event: &Event| *event == Event::ConfigurationCurrent(true);
+        world.wait(SECOND * 10, |w| w[away].events.iter().any(is_current));
+
+        let mut earlier = world[away].events.iter().take_while(|event| !is_current(event));
+        let has_user = |event: &Event| matches!(event, Event::Configuration(config) if config.users.contains_key("ada"));
+        assert!(earlier.any(has_user), "{:?}", world[away].events);
+    }
+}

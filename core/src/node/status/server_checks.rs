@@ -111,13 +111,7 @@ impl Inspector<'_> {
             });
             return;
         }
-        let is_current = |config: &&Configuration| {
-            config.servers.get(&self.id()).is_some_and(|entry| {
-                entry.status == ServerStatus::Online
-                    && entry.incarnation == Some(self.identity.incarnation())
-            })
-        };
-        match self.cluster_config.map(AsRef::as_ref).filter(is_current) {
+        match self.cluster_config.filter(|_| self.is_listed_online()) {
             None => own.push(Cause::ConfigurationBehind),
             // With a coordinator, it is about to catch up.
             Some(_)
