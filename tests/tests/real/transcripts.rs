@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::path::Path;
+use std::sync::Mutex;
 use std::{env, fs, thread};
 
 use quorate_tests::{
@@ -33,6 +34,8 @@ const VARIABLE_TEXT: [(&str, &str); 4] = [
     (r"\bentry \d+(\.\d+)?", "entry $$lsn"),
     (r"\b\d+ databases", "$$count databases"),
 ];
+/// Held during a step that asks for megabytes. All runs share a node's space for large results.
+static LARGE_VALUES: Mutex<()> = Mutex::new(());
 
 #[test]
 fn responses_match_the_transcripts() {
@@ -173,6 +176,7 @@ impl<'a> Client<'a> {
             "proxy" => cluster.proxy.address.clone(),
             _ => node.http().expect("an HTTP address"),
         };
+        let _turn = request.contains("00000").then(|| LARGE_VALUES.lock());
         let stream = word.strip_suffix(':').map(str::to_owned);
         // Only within a stream is a read certain to see the preceding writes.
         if stream.is_none() || stream != self.previous_stream {
