@@ -108,16 +108,17 @@ impl World {
                 longest = longest.max(shadow.last_index().0).max(commit.unwrap_or_default().0);
             }
         }
-        2 * self.replication_time(longest)
+        2 * self.replication_time(longest, u64::MAX)
     }
 
-    /// The longest time in nanoseconds that a follower needs for this many entries.
-    pub(super) fn replication_time(&self, entries: u64) -> u64 {
+    /// The longest time in nanoseconds that a follower needs for this many entries, if the leader
+    /// has at most `available` of them to send at a time.
+    pub(super) fn replication_time(&self, entries: u64, available: u64) -> u64 {
         let (limits, network) = (&self.plan.limits, &self.network.plan);
         // An entry has a few hundred bytes.
         let entries_per_append = limits.append_count_max.min(limits.append_bytes_max / 300).max(1);
         let entries_per_round = entries_per_append * limits.in_flight_max;
-        let rounds = entries / u64::try_from(entries_per_round).unwrap_or(1).max(1);
+        let rounds = entries / u64::try_from(entries_per_round).unwrap_or(1).clamp(1, available);
         let round_us = 2 * network.latency_max_us()
             + self.plan.disks.sync_max_us
             + 2 * self.plan.clocks.lateness_us;

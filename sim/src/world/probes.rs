@@ -117,7 +117,9 @@ impl World {
             .as_ref()
             .filter(|_| has_failed)
             .map_or(0, |plan| BYTES / plan.limits.run_chunk_bytes);
-        Duration::from_nanos(self.replication_time(entries as u64))
+        Duration::from_nanos(
+            self.replication_time(entries as u64, self.plan.limits.uncommitted_max),
+        )
     }
 
     fn send_probe(&mut self, host: usize, cluster: ClusterId, log: LogId) -> CheckResult {
