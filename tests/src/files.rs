@@ -70,7 +70,11 @@ impl SmallDisk {
             fs::OpenOptions::new().create(true).append(true).open(self.0.join("lost+found"));
         let written = filler
             .and_then(|mut file| std::io::Write::write_all(&mut file, &vec![1; filler_bytes]));
-        written.expect("the filler file is written");
+        // Another writer may have taken some of the space since it was measured.
+        let is_full = |error: &std::io::Error| error.kind() == std::io::ErrorKind::StorageFull;
+        if left > 0 || !written.as_ref().is_err_and(is_full) {
+            written.expect("the filler file is written");
+        }
     }
 
     /// Changes the size of the disk.
