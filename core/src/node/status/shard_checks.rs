@@ -215,11 +215,15 @@ impl ShardCheck<'_> {
         }
     }
 
-    /// Whether another server has applied nothing although its copy works. It has then never
-    /// received the log, and does not vote.
+    /// Whether another server has never received the log, and so does not vote. It has applied
+    /// nothing although its copy works, or it reports no copy and waits to be admitted again.
     fn lacks_log(&self, voter: NodeId) -> bool {
         let is_empty = |r: CopyReport| r.state == CopyState::Healthy && r.applied == Index::ZERO;
-        voter != self.node.id() && self.report(voter).is_some_and(is_empty)
+        let awaits_admission = || {
+            !self.shard.config.servers.contains_key(&voter)
+                && self.node.links.info(voter).is_some_and(|info| info.seeking)
+        };
+        voter != self.node.id() && self.report(voter).map_or_else(awaits_admission, is_empty)
     }
 
     /// The loss of quorum as seen from outside the log, if no member of it can be heard. Only they

@@ -119,6 +119,24 @@ fn a_shard_whose_voters_were_replaced_names_the_server_to_recover() {
 }
 
 #[test]
+fn a_voter_that_was_replaced_before_it_learned_of_the_shard_counts_as_missing() {
+    let mut world = cluster(5, &Defaults::default());
+    world.run(SECOND);
+    world.kill(4);
+    create_demo_with_table(&mut world, 0, &places(&["n0", "n1", "n4"]));
+    world.kill(1);
+    world.run(SECOND * 8);
+    world.launch("n4", Defaults::default());
+    let successor = world.id(5);
+    world.wait(SECOND * 10, |w| w.config(0).servers.contains_key(&successor));
+    // It is reachable, but cannot rejoin under its name.
+    world.start(4);
+    world.run(SECOND * 8);
+    let codes = codes(&world, 0);
+    assert!(codes.contains(&"shard_no_quorum") && !codes.contains(&"shard_no_owner"), "{codes:?}");
+}
+
+#[test]
 fn a_server_that_cannot_catch_up_says_so_and_misses_no_server_that_was_replaced() {
     let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
     world.partition(&[0], &[1, 2, 3, 4]);
