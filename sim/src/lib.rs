@@ -27,6 +27,7 @@ mod queue;
 mod random;
 mod run;
 mod shrink;
+mod story;
 pub mod trace;
 mod view;
 mod world;

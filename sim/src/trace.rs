@@ -1,5 +1,5 @@
 //! Tracing of a run. Trace lines can be disabled, printed as they occur, or kept in a ring buffer
-//! for failure reports. Independently, the run can be recorded for the HTML viewer.
+//! for failure reports. Independently, the run can be recorded for the HTML viewer, and narrated.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,6 +9,8 @@ use bytes::Bytes;
 use quorate_core::wire::Packet;
 use quorate_core::{Node, wire};
 
+use crate::plan::Plan;
+use crate::story::{Narrator, Story};
 use crate::view::{DeliveryOutcome, Lane, MessageId, MessageInfo, Recording, TraceEvent};
 
 /// The destination of trace lines.
@@ -31,17 +33,18 @@ enum Lines {
 pub struct Trace {
     lines: Lines,
     recording: Option<Box<Recording>>,
+    narrator: Option<Box<Narrator>>,
 }
 
 impl Trace {
     /// Prints every line, optionally including heartbeats.
     pub fn print(heartbeats: bool) -> Self {
-        Self { lines: Lines::Print { heartbeats }, recording: None }
+        Self { lines: Lines::Print { heartbeats }, ..Self::default() }
     }
 
     /// Keeps the last `max` lines.
     pub fn keep(max: usize) -> Self {
-        Self { lines: Lines::Keep { lines: VecDeque::new(), max }, recording: None }
+        Self { lines: Lines::Keep { lines: VecDeque::new(), max }, ..Self::default() }
     }
 
     /// Additionally records the run for the HTML viewer.
@@ -50,10 +53,30 @@ impl Trace {
         Self { recording: Some(Box::default()), ..self }
     }
 
-    /// Whether lines or a recording are enabled.
+    /// Additionally tells the story of the run of `plan`.
+    #[must_use]
+    pub(crate) fn narrating(self, plan: &Plan) -> Self {
+        Self { narrator: Some(Box::new(Narrator::new(plan))), ..self }
+    }
+
+    /// Lets the narrator, if there is one, observe an event that is about to be traced.
+    #[inline]
+    pub(crate) fn narrate(&mut self, now: u64, observe: impl FnOnce(&mut Narrator)) {
+        if let Some(narrator) = &mut self.narrator {
+            let point = self.recording.as_deref().map_or(0, Recording::next_point);
+            observe(narrator.at(now, point));
+        }
+    }
+
+    /// Ends the narration and returns the story, which is empty if there was no narrator.
+    pub(crate) fn take_story(&mut self) -> Story {
+        self.narrator.take().map(|narrator| narrator.finish()).unwrap_or_default()
+    }
+
+    /// Whether lines, a recording or a narrator are enabled.
     #[inline]
     pub(crate) fn is_on(&self) -> bool {
-        self.recording.is_some() || !matches!(self.lines, Lines::Off)
+        self.recording.is_some() || self.narrator.is_some() || !matches!(self.lines, Lines::Off)
     }
 
     /// Whether the run is recorded for the HTML viewer.
@@ -64,6 +87,7 @@ impl Trace {
     /// Traces an event with its text. Cold because tracing is usually off.
     #[cold]
     pub(crate) fn record(&mut self, now: u64, event: TraceEvent<'_>, text: fmt::Arguments<'_>) {
+        self.narrate(now, |narrator| narrator.on_trace_event(event));
         if let Some(recording) = &mut self.recording {
             recording.record(now, event, text);
         }
@@ -153,6 +177,9 @@ impl Trace {
         if let (Some(recording), Some(node)) = (&mut self.recording, node) {
             recording.record_node_state(now, host, node);
         }
+        self.narrate(now, |narrator| {
+            node.into_iter().for_each(|it| narrator.on_node_state(host, it))
+        });
     }
 
     fn line(&mut self, now: u64, text: fmt::Arguments<'_>) {

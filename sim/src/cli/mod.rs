@@ -19,6 +19,7 @@ struct Arguments {
 }
 
 const EXAMPLES: &str = "Examples:
+  quorate-sim run --scenario failover --html failover.html
   quorate-sim run --seed 7 --verbose
   quorate-sim run --seed 7 --html seed-7.html
   quorate-sim campaign --seeds 0..2000 --twice
@@ -30,7 +31,7 @@ const EXAMPLES: &str = "Examples:
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run one seed and print the result.
+    /// Run one seed or scenario and print the result.
     Run(single::Run),
     /// Run many seeds. On failure, print a replay command and exit with status 1.
     Campaign(campaign::Campaign),

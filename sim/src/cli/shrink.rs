@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 
+use crate::plan::words::Words;
 use crate::plan::{Case, Profile, ScheduledAction};
 use crate::shrink::{ShrinkBudget, as_test, shrink};
 
@@ -134,8 +135,9 @@ impl Shrink {
         }
         let mut sorted: Vec<&ScheduledAction> = case.schedule.iter().collect();
         sorted.sort_by_key(|scheduled| scheduled.at);
-        for scheduled in sorted {
-            println!("  at {} ms: {:?}", scheduled.at / 1_000_000, scheduled.action);
+        let hosts = case.plan().hosts;
+        for ScheduledAction { at, action } in sorted {
+            println!("  at {} ms: {}", at / 1_000_000, Words(&hosts).action(action));
         }
         if let Some(path) = &self.out {
             write(path, &(case.to_json() + "\n"))?;

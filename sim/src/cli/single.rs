@@ -1,4 +1,4 @@
-//! The `run` subcommand, which runs a single seed or case.
+//! The `run` subcommand, which runs a single seed, case or scenario.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::outcome::Report;
-use crate::plan::Plan;
+use crate::plan::{Plan, Scenario};
 use crate::trace::Trace;
 use crate::view::page;
 use crate::{Options, run_plan, run_plan_twice};
@@ -16,11 +16,14 @@ use super::shrink::RunSelector;
 /// The number of trailing trace lines printed for a failed run.
 const LINES_SHOWN: usize = 60;
 
-/// Run one seed.
+/// Run one seed or scenario.
 #[derive(Debug, Args)]
 pub(super) struct Run {
     #[command(flatten)]
     selector: RunSelector,
+    /// Run a scripted part of the cluster's lifecycle, and tell what happens.
+    #[arg(long, value_name = "NAME", group = "Source", conflicts_with = "profile")]
+    scenario: Option<Scenario>,
     /// Print the plan and every event. Repeat to include heartbeats.
     #[arg(long, short, action = clap::ArgAction::Count)]
     verbose: u8,
@@ -35,12 +38,22 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn run(&self) -> Result<ExitCode, String> {
-        let plan = self.selector.case()?.plan();
+        let plan = match self.scenario {
+            Some(scenario) => scenario.script().plan,
+            None => self.selector.case()?.plan(),
+        };
         if self.verbose > 0 {
             print!("{plan}");
         }
         let report = if self.twice { run_plan_twice(plan) } else { self.run_once(plan)? };
-        println!("{}", line(&report));
+        if self.scenario.is_some() && report.is_clean() {
+            println!(
+                "no invariant was violated in {} events, hash {:016x}",
+                report.events, report.hash
+            );
+        } else {
+            println!("{}", line(&report));
+        }
         if self.verbose > 0 {
             let (counts, marks) = (report.counts.iter(), report.marks.iter());
             for (name, count) in counts.chain(marks).filter(|(_, count)| **count > 0) {
@@ -56,14 +69,22 @@ impl Run {
             level => Trace::print(level > 1),
         };
         let trace = if self.html.is_some() { trace.recording() } else { trace };
+        let is_narrated = self.html.is_some() || self.scenario.is_some();
+        let trace = if is_narrated { trace.narrating(&plan) } else { trace };
         let html = self.html.as_ref().map(|file| (file, plan.clone()));
-        let (report, trace) = run_plan(plan, Options { trace });
+        let (report, mut trace) = run_plan(plan, Options { trace });
+        let story = trace.take_story();
+        if let Some(scenario) = self.scenario {
+            let chapters = scenario.script().chapters;
+            println!("{}.\n{}", scenario.summary(), story.in_chapters(&chapters));
+        }
         let (lines, recording) = trace.into_parts();
         if !report.is_clean() {
             lines.iter().for_each(|line| println!("{line}"));
         }
         if let (Some((file, plan)), Some(recording)) = (html, recording) {
-            let page = page(&plan, &report, &recording, &self.replay_command());
+            let page =
+                page((&plan, self.scenario), &report, (&recording, &story), &self.replay_command());
             std::fs::write(file, page)
                 .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
             println!("timeline written to {}", file.display());
@@ -73,7 +94,10 @@ impl Run {
 
     /// The command line that replays this run.
     fn replay_command(&self) -> String {
-        format!("quorate-sim run {} --verbose", self.selector)
+        match self.scenario {
+            Some(scenario) => format!("quorate-sim run --scenario {}", scenario.name()),
+            None => format!("quorate-sim run {} --verbose", self.selector),
+        }
     }
 }
 

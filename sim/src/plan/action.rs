@@ -317,6 +317,15 @@ impl Action {
         }
     }
 
+    /// The bit mask of the hosts that the action applies to.
+    pub fn hosts(&self) -> u32 {
+        match self {
+            Self::Partition { from, to, .. } => from | to,
+            Self::Crash { hosts, .. } => *hosts,
+            other => other.host().map_or(0, |host| 1 << host),
+        }
+    }
+
     /// The host that the action applies to, if it applies to exactly one.
     pub fn host(&self) -> Option<usize> {
         match self {

@@ -14,9 +14,11 @@ mod knobs;
 mod merges;
 mod partition_shapes;
 mod profile;
+mod scenario;
 mod schedule;
 mod sessions;
 mod targeted;
+pub(crate) mod words;
 
 pub use action::{
     Action, CrashPoint, DatabaseRequest, FatalRequest, OperatorRequest, RestoreSource, SwapStep,
@@ -31,6 +33,7 @@ pub use hosts::{AddressKnowledge, Credentials, HostPlan};
 pub use knobs::SmallLimits;
 pub use merges::MergePlan;
 pub use profile::Profile;
+pub(crate) use scenario::{Chapter, Scenario};
 pub use schedule::{ScheduledAction, schedule};
 pub use sessions::{SessionPlan, UNLIMITED_SESSION_TTL};
 

@@ -22,7 +22,7 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    fn row(self, lane: Lane) -> i64 {
+    pub(super) fn row(self, lane: Lane) -> i64 {
         let position = match lane {
             Lane::World => 0,
             Lane::Operators => 1,

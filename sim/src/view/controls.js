@@ -2,7 +2,7 @@
 
 const KEYS = [
   ["← →", "pan"], ["↑ ↓", "scroll"], ["+ −", "zoom"], ["0", "show the whole run"], ["n p", "next or previous event"],
-  ["c", "toggle compact rows"], ["v", "jump to the violation"], ["/", "search"], ["Escape", "clear the selection and the search"], ["wheel", "zoom at the pointer"],
+  ["o", "switch between the outline and all events"], ["c", "toggle compact rows"], ["v", "jump to the violation"], ["/", "search"], ["Escape", "clear the selection and the search"], ["wheel", "zoom at the pointer"],
   ["Shift + wheel", "pan"], ["Ctrl + wheel", "scroll"], ["drag", "pan and scroll"], ["double click", "zoom in at the pointer"],
 ];
 
@@ -58,7 +58,8 @@ class Controls {
       canvas.classList.remove("dragging");
       if (this.drag && !this.drag.far && event.type === "pointerup") {
         const { x, y } = place(event);
-        this.view.choose(this.scene.hit(x, y), false);
+        if (!this.scene.isOutline) this.view.choose(this.scene.hit(x, y), false);
+        else if (this.view.outline.hit(x, y)) this.view.open(this.view.outline.hit(x, y));
       }
       this.drag = null;
     };
@@ -72,7 +73,13 @@ class Controls {
   }
 
   hover(x, y) {
-    const { drawing } = this.view;
+    const { drawing, outline } = this.view;
+    if (this.scene.isOutline) {
+      outline.point(outline.hit(x, y));
+      drawing.canvas.classList.toggle("hovering", outline.pointed !== null);
+      drawing.canvas.title = outline.pointed?.text ?? "";
+      return;
+    }
     // Skip hit testing when too many events are visible to tell them apart.
     const id = drawing.seen > 40_000 ? null : this.scene.hit(x, y);
     drawing.canvas.classList.toggle("hovering", id !== null);
@@ -109,7 +116,7 @@ class Controls {
       };
       const acts = {
         n: () => this.view.step(1), p: () => this.view.step(-1), v: () => this.view.toViolation(),
-        "/": () => this.view.search.focus(), "?": () => this.view.showKeys(),
+        "/": () => this.view.search.focus(), "?": () => this.view.showKeys(), o: () => this.view.toggleOutline(),
       };
       if (document.activeElement instanceof HTMLElement && document.activeElement.closest("#detail, .menu") && event.key.startsWith("Arrow")) return;
       if (moves[event.key]) {
@@ -135,6 +142,7 @@ class Controls {
     on("out", moves(() => this.zoom(2)));
     on("all", moves(() => this.scene.show(0, this.view.run.end)));
     on("compact", moves(() => { this.scene.isCompact = !this.scene.isCompact; }));
+    on("mode", () => this.view.toggleOutline());
     on("next", () => this.view.step(1));
     on("back", () => this.view.step(-1));
     on("fail", () => this.view.toViolation());

@@ -1,7 +1,6 @@
 // The detail panel: the selected event, its neighbours, and the state of all hosts at that time.
 
 const AROUND = 9;
-const KEY_EVENTS_MAX = 500;
 
 function element(name, properties = {}, ...children) {
   const made = Object.assign(document.createElement(name), properties);
@@ -10,8 +9,9 @@ function element(name, properties = {}, ...children) {
 }
 
 class Detail {
-  constructor(scene, container, choose) {
+  constructor(scene, container, outline, choose) {
     this.scene = scene;
+    this.outline = outline;
     this.container = container;
     this.choose = choose;
   }
@@ -48,9 +48,11 @@ class Detail {
     return colors[run.spans[place].outcome === NONE ? "fault" : OUTCOME_COLORS[run.spans[place].outcome]];
   }
 
-  show() {
+  // Shows the selected event, below the sentence of the step that led to it, if any.
+  show(step) {
     const id = this.scene.selected;
-    this.container.replaceChildren(...(id === null ? this.overview() : this.event(id)));
+    const sentence = step ? [element("h2", { id: "sentence", textContent: step.text })] : [];
+    this.container.replaceChildren(...sentence, ...(id === null ? this.overview() : this.event(id)));
     this.container.scrollTop = 0;
   }
 
@@ -58,30 +60,9 @@ class Detail {
     const run = this.run;
     const parts = [];
     if (run.failure) parts.push(...this.violation());
-    parts.push(element("p", { textContent: "Click on a mark, a line or a bar, or step through the visible events with n and p." }),
-      element("h3", { textContent: "Key events" }), this.keyEvents());
-    return parts;
-  }
-
-  // Lists the visible process events, coordinator elections and faults.
-  keyEvents() {
-    const { points } = this.run, list = element("ul", { className: "around" });
-    let lastText = null, count = 0;
-    for (let i = 0; i < points.n && count < KEY_EVENTS_MAX; i++) {
-      const leads = points.kind[i] === 1 && points.shard[i] === CONFIGURATION;
-      // List a fault that affects several hosts only once.
-      const again = points.kind[i] === 11 && points.text[i] === lastText;
-      if (!points.on[i] || again || !(leads || points.kind[i] === 0 || points.kind[i] >= 11)) continue;
-      lastText = points.text[i];
-      count++;
-      const id = "p" + i, mark = element("i");
-      mark.style.background = this.color(id);
-      const button = element("button", { type: "button", title: this.summary(id).slice(0, 300) }, mark,
-        element("time", { textContent: (points.t[i] / 1e6).toFixed(3) + " s" }), element("span", { textContent: this.summary(id).slice(0, 120) }));
-      button.onclick = () => this.choose(id);
-      list.append(element("li", {}, button));
-    }
-    return list;
+    const hint = this.scene.isOutline ? "Click on a step to see the messages and disk writes behind it."
+      : "Click on a mark, a line or a bar, or step through the visible events with n and p.";
+    return [...parts, element("p", { className: "hint", textContent: hint }), ...this.outline.list()];
   }
 
   violation() {

@@ -5,8 +5,9 @@ const POINTS_MAX = 2500;
 const RARE = new Set([0, 1, 11, 12]);
 
 class Drawing {
-  constructor(scene, canvas) {
+  constructor(scene, canvas, outline) {
     this.scene = scene;
+    this.outline = outline;
     this.canvas = canvas;
     this.context = canvas.getContext("2d", { alpha: false });
     this.lines = new Lines(this);
@@ -46,6 +47,17 @@ class Drawing {
     shown.forEach((lane) => this.background(lane));
     this.grid();
     shown.forEach((lane) => this.tints(lane));
+    if (scene.isOutline) {
+      shown.forEach((lane) => this.spans(lane));
+      this.outline.draw(shown);
+    } else this.events(shown);
+    context.restore();
+    this.ruler();
+    this.laneHeaders(shown);
+    this.tookMs = performance.now() - began;
+  }
+
+  events(shown) {
     this.lines.draw();
     shown.forEach((lane) => this.spans(lane));
     shown.forEach((lane) => this.strips(lane));
@@ -53,11 +65,7 @@ class Drawing {
     this.points();
     this.milestones();
     this.highlight(this.hovered, 1.5);
-    this.highlight(scene.selected, 3);
-    context.restore();
-    this.ruler();
-    this.laneHeaders(shown);
-    this.tookMs = performance.now() - began;
+    this.highlight(this.scene.selected, 3);
   }
 
   // Draws a lane's background, which shows whether its process is up, paused or down.
@@ -156,7 +164,7 @@ class Drawing {
         if (span.outcome >= 2) context.fillRect(x1, y + scene.row - 3, width, 1);
       }
       const labelWidth = Math.min(x2, scene.x(span.labelEnd)) - x1;
-      if (labelWidth > 34 && !scene.isCompact) this.label(span.label, x1 + 5, y + 6, labelWidth - 8, fault ? colors.faultInk : colors.ink);
+      if (labelWidth > 34 && !scene.isCompact) this.label(scene.isOutline && !fault ? `waits ${((span.e - span.t) / 1000).toFixed(0)} ms` : span.label, x1 + 5, y + 6, labelWidth - 8, fault ? colors.faultInk : colors.ink);
     }
   }
 
@@ -281,7 +289,7 @@ class Drawing {
     context.fillStyle = colors.line;
     context.fillRect(0, RULER - 1, scene.width, 1);
     context.textBaseline = "middle";
-    const flags = this.flags();
+    const flags = scene.isOutline ? [] : this.flags();
     context.font = "11px system-ui, sans-serif";
     const all = ticks(scene), step = all.length > 1 ? all[1] - all[0] : 1e6;
     context.fillStyle = colors.dim;
@@ -334,9 +342,14 @@ class Drawing {
       context.fillRect(0, y + lane.height - 1, GUTTER, 1);
       context.fillStyle = scene.run.violationLanes.includes(lane.place) ? colors.bad : colors.ink;
       context.font = "bold 12px system-ui, sans-serif";
-      context.fillText(lane.head.name, 8, scene.y(lane.axis));
+      const { server, name, group } = lane.head, indent = 14 + context.measureText(server).width;
+      context.fillText(server, 8, scene.y(lane.axis));
       context.font = "11px system-ui, sans-serif";
       context.fillStyle = colors.dim;
+      // The raw events refer to hosts by number.
+      const note = scene.isOutline ? group : server !== name && name;
+      if (note) context.fillText(note, indent, scene.y(lane.axis));
+      if (scene.isOutline && lane.head.kind === "failover") context.fillText("requests", 14, scene.y(lane.rows) + 6);
       const middle = (scene.from + scene.to) / 2;
       for (const strip of lane.strips) {
         if (strip.tall < 10) continue;

@@ -6,6 +6,7 @@
 mod columns;
 mod event;
 mod message;
+mod outline;
 mod page;
 mod recording;
 mod state;

@@ -62,10 +62,11 @@ class View {
     this.run = new Run(JSON.parse(get("data").textContent));
     get("data").remove();
     this.scene = new Scene(this.run);
-    this.drawing = new Drawing(this.scene, get("scene"));
+    this.outline = new Outline(this);
+    this.drawing = new Drawing(this.scene, get("scene"), this.outline);
     this.strip = new OverviewStrip(this.run, this.scene, get("overview"));
     this.search = get("search");
-    this.detail = new Detail(this.scene, get("detail"), (id) => this.choose(id, true));
+    this.detail = new Detail(this.scene, get("detail"), this.outline, (id) => this.choose(id, true));
     this.run.filter(this.scene.filter);
     this.recolor();
     this.head();
@@ -94,10 +95,12 @@ class View {
   head() {
     const { run } = this;
     const get = (id) => document.getElementById(id);
-    get("title").textContent = `seed ${run.seed}`;
+    get("title").textContent = this.outline.scenario ?? `seed ${run.seed}`;
+    get("summary").textContent = this.outline.summary ? `${this.outline.summary}.` : "";
     const verdict = get("verdict"), reasons = Object.keys(run.reasons);
     verdict.className = run.failure ? "bad" : "good";
     if (run.failure) verdict.textContent = `violation: ${run.failure.invariant} at ${clock(run.violation)}`;
+    else if (this.outline.scenario) verdict.textContent = "clean, no invariant was violated";
     else if (reasons.length > 0) verdict.textContent = `clean, stable ${run.converged_ms} ms after the last fault, degraded for known reasons: ${reasons.join(", ")}`;
     else verdict.textContent = run.converged_ms === null ? "clean" : `clean, one healthy cluster ${run.converged_ms} ms after the last fault`;
     const many = (count, what) => `${count.toLocaleString("en")} ${what}`;
@@ -111,13 +114,15 @@ class View {
     for (const [key, what] of KEYS) body.append(element("tr", {}, element("td", {}, element("kbd", { textContent: key })), element("td", { textContent: what })));
   }
 
-  // Opens at the position in the URL, or else at the violation, or else on the whole run.
+  // Opens at the position in the URL, or else at the violation, or else on the outline of a scenario or the whole run.
   showInitialRange() {
     // Use compact rows if the lanes are much taller than the canvas.
-    this.scene.isCompact = this.scene.total > this.scene.height * 1.3;
+    this.scene.isCompact = !this.outline.scenario && this.scene.total > this.scene.height * 1.3;
+    this.setOutline(false);
     if (!this.restoreFromUrl()) {
       this.savedHash = location.hash;
       if (this.run.failure) this.toViolation();
+      else if (this.outline.scenario) this.toggleOutline();
       else { this.scene.show(0, this.run.end); this.detail.show(); this.moved(); }
     }
   }
@@ -129,6 +134,7 @@ class View {
     clearTimeout(this.saveTimer);
     const t = Number(params.get("t")) * 1000, length = Number(params.get("w") ?? 1000) * 1000;
     if (!Number.isFinite(t) || !Number.isFinite(length)) return false;
+    this.setOutline(params.has("outline"));
     this.scene.show(t - length / 2, t + length / 2);
     const id = params.get("e");
     this.scene.selected = id !== null && /^[pms]\d+$/.test(id) && this.run.timeOf(id) !== null ? id : null;
@@ -143,7 +149,7 @@ class View {
     if (location.hash !== (this.savedHash ?? "")) return;
     const { scene } = this;
     const middle = (scene.from + scene.to) / 2000, length = (scene.to - scene.from) / 1000;
-    const chosen = scene.selected === null ? "" : `&e=${scene.selected}`;
+    const chosen = scene.isOutline ? "&outline" : scene.selected === null ? "" : `&e=${scene.selected}`;
     this.savedHash = `#t=${middle.toFixed(3)}&w=${length.toFixed(3)}${chosen}`;
     try { history.replaceState(null, "", this.savedHash); } catch { /* A sandboxed page cannot change its URL. */ }
   }
@@ -169,8 +175,39 @@ class View {
     this.saveTimer = setTimeout(() => this.saveToUrl(), 200);
   }
 
+  setOutline(isOutline) {
+    this.scene.isOutline = isOutline;
+    document.body.classList.toggle("outline", isOutline);
+    document.getElementById("mode").textContent = isOutline ? "show all events" : "◂ outline";
+    this.scene.arrange();
+  }
+
+  toggleOutline() {
+    this.setOutline(!this.scene.isOutline);
+    if (this.scene.isOutline) {
+      // The outline has no search field, so a search must not hide its steps.
+      this.search.value = "";
+      this.find("");
+      this.scene.show(...this.outline.range);
+    }
+    this.choose(null, false);
+  }
+
+  // Leaves the outline for the events around one of its steps.
+  open(step) {
+    const { run, scene } = this, length = Math.min(15e3, run.windowBefore(step.t, 60));
+    // A step without an event of its own is the result of the one before, or the arrival of a message.
+    const point = [step.point, step.point - 1].find((i) => run.points.t[i] === step.t);
+    const arrival = () => run.messages.e.findIndex((t, i) => t === step.t && step.lanes.includes(run.messages.to[i]));
+    this.outline.pointed = null;
+    scene.show(step.t - length, step.t + length / 3);
+    this.choose(point === undefined ? `m${Math.max(0, arrival())}` : `p${point}`, true);
+    this.detail.show(step);
+  }
+
   choose(id, reveals) {
     this.scene.selected = id;
+    if (id !== null) this.setOutline(false);
     if (id !== null && reveals) this.scene.reveal(this.run.timeOf(id), this.scene.lanesOf(id));
     this.detail.show();
     this.moved();
@@ -214,6 +251,7 @@ const page = new View();
 // An API for tests and for the browser console.
 window.view = {
   events: () => page.run.points.n, messages: () => page.run.messages.n, shown: () => page.run.found, seen: () => page.drawing.seen,
+  isOutline: () => page.scene.isOutline, marks: () => page.outline.marks.map(({ x, y, step }) => ({ x, y, text: step.text })),
   lines: () => page.drawing.lines.drawn, lanes: () => page.scene.lanes.map((lane) => lane.head.name), window: () => [page.scene.from, page.scene.to],
   selected: () => page.scene.selected, choose: (id) => page.choose(id, true), summary: (id) => page.detail.summary(id),
   // The canvas position of an event.

@@ -8,20 +8,24 @@ use super::Recording;
 use super::columns::{Columns, Lanes, micros, shards};
 use super::event::EventKind;
 use super::message::{CLASSES, KINDS};
+use super::outline::Outline;
 use super::state::LogState;
 use crate::outcome::{Report, Violation};
-use crate::plan::Plan;
+use crate::plan::words::Words;
+use crate::plan::{Plan, Scenario};
+use crate::story::Story;
 
 const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
 /// The viewer's scripts, concatenated in this order.
-const SCRIPTS: [&str; 8] = [
+const SCRIPTS: [&str; 9] = [
     include_str!("run.js"),
     include_str!("scene.js"),
     include_str!("colors.js"),
     include_str!("lines.js"),
     include_str!("draw.js"),
     include_str!("detail.js"),
+    include_str!("outline.js"),
     include_str!("controls.js"),
     include_str!("page.js"),
 ];
@@ -31,6 +35,10 @@ const SCRIPTS: [&str; 8] = [
 struct LaneHeader {
     kind: &'static str,
     name: String,
+    /// The name that the story uses, which for a host is that of its server.
+    server: String,
+    /// A host's group, if the run has several.
+    group: Option<String>,
     title: String,
 }
 
@@ -58,10 +66,16 @@ struct PageData<'a> {
     roles: [&'static str; LogState::ROLES.len()],
     copies: [&'static str; LogState::COPIES.len()],
     columns: Columns<'a>,
+    outline: Outline<'a>,
 }
 
 /// Renders a recorded run as HTML. `command` is the command line that replays it.
-pub(crate) fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) -> String {
+pub(crate) fn page(
+    (plan, scenario): (&Plan, Option<Scenario>),
+    report: &Report,
+    (recording, story): (&Recording, &Story),
+    command: &str,
+) -> String {
     let (clients, failover) = (plan.clients().len(), plan.apps().len());
     let lanes = Lanes { hosts: plan.hosts.len(), clients, failover };
     let happened = report.counts.iter().filter(|(_, count)| **count > 0);
@@ -87,19 +101,26 @@ pub(crate) fn page(plan: &Plan, report: &Report, recording: &Recording, command:
         roles: LogState::ROLES,
         copies: LogState::COPIES,
         columns: Columns::of(recording, lanes),
+        outline: Outline::of(story, scenario, lanes),
     };
     // Serialization cannot fail: the data has only numbers, strings and maps with string keys.
     let data = serde_json::to_string(&data).unwrap_or_default();
     // Escape `<` so that the data cannot close its script element.
     let data = data.replace('<', "\\u003c");
-    let title = format!("seed {}", report.seed);
+    let title = scenario.map_or_else(|| format!("seed {}", report.seed), Scenario::name);
     [("TITLE", title.as_str()), ("STYLE", STYLE), ("SCRIPT", &SCRIPTS.concat()), ("DATA", &data)]
         .into_iter()
         .fold(PAGE.to_owned(), |page, (name, part)| page.replacen(&format!("@{name}@"), part, 1))
 }
 
 fn lane_headers(plan: &Plan, lanes: Lanes) -> Vec<LaneHeader> {
-    let head = |kind, name: String, title: String| LaneHeader { kind, name, title };
+    let head = |kind, name: String, title: String| LaneHeader {
+        kind,
+        server: name.clone(),
+        group: None,
+        name,
+        title,
+    };
     let fixed = [
         ("world", "run-wide events: healed partitions, the end of faults and violations"),
         ("operators", "operator requests and the final probe writes"),
@@ -107,7 +128,11 @@ fn lane_headers(plan: &Plan, lanes: Lanes) -> Vec<LaneHeader> {
     let mut lane_headers =
         Vec::from(fixed.map(|(kind, title)| head(kind, kind.to_owned(), title.to_owned())));
     let hosts = plan.hosts.iter().enumerate();
-    lane_headers.extend(hosts.map(|(i, host)| head("host", format!("host {i}"), host.to_string())));
+    lane_headers.extend(hosts.map(|(i, host)| LaneHeader {
+        server: Words(&plan.hosts).host(i),
+        group: Words(&plan.hosts).group(i),
+        ..head("host", format!("host {i}"), host.to_string())
+    }));
     lane_headers.extend(plan.clients().iter().enumerate().map(|(index, client)| {
         let title = format!("{:?} in db{}/{}", client.workload, client.database, client.shard);
         head("client", format!("direct {index}"), title)

@@ -193,6 +193,11 @@ pub(crate) struct Recording {
 }
 
 impl Recording {
+    /// The index that the next recorded event will have.
+    pub(crate) fn next_point(&self) -> usize {
+        self.points.len()
+    }
+
     /// Records an event and its trace line.
     pub(crate) fn record(&mut self, now: u64, event: TraceEvent<'_>, line: fmt::Arguments<'_>) {
         let text = self.texts.add(format_truncated(TEXT_MAX, line));
@@ -312,12 +317,11 @@ impl Recording {
     }
 
     fn record_fault(&mut self, now: u64, action: &Action, text: u32) {
-        let mut hosts = action.host().map_or(0, |host| 1 << host);
+        let hosts = action.hosts();
         let first = self.spans.len();
         match action {
             Action::Partition { id, from, to, both, datagrams, streams, lasts } => {
                 let (from, to) = (*from, *to);
-                hosts = from | to;
                 let traffic = match (datagrams, streams) {
                     (true, true) => "",
                     (true, false) => " datagrams",
@@ -362,7 +366,6 @@ impl Recording {
                 let label = format_args!("disk full");
                 self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
-            Action::Crash { hosts: crashed, .. } => hosts = *crashed,
             _ => {}
         }
         for host in hosts_in(hosts) {

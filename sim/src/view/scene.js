@@ -22,6 +22,7 @@ class Scene {
     this.height = 600;
     this.filter = { kinds: new Set(), groups: new Set(), lanes: new Set(), shards: new Set(), text: "" };
     this.selected = null;
+    this.isOutline = false;
     this.lanes = [];
     this.row = ROW;
     this.assignRows();
@@ -62,13 +63,14 @@ class Scene {
     let y = 0;
     this.lanes = [];
     this.laneAt = new Map();
+    const told = new Set(this.isOutline ? this.run.outline.steps.flatMap((step) => step.lanes) : []);
     this.run.lanes.forEach((head, place) => {
-      if (this.filter.lanes.has(place)) return;
+      if (this.isOutline ? !told.has(place) : this.filter.lanes.has(place)) return;
       const host = head.kind === "host";
       const rows = this.rowsOf[place];
-      const top = PAD + rows * this.row;
+      const top = PAD + rows * this.row + (this.isOutline ? STEP_ROW : 0);
       const { strips, hidden, tall } = host ? this.stripsOf(place, y + top + AXIS) : { strips: [], hidden: 0, tall: 0 };
-      const height = top + AXIS + tall + PAD;
+      const height = top + AXIS + tall + PAD + (this.isOutline && !host ? PAD : 0);
       const lane = { place, head, host, y, height, rows: y + PAD, axis: y + top + AXIS / 2, strips, hidden, texts: [] };
       // The vertical ranges that contain text, which message labels must avoid.
       for (const strip of strips) if (strip.tall > ROW_COMPACT) lane.texts.push([strip.y, strip.y + strip.tall]);

@@ -16,6 +16,7 @@ use crate::disk::{DirId, Directory};
 use crate::network::{MS, Partition};
 use crate::outcome::CheckResult;
 use crate::plan::Action;
+use crate::plan::words::Words;
 use crate::trace::{trace_event, trace_host};
 use crate::view::TraceEvent;
 
@@ -31,8 +32,16 @@ impl World {
             }
             action => action,
         };
-        if !matches!(action, Action::Request { .. }) {
-            trace_event!(self, TraceEvent::Fault(&action), "FAULT {action:?}");
+        let words = Words(&self.plan.hosts);
+        match action {
+            // Such a request is never sent.
+            Action::Request { host, .. }
+                if !self.hosts[host].is_up() || self.hosts[host].paused => {}
+            Action::Request { host, .. } => {
+                self.trace.narrate(self.now, |narrator| narrator.on_action(&action));
+                trace_host!(self, host, Operators, "{}", words.action(&action));
+            }
+            _ => trace_event!(self, TraceEvent::Fault(&action), "FAULT {}", words.action(&action)),
         }
         match action {
             Action::Partition { id, from, to, both, datagrams, streams, lasts } => {

@@ -83,6 +83,11 @@ impl World {
         }
         if let Some(CopyResult::CleanedUp { result: Ok(()), .. }) = &answer {
             self.disks.get_mut(dir).files(log).sync_directory();
+            self.trace.narrate(self.now, |narrator| {
+                let directory = self.disks.get(dir);
+                let archived = directory.copy_files[&log].store.backups.len();
+                narrator.on_cleanup(directory.node, (directory.written_log.cluster, log), archived);
+            });
         }
         self.check_staged(dir, log, staged)?;
         self.check_live_copy_exists(host, dir, log)?;

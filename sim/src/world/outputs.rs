@@ -180,6 +180,7 @@ impl World {
                 self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(process));
             }
             Output::Stop(reason) => {
+                self.trace.narrate(self.now, |narrator| narrator.on_stop(host, &reason));
                 trace_event!(self, TraceEvent::Stopped(host), "host {host} stops: {reason}");
                 self.stopped[host] = Some(reason);
             }
@@ -481,6 +482,9 @@ impl World {
     }
 
     fn on_node_event(&mut self, host: usize, event: Event) {
+        if let Some(node) = &self.hosts[host].node {
+            self.trace.narrate(self.now, |narrator| narrator.on_node_event(host, node, &event));
+        }
         match event {
             Event::Cluster(ClusterEvent::Configuration(config)) => {
                 trace_host!(

@@ -76,9 +76,12 @@ impl World {
         trace_event!(
             self,
             TraceEvent::Started(host, recovered.identity.node),
-            "host {host} starts {:?} '{:?}'",
+            "host {host} starts node {:?}, {}",
             recovered.identity.node,
-            config.name
+            config
+                .name
+                .as_ref()
+                .map_or("without a name".to_owned(), |name| format!("named {name}"))
         );
         let local = self.hosts[host].clock.local(self.now);
         let node = Node::new(config, recovered, seed, local);

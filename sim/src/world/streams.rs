@@ -77,6 +77,7 @@ impl World {
             return Ok(());
         }
         self.counts.add(Count::Datagrams);
+        self.trace.narrate(self.now, |narrator| narrator.on_announcement(to, from));
         self.fingerprint.word(0x100 + to as u64);
         self.deliver(to, Input::Cluster(ClusterInput::Datagram { from, bytes }), false)
     }

@@ -8,6 +8,7 @@ use super::World;
 use crate::counts::Count;
 use crate::outcome::CheckResult;
 use crate::plan::TriggeredAction;
+use crate::plan::words::Words;
 use crate::trace::trace_host;
 
 /// A trigger that has not fired yet.
@@ -56,7 +57,14 @@ impl World {
         let host = self.last_active_host;
         for Trigger { mark, action, .. } in self.triggers.take_triggered() {
             self.counts.add(Count::Triggers);
-            trace_host!(self, host, Process, "host {host} reached {mark:?}, triggering {action:?}");
+            let words = Words(&self.plan.hosts);
+            trace_host!(
+                self,
+                host,
+                Process,
+                "host {host} reached {mark:?}, so {}",
+                words.strike(&words.host(host), &action)
+            );
             match action {
                 TriggeredAction::Crash { power, down } => self.kill(host, power, Some(down))?,
                 TriggeredAction::Pause { lasts } => self.pause(host, lasts),

@@ -50,8 +50,12 @@ fn render(name: &str, args: &[&str]) -> RenderedRun {
 fn check_page(name: &str, run: &RenderedRun, violation: Option<&str>, min_events: usize) {
     let _watchdog = Watchdog::new();
     let Browser { node, script, chromium } = browser("page.mjs");
+    // Only a scenario prints a story, as indented lines like `5.000 s  n0 crashes`.
+    let timed = run.output.lines().filter_map(|line| line.split_once(" s  "));
+    let is_story = |time: &str| time.trim().parse::<f64>().is_ok();
+    let story = Vec::from_iter(timed.filter(|(time, _)| is_story(time)).map(|(_, text)| text));
     let expected = json!({
-        "hosts": 2, "violation": violation, "least": min_events,
+        "hosts": 2, "violation": violation, "least": min_events, "story": story,
         "chromium": chromium, "seconds": SECONDS_MAX,
     })
     .to_string();
@@ -89,6 +93,13 @@ fn clean_run_can_be_replayed() {
     let seed = seed(0, |output| event_count(output) > 20_000 && !output.contains("FAILED"));
     let run = render("clean", &["--seed", &seed]);
     check_page("clean", &run, None, 20_000);
+}
+
+#[test]
+fn scenario_opens_on_an_outline_of_its_story() {
+    let run = render("failover", &["--scenario", "failover"]);
+    assert!(run.output.contains(" s  a power cut takes n0 down"), "{}", run.output);
+    check_page("failover", &run, None, 1_000);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 // Tests the simulator's HTML viewer in a real browser. Usage: node page.mjs PAGE DIRECTORY NAME
 //
-// Reads { hosts, violation, least, chromium, seconds } as JSON from standard input. `least` is the minimum number
-// of events, `chromium` the browser's path and `seconds` the timeout. Screenshots are written to DIRECTORY.
+// Reads { hosts, violation, least, story, chromium, seconds } as JSON from standard input. `least` is the minimum number
+// of events, `story` the sentences that a scenario has printed, `chromium` the browser's path and `seconds` the
+// timeout. Screenshots are written to DIRECTORY.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -45,6 +46,35 @@ async function goTo(page, t, width) {
 }
 // Waits until the browser has rendered a frame.
 const settled = (page) => page.evaluate(() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done))));
+
+// A scenario opens on its outline. A step leads to its events, and a button leads back.
+async function checkOutline({ page }) {
+  const isOutline = () => page.evaluate(() => view.isOutline());
+  assert.ok(await isOutline(), "the page opens on the outline");
+  assert.deepEqual(await page.locator(".steps span").allTextContents(), expected.story, "the page tells the printed story");
+  assert.equal(await page.evaluate(() => view.lines()), 0, "no message is drawn");
+  await picture(page, "outline");
+  const steps = page.locator(".steps span:visible"), shown = await steps.allTextContents();
+  assert.ok(shown.length < expected.story.length, "the setup is folded away");
+  const marks = await page.evaluate(() => view.marks());
+  assert.deepEqual(new Set(marks.map((mark) => mark.text)), new Set(shown), "each listed step has a mark");
+
+  await steps.filter({ hasText: "is elected owner" }).first().click();
+  await settled(page);
+  assert.ok(!(await isOutline()), "a click on a step leaves the outline");
+  assert.match(await detail(page), /is elected owner[^]*emits Owner[^]*Hosts at this time/);
+  assert.ok((await page.evaluate(() => view.lines())) > 0, "messages are drawn");
+  await picture(page, "step");
+
+  await page.click("#mode");
+  await settled(page);
+  const [mark] = await page.evaluate(() => view.marks());
+  const box = await page.locator("#scene").boundingBox();
+  await page.mouse.click(box.x + mark.x, box.y + mark.y);
+  assert.equal(await page.locator("#sentence").innerText(), mark.text, "a click on a mark opens its step");
+  await page.keyboard.press("Escape");
+  await page.click("#all");
+}
 
 async function checkInitialView({ page }) {
   const [from, to] = await page.evaluate(() => view.window());
@@ -180,6 +210,7 @@ try {
   const began = performance.now();
   const view = await opened("light");
   const opening = performance.now() - began;
+  if (expected.story.length > 0) await checkOutline(view);
   const counts = await checkInitialView(view);
   await checkZoomAndPan(view);
   await checkFilters(view, counts);

@@ -8,6 +8,7 @@ use super::FailoverEvent;
 use crate::network::MS;
 use crate::outcome::CheckResult;
 use crate::plan::FailoverPlan;
+use crate::plan::words::{Words, duration};
 use crate::trace::trace_event;
 use crate::view::TraceEvent;
 use crate::world::World;
@@ -79,12 +80,17 @@ impl World {
             _ => {}
         }
         let event = TraceEvent::ClientFault(app, kind, lasts);
-        trace_event!(
-            self,
-            event,
-            "FAULT {kind} of client {app}, hosts {hosts:#b}, for {} ms",
-            lasts / MS
-        );
+        let words = Words(&self.plan.hosts);
+        let cut = |phrase| format!("{phrase} {} for {}", words.hosts(hosts), duration(lasts));
+        let describe = || match (to_host, to_client) {
+            (true, true) => cut("is cut off from"),
+            (true, false) => cut("loses its messages to"),
+            (false, true) => cut("loses the messages from"),
+            _ if kind == "client-resets" => "loses its connections".to_owned(),
+            _ if jumps => format!("sees its clock jump {} ahead", duration(ahead)),
+            _ => format!("gets a clock that drifts by {drift} ppm"),
+        };
+        trace_event!(self, event, "FAULT client {app} {}", describe());
         self.queue.push(next, FailoverEvent::Fault.into());
     }
 
@@ -114,7 +120,7 @@ impl World {
         let connections: Vec<u64> = failover.apps[app].connections.values().copied().collect();
         connections.into_iter().for_each(|connection| self.reset_connection(connection));
         let event = TraceEvent::ClientFault(app, "client-resets", 0);
-        trace_event!(self, event, "FAULT client-resets of client {app}, inside a transaction");
+        trace_event!(self, event, "FAULT client {app} loses its connections inside a transaction");
         // A competing request, which may change the accounts before the replay reads them.
         self.begin_app_request(app)
     }

@@ -387,6 +387,9 @@ impl World {
     }
 
     fn execute_client_output(&mut self, app_index: usize, output: Output) -> CheckResult {
+        if let Output::Event(event) = &output {
+            self.trace.narrate(self.now, |narrator| narrator.on_client_event(app_index, event));
+        }
         match output {
             Output::Dial(id, address) => {
                 trace_client!(self, app_index, "dials {address} as connection {}", id.0);
