@@ -22,10 +22,10 @@ pub struct Identity {
     pub name: Option<String>,
     /// The node's cluster. A node that has one never bootstraps another.
     pub cluster: Option<ClusterId>,
-    /// The cluster that this machine left through a committed `Dissolve`. Reported when it joins
-    /// the next one.
-    pub dissolved_from: Option<ClusterId>,
-    /// The machine's node ID in the dissolved cluster, if it has databases to import and has not
+    /// The clusters that this machine has left through a committed `Dissolve`, oldest first. Reported
+    /// when it joins the next one, which can then tell their stragglers.
+    pub dissolved_from: Vec<ClusterId>,
+    /// The machine's node ID in the last of them, if it has databases to import and has not
     /// yet joined the cluster that reserved their names.
     pub imports_from: Option<NodeId>,
     /// The latest incarnations, oldest first; at most [`Identity::INCARNATIONS_MAX`].
@@ -43,7 +43,7 @@ impl Identity {
             node,
             name: None,
             cluster: None,
-            dissolved_from: None,
+            dissolved_from: Vec::new(),
             imports_from: None,
             incarnations: Vec::new(),
         }
@@ -330,11 +330,11 @@ impl Recovered {
         Self { identity, write_count: 0, peers: BTreeMap::new(), logs: BTreeMap::new() }
     }
 
-    /// The state of a new data directory that replaces one of the dissolved cluster `from`.
+    /// The state of a new data directory of a machine that has left the dissolved clusters `from`.
     #[must_use]
-    pub fn after_dissolve(node: NodeId, from: ClusterId) -> Self {
+    pub fn after_dissolve(node: NodeId, from: Vec<ClusterId>) -> Self {
         let mut recovered = Self::fresh(node);
-        recovered.identity.dissolved_from = Some(from);
+        recovered.identity.dissolved_from = from;
         recovered
     }
 

@@ -51,8 +51,8 @@ pub struct Predecessor {
     pub node_id: NodeId,
     /// The previous node's name.
     pub name: String,
-    /// The previous node's cluster, if it ended by a committed dissolution.
-    pub dissolved_cluster: Option<ClusterId>,
+    /// The clusters that the machine has left through a committed dissolution, oldest first.
+    pub dissolved_clusters: Vec<ClusterId>,
     /// Whether the new node imports the previous node's databases into its new cluster.
     pub imports_databases: bool,
 }
@@ -280,7 +280,7 @@ pub(super) fn open_log(
                 let node = (u128::from(random_u64()?) << 64) | u128::from(random_u64()?);
                 let mut identity = Identity::new(NodeId(node));
                 if let Some(predecessor) = read_predecessor(&*fs, dir)? {
-                    identity.dissolved_from = predecessor.dissolved_cluster;
+                    identity.dissolved_from = predecessor.dissolved_clusters;
                     identity.imports_from =
                         predecessor.imports_databases.then_some(predecessor.node_id);
                     identity.name = Some(predecessor.name);
@@ -336,7 +336,8 @@ fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreE
 
 impl Predecessor {
     fn to_text(&self) -> String {
-        let from = self.dissolved_cluster.map_or_else(|| "-".to_owned(), |from| from.to_string());
+        let from =
+            Vec::from_iter(self.dissolved_clusters.iter().map(ClusterId::to_string)).join(" ");
         let imports_databases = if self.imports_databases { "brings" } else { "-" };
         format!(
             "quorate 1\nwas {}\nfrom {from}\n{imports_databases}\nname {}\n",
@@ -352,10 +353,11 @@ impl Predecessor {
         }
         let node_id = NodeId::parse(line()?.strip_prefix("was ")?)?;
         let from = line()?.strip_prefix("from ")?;
-        let dissolved_cluster = if from == "-" { None } else { Some(ClusterId::parse(from)?) };
+        let dissolved_clusters =
+            from.split_whitespace().map(ClusterId::parse).collect::<Option<_>>()?;
         let imports_databases = line()? == "brings";
         let name = line()?.strip_prefix("name ")?.to_owned();
-        Some(Self { node_id, name, dissolved_cluster, imports_databases })
+        Some(Self { node_id, name, dissolved_clusters, imports_databases })
     }
 }
 

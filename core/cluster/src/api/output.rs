@@ -154,10 +154,10 @@ pub enum StopReason {
         into: ClusterId,
         /// The addresses of the servers to join.
         addresses: Vec<SocketAddr>,
-        /// Whether the dissolution was committed, which the new node reports when it joins
-        /// ([`crate::storage::Recovered::after_dissolve`]). `false` if the cluster was abandoned by `recover
-        /// --unsafe`.
-        committed: bool,
+        /// The clusters that this machine has left through a committed dissolution, which the new node
+        /// reports when it joins ([`crate::storage::Recovered::after_dissolve`]). It ends with `from`, or
+        /// is empty if that was abandoned by `recover --unsafe`.
+        dissolved: Vec<ClusterId>,
         /// This node's id, if the new node must import its databases
         /// ([`crate::storage::Recovered::importing_from`]).
         importer_id: Option<NodeId>,

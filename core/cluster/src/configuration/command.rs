@@ -71,9 +71,9 @@ pub enum ConfigCommand {
         addresses: Addresses,
         /// The server's current incarnation, as known to the coordinator.
         incarnation: Option<Incarnation>,
-        /// The cluster that the server left through a committed dissolution, if any.
-        dissolved_from: Option<ClusterId>,
-        /// The server's id in that cluster, if it imports that cluster's databases.
+        /// The clusters that the server has left through a committed dissolution, oldest first.
+        dissolved_from: Vec<ClusterId>,
+        /// The server's id in the last of them, if it imports that cluster's databases.
         importer_id: Option<NodeId>,
     },
     /// Records a server as online or away.

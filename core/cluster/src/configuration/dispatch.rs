@@ -113,7 +113,7 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
     match command {
         ConfigCommand::Bootstrap { .. } => Err(Rejection::InvalidBootstrapState),
         ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id } => {
-            let from = dissolved_from.map(|cluster| (cluster, *importer_id));
+            let from = (&dissolved_from[..], *importer_id);
             servers::join(config, *node, name, (*addresses, *incarnation), from)
         }
         ConfigCommand::SetStatus { node, status, addresses, incarnation } => {

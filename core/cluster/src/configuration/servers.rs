@@ -17,7 +17,7 @@ pub(super) fn join(
     node: NodeId,
     name: &str,
     (addresses, incarnation): (Addresses, Option<Incarnation>),
-    from: Option<(ClusterId, Option<NodeId>)>,
+    (dissolved, importer_id): (&[ClusterId], Option<NodeId>),
 ) -> Result<Applied, Rejection> {
     check_server_name(name)?;
     let holder = config.by_name(name).map(|(id, s)| (id, s.status, s.addresses.node));
@@ -35,7 +35,8 @@ pub(super) fn join(
         Some((id, ServerStatus::Away, _)) => Some(id),
         None => None,
     };
-    let from = from.filter(|(other, _)| *other != config.cluster);
+    let own = config.cluster;
+    let from = dissolved.last().filter(|other| **other != own).map(|other| (*other, importer_id));
     if !config.servers.contains_key(&node) && replaces.is_none() {
         import::check_server_capacity(config, from)?;
     }
@@ -45,7 +46,7 @@ pub(super) fn join(
         // The importer reached a cluster other than the one that holds its reservation.
         return Err(Rejection::NotReserved { cluster: other });
     }
-    let absorbed = match from {
+    let mut absorbed = match from {
         Some((other, importer_id)) => {
             if importer_id.is_none() {
                 // The source dissolved without databases, so its reservation is obsolete.
@@ -55,6 +56,9 @@ pub(super) fn join(
         }
         None => Applied::Unchanged,
     };
+    for earlier in dissolved.iter().rev().skip(1).filter(|other| **other != own) {
+        absorbed = absorbed.or(mark_absorbed(config, *earlier)?);
+    }
     if let Some(known) = config.servers.get_mut(&node) {
         // The server is already a member, so update only what may have changed.
         let before = known.name.clone();

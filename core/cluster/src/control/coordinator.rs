@@ -242,7 +242,7 @@ pub(crate) fn mark_away(node: NodeId) -> ConfigCommand {
 pub(crate) fn join_command(node: NodeId, hello: &Hello) -> ConfigCommand {
     let (name, addresses, incarnation) =
         (hello.name.clone(), hello.addresses, Some(hello.incarnation));
-    let (dissolved_from, importer_id) = (None, None);
+    let (dissolved_from, importer_id) = (Vec::new(), None);
     ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
 }
 

@@ -23,6 +23,9 @@ use crate::time::Time;
 /// How long the coordinator keeps running to replicate the dissolution to its members.
 const LINGER: Duration = Duration::from_secs(2);
 
+/// How many dissolved clusters a machine remembers, besides the last.
+const EARLIER_CLUSTERS_MAX: usize = 15;
+
 /// Delays this node's stop after it has applied its cluster's dissolution.
 #[derive(Default, Debug)]
 pub(super) struct Dissolution {
@@ -64,10 +67,17 @@ pub(super) fn stop_reason(cx: &View, replicas: &dyn Replicas) -> Option<StopReas
         from: config.cluster,
         into: dissolved.into,
         addresses: dissolved.addresses.clone(),
-        committed: true,
+        dissolved: dissolved_clusters(cx, config.cluster),
         importer_id: dissolved.imports_databases.then_some(cx.id()),
         archived: archived_shards(replicas, config),
     })
+}
+
+/// The latest clusters that this machine has left, ending with `last`. Only `last` may have recorded
+/// the earlier dissolutions, and that record ends with it.
+fn dissolved_clusters(cx: &View, last: ClusterId) -> Vec<ClusterId> {
+    let earlier = &cx.identity.dissolved_from;
+    [&earlier[earlier.len().saturating_sub(EARLIER_CLUSTERS_MAX)..], &[last]].concat()
 }
 
 /// The local copies that the dissolved configuration says to archive.
@@ -137,20 +147,21 @@ pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<
     }
     if from != into && can_follow {
         sometimes!(StragglerFollows);
-        return Some(follow_into(from, into, cx.links.address(peer), committed));
+        return Some(follow_into(view!(cx), (from, into), cx.links.address(peer), committed));
     }
     None
 }
 
 /// Stops this node so that it joins `into` at `address`, importing and archiving no copy.
 pub(super) fn follow_into(
-    from: ClusterId,
-    into: ClusterId,
+    cx: &View,
+    (from, into): (ClusterId, ClusterId),
     address: Option<SocketAddr>,
     committed: bool,
 ) -> Action {
     let (addresses, importer_id, archived) = (Vec::from_iter(address), None, Vec::new());
-    Action::Stop(StopReason::Dissolved { from, into, addresses, committed, importer_id, archived })
+    let dissolved = if committed { dissolved_clusters(cx, from) } else { Vec::new() };
+    Action::Stop(StopReason::Dissolved { from, into, addresses, dissolved, importer_id, archived })
 }
 
 /// Whether this node should wait for its own log, which may say that it must import its

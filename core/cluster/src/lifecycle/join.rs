@@ -242,7 +242,7 @@ impl JoinState {
         let request = CoordinatorRequest::Join {
             name: view!(cx).name(),
             addresses: cx.config.addresses,
-            dissolved_from: cx.identity.dissolved_from,
+            dissolved_from: cx.identity.dissolved_from.clone(),
             imports_from: cx.identity.imports_from,
         };
         self.in_flight = Some((id, link, now));

@@ -30,8 +30,9 @@ pub(crate) fn admits(cx: &View, link: LinkId, request: &CoordinatorRequest) -> b
     }
     match request {
         // An import that was accepted earlier must finish: its source cluster is gone.
-        CoordinatorRequest::Join { dissolved_from: Some(cluster), .. } => {
-            cx.cluster_config.is_some_and(|config| config.reservations.contains_key(cluster))
+        CoordinatorRequest::Join { dissolved_from, .. } => {
+            let source = cx.cluster_config.zip(dissolved_from.last());
+            source.is_some_and(|(config, cluster)| config.reservations.contains_key(cluster))
         }
         // These requests add no member, and `is_authorized` checks their sender.
         CoordinatorRequest::Leave

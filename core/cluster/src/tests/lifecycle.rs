@@ -305,8 +305,8 @@ fn two_empty_clusters_of_one_group_merge() {
     // Do what the server does: archive the directory and join the other cluster with a new id.
     for number in 0..4 {
         let Some(reason) = world[number].stopped.clone() else { continue };
-        let StopReason::Dissolved { from, .. } = reason else { panic!("{reason:?}") };
-        world[number].disk = Recovered::after_dissolve(NodeId(world.id(number).0 + 77), from);
+        let StopReason::Dissolved { dissolved, .. } = reason else { panic!("{reason:?}") };
+        world[number].disk = Recovered::after_dissolve(NodeId(world.id(number).0 + 77), dissolved);
         world.start(number);
     }
     world.converge(SECOND * 10, &[0, 1, 2, 3]);

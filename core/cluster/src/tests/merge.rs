@@ -30,6 +30,25 @@ fn a_straggler_of_a_dissolved_cluster_follows_it() {
 }
 
 #[test]
+fn straggler_follows_although_its_successor_has_dissolved_too() {
+    let (mut world, mut groups) = partitioned_clusters(&[3, 3, 3]);
+    // The smaller id survives each merge.
+    groups.sort_by_key(|group| std::cmp::Reverse(cluster_id(&world, group[0])));
+    let (straggler, first) = (groups[0][2], [&groups[0][..2], &groups[1]].concat());
+    let clusters = [0, 1, 2].map(|group| cluster_id(&world, groups[group][0]));
+    world.kill(straggler);
+    world.heal();
+    world.partition(&[&groups[0][..], &groups[1]].concat(), &groups[2]);
+    run_merging(&mut world, 40);
+    assert!(first.iter().all(|at| cluster_id(&world, *at) == clusters[1]), "{world:?}");
+    world.heal();
+    run_merging(&mut world, 40);
+    assert!(first.iter().all(|at| cluster_id(&world, *at) == clusters[2]), "{world:?}");
+    world.start(straggler);
+    assert!(await_single_cluster(&mut world, 20), "{world:?}");
+}
+
+#[test]
 fn straggler_follows_even_if_the_cluster_is_otherwise_idle() {
     reaches!(StragglerFollows);
     for victim in [2, 5] {

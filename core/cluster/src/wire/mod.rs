@@ -302,9 +302,9 @@ pub enum CoordinatorRequest {
         name: String,
         /// The sender's addresses.
         addresses: Addresses,
-        /// The cluster that the sender left through a committed `Dissolve`.
-        dissolved_from: Option<ClusterId>,
-        /// The sender's node ID in that cluster, if it has databases to import.
+        /// The clusters that the sender has left through a committed `Dissolve`, oldest first.
+        dissolved_from: Vec<ClusterId>,
+        /// The sender's node ID in the last of them, if it has databases to import.
         imports_from: Option<NodeId>,
     },
     /// Asks to reserve database names for an import from the sender's single-server cluster.

@@ -463,12 +463,13 @@ pub(super) fn partitioned_clusters(sizes: &[usize]) -> (World, Vec<Vec<usize>>) 
 /// id.
 pub(super) fn restart_dissolved(world: &mut World) {
     for number in 0..world.machines.len() {
-        let Some(StopReason::Dissolved { from, into, importer_id, .. }) = world[number].stopped
+        let Some(StopReason::Dissolved { dissolved, into, importer_id, .. }) =
+            world[number].stopped.clone()
         else {
             continue;
         };
         let id = NodeId(world.id(number).0 + 77 + (u128::try_from(number).unwrap() << 16));
-        let fresh = Recovered::after_dissolve(id, from);
+        let fresh = Recovered::after_dissolve(id, dissolved);
         let fresh = importer_id.map_or(fresh.clone(), |old_id| fresh.importing_from(old_id));
         world[number].archive_directory(fresh);
         world[number].config.import_target = importer_id.map(|_| into);

@@ -57,7 +57,7 @@ fn previous_node(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeI
     let predecessor = Predecessor {
         node_id,
         name: "solo".to_owned(),
-        dissolved_cluster: Some(ClusterId(7)),
+        dissolved_clusters: vec![ClusterId(6), ClusterId(7)],
         imports_databases: true,
     };
     let (node, archive) = data.new_identity_after(&predecessor).unwrap();

@@ -248,7 +248,7 @@ async fn run_identities(
             config.prepare_rejoin(name, addresses);
             continue;
         }
-        let StopReason::Dissolved { from, into, addresses, committed, importer_id, archived } =
+        let StopReason::Dissolved { into, addresses, dissolved, importer_id, archived, .. } =
             reason
         else {
             break reason;
@@ -256,11 +256,11 @@ async fn run_identities(
         // Before the directory is moved: after a crash the node finds the dissolution in its log
         // and arrives here again.
         archive(data, &archived);
-        let dissolved_cluster = committed.then_some(from);
+
         let predecessor = Predecessor {
             node_id: id,
             name: name.clone(),
-            dissolved_cluster,
+            dissolved_clusters: dissolved,
             imports_databases: importer_id.is_some(),
         };
         dir = switch_identity(dir, &predecessor, into)?;
@@ -312,7 +312,7 @@ fn report_archives(data: &Path, app: &App) {
 fn replace_damaged_node(dir: &DataDir, node_id: NodeId, name: &str) -> Result<(), Failure> {
     let name = name.to_owned();
     let predecessor =
-        Predecessor { node_id, name, dissolved_cluster: None, imports_databases: false };
+        Predecessor { node_id, name, dissolved_clusters: Vec::new(), imports_databases: false };
     let (id, aside) = dir
         .new_identity_after(&predecessor)
         .map_err(|error| Failure::Storage(error.to_string()))?;

@@ -52,7 +52,7 @@ fn reserve_from_third(name: &str, databases: &[&str]) -> ConfigCommand {
 fn join_from_source(name: &str, former_id: NodeId) -> ConfigCommand {
     let mut command = join(IMPORTER_NEW_ID.0, name);
     if let ConfigCommand::Join { dissolved_from, importer_id, .. } = &mut command {
-        (*dissolved_from, *importer_id) = (Some(SOURCE), Some(former_id));
+        (*dissolved_from, *importer_id) = (vec![SOURCE], Some(former_id));
     }
     command
 }

@@ -39,7 +39,8 @@ fn join(number: u128, name: &str) -> ConfigCommand {
 }
 
 fn join_as(node: NodeId, name: &str, addresses: Addresses) -> ConfigCommand {
-    let (name, incarnation, dissolved_from, importer_id) = (name.to_owned(), None, None, None);
+    let (name, incarnation, dissolved_from, importer_id) =
+        (name.to_owned(), None, Vec::new(), None);
     ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
 }
 

@@ -162,7 +162,7 @@ fn join_from_a_dissolved_cluster_completes_the_absorption() {
     let config = after(&config, &ConfigCommand::Absorb { cluster: other });
     let mut joiner = join(2, "n2");
     if let ConfigCommand::Join { dissolved_from, .. } = &mut joiner {
-        *dissolved_from = Some(other);
+        *dissolved_from = vec![other];
     }
     assert_eq!(after(&config, &joiner).absorbed.get(&other), Some(&Absorption::Done));
 }

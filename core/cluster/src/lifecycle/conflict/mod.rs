@@ -85,7 +85,7 @@ impl Conflicts {
         if abandoned {
             // The cluster was recovered without this node and can commit nothing. Its log may be
             // ahead of its copies, so the whole data directory is kept instead of single files.
-            return Ok(Some(follow_into(config.cluster, into, Some(address), false)));
+            return Ok(Some(follow_into(cx, (config.cluster, into), Some(address), false)));
         }
         if let Some(no_quorum) = no_quorum {
             return Err(CommandError::NoQuorum(no_quorum));
