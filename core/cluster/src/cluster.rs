@@ -227,7 +227,8 @@ impl Cluster {
     /// Processes `input` as part of one that [`Cluster::begin_input`] has begun.
     pub fn process(&mut self, host: &mut dyn Host, input: Input) {
         // These inputs usually affect only the host. Their handlers set the flag when needed.
-        if !matches!(input, Input::Timer | Input::Packet { .. } | Input::Persisted { .. }) {
+        use Input::{Datagram, Packet, Persisted, Timer};
+        if !matches!(input, Timer | Datagram { .. } | Packet { .. } | Persisted { .. }) {
             self.schedule.mark_dirty();
         }
         match input {
@@ -235,6 +236,7 @@ impl Cluster {
             Input::Datagram { from, bytes } => {
                 if self.lifecycle.on_datagram(context!(self), &self.dialer, from, &bytes) {
                     self.schedule.dial_at(self.now);
+                    self.schedule.mark_dirty();
                 }
             }
             Input::LinkUp { link, peer, dialed, same_host } => {
