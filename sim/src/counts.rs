@@ -154,6 +154,8 @@ counts! {
     Requests = "requests",
     /// A request succeeded.
     RequestsDone = "requests-done",
+    /// A write was acknowledged and checked before the faults ended.
+    WritesUnderFaults = "writes-under-faults",
     /// All copies of a shard were compared.
     Comparisons = "comparisons",
     /// A request was rejected for lack of a quorum.
@@ -278,6 +280,8 @@ counts! {
     PagesDamaged = "pages-damaged",
     /// One value of a copy was changed without failing a checksum.
     ValuesDamaged = "values-damaged",
+    /// A client read a damaged value.
+    DamagedReads = "damaged-reads",
     /// The file of a copy was replaced by that of another shard.
     CopiesMisplaced = "copies-misplaced",
     /// Log entries were corrupted on a disk.

@@ -6,8 +6,9 @@
 //!
 //! The world contains hosts (each with a clock, a data directory and a process), a network of
 //! datagrams and streams, and a single event queue. After every event, the safety checks inspect
-//! what was written, sent and committed. When the schedule ends, all faults are healed, and the
-//! nodes must converge to one healthy cluster by a deadline unless a known reason prevents it.
+//! what was written, sent and committed. When the schedule ends, all faults are healed. If they
+//! stayed within a budget, the nodes must then form one healthy cluster by a deadline. Otherwise
+//! they must name what does not work.
 //!
 //! The simulator is single-threaded and uses neither the wall clock nor randomly ordered maps, so a
 //! seed reproduces its run bit for bit.

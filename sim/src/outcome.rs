@@ -54,8 +54,12 @@ pub struct Report {
     pub violated_at: u64,
     /// The time from the end of faults to convergence, in milliseconds.
     pub converged_ms: Option<u64>,
-    /// The known, acceptable reasons why the run did not end in one healthy cluster.
-    pub reasons: BTreeMap<String, u32>,
+    /// The first fault that exceeded the budget, if one did.
+    pub budget_exceeded_by: Option<String>,
+    /// Whether the run ended with every cluster healthy. A clean run within its budget does.
+    pub is_healthy: bool,
+    /// Whether a client has written to a database.
+    pub has_database: bool,
     /// The event counters. A campaign in which one stays at zero has a coverage gap.
     pub counts: BTreeMap<String, u64>,
     /// How often each of core's coverage marks ([`quorate_core::marks`]) was reached.

@@ -50,6 +50,8 @@ pub(crate) enum RngStream {
     Space = 61,
     /// The plan for the change feed.
     Feed = 62,
+    /// The plan of the dense profile.
+    Dense = 63,
 }
 
 /// A seeded random number generator that keeps a hash of all its draws.

@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use quorate_core::marks::{self, Mark};
 use quorate_core::wire::Packet;
 use quorate_core::{Node, wire};
 
@@ -34,6 +35,14 @@ pub struct Trace {
     lines: Lines,
     recording: Option<Box<Recording>>,
     narrator: Option<Box<Narrator>>,
+    marks: Option<MarkTimes>,
+}
+
+/// The coverage marks that a run has reached, each with the time, and those that it has not.
+#[derive(Debug)]
+struct MarkTimes {
+    reached: Vec<(&'static str, u64)>,
+    awaited: Vec<(Mark, &'static str)>,
 }
 
 impl Trace {
@@ -45,6 +54,26 @@ impl Trace {
     /// Keeps the last `max` lines.
     pub fn keep(max: usize) -> Self {
         Self { lines: Lines::Keep { lines: VecDeque::new(), max }, ..Self::default() }
+    }
+
+    /// Only notes when each coverage mark is first reached.
+    pub(crate) fn marks() -> Self {
+        let marks = MarkTimes { reached: Vec::new(), awaited: Mark::ALL.to_vec() };
+        Self { marks: Some(marks), ..Self::default() }
+    }
+
+    /// Notes the marks that the last event has reached for the first time.
+    #[inline]
+    pub(crate) fn record_marks(&mut self, now: u64) {
+        if let Some(MarkTimes { reached, awaited }) = &mut self.marks {
+            let new = awaited.extract_if(.., |(mark, _)| marks::reached(*mark) > 0);
+            reached.extend(new.map(|(_, name)| (name, now)));
+        }
+    }
+
+    /// The marks in the order in which they were first reached, with the times in nanoseconds.
+    pub(crate) fn first_reached(&self) -> &[(&'static str, u64)] {
+        self.marks.as_ref().map_or(&[], |marks| &marks.reached)
     }
 
     /// Additionally records the run for the HTML viewer.

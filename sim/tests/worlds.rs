@@ -27,7 +27,7 @@ fn fault_free_cluster_accepts_writes_through_every_node() {
         let plan = Plan::fault_free(7, nodes, 20_000).with_database();
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "{nodes} nodes: {:?}", report.violation);
-        assert!(report.reasons.is_empty(), "{nodes} nodes: {:?}", report.reasons);
+        assert!(report.is_healthy, "{nodes} nodes: {:?}", report.budget_exceeded_by);
         assert!(report.counts["requests-done"] > 100, "{nodes} nodes: {:?}", report.counts);
         assert!(
             report.counts["probes"] >= nodes as u64,
@@ -318,7 +318,7 @@ fn fault_free_nodes_form_one_healthy_cluster() {
     for nodes in 1..=9 {
         let (report, _) = run_plan(Plan::fault_free(7, nodes, 5_000), Options::default());
         assert!(report.is_clean(), "{nodes} nodes: {:?}", report.violation);
-        assert!(report.reasons.is_empty(), "{nodes} nodes: {:?}", report.reasons);
+        assert!(report.is_healthy, "{nodes} nodes: {:?}", report.budget_exceeded_by);
         assert_eq!(report.counts["bootstraps"], 1, "{nodes} nodes: exactly one bootstraps");
     }
 }
@@ -346,7 +346,7 @@ fn node_recovers_from_a_crash_at_every_step_of_replacing_a_copy() {
             ];
             let (report, _) = run_plan(scripted(seed, script), Options::default());
             assert!(report.is_clean(), "{name}, seed {seed}: {:?}", report.violation);
-            assert!(report.reasons.is_empty(), "{name}, seed {seed}: {:?}", report.reasons);
+            assert!(report.is_healthy, "{name}, seed {seed}: {:?}", report.budget_exceeded_by);
             let crashes = report.counts[&format!("swap-crashes-{name}")];
             assert_eq!(crashes, 1, "{name}, seed {seed}: {:?}", report.counts);
             assert!(report.counts["full-copies"] > 0, "{name}, seed {seed}");
@@ -406,11 +406,7 @@ fn backup_follows_the_keys_of_the_cluster_whichever_host_differs() {
         let script = vec![at(5_000, DatabaseRequest::BackUp("main").sent_to(1, 0))];
         let plan = Plan { backup: Some(backup), ..scripted(host as u64, script) };
         let (report, _) = run_plan(plan, Options::default());
-        assert!(
-            report.is_clean() && report.reasons.is_empty(),
-            "host {host}: {:?}",
-            report.violation
-        );
+        assert!(report.is_clean() && report.is_healthy, "host {host}: {:?}", report.violation);
         assert!(report.counts["backup-snapshots"] > u64::from(host == 2));
     }
 }
@@ -460,7 +456,7 @@ fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
     let poison = || at(4_000, Action::PoisonEntry { host: 0 });
     let (report, _) = run_plan(scripted(0, vec![poison()]), Options::default());
     assert_eq!(report.counts["content-placed"], 0);
-    assert!(!report.is_clean() || !report.reasons.is_empty(), "the shard must stay down");
+    assert!(report.is_clean() && !report.is_healthy, "the shard must stay down");
 
     for seed in 0..8 {
         let crash =
@@ -476,7 +472,7 @@ fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
         ];
         let (report, _) = run_plan(scripted(seed, script), Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
-        assert!(report.reasons.is_empty(), "seed {seed}: {:?}", report.reasons);
+        assert!(report.is_healthy, "seed {seed}: {:?}", report.budget_exceeded_by);
         assert!(report.counts["content-restored"] >= 1, "seed {seed}: {:?}", report.counts);
         assert!(report.counts["probes"] >= 3, "seed {seed}: every node accepts writes");
     }
@@ -494,7 +490,7 @@ fn outdated_snapshot_stops_beside_its_original_even_behind_a_partition() {
         plan.hosts.push(spare);
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "host {host}, side {side}: {:?}", report.violation);
-        assert!(report.reasons.is_empty(), "host {host}, side {side}: {:?}", report.reasons);
+        assert!(report.is_healthy, "host {host}, side {side}: {:?}", report.budget_exceeded_by);
         assert_eq!(report.counts["directory-snapshots-refused"], 1, "host {host}, side {side}");
     }
 }

@@ -179,6 +179,7 @@ impl StoredTimeline {
         name: SnapshotName,
         (taken, content): (WallTime, MemoryEngine),
     ) -> CheckResult {
+        let content = super::damage::without(&content);
         ledger.content.check_copy("a backup snapshot", &content.hash())?;
         self.ends.insert(name.at);
         self.at_mut(location).snapshots.insert(name, Some((taken, content)));

@@ -10,6 +10,7 @@ use quorate_core::shard::{LogAction, LogDecoder, StageId};
 use quorate_core::sql::{Position, Value};
 use quorate_core::{Index, Term, shard};
 
+use super::damage;
 use super::row_history::RowHistory;
 use super::sessions::SessionModel;
 use super::workloads::{APPENDS, BANK, COUNTERS, GENERATED, REGISTERS};
@@ -41,6 +42,9 @@ pub(crate) struct ShardContent {
     pub(super) rows: RowHistory,
     /// The expected session records, which copies store with the content.
     pub sessions: SessionModel,
+    /// Whether an owner has computed a committed write from a damaged value. The model has the write
+    /// that an intact owner would have made.
+    pub has_damaged_write: bool,
     decoder: LogDecoder,
     /// The effects in the chunks of the unfinished run.
     chunks: Vec<u8>,
@@ -79,7 +83,9 @@ impl ShardContent {
             Payload::Data(data) => shard::records(data),
             Payload::Empty | Payload::Membership(_) => None,
         };
-        let effect = Effect { at, effects };
+        let intact = damage::remove_from_effects(&effects);
+        self.has_damaged_write |= intact.is_some();
+        let effect = Effect { at, effects: intact.unwrap_or(effects) };
         let changes =
             RowChange::decode(&effect).map_err(|fault| inapplicable(fault.to_string()))?;
         self.record_changes(at, changes)?;

@@ -360,7 +360,7 @@ impl Checks {
 }
 
 /// The masters on which a shard is placed, computed independently of core.
-fn masters(config: &Configuration, log: LogId) -> Option<BTreeSet<NodeId>> {
+pub(crate) fn masters(config: &Configuration, log: LogId) -> Option<BTreeSet<NodeId>> {
     let shard = config.shard_of(log)?;
     let settings = &shard.database.settings;
     let placed = shard.servers().filter(|(_, server)| {

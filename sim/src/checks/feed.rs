@@ -75,7 +75,11 @@ impl EventNumbers {
 fn parts(change: &Change) -> ((String, i64), [Option<Value>; 2]) {
     let Change::Row(row) = change else { unreachable!("the memory engine reports only rows") };
     let key = row.after.as_ref().or(row.before.as_ref()).map_or(0, |row| row.rowid);
-    let value = |row: &Option<Row>| row.as_ref().map(|row| row.values[1].clone());
+    let value = |row: &Option<Row>| {
+        let mut value = row.as_ref()?.values[1].clone();
+        super::damage::remove(&mut value);
+        Some(value)
+    };
     ((row.table.name.clone(), key), [value(&row.before), value(&row.after)])
 }
 

@@ -225,11 +225,6 @@ impl Ledger {
         self.base
     }
 
-    /// The position of the content with which the history starts.
-    pub(crate) fn initial_position(&self) -> Position {
-        self.initial_content.position()
-    }
-
     /// The last committed index.
     pub(crate) fn commit(&self) -> Index {
         Index(self.base.0 + self.committed.len() as u64)
@@ -300,14 +295,19 @@ impl Ledger {
         self.times.get(offset).copied()
     }
 
-    /// Records an entry that a node writes after an entry of term `previous`.
+    /// Records an entry that a node writes after an entry of term `previous`, and returns whether it is
+    /// the first to do so.
     /// Reports `log-matching` if an entry with the same index and term has a different payload or
     /// predecessor.
-    pub(crate) fn record_entry(&mut self, previous: Term, entry: &Entry) -> CheckResult {
+    pub(crate) fn record_entry(
+        &mut self,
+        previous: Term,
+        entry: &Entry,
+    ) -> Result<bool, Violation> {
         let summary = EntrySummary::of(entry);
         if let Some(known) = self.entries.get(&(entry.index, entry.term)) {
             if known.summary == summary && known.previous == previous {
-                return Ok(());
+                return Ok(false);
             }
             let detail = format!(
                 "entry {} of term {} is {:?} after term {} in one log, and {:?} after term {} in \
@@ -323,7 +323,7 @@ impl Ledger {
         }
         let written = WrittenEntry { previous, summary, entry: entry.clone() };
         self.entries.insert((entry.index, entry.term), written);
-        Ok(())
+        Ok(true)
     }
 
     /// Every committed version of the configuration, oldest first.

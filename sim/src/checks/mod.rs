@@ -11,6 +11,7 @@ mod content;
 pub(crate) mod copies;
 #[cfg(test)]
 mod copy_tests;
+pub(crate) mod damage;
 mod feed;
 pub(crate) mod leadership;
 mod ledger;
@@ -39,7 +40,7 @@ pub(crate) use ledger::Ledger;
 pub(crate) use manifests::StoredManifests;
 pub(crate) use sessions::{OperationIntent, RequestKey};
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::Configuration;
 use quorate_core::raft::{Raft, size_of_entry};
@@ -61,6 +62,8 @@ pub(crate) struct Checks {
     /// The history of client requests and replies.
     clients: BTreeMap<ShardKey, workloads::ClientHistory>,
     copies: copies::CopyHistory,
+    /// The hashes that copies with a damaged value have given to comparisons.
+    damaged_hashes: BTreeSet<[u8; 32]>,
     /// The simulated time in nanoseconds.
     pub now: u64,
     /// The configuration versions with which operator commands were acknowledged.
@@ -105,6 +108,15 @@ impl Checks {
         self.shards.entry((cluster, log)).or_insert_with(|| Ledger::new(cluster, log))
     }
 
+    /// The ledger of any log of a cluster, if it exists.
+    pub(crate) fn ledger(&self, cluster: ClusterId, log: LogId) -> Option<&Ledger> {
+        if log == LogId::CONFIGURATION {
+            self.config_ledger(cluster)
+        } else {
+            self.shard(cluster, log)
+        }
+    }
+
     /// The ledger of a shard's log, if it exists.
     pub(crate) fn shard(&self, cluster: ClusterId, log: LogId) -> Option<&Ledger> {
         self.shards.get(&(cluster, log))
@@ -113,12 +125,6 @@ impl Checks {
     /// The ledgers of all shards in all clusters.
     pub(crate) fn shards(&self) -> impl Iterator<Item = &Ledger> {
         self.shards.values()
-    }
-
-    /// The ledgers of one cluster's shards.
-    pub(crate) fn shards_of(&self, cluster: ClusterId) -> impl Iterator<Item = &Ledger> {
-        let all = (cluster, LogId(0))..=(cluster, LogId(u64::MAX));
-        self.shards.range(all).map(|(_, ledger)| ledger)
     }
 
     /// Adds the ledger of a shard that was carried over by an unsafe recovery.

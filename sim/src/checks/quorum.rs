@@ -78,9 +78,25 @@ pub(crate) fn find_disjoint_quorums(
         everyone.iter().position(|e| *e == id).is_some_and(|bit| set & (1 << bit) != 0)
     };
     let all = (1_u32 << everyone.len()) - 1;
-    let set = (0..=all).find(|set| {
-        is_quorum(one, &|id| member(*set, id)) && is_quorum(two, &|id| member(all & !set, id))
-    })?;
+    // The voters and the tie-breaker of each voter set, as bit masks.
+    let masks = |membership: &Membership| {
+        let mask = |ids: &mut dyn Iterator<Item = &NodeId>| {
+            ids.filter_map(|id| everyone.iter().position(|it| it == id))
+                .fold(0_u32, |mask, bit| mask | 1 << bit)
+        };
+        let sets = membership.outgoing.iter().chain([&membership.incoming]);
+        Vec::from_iter(
+            sets.map(|it| (mask(&mut it.voters.iter()), mask(&mut it.tie_breaker.iter()))),
+        )
+    };
+    let is_quorum = |masks: &[(u32, u32)], set: u32| {
+        masks.iter().all(|(voters, tie_breaker)| {
+            2 * (set & voters).count_ones() + (set & voters & tie_breaker).count_ones()
+                > voters.count_ones()
+        })
+    };
+    let (one, two) = (masks(one), masks(two));
+    let set = (0..=all).find(|set| is_quorum(&one, *set) && is_quorum(&two, all & !set))?;
     let (in_set, rest) = everyone.iter().partition(|id| member(set, **id));
     Some((in_set, rest))
 }

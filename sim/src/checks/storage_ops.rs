@@ -77,7 +77,7 @@ impl Checks {
                 let previous = term_at(entry.index.previous());
                 match cluster.zip(previous).filter(|_| term_at(entry.index) == Some(entry.term)) {
                     Some((cluster, previous)) => {
-                        self.ledger_mut(cluster, *log_id).record_entry(previous, entry)
+                        self.ledger_mut(cluster, *log_id).record_entry(previous, entry).map(drop)
                     }
                     None => {
                         let detail = format!("{:?} does not hold {entry:?}", directory.node);
@@ -133,12 +133,14 @@ impl Checks {
         check_entry_sequence(directory, log, committed, entries)?;
         let mut membership = log.membership_at(first.index.previous()).cloned();
         for entry in entries {
-            ledger.record_entry(previous, entry)?;
+            let is_new = ledger.record_entry(previous, entry)?;
             previous = entry.term;
             if let Payload::Membership(next) = &entry.payload {
                 // An unsafe recovery makes the survivor the only voter, regardless of the previous
                 // membership.
-                if let Some(before) = membership.as_ref().filter(|_| entry.index > ledger.base()) {
+                if let Some(before) =
+                    membership.as_ref().filter(|_| is_new && entry.index > ledger.base())
+                {
                     check_quorums_intersect(directory, entry.index, before, next)?;
                 }
                 membership = Some(std::sync::Arc::new(next.clone()));

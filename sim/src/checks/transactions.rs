@@ -81,6 +81,10 @@ impl Transcript {
                     let pair = |key| Some(vec![Value::Integer(key), row(table, key)?]);
                     (history.keys(table).filter_map(pair).collect(), None)
                 }
+                ["UPDATE", table, .., "AND", "v", "=", "?"] => {
+                    let matches = row(table, arg(1)) == Some(Value::Integer(arg(2)));
+                    (Vec::new(), matches.then(|| (table, arg(1), Value::Integer(arg(0)))))
+                }
                 ["UPDATE", table, "SET", "v", "=", operand, ..] => {
                     let value = row(table, arg(1)).map(|old| match (operand, old) {
                         ("v", Value::Integer(old)) => Value::Integer(old + arg(0)),
@@ -104,7 +108,7 @@ impl Transcript {
                 }
                 _ => unreachable!("no workload runs {statement:?} in a transaction"),
             };
-            if rows != seen.rows || write.is_some() && seen.affected != 1 {
+            if rows != seen.rows || seen.affected != u64::from(write.is_some()) {
                 return None;
             }
             let write = write.filter(|(table, key, new)| row(table, *key).as_ref() != Some(new));
@@ -145,8 +149,8 @@ impl Checks {
     /// - `not-serializable`: its entry does not contain the changes that its statements make when
     ///   they run alone at some point of that entry, with the results that the client saw. Each
     ///   generated id must follow the largest one at that point.
-    /// - `stale-transaction`: it committed without writing, and no state that includes the writes
-    ///   acknowledged before its `BEGIN` gives its results.
+    /// - `stale-transaction`: no state that includes the writes acknowledged before its `BEGIN` gives
+    ///   its results, although it committed or its owner was current.
     /// - `inconsistent-snapshot`: it did not commit, and no committed state gives its results.
     /// - `needless-conflict`: it had a conflict although no commit could have caused one.
     /// - `transaction-outlives-restore`.
@@ -171,6 +175,16 @@ impl Checks {
             Ending::Other => {}
         }
         let is_consistent = transcript.holds_since(&content.rows, Index::ZERO);
-        ensure(is_consistent, "inconsistent-snapshot", describe)
+        ensure(is_consistent, "inconsistent-snapshot", describe)?;
+        // Only an owner that has been deposed may not know of an acknowledged write.
+        let acknowledged = transcript.before.acknowledged;
+        let term = self.shards[&shard].committed_term(acknowledged);
+        let is_informed =
+            transcript.begun.is_some_and(|(owners_term, _)| Some(owners_term) >= term);
+        ensure(
+            !is_informed || transcript.holds_since(&content.rows, acknowledged),
+            "stale-transaction",
+            describe,
+        )
     }
 }

@@ -26,6 +26,8 @@ pub(crate) const APPENDS: &str = "a";
 pub(crate) const BANK: &str = "b";
 /// The table whose keys the engine generates. It is created with [`BANK`].
 pub(crate) const GENERATED: &str = "g";
+/// The table with one row, which transactions use as an optimistic lock. It is created with [`BANK`].
+pub(crate) const LOCKS: &str = "o";
 /// The table of registers.
 pub(crate) const REGISTERS: &str = "r";
 /// The table of counters, which clients increment in sessions.
@@ -123,6 +125,8 @@ pub(crate) struct ShardProgress {
 pub(super) struct ClientHistory {
     /// The highest index of any acknowledged write.
     acknowledged_index: Index,
+    /// The number of acknowledged writes.
+    writes: u64,
     /// Keys whose insertion was acknowledged, with the index of the entry.
     added: BTreeMap<i64, Index>,
     /// Keys whose insertion definitely failed.
@@ -177,6 +181,16 @@ impl Checks {
         )
     }
 
+    /// Records the hash that a copy gives to a comparison.
+    pub(crate) fn record_scrub(&mut self, copy: &MemoryEngine) {
+        self.damaged_hashes.extend(super::damage::affects(copy).then(|| copy.hash().hash));
+    }
+
+    /// The number of writes whose acknowledgement has been checked.
+    pub(crate) fn acknowledged_writes(&self) -> u64 {
+        self.clients.values().map(|clients| clients.writes).sum()
+    }
+
     /// Checks that the copies in a comparison had the committed content at one position.
     pub(crate) fn check_comparison(
         &mut self,
@@ -188,11 +202,8 @@ impl Checks {
         let ledger = self.shards.get_mut(&(request.cluster, request.log));
         let ledger = ledger.ok_or_else(|| violation("replied-before-commit"))?;
         let hashes = copies.iter().filter_map(|copy| Some((copy.node, copy.hashed.as_ref().ok()?)));
-        for (node, hash) in hashes {
-            // The second half covers only injected flaws, which the model does not have.
-            let mut hash = *hash;
-            hash.hash[16..].fill(0);
-            ledger.content.check_copy(&format!("the copy of {node:?}"), &hash)?;
+        for (node, hash) in hashes.filter(|(_, it)| !self.damaged_hashes.contains(&it.hash)) {
+            ledger.content.check_copy(&format!("the copy of {node:?}"), hash)?;
         }
         let mut positions = copies.iter().filter_map(|copy| Some(copy.hashed.as_ref().ok()?.at));
         let first = positions.next();
@@ -483,6 +494,7 @@ fn check_successful_write(
         return Err(bad_reply("stale-reply", request, reply));
     }
     clients.acknowledged_index = clients.acknowledged_index.max(at.index);
+    clients.writes += u64::from(request.operation != Operation::OpenSession);
     match request.operation {
         Operation::Append(key)
         | Operation::Finish { key: Some(key), .. }
@@ -571,8 +583,9 @@ fn check_read(
     let min_index = match consistency {
         Consistency::Local | Consistency::AsConfigured | Consistency::After(_) => Index::ZERO,
         Consistency::Since(token) => token.at.index.min(ledger.content.position().index),
-        Consistency::AtLeast(position) | Consistency::LinearizableAtLeast(position) => {
-            position.index.min(ledger.content.position().index)
+        Consistency::AtLeast(position) => position.index.min(ledger.content.position().index),
+        Consistency::LinearizableAtLeast(position) => {
+            position.index.min(ledger.content.position().index).max(request.before.committed)
         }
         // A read index is never below an index that was committed before the read began.
         Consistency::Linearizable => request.before.committed,

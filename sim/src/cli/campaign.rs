@@ -37,7 +37,7 @@ pub(super) struct Campaign {
     /// Run only part i of n of the seeds, written `i/n` and counted from 1.
     #[arg(long, value_parser = shard, default_value = "1/1")]
     shard: (u64, u64),
-    /// Fault profile: crash, partition, disk, churn, client, transaction or swarm.
+    /// Fault profile: crash, partition, disk, churn, client, transaction, dense or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
     /// Run every seed twice and check that all events are identical.
@@ -51,7 +51,7 @@ pub(super) struct Campaign {
     summary: Option<PathBuf>,
 }
 
-fn seeds(text: &str) -> Result<Range<u64>, String> {
+pub(super) fn seeds(text: &str) -> Result<Range<u64>, String> {
     let parts = text.split_once("..").and_then(|(a, b)| Some((a.parse().ok()?, b.parse().ok()?)));
     match parts {
         Some((from, to)) if from < to => Ok(from..to),

@@ -2,6 +2,7 @@
 
 mod bench;
 mod campaign;
+mod explore;
 mod shrink;
 mod single;
 mod summary;
@@ -24,6 +25,7 @@ const EXAMPLES: &str = "Examples:
   quorate-sim run --seed 7 --html seed-7.html
   quorate-sim campaign --seeds 0..2000 --twice
   quorate-sim campaign --seeds 0..2000 --profile partition
+  quorate-sim explore --seeds 0..2000
   quorate-sim shrink --seed 7 --out case.json
   quorate-sim run --case case.json --verbose
   quorate-sim campaign --seeds 0..1000000 --shard 2/8 --summary shard-2.json
@@ -35,6 +37,8 @@ enum Command {
     Run(single::Run),
     /// Run many seeds. On failure, print a replay command and exit with status 1.
     Campaign(campaign::Campaign),
+    /// Run seeds, and branch those that reach rare states. Stop at the first failure.
+    Explore(explore::Explore),
     /// Print a seed's faults and operator requests as a case that `run --case` can replay.
     Schedule(shrink::Schedule),
     /// Minimize a failing run and print it as a regression test.
@@ -48,6 +52,7 @@ pub fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Run(run) => run.run(),
         Command::Campaign(campaign) => campaign.run(),
+        Command::Explore(explore) => explore.run(),
         Command::Schedule(schedule) => schedule.run().map(|()| ExitCode::SUCCESS),
         Command::Shrink(shrink) => shrink.run().map(|()| ExitCode::SUCCESS),
         Command::Bench(bench) => Ok(bench.run()),

@@ -29,7 +29,7 @@ struct Source {
 pub(super) struct RunSelector {
     #[command(flatten)]
     source: Source,
-    /// Fault profile: crash, partition, disk, churn, client, transaction or swarm.
+    /// Fault profile: crash, partition, disk, churn, client, transaction, dense or swarm.
     #[arg(long, default_value = "swarm", conflicts_with = "case")]
     profile: Profile,
 }
@@ -62,7 +62,7 @@ impl RunSelector {
     }
 }
 
-fn write(path: &Path, text: &str) -> Result<(), String> {
+pub(super) fn write(path: &Path, text: &str) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Schedule {
     /// Seed of the run.
     #[arg(long)]
     seed: u64,
-    /// Fault profile: crash, partition, disk, churn, client, transaction or swarm.
+    /// Fault profile: crash, partition, disk, churn, client, transaction, dense or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
     /// Write the case to this file instead of standard output.

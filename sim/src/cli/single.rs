@@ -112,13 +112,13 @@ pub(super) fn line(report: &Report) -> String {
         (Some(violation), _) => {
             format!("{head}\nFAILED at {} ms: {violation}", report.violated_at / 1_000_000)
         }
-        (None, Some(ms)) if report.reasons.is_empty() => {
-            format!("{head}, converged to one healthy cluster {ms} ms after the last fault")
+        (None, Some(ms)) if report.is_healthy => {
+            format!("{head}, healthy {ms} ms after the last fault")
         }
-        (None, Some(ms)) => {
+        (None, Some(_)) => {
+            let cause = report.budget_exceeded_by.as_deref().unwrap_or_default();
             format!(
-                "{head}, stable {ms} ms after the last fault, degraded for known reasons: {:?}",
-                report.reasons
+                "{head}, beyond the fault budget because of {cause}; the servers name the outage"
             )
         }
         (None, None) => head,

@@ -40,8 +40,10 @@ pub(super) struct Summary {
     /// The seed that took longest to converge.
     #[serde(default)]
     slowest: u64,
-    /// The number of runs that ended degraded, by reason.
-    reasons: BTreeMap<String, u64>,
+    /// The number of runs that had a database and stayed within the fault budget.
+    within_budget: u64,
+    /// The number of runs that exceeded the budget, by the first fault that did.
+    beyond_budget: BTreeMap<String, u64>,
     counts: BTreeMap<String, u64>,
     /// How often each of core's coverage marks was reached.
     #[serde(default)]
@@ -70,8 +72,9 @@ impl Summary {
         if converged_ms > self.converged_ms_max {
             (self.converged_ms_max, self.slowest) = (converged_ms, report.seed);
         }
-        for reason in report.reasons.keys() {
-            *self.reasons.entry(reason.clone()).or_insert(0) += 1;
+        match &report.budget_exceeded_by {
+            Some(cause) => *self.beyond_budget.entry(cause.clone()).or_insert(0) += 1,
+            None => self.within_budget += u64::from(report.has_database),
         }
         for (totals, added) in
             [(&mut self.counts, &report.counts), (&mut self.marks, &report.marks)]
@@ -156,7 +159,11 @@ impl Summary {
             self.slowest,
             self.converged_ms_max
         );
-        let _infallible = writeln!(text, "degraded runs by reason: {:?}", self.reasons);
+        let _infallible = writeln!(
+            text,
+            "{} runs had a database and stayed within the fault budget; others exceeded it by {:?}",
+            self.within_budget, self.beyond_budget
+        );
         let list = |(name, count): (&String, &u64)| format!("{name} {count}");
         let counts: Vec<String> = self.counts.iter().map(list).collect();
         let _infallible = writeln!(text, "{}", counts.join(", "));

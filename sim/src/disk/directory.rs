@@ -236,11 +236,6 @@ impl Directory {
         self.lost.get(&log).into_iter().flatten().copied()
     }
 
-    /// Whether an entry of `log` after `index` is corrupt.
-    pub(crate) fn is_unreadable_after(&self, log: LogId, index: Index) -> bool {
-        self.unreadable.get(&log).and_then(BTreeSet::last).is_some_and(|last| *last > index)
-    }
-
     /// Copies the log corruption of the directory that this one was cloned from.
     pub(crate) fn copy_corruption_from(&mut self, other: &Self) {
         self.unreadable.clone_from(&other.unreadable);

@@ -185,7 +185,7 @@ pub enum TriggeredAction {
 /// `host` is the index of the affected host, `lasts` the duration of the fault, `down` the time
 /// until a stopped process restarts, and `id` identifies a partition when it heals. Durations are
 /// in nanoseconds and sets of hosts are bit masks. `which` selects among a host's copies or logs,
-/// modulo their number.
+/// modulo their number. A lasting fault is subject to [`Plan::excess_ppm`](super::Plan::excess_ppm).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the fields are described above and in each variant")]
 pub enum Action {
@@ -213,9 +213,8 @@ pub enum Action {
     /// Kills a process at the crash point `moment`, after skipping `skip` occurrences.
     #[serde(rename = "Arm")]
     CrashAt { host: usize, moment: CrashPoint, skip: u32, down: u64 },
-    /// Wipes a disk. The host restarts as a new node with the same name. Unless `ruthless` is set,
-    /// the action is skipped if it would lose a quorum permanently.
-    Wipe { host: usize, down: u64, ruthless: bool },
+    /// Wipes a disk. The host restarts as a new node with the same name.
+    Wipe { host: usize, down: u64 },
     /// Makes a file-system backup of a data directory.
     BackUp { host: usize },
     /// Rolls a data directory back to backup number `copy` (0 is the most recent), provided that
@@ -253,29 +252,21 @@ pub enum Action {
     PoisonEntry { host: usize },
     /// Makes a client's next request crash every process that executes it.
     FatalRequest(FatalRequest),
-    /// Corrupts the file of a copy, provided that a quorum of other copies is intact.
+    /// Corrupts the file of a copy.
     #[serde(rename = "Rot")]
     CorruptCopy { host: usize, which: usize },
     /// Like [`Action::CorruptCopy`], but only one page fails its checksum or, given a `row`, one
     /// value changes without failing any.
     DamageCopy { host: usize, which: usize, row: Option<usize> },
-    /// Kills a process and replaces one of its copies, provided that a quorum of other copies is
-    /// intact. `other` selects the replacement among the copies of other shards in any cluster.
+    /// Kills a process and replaces one of its copies. `other` selects the replacement among the
+    /// copies of other shards in any cluster.
     #[serde(rename = "Misplace")]
     MisplaceCopy { host: usize, which: usize, other: usize, down: u64 },
     /// Makes the data of log entries unreadable, as after bit rot or a misdirected write. The first
     /// is `back` entries before the end of the log, and `more` others precede it at the same
-    /// spacing. With `records`, their metadata is lost too. Unless it is `ruthless`, it happens only
-    /// if the other servers keep a quorum and the data.
+    /// spacing. With `records`, their metadata is lost too.
     #[serde(rename = "RotLog")]
-    CorruptLog {
-        host: usize,
-        which: usize,
-        back: usize,
-        more: usize,
-        records: bool,
-        ruthless: bool,
-    },
+    CorruptLog { host: usize, which: usize, back: usize, more: usize, records: bool },
     /// Installs a trigger that takes the action `strike` against the next node to reach a coverage
     /// mark of [`quorate_core::marks`], after skipping `skip` occurrences.
     #[serde(rename = "Ambush")]
@@ -288,6 +279,8 @@ pub enum Action {
     /// Sends an operator request to a host.
     #[serde(rename = "Order")]
     Request { host: usize, order: OperatorRequest },
+    /// Continues with other random delays, losses and requests.
+    Reseed { seed: u64 },
 }
 
 /// The parameters of [`Action::FatalRequest`].
@@ -357,6 +350,7 @@ impl Action {
             | Self::Crash { .. }
             | Self::FatalRequest(_)
             | Self::IsolateLeader { .. }
+            | Self::Reseed { .. }
             | Self::Trigger { .. } => None,
         }
     }

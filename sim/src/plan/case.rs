@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AddressKnowledge, Plan, Profile, ScheduledAction, SmallLimits, knobs, schedule};
+use super::{
+    Action, AddressKnowledge, Plan, Profile, ScheduledAction, SmallLimits, knobs, schedule,
+};
 
 /// A run derived from a seed, with parts omitted or edited.
 ///
@@ -96,6 +98,21 @@ impl Case {
             small_limits: plan.small_limits,
             ..Self::default()
         }
+    }
+
+    /// A case that is the same up to the time `at`, and continues with the faults and random numbers
+    /// of another `seed`. The first of those faults comes at once.
+    #[must_use]
+    pub fn branch(&self, at: u64, seed: u64) -> Self {
+        let mut future = schedule(&Plan { seed, schedule: None, ..self.plan() });
+        future.retain(|scheduled| scheduled.at > at);
+        let faults = future.iter_mut().filter(|it| !matches!(it.action, Action::Request { .. }));
+        if let Some(first) = faults.min_by_key(|scheduled| scheduled.at) {
+            first.at = at + 1;
+        }
+        let past = self.schedule.iter().filter(|scheduled| scheduled.at <= at).cloned();
+        let reseed = ScheduledAction { at: at + 1, action: Action::Reseed { seed } };
+        Self { schedule: past.chain([reseed]).chain(future).collect(), ..self.clone() }
     }
 
     /// Parses a case from JSON.
@@ -218,7 +235,7 @@ mod tests {
         let zero = parse_error(|case| case.small_limits.extend([("raft.reads_max".to_owned(), 0)]));
         assert!(zero.contains("at least 1"), "{zero}");
         let bad_host = parse_error(|case| {
-            let action = crate::plan::Action::Pause { host: 77, lasts: 1 };
+            let action = Action::Pause { host: 77, lasts: 1 };
             case.schedule.push(ScheduledAction { at: 1, action });
         });
         assert!(bad_host.contains("host 77"), "{bad_host}");

@@ -102,6 +102,8 @@ pub struct DatabasePlan {
     /// The probability that a query in a snapshot waits up to 200 ms for a reader, in parts per
     /// million.
     pub busy_readers_ppm: u32,
+    /// The probability that a commit takes up to 100 ms longer, in parts per million.
+    pub slow_commits_ppm: u32,
     /// Whether most interactive transfers are deferred and read for a long time before they write.
     pub has_long_readers: bool,
     /// The probability that a call fails, in parts per million.
@@ -178,6 +180,7 @@ impl DatabasePlan {
         };
         self.clients.extend(std::iter::repeat_n(client, 4));
         self.busy_readers_ppm = rng.pick(&[0, 20_000, 100_000, 500_000]);
+        self.slow_commits_ppm = rng.pick(&[0, 0, 50_000, 300_000]);
         self.has_long_readers = true;
         if !rng.one_in(4) {
             self.limits.interactive_timeout = Duration::from_secs(5);
@@ -233,9 +236,9 @@ impl DatabasePlan {
     }
 }
 
-/// Draws the database plan. Two runs in three have one.
+/// Draws the database plan. Nearly every run has one.
 pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan> {
-    if rng.one_in(3) {
+    if rng.one_in(20) {
         return None;
     }
     let defaults = ShardLimits::default();
@@ -289,7 +292,7 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
 
 /// Draws small log windows and retention limits, because a short run would never reach the
 /// defaults.
-fn short_logs(rng: &mut SimRng, limits: ShardLimits) -> (ShardLimits, Window) {
+pub(super) fn short_logs(rng: &mut SimRng, limits: ShardLimits) -> (ShardLimits, Window) {
     let defaults = Window::default();
     let entries_max = rng.pick(&[1, 3, 10, defaults.entries_max]);
     let window = Window { entries_max, ..defaults };

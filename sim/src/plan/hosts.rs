@@ -140,13 +140,14 @@ fn provider_outages(seed: u64, hosts: &mut [HostPlan]) {
     }
 }
 
-pub(super) fn draw(seed: u64, rng: &mut SimRng) -> Vec<HostPlan> {
+/// Draws the hosts. Only if the plan `may_exceed` its budget do their credentials differ.
+pub(super) fn draw(seed: u64, rng: &mut SimRng, may_exceed: bool) -> Vec<HostPlan> {
     let usual = usize::try_from(rng.between(3, 9)).unwrap_or(3);
     let count = unusual_size(seed).unwrap_or(usual);
     use DiscoveryMode::{Both, List, Mixed, Multicast};
     let discovery = rng.pick(&[Multicast, Multicast, List, Both, Mixed]);
     let late = rng.one_in(2);
-    let mixed_credentials = rng.one_in(6);
+    let mixed_credentials = rng.one_in(4) && may_exceed;
     let spread = rng.pick(&[50, 50, 500, 3_000]);
     let mut hosts = Vec::new();
     for index in 0..count {
@@ -182,7 +183,7 @@ pub(super) fn draw(seed: u64, rng: &mut SimRng) -> Vec<HostPlan> {
 
 /// Occasionally gives two hosts the same name, or leaves a host without one.
 fn names(rng: &mut SimRng, hosts: &mut [HostPlan]) {
-    if rng.one_in(8) {
+    if rng.one_in(4) {
         let (one, other) = (rng.index(hosts.len()), rng.index(hosts.len()));
         hosts[one].name = hosts[other].name.clone();
     }

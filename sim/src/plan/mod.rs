@@ -7,6 +7,7 @@ mod action;
 mod backup;
 mod case;
 mod databases;
+mod dense;
 mod failover;
 mod feed;
 mod hosts;
@@ -47,7 +48,7 @@ use quorate_core::node::NodeLimits;
 use quorate_core::{Limits, Timings};
 
 use crate::network::MS;
-use crate::random::{RngStream, SimRng};
+use crate::random::{MILLION, RngStream, SimRng};
 
 /// The delays and fault rates of the network. Probabilities are in parts per million.
 #[derive(Clone, Debug, Default)]
@@ -171,9 +172,12 @@ impl OperatorPlan {
 pub struct Plan {
     /// The seed of the run.
     pub seed: u64,
-    /// Whether an operator first cancels all the work of a host to which it sends a request.
+    /// The probability that a fault is injected although it exceeds the fault budget, in parts per
+    /// million. After such a fault, the run need not end healthy.
+    pub excess_ppm: u32,
+    /// Whether an operator also cancels all the work of a host to which it sends a request.
     pub cancels_work: bool,
-    /// Whether an operator chooses other tie-breakers before each request.
+    /// Whether an operator chooses other tie-breakers after each request.
     pub chooses_tie_breakers: bool,
     /// The hosts, including late starters and spares.
     pub hosts: Vec<HostPlan>,
@@ -205,6 +209,8 @@ pub struct Plan {
     /// The mean interval between shaped partitions (ring, bridge, swizzle or isolated leader) in
     /// milliseconds, or 0 for none.
     pub shape_every_ms: u64,
+    /// The mean interval between brief crashes, pauses and partitions in milliseconds, or 0 for none.
+    pub brief_fault_every_ms: u64,
     /// The mean interval between log corruptions in milliseconds, or 0 for none.
     pub log_corruption_every_ms: u64,
     /// The mean interval between misplaced copies in milliseconds, or 0 for none.
@@ -236,7 +242,8 @@ impl Plan {
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Plan);
         let timings = timings(&mut rng);
-        let hosts = hosts::draw(seed, &mut rng);
+        let excess_ppm = if rng.one_in(5) { 300_000 } else { 0 };
+        let hosts = hosts::draw(seed, &mut rng, excess_ppm > 0);
         let mut defaults = hosts::defaults(&mut rng, &hosts);
         let faults_until = rng.between(10_000, 60_000) * MS;
         let all = (1_u32 << hosts.len()) - 1;
@@ -317,6 +324,10 @@ impl Plan {
             // An isolated host cannot bootstrap if it has to wait for other servers.
             defaults.expect = 0;
         }
+        if excess_ppm == 0 {
+            let starting = hosts.iter().filter(|host| host.start_at.is_some()).count();
+            defaults.expect = defaults.expect.min(u32::try_from(starting).unwrap_or(0));
+        }
         // A quarter of the runs enable each of these faults.
         let interval = |salt: u64, low, high| {
             let mut rng = SimRng::new(seed ^ salt, RngStream::Plan);
@@ -324,6 +335,7 @@ impl Plan {
         };
         Self {
             seed,
+            excess_ppm,
             cancels_work: seed % 4 == 1,
             chooses_tie_breakers: seed % 5 == 3,
             timings,
@@ -346,6 +358,7 @@ impl Plan {
             clocks: clocks(&mut rng),
             faults: faults(&mut rng),
             shape_every_ms: interval(0x5a9e, 1_000, 10_000),
+            brief_fault_every_ms: 0,
             log_corruption_every_ms: interval(0x7077, 2_000, 20_000),
             misplace_every_ms: interval(0x3159, 2_000, 20_000),
             snapshot_every_ms: interval(0x01dd, 2_000, 10_000),
@@ -358,6 +371,30 @@ impl Plan {
     /// The hosts that start on their own, that is, all but the spares.
     pub fn starting(&self) -> impl Iterator<Item = &HostPlan> {
         self.hosts.iter().filter(|host| host.start_at.is_some())
+    }
+
+    /// A mistake in the settings of the hosts that exceeds the fault budget, if there is one. Groups may
+    /// share a network, as long as no host or client is pointed at another group.
+    pub(crate) fn misconfiguration(&self) -> Option<&'static str> {
+        let first = self.hosts.first()?.credentials;
+        let is_foreign = |host: &HostPlan| host.credentials != first;
+        let is_pointed_across = self.hosts.iter().any(|host| {
+            !host.seeds.is_empty() || is_foreign(host) && host.credentials.group == first.group
+        }) || self
+            .apps()
+            .iter()
+            .flat_map(|app| &app.seeds)
+            .any(|host| is_foreign(&self.hosts[*host]));
+        if self.hosts.iter().any(is_foreign) && is_pointed_across {
+            return Some("hosts with different credentials");
+        }
+        let expected = usize::try_from(self.defaults.expect).unwrap_or(usize::MAX);
+        let group_size = |host: &HostPlan| {
+            self.starting().filter(|it| it.credentials == host.credentials).count()
+        };
+        self.starting()
+            .any(|host| group_size(host) < expected)
+            .then_some("too few servers for --expect")
     }
 
     /// The direct clients.
@@ -393,6 +430,7 @@ impl Plan {
     pub fn fault_free(seed: u64, hosts: usize, duration_ms: u64) -> Self {
         let mut plan = Self::from_seed(seed);
         plan.hosts = (0..hosts).map(HostPlan::plain).collect();
+        plan.excess_ppm = MILLION;
         plan.timings = Timings::default();
         plan.limits = Limits::default();
         plan.small_limits.clear();
@@ -523,6 +561,7 @@ fn workload(rng: &mut SimRng) -> OperatorPlan {
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "seed {}: faults for {} ms", self.seed, self.faults_until / MS)?;
+        writeln!(f, "  faults beyond the budget: {} ppm", self.excess_ppm)?;
         for host in &self.hosts {
             writeln!(f, "  {host}")?;
         }
@@ -543,6 +582,7 @@ impl fmt::Display for Plan {
         write!(f, "  a fault every {} ms:", self.faults.every_ms)?;
         list(f, &FaultPlan::KINDS, &self.faults.weights)?;
         writeln!(f, "  a shaped partition every {} ms", self.shape_every_ms)?;
+        writeln!(f, "  a brief fault every {} ms", self.brief_fault_every_ms)?;
         writeln!(f, "  a log corruption every {} ms", self.log_corruption_every_ms)?;
         writeln!(f, "  a misplaced copy every {} ms", self.misplace_every_ms)?;
         writeln!(f, "  a snapshot of a data directory every {} ms", self.snapshot_every_ms)?;

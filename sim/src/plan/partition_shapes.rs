@@ -12,7 +12,10 @@ impl ActionGenerator<'_> {
                 0 => this.ring(at),
                 1 => this.bridge(at),
                 2 => this.swizzle(at),
-                _ => this.isolate_leader(at),
+                _ => {
+                    let lasts = this.duration();
+                    this.isolate_leader(at, lasts);
+                }
             });
         }
     }
@@ -68,8 +71,8 @@ impl ActionGenerator<'_> {
     }
 
     /// Isolates a leader, either completely or in one direction.
-    fn isolate_leader(&mut self, at: u64) {
-        let (id, lasts) = (self.next_partition_id, self.duration());
+    pub(super) fn isolate_leader(&mut self, at: u64, lasts: u64) {
+        let id = self.next_partition_id;
         self.next_partition_id += 1;
         let (sends, hears) =
             self.rng.pick(&[(false, false), (false, false), (true, false), (false, true)]);

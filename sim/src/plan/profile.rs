@@ -11,7 +11,7 @@ use super::case::disable_random_fault;
 use super::{AppWorkload, DatabasePlan, FailoverPlan, FaultPlan, OperatorPlan, Plan};
 use crate::random::{RngStream, SimRng};
 
-/// The category of faults in a run. The rest of the seed's plan is unchanged.
+/// The category of faults in a run.  Except in a dense run, the rest of the seed's plan is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
@@ -27,6 +27,8 @@ pub enum Profile {
     Client,
     /// Contending transactions under crashes, partitions, restores and resyncs.
     Transaction,
+    /// Three servers and one busy shard, with a brief fault every few hundred milliseconds.
+    Dense,
     /// Each seed enables a random subset of all faults.
     #[default]
     Swarm,
@@ -34,13 +36,14 @@ pub enum Profile {
 
 impl Profile {
     /// All profiles with their names.
-    pub const ALL: [(Self, &'static str); 7] = [
+    pub const ALL: [(Self, &'static str); 8] = [
         (Self::Crash, "crash"),
         (Self::Partition, "partition"),
         (Self::Disk, "disk"),
         (Self::Churn, "churn"),
         (Self::Client, "client"),
         (Self::Transaction, "transaction"),
+        (Self::Dense, "dense"),
         (Self::Swarm, "swarm"),
     ];
 
@@ -49,6 +52,7 @@ impl Profile {
         let mut plan = Plan::from_seed(seed);
         let faults = match self {
             Self::Swarm => return plan,
+            Self::Dense => return Plan::dense(seed),
             Self::Crash => "pause long-pause crash crash-at-write crash-many",
             Self::Partition => {
                 "partition one-way isolate datagrams-only streams-only slow-links reset"
@@ -109,7 +113,7 @@ impl Profile {
         let disabled: &[&str] = match self {
             Self::Partition => &["disk-hiccups", "sudden-deaths", "engine-faults"],
             Self::Client | Self::Transaction => &["sudden-deaths", "engine-faults"],
-            Self::Swarm | Self::Crash | Self::Churn | Self::Disk => {
+            Self::Swarm | Self::Dense | Self::Crash | Self::Churn | Self::Disk => {
                 &["loss", "doubles", "reordering", "mangling", "replays", "client-faults"]
             }
         };

@@ -45,9 +45,11 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
         generator.reseed(0x4e57, RngStream::Databases).restores(databases);
         generator.reseed(0x57e9, RngStream::Databases).swap_crashes(databases);
         generator.reseed(0x5749, RngStream::Databases).syncs(databases);
+        generator.syncs_after_damage();
     }
     generator.reseed(0x5a9e, RngStream::Faults).shapes();
     generator.reseed(0x7077, RngStream::Faults).log_corruptions();
+    generator.reseed(0xb41e, RngStream::Faults).brief_faults();
     generator.reseed(0xa3b5, RngStream::Faults).triggers();
     generator.reseed(0xfa7a, RngStream::Faults).fatal_requests();
     generator.reseed(0x3159, RngStream::Faults).misplacements();
@@ -225,10 +227,7 @@ impl<'a> ActionGenerator<'a> {
                 let (power, down) = (self.rng.one_in(2), self.downtime());
                 Action::Crash { hosts, power, down }
             }
-            "wipe" => {
-                let down = self.downtime();
-                Action::Wipe { host, down, ruthless: self.rng.one_in(10) }
-            }
+            "wipe" => Action::Wipe { host, down: self.downtime() },
             "restore" if self.rng.one_in(2) => Action::BackUp { host },
             "restore" => Action::Restore { host, copy: self.rng.index(3) },
             "clone" => Action::Clone { host },

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use quorate_core::configuration::MAIN;
 use quorate_core::marks::Mark;
 
 use super::schedule::ActionGenerator;
-use super::{Action, FatalRequest, TriggeredAction};
+use super::{Action, DatabaseRequest, FatalRequest, ScheduledAction, TriggeredAction};
 use crate::network::MS;
 
 /// The kinds of cluster-level operator requests that a trigger can send.
@@ -20,10 +21,10 @@ impl ActionGenerator<'_> {
             let (host, which) = (this.host(), this.rng.index(8));
             let back = if this.rng.one_in(2) { this.rng.index(4) } else { this.rng.index(200) };
             let more = if this.rng.one_in(3) { this.rng.index(20) } else { 0 };
-            let (records, ruthless) = (this.rng.one_in(3), this.rng.one_in(5));
-            let second = if ruthless { this.host() } else { host };
+            let records = this.rng.one_in(3);
+            let second = if this.rng.one_in(5) { this.host() } else { host };
             for host in BTreeSet::from([host, second]) {
-                this.push(at, Action::CorruptLog { host, which, back, more, records, ruthless });
+                this.push(at, Action::CorruptLog { host, which, back, more, records });
             }
             if this.rng.one_in(2) {
                 // After an immediate crash, the last entries are not yet known to be committed.
@@ -36,6 +37,18 @@ impl ActionGenerator<'_> {
                 }
             }
         });
+    }
+
+    /// Follows half of the damaged values with a full sync, which may fetch the damaged copy.
+    pub(super) fn syncs_after_damage(&mut self) {
+        let is_value =
+            |it: &&ScheduledAction| matches!(it.action, Action::DamageCopy { row: Some(_), .. });
+        for at in Vec::from_iter(self.actions.iter().filter(is_value).map(|it| it.at)) {
+            let (host, at) = (self.host(), at + self.rng.below(200 * MS));
+            if self.plan.excess_ppm > 0 && self.rng.one_in(2) && at < self.plan.faults_until {
+                self.push(at, DatabaseRequest::Sync(MAIN, true, true).sent_to(host, 0));
+            }
+        }
     }
 
     /// Schedules replacements of a copy's file with that of another shard.

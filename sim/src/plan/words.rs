@@ -75,7 +75,6 @@ impl Words<'_> {
     /// action that does not apply, such as the crash of a process that is down.
     pub(crate) fn action(self, action: &Action) -> String {
         let name = action.host().map(|host| self.host(host)).unwrap_or_default();
-        let guard = |ruthless| if ruthless { "" } else { ", if the others keep a quorum" };
         match *action {
             Action::Partition { from, to, both, datagrams, streams, lasts, .. } => {
                 let traffic = match (datagrams, streams) {
@@ -101,9 +100,8 @@ impl Words<'_> {
                 let (moment, skip, down) = (crash_point(moment), skipping(skip), duration(down));
                 format!("{name} will crash {moment}{skip}, and restart after {down}")
             }
-            Action::Wipe { down, ruthless, .. } => {
-                let (down, guard) = (duration(down), guard(ruthless));
-                format!("{name} loses its disk and restarts after {down}{guard}")
+            Action::Wipe { down, .. } => {
+                format!("{name} loses its disk and restarts after {}", duration(down))
             }
             Action::BackUp { .. } => format!("the data directory of {name} is backed up"),
             Action::Restore { .. } => {
@@ -169,18 +167,19 @@ impl Words<'_> {
                 "{name} is killed, and restarts after {} with the file of another shard",
                 duration(down)
             ),
-            Action::CorruptLog { more, records, ruthless, .. } => {
+            Action::CorruptLog { more, records, .. } => {
                 let entries = match more {
                     0 => "a log entry".to_owned(),
                     _ => format!("{} log entries", more + 1),
                 };
                 let metadata = if records { ", metadata included" } else { "" };
-                format!("the disk of {name} corrupts {entries}{metadata}{}", guard(ruthless))
+                format!("the disk of {name} corrupts {entries}{metadata}")
             }
             Action::Trigger { mark, skip, ref strike } => {
                 let strike = self.strike("that node", strike);
                 format!("when a node reaches the mark {mark}{}, {strike}", skipping(skip))
             }
+            Action::Reseed { .. } => "the run continues with other random numbers".to_owned(),
             Action::Request { ref order, .. } => request(&name, order, &|host| self.host(host)),
         }
     }

@@ -97,11 +97,11 @@ class View {
     const get = (id) => document.getElementById(id);
     get("title").textContent = this.outline.scenario ?? `seed ${run.seed}`;
     get("summary").textContent = this.outline.summary ? `${this.outline.summary}.` : "";
-    const verdict = get("verdict"), reasons = Object.keys(run.reasons);
+    const verdict = get("verdict");
     verdict.className = run.failure ? "bad" : "good";
     if (run.failure) verdict.textContent = `violation: ${run.failure.invariant} at ${clock(run.violation)}`;
     else if (this.outline.scenario) verdict.textContent = "clean, no invariant was violated";
-    else if (reasons.length > 0) verdict.textContent = `clean, stable ${run.converged_ms} ms after the last fault, degraded for known reasons: ${reasons.join(", ")}`;
+    else if (run.exceeded_by !== null) verdict.textContent = `clean, beyond the fault budget because of ${run.exceeded_by}`;
     else verdict.textContent = run.converged_ms === null ? "clean" : `clean, one healthy cluster ${run.converged_ms} ms after the last fault`;
     const many = (count, what) => `${count.toLocaleString("en")} ${what}`;
     get("facts").textContent = [many(run.events, "events"), `${(run.simulated_ms / 1000).toFixed(1)} simulated seconds`,

@@ -51,7 +51,8 @@ struct PageData<'a> {
     events: u64,
     simulated_ms: u64,
     converged_ms: Option<u64>,
-    reasons: &'a BTreeMap<String, u32>,
+    /// Why the run did not end healthy, if it is clean.
+    exceeded_by: Option<&'a str>,
     counts: BTreeMap<&'a str, u64>,
     violation: Option<&'a Violation>,
     violated_at: i64,
@@ -86,7 +87,7 @@ pub(crate) fn page(
         events: report.events,
         simulated_ms: report.simulated_ms,
         converged_ms: report.converged_ms,
-        reasons: &report.reasons,
+        exceeded_by: report.budget_exceeded_by.as_deref().filter(|_| !report.is_healthy),
         counts: happened.map(|(name, count)| (name.as_str(), *count)).collect(),
         violation: report.violation.as_ref(),
         violated_at: micros(report.violated_at),

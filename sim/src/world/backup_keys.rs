@@ -24,7 +24,7 @@ impl World {
         plan.map(|plan| plan.of_host(host)).unwrap_or_default()
     }
 
-    /// The command with which an operator changes the keys before their request number `turn`.
+    /// The command with which an operator changes the keys after their request number `turn`.
     pub(super) fn key_rotation(&self, turn: usize) -> Option<ConfigCommand> {
         self.plan.backup?.keys.filter(|plan| plan.rotates)?;
         let keys = RecipientKeys::new([format!("key{}", turn / 8)].into());

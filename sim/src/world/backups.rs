@@ -401,6 +401,10 @@ impl World {
     pub(super) fn check_backups(&mut self) -> CheckResult {
         for ((cluster, log), stored) in &self.store.timelines {
             if let Some(ledger) = self.checks.shard(*cluster, *log) {
+                // A restore rejects such a write, as the intact copies do.
+                if ledger.content.has_damaged_write {
+                    continue;
+                }
                 stored.check_restorable(ledger)?;
             }
             if !self.has_unnoticed_times() {

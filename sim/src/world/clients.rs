@@ -224,7 +224,7 @@ impl World {
         let (operation, op, transaction) = match step {
             Some(step) => step,
             None => {
-                let (operation, statements) = self.next_operation(client_index, log);
+                let (operation, statements) = self.next_operation(client_index, (cluster, log));
                 let op = match &operation {
                     Operation::Read(_, consistency) | Operation::ReadBank(consistency) => {
                         Op::Read(*consistency)

@@ -1,21 +1,26 @@
 //! The fault-free phase at the end of a run, in which the cluster must converge by a deadline.
 
 use quorate_core::LogId;
+use quorate_core::node::Cause;
 
-use super::failover::ClientStall;
 use super::{SimEvent, World};
 use crate::checks::Ledger;
 use crate::clock::millis;
-use crate::liveness::{Assessment, DegradedReasons, assess};
+use crate::counts::Count;
+use crate::liveness::{Groups, Observation, RunningServer, healthy, outages};
 use crate::network::MS;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::trace::trace_event;
 use crate::view::TraceEvent;
 
 /// The interval between convergence checks.
 const CHECK_INTERVAL: u64 = 250 * MS;
-/// How long a healthy state must stay unchanged to count as converged.
+/// How long a state must stay unchanged to count as final.
 const STABLE_PERIOD: u64 = 3_000 * MS;
+/// How long a run beyond its budget may try to become healthy before it settles for an outage.
+const RECOVERY_PERIOD: u64 = 10_000 * MS;
+/// The interval between the commands of an operator who follows up, and the wait before the first.
+const FOLLOW_UP_INTERVAL: u64 = 1_000 * MS;
 
 /// The state of the fault-free phase.
 #[derive(Debug, Default)]
@@ -24,14 +29,15 @@ pub(crate) struct FaultFreePhase {
     pub since: u64,
     /// The time by which the run must converge.
     pub deadline: u64,
-    /// Whether the run has converged and can end.
-    pub converged: bool,
-    /// The time from the start of the phase to convergence, in milliseconds.
+    /// Once the run can end: the time from the start of the phase to its final state, in
+    /// milliseconds.
     pub converged_ms: Option<u64>,
-    /// Since when no problem has been observed, and the state hash during that time.
-    stable_since: Option<(u64, u64)>,
-    /// The known reasons for a degraded final state.
-    pub degraded: DegradedReasons,
+    /// Whether that state is healthy.
+    pub is_healthy: bool,
+    /// Since when the state has been acceptable, and its hash if it is healthy.
+    stable_since: Option<(u64, Option<u64>)>,
+    /// The last reason why the run could not end.
+    problem: String,
 }
 
 impl World {
@@ -39,6 +45,7 @@ impl World {
     /// ones.
     pub(super) fn end_faults(&mut self) -> CheckResult {
         trace_event!(self, TraceEvent::FaultsEnded, "all faults end");
+        self.counts.add_many(Count::WritesUnderFaults, self.checks.acknowledged_writes());
         self.network.fault_free = true;
         self.network.partitions.heal_all();
         self.network.slow = Default::default();
@@ -125,71 +132,112 @@ impl World {
         rounds * round_us * (MS / 1_000)
     }
 
+    /// Asks every running node for its status.
+    fn observe(&self) -> Observation<'_> {
+        let mut groups = Groups::new();
+        for (host, node) in self.running() {
+            let state = &self.hosts[host];
+            let Some(directory) = state.dir.map(|dir| self.disks.get(dir)) else { continue };
+            let status = node.status(state.clock.local(self.now));
+            let server = RunningServer { host, directory, status };
+            groups.entry(state.plan.credentials).or_default().push(server);
+        }
+        Observation { groups, ledgers: &self.checks, has_engines: self.plan.databases.is_some() }
+    }
+
+    /// Whether the cause of a condition is a fault that outlasts the others: a wrong clock, or a host
+    /// with other keys for the backup.
+    fn is_injected(&self, cause: &Cause) -> bool {
+        match cause {
+            Cause::BackupRecipientsDiffer { is_uploading } => {
+                *is_uploading && self.plan.backup.is_some_and(|plan| plan.keys.is_some())
+            }
+            Cause::ClockWrong { is_outvoted: false, .. } if self.has_wall_clock_jumped() => true,
+            Cause::ClockWrong { .. } => {
+                // A wrong monotonic clock looks like a jump of the wall clock.
+                self.disturbs_monotonic_clock(|_| true)
+                    || (0..self.hosts.len()).any(|host| self.wall_clock(host) != self.true_time())
+            }
+            _ => false,
+        }
+    }
+
     /// Checks whether the run has converged, and schedules the next check.
     pub(super) fn check_convergence(&mut self) -> CheckResult {
-        let mut assessment = assess(self);
-        let (hash, now) = (assessment.hash, self.now);
-        let mut settled = self.check_all_answered().is_ok();
-        if assessment.problems.is_empty() {
-            settled &= self.run_probes(&assessment.probes)?.is_empty();
-            settled &= assessment.problems_after_probes.is_empty();
-            settled &= self.lagging_backups().is_empty();
-            settled &= self.lagging_consumers(&assessment.probes).is_empty();
-            settled &= self.unfinished_operations(&assessment.probes).is_empty();
-            for stall in self.stalled_clients(&assessment.probes) {
-                match stall {
-                    ClientStall::Expected(reason) => assessment.excuse(reason),
-                    ClientStall::Unexpected(_) => settled = false,
-                }
-            }
-        }
-        let Some(phase) = self.fault_free.as_mut() else { return Ok(()) };
-        if assessment.problems.is_empty() {
-            let (since, _) = *phase.stable_since.get_or_insert((now, hash));
-            if phase.stable_since.is_some_and(|(_, last_hash)| last_hash != hash) {
-                phase.stable_since = Some((now, hash));
-            } else if now - since >= STABLE_PERIOD && settled {
-                phase.converged = true;
-                phase.converged_ms = Some((since - phase.since) / MS);
-                phase.degraded = assessment.degraded;
-            }
-        } else {
-            phase.stable_since = None;
-        }
         self.schedule_in(CHECK_INTERVAL, SimEvent::CheckConvergence);
+        let elapsed = self.fault_free.as_ref().map_or(0, |phase| self.now - phase.since);
+        let observation = self.observe();
+        let is_down = |host: &&super::Host| {
+            !host.is_up() && !host.is_gone && (host.plan.start_at.is_some() || host.dir.is_some())
+        };
+        let down =
+            self.hosts.iter().find(is_down).map(|it| format!("host {} is down", it.plan.index));
+        let health = healthy::check(&observation, &|cause| self.is_injected(cause));
+        // The acceptable state, or the problem, and the work that is still in progress.
+        let (state, mut pending) = match (down, health) {
+            (Some(problem), _) => (Err(problem), Vec::new()),
+            (None, _) if self.budget_exceeded_by.is_some() && elapsed >= RECOVERY_PERIOD => {
+                let probes = outages::probes(&observation);
+                let named = outages::check(&observation, &|probe| self.probes.has_succeeded(probe));
+                if let Err((_, Some(probe))) = &named {
+                    self.probes.repeat(probe);
+                }
+                self.run_probes(&probes)?;
+                (named.map(|()| None).map_err(|(problem, _)| problem), Vec::new())
+            }
+            (None, Ok(health)) => {
+                let pending = [
+                    self.run_probes(&health.probes)?,
+                    self.lagging_backups(),
+                    self.lagging_consumers(&health.probes),
+                    self.unfinished_operations(&health.probes),
+                    self.stalled_clients(),
+                ];
+                (Ok(Some(health.hash)), pending.concat())
+            }
+            (None, Err(problem)) => (Err(problem), Vec::new()),
+        };
+        pending.extend(self.check_all_answered().err().map(|violation| violation.detail));
+        if self.budget_exceeded_by.is_none() && elapsed.is_multiple_of(FOLLOW_UP_INTERVAL) {
+            self.follow_up()?;
+        }
+        if let Some(phase) = &mut self.fault_free {
+            phase.record(self.now, state, &pending);
+        }
         Ok(())
     }
 
-    /// Checks at the end of the run that it converged, and otherwise describes the remaining
-    /// problems.
-    pub(super) fn check_converged(&mut self) -> CheckResult {
-        let converged = self.fault_free.as_ref().is_some_and(|phase| phase.converged);
-        if converged {
+    /// Reports `does-not-converge` if a run within its budget has not become healthy by the deadline,
+    /// or `outage-not-named` if another has not settled.
+    pub(super) fn check_converged(&self) -> CheckResult {
+        let Some(phase) = self.fault_free.as_ref().filter(|it| it.converged_ms.is_none()) else {
             return Ok(());
-        }
-        self.check_all_answered()?;
-        let Assessment { problems: unexplained, probes, problems_after_probes, .. } = assess(self);
-        let detail = match unexplained.as_slice() {
-            [] => {
-                let failed = self.run_probes(&probes)?;
-                let backups = self.lagging_backups().join("; ");
-                let consumers = self.lagging_consumers(&probes).join("; ");
-                let unfinished = self.unfinished_operations(&probes).join("; ");
-                let unexpected_stall = |stall| match stall {
-                    ClientStall::Unexpected(reason) => Some(reason),
-                    ClientStall::Expected(_) => None,
-                };
-                let clients =
-                    self.stalled_clients(&probes).into_iter().filter_map(unexpected_stall);
-                let clients = clients.collect::<Vec<_>>().join("; ");
-                let (failed, remaining) = (failed.join("; "), problems_after_probes.join("; "));
-                format!(
-                    "the cluster did not stabilize; failed probe writes: {failed}; {remaining}; \
-                     unfinished session operations: {unfinished}; {clients}; {backups}; {consumers}"
-                )
-            }
-            problems => problems.join("; "),
         };
-        Err(Violation::new("does-not-converge", detail))
+        self.check_all_answered()?;
+        ensure(self.budget_exceeded_by.is_none(), "outage-not-named", || phase.problem.clone())?;
+        Err(Violation::new("does-not-converge", &phase.problem))
+    }
+}
+
+impl FaultFreePhase {
+    /// Ends the phase once an acceptable state has lasted, and no work is `pending`.
+    fn record(&mut self, now: u64, state: Result<Option<u64>, String>, pending: &[String]) {
+        match (state, self.stable_since) {
+            (Err(problem), _) => (self.stable_since, self.problem) = (None, problem),
+            (Ok(hash), Some((since, stable))) if hash == stable => {
+                if !pending.is_empty() {
+                    self.problem = pending.join("; ");
+                } else if now - since >= STABLE_PERIOD {
+                    self.converged_ms = Some((since - self.since) / MS);
+                    self.is_healthy = hash.is_some();
+                }
+            }
+            (Ok(hash), stable) => {
+                if stable.is_some() {
+                    self.problem = "the leaders or the configuration keep changing".to_owned();
+                }
+                self.stable_since = Some((now, hash));
+            }
+        }
     }
 }

@@ -1,19 +1,27 @@
 //! Damages one page or one value of a copy, and checks that the intact copies prevail.
 
-use quorate_core::engine::Fault;
-use quorate_core::engine::memory::{Flaw, MemoryEngine};
-use quorate_core::{Generation, LogId, Node};
+use std::collections::BTreeSet;
+
+use quorate_core::sql::Reply;
+use quorate_core::{CopyTrust, Generation, LogId, Node, NodeId, Standing};
 
 use super::World;
-use crate::checks::workloads::{APPENDS, BANK, COUNTERS, REGISTERS};
+use super::budget::Loss;
+use crate::checks::workloads::{APPENDS, BANK, COUNTERS, GENERATED, REGISTERS};
+use crate::checks::{ShardKey, damage};
 use crate::counts::Count;
 use crate::disk::DirId;
 use crate::outcome::{CheckResult, ensure};
 use crate::trace::trace_host;
 
+/// The fetched copies with a damaged value that a comparison has confirmed: each one's shard, and
+/// the members of its log at that time. Such a copy has a vote of its own from then on.
+#[derive(Debug, Default)]
+pub(super) struct ConfirmedDamage(Vec<(ShardKey, BTreeSet<NodeId>)>);
+
 impl World {
-    /// Damages a copy, if the shard can tolerate its loss. Without a `row`, one page fails its
-    /// checksum. Otherwise a value of that row changes, and only a comparison or an entry that
+    /// Damages a copy. Without a `row`, one page fails its
+    /// checksum. Otherwise the value of that row changes, and only a comparison or an entry that
     /// modifies the row reveals it. Half of the damage goes to the shard's owner instead of `host`,
     /// because only an owner can spread it.
     pub(super) fn damage_copy(&mut self, host: usize, which: usize, row: Option<usize>) {
@@ -21,27 +29,61 @@ impl World {
         let leads = |node: &Node| node.shard(log).is_some_and(|shard| shard.log().is_leader());
         let owner = self.running().find(|(_, node)| leads(node)).map(|(host, _)| host);
         let host = owner.filter(|_| which < 4).unwrap_or(host);
-        let Some((dir, log, generation)) = self.expendable_copy_of(host, log) else { return };
-        let (files, value) = (self.disks.get_mut(dir).files(log), self.now | 1);
-        if !files.is_intact(generation) {
+        let Some((dir, log, generation)) = self.copy_of(host, log) else { return };
+        if !self.disks.get_mut(dir).files(log).is_intact(generation) {
             return;
         }
         if let Some(row) = row {
-            let Some(copy) = files.copy(generation).filter(|copy| copy.flaw.is_none()) else {
+            // An owner would soon compute a write from a row that clients update.
+            let may_update = self.plan.excess_ppm > 0 || owner != Some(host);
+            let Some((table, key)) = self.select_row((dir, log), row, may_update) else { return };
+            let is_outvoted =
+                self.tolerates(host, Loss::Value(log)) && self.has_confirmed_copies(log);
+            if !self.spend("a damaged value", is_outvoted) {
                 return;
-            };
-            let keys = |table| copy.table(table).into_keys().take(4).map(move |key| (table, key));
-            let rows: Vec<_> =
-                [BANK, REGISTERS, COUNTERS, APPENDS].into_iter().flat_map(keys).collect();
-            let Some(&(table, key)) = rows.get(row % rows.len().max(1)) else { return };
-            copy.flaw = Some(Flaw { table: table.to_owned(), key, value });
+            }
+            let serial = self.counts.get(Count::ValuesDamaged);
+            if let Some(copy) = self.disks.get_mut(dir).files(log).copy(generation) {
+                copy.change_values(|other_table, other_key, value| {
+                    if (other_table, other_key) == (table, key) {
+                        damage::inflict(value, serial);
+                    }
+                });
+            }
             self.counts.add(Count::ValuesDamaged);
         } else {
+            if !self.inflict(host, Loss::Copy(log), "a damaged page") {
+                return;
+            }
+            let files = self.disks.get_mut(dir).files(log);
             files.corrupt.insert(generation);
             files.partly_readable.insert(generation);
             self.counts.add(Count::PagesDamaged);
         }
+        self.has_lost_or_damaged = true;
         trace_host!(self, host, Copies(log), "host {host}: {log:?} is damaged, in row {row:?}");
+    }
+
+    /// Selects among the first rows of the tables of an undamaged copy.
+    fn select_row(
+        &self,
+        (dir, log): (DirId, LogId),
+        row: usize,
+        may_update: bool,
+    ) -> Option<(&'static str, i64)> {
+        let copy = self.disks.get(dir).live_copy(log).filter(|copy| !damage::affects(copy))?;
+        let tables = [BANK, REGISTERS, COUNTERS].into_iter().filter(|_| may_update);
+        let keys = |table| copy.table(table).into_keys().take(4).map(move |key| (table, key));
+        let rows = tables.chain([GENERATED, APPENDS]).flat_map(keys);
+        // The linearizability check could not tell why a swap of the other registers failed.
+        let rows = Vec::from_iter(rows.filter(|(table, key)| *table != REGISTERS || *key < 1_000));
+        rows.get(row % rows.len().max(1)).copied()
+    }
+
+    /// Whether every copy of a shard has a vote of its own.
+    fn has_confirmed_copies(&self, log: LogId) -> bool {
+        let directories = self.hosts.iter().filter_map(|host| Some(self.disks.get(host.dir?)));
+        directories.filter_map(|it| it.durable.logs.get(&log)).all(|it| it.trust.donor.is_none())
     }
 
     /// Whether any value has been damaged in this run.
@@ -63,28 +105,79 @@ impl World {
         })
     }
 
-    /// Checks a node that gives up its copy because of its content. Reports `intact-copy-replaced`
-    /// unless the copy fails a checksum, or two other directories have ever agreed on another
-    /// content.
-    pub(super) fn check_outvoted(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
-        let directory = self.disks.get(dir);
-        let (Some(own), Some(true)) = (directory.live_copy(log), directory.has_intact_copy(log))
-        else {
+    /// Counts a reply with a damaged value, and gives it the value that the checks expect.
+    pub(super) fn note_damaged_read(&mut self, reply: &mut Reply) {
+        if self.has_damaged_values() && damage::remove_from_reply(reply) {
+            self.counts.add(Count::DamagedReads);
+        }
+    }
+
+    /// Checks a node that has a copy read or execute statements. Reports `distrusted-copy-used` if
+    /// it has durably recorded that the copy may be wrong.
+    pub(super) fn check_copy_trusted(&self, host: usize, log: LogId) -> CheckResult {
+        let Some(directory) = self.hosts[host].dir.map(|dir| self.disks.get(dir)) else {
             return Ok(());
         };
-        let flaws = |(_, directory): (DirId, &crate::disk::Directory)| {
-            let store = directory.copy_files.get(&log).map(|files| &files.store);
-            let archived = store.into_iter().flat_map(|s| s.backups.iter().map(|(_, copy)| copy));
-            let all = store.into_iter().flat_map(|s| s.generations.values()).chain(archived);
-            let value = |copy: &MemoryEngine| copy.flaw.as_ref().map(|flaw| flaw.value);
-            // A copy that was damaged after it had voted was intact before.
-            let intact = all.clone().next().map(|_| None);
-            all.map(value).chain(intact).collect::<Vec<_>>()
+        let standing = directory.durable.logs.get(&log).map(|stored| stored.trust.standing);
+        let is_trusted =
+            standing.is_none_or(|it| it == Standing::Sound) || !directory.pending.is_empty();
+        ensure(is_trusted, "distrusted-copy-used", || {
+            format!("host {host} runs statements on its copy of {log:?}, which is {standing:?}")
+        })
+    }
+
+    /// Checks what a node records about its live copy.
+    pub(super) fn check_copy_record(
+        &mut self,
+        (host, dir): (usize, DirId),
+        (log, generation): (LogId, Generation),
+        trust: CopyTrust,
+    ) -> CheckResult {
+        if trust.standing == Standing::Outvoted {
+            return self.check_outvoted(host, dir, log);
+        }
+        let directory = self.disks.get(dir);
+        let copy =
+            directory.copy_files.get(&log).and_then(|it| it.store.generations.get(&generation));
+        if !self.has_damaged_values() || !copy.is_some_and(damage::affects) {
+            return Ok(());
+        }
+        let stored = directory.durable.logs.get(&log);
+        let is_new = stored.is_none_or(|stored| stored.copy != Some(generation));
+        let was_fetched = is_new || stored.is_some_and(|stored| stored.trust.donor.is_some());
+        if was_fetched
+            && trust.donor.is_none()
+            && let Some(cluster) = directory.written_log.cluster
+        {
+            let members = directory.written(log).and_then(|log| log.membership());
+            let members = members.map(|it| it.members()).unwrap_or_default();
+            self.confirmed_damage.0.push(((cluster, log), members.into_iter().collect()));
+        }
+        if is_new {
+            self.exceed_budget("a copy fetched from one with a damaged value");
+        }
+        Ok(())
+    }
+
+    /// Checks a node that gives up its copy because of its content. Reports `intact-copy-replaced`
+    /// unless the copy fails a checksum, has a damaged value and two others to contradict it, or was
+    /// absent when two damaged copies confirmed each other.
+    fn check_outvoted(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
+        let directory = self.disks.get(dir);
+        let (Some(own), Some(true), Some(cluster)) = (
+            directory.live_copy(log),
+            directory.has_intact_copy(log),
+            directory.written_log.cluster,
+        ) else {
+            return Ok(());
         };
-        let others: Vec<_> = self.disks.iter().filter(|(id, _)| *id != dir).map(flaws).collect();
-        let own = own.flaw.as_ref().map(|flaw| flaw.value);
-        let is_shared = |flaw: &Option<u64>| others.iter().filter(|o| o.contains(flaw)).count() > 1;
-        let is_outvoted = others.iter().flatten().any(|flaw| *flaw != own && is_shared(flaw));
+        let is_outvoted = if damage::affects(own) {
+            self.disks.iter().filter(|(_, other)| other.copy_files.contains_key(&log)).count() > 2
+        } else {
+            self.confirmed_damage.0.iter().any(|(shard, members)| {
+                *shard == (cluster, log) && !members.contains(&directory.node)
+            })
+        };
         ensure(is_outvoted, "intact-copy-replaced", || {
             format!("host {host} gives up its copy of {log:?}, which no two others contradict")
         })
@@ -95,10 +188,16 @@ impl World {
         let found = self.shard_at(host, database, shard).zip(self.hosts[host].dir);
         let Some(((_, log), dir)) = found else { return Ok(()) };
         let Some(local) = self.node(host).and_then(|node| node.shard(log)) else { return Ok(()) };
-        let has_rejected = matches!(local.broken(), Some(Fault::Conflict { reason, .. }) if reason == Flaw::CONFLICT);
+        let has_rejected = local.broken().is_some_and(is_rejection);
         match has_rejected && local.log().snapshot_needed().is_none() {
             true => self.check_outvoted(host, dir, log),
             false => Ok(()),
         }
     }
+}
+
+/// Whether an engine has refused an entry because one of its rows has another value.
+pub(super) fn is_rejection(fault: &quorate_core::engine::Fault) -> bool {
+    use quorate_core::engine::Fault;
+    matches!(fault, Fault::Conflict { reason, .. } if reason.ends_with("unexpected value"))
 }

@@ -213,6 +213,9 @@ impl World {
             let after = directory.written_log.cluster.and_then(|c| self.checks.config_ledger(c));
             let removed = after.map_or(0, |l| l.removals()) - removed_before;
             self.counts.add_many(Count::Removals, removed);
+            if let Some(cluster) = directory.written_log.cluster {
+                self.review_budget(cluster);
+            }
             trace_host!(
                 self,
                 host,
@@ -315,6 +318,13 @@ impl World {
                 self.counts.add(Count::ShardCommits);
                 if let Some(cluster) = directory.written_log.cluster {
                     self.record_commit_time(cluster, log, state.commit);
+                    if self
+                        .checks
+                        .shard(cluster, log)
+                        .is_some_and(|it| it.content.has_damaged_write)
+                    {
+                        self.exceed_budget("a write computed from a damaged value");
+                    }
                 }
                 self.checks.record_all_caught_up(&self.disks, log);
                 trace_host!(

@@ -4,17 +4,18 @@
 use std::collections::VecDeque;
 
 use quorate_core::configuration::Configuration;
-use quorate_core::engine::memory::{Flaw, MemoryEngine};
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault, Reader as _, SnapshotKey, SqlLimits};
 use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::sql::{Outcome, Position, SqlError};
 use quorate_core::{Generation, Index, Input, LogId, Term};
 
+use super::damage::is_rejection;
 use super::fatal_requests::executed_by;
 use super::outputs::DeferredCheck;
 use super::workspaces::Workspaces;
 use super::{ProcessId, SimEvent, World};
-use crate::checks::Ledger;
+use crate::checks::{Ledger, damage};
 use crate::counts::{Count, Counts};
 use crate::disk::{DirId, ShardFiles};
 use crate::network::MS;
@@ -59,6 +60,9 @@ impl World {
             }
             return Ok(());
         }
+        if !executed_by(&call.kind).is_empty() {
+            self.check_copy_trusted(host, log)?;
+        }
         let wait = self.draw_engine_latency(host);
         if call.kind.is_for_readers() {
             self.track_workspace(host, log, &call.kind);
@@ -67,6 +71,7 @@ impl World {
                 .push(self.now + wait, SimEvent::Query { process, log, call: Box::new(call) });
             return Ok(());
         }
+        let wait = wait + self.draw_commit_delay(&call.kind);
         let opens = matches!(call.kind, EngineCallKind::Open { create: false, .. });
         if opens {
             self.reach_swap_step(host, SwapStep::Opening);
@@ -117,6 +122,13 @@ impl World {
             matches!(kind, EngineCallKind::QuerySnapshot(..) | EngineCallKind::PrivateStep(..))
                 && self.fault_free.is_none();
         if may_wait && self.rng.engine.chance(ppm) { self.rng.engine.below(200 * MS) } else { 0 }
+    }
+
+    /// How much longer a commit takes, as when it checkpoints the WAL. Readers may overtake it.
+    fn draw_commit_delay(&mut self, kind: &EngineCallKind) -> u64 {
+        let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.slow_commits_ppm);
+        let may_wait = matches!(kind, EngineCallKind::Commit(..)) && self.fault_free.is_none();
+        if may_wait && self.rng.engine.chance(ppm) { self.rng.engine.below(100 * MS) } else { 0 }
     }
 
     /// Closes the engine of a copy, discarding any open transaction.
@@ -262,6 +274,9 @@ impl World {
             && self.rng.engine.one_in(8);
         let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
         let Some(copy) = copy else { return Ok(Ok(EngineResponse::RolledBack)) };
+        if let EngineCallKind::Hash(..) = kind {
+            self.checks.record_scrub(copy);
+        }
         let answer = match kind {
             EngineCallKind::Execute(batch, limits) if slow => copy
                 .execute(batch, &SqlLimits { batch_ms: 0, ..*limits })
@@ -277,7 +292,7 @@ impl World {
         if let Err(
             fault @ (Fault::Conflict { .. } | Fault::Misuse { .. } | Fault::Unreadable { .. }),
         ) = &answer
-            && !matches!(fault, Fault::Conflict { reason, .. } if reason == Flaw::CONFLICT)
+            && !(self.has_damaged_values() && is_rejection(fault))
         {
             let detail = format!("host {host} {log:?} {kind:?}: {fault}");
             return Err(Violation::new("copy-rejects-entry", detail));
@@ -333,10 +348,7 @@ impl World {
         }
         let misplaced = files.misplaced.contains(&generation);
         let opened = files.store.open(generation, create);
-        let opened = opened.and_then(|copy| {
-            copy.detects_flaws = true;
-            Ok((copy.position(), copy.metadata()?))
-        });
+        let opened = opened.and_then(|copy| Ok((copy.position(), copy.metadata()?)));
         let (at, metadata) = match opened {
             Ok(opened) => opened,
             // The database was dropped, but this node no longer knows that.
@@ -384,13 +396,13 @@ impl World {
 
     /// Checks the open copy's content, sessions and shard name against the reference model.
     fn compare_copy(&mut self, host: usize, dir: DirId, log: LogId) -> CheckResult {
-        let open = self.open_generation(host, log);
+        let (open, has_damage) = (self.open_generation(host, log), self.has_damaged_values());
         let directory = self.disks.get_mut(dir);
         let cluster = directory.written_log.cluster;
         let copy = open.and_then(|g| directory.files(log).copy(g));
         let ledger = cluster.and_then(|cluster| self.checks.shard(cluster, log));
         let (Some(copy), Some(ledger)) = (copy, ledger) else { return Ok(()) };
-        let Ok(actual) = copy.content_hash() else { return Ok(()) };
+        let actual = if has_damage { damage::intact_hash(copy) } else { copy.hash() };
         ledger.content.check_copy(&format!("host {host} {log:?}"), &actual)?;
         let metadata = copy.committed_metadata();
         ledger.content.sessions.check_copy(&format!("host {host} {log:?}"), actual.at, metadata)?;
@@ -588,7 +600,7 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
         }
         EngineCallKind::Step(statements) => EngineResponse::Stepped(memory.step(statements)?),
         EngineCallKind::Finish => EngineResponse::Executed(memory.finish()?),
-        EngineCallKind::Hash(mark, _) => EngineResponse::Hashed(*mark, Ok(memory.scrub())),
+        EngineCallKind::Hash(mark, _) => EngineResponse::Hashed(*mark, Ok(memory.hash())),
         EngineCallKind::Commit(at, metadata) => {
             memory.commit(*at, metadata)?;
             EngineResponse::Committed

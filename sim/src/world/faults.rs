@@ -1,22 +1,23 @@
 //! Executes the scheduled actions and injects faults.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::raft::Membership;
+
 use quorate_core::shard::CopyIdentity;
 use quorate_core::space::DiskSpace;
 use quorate_core::{Generation, LogId, Node, RecoveredLog};
 
-use super::{Host, PendingCrash, SimEvent, World};
-use crate::checks::quorum::is_quorum;
+use super::budget::Loss;
+use super::{PendingCrash, SimEvent, World};
+use crate::checks::damage;
 use crate::counts::Count;
 use crate::disk::{DirId, Directory};
 use crate::network::{MS, Partition};
 use crate::outcome::CheckResult;
 use crate::plan::Action;
 use crate::plan::words::Words;
+use crate::random::{RngStream, RngStreams, SimRng};
 use crate::trace::{trace_event, trace_host};
 use crate::view::TraceEvent;
 
@@ -55,7 +56,7 @@ impl World {
             Action::CrashAt { host, moment, skip, down } => {
                 self.hosts[host].pending_crash = Some(PendingCrash { moment, skip, down });
             }
-            Action::Wipe { host, down, ruthless } => self.wipe(host, down, ruthless)?,
+            Action::Wipe { host, down } => self.wipe(host, down)?,
             Action::BackUp { host } => {
                 if let Some(dir) = self.hosts[host].dir {
                     self.disks.get_mut(dir).back_up();
@@ -90,17 +91,18 @@ impl World {
                 let until = (self.now + lasts).min(self.plan.faults_until);
                 self.hosts[host].engines_hang_until = until;
             }
-            Action::PoisonEntry { host } => self.poison_entry(host),
+            Action::PoisonEntry { host } => {
+                self.exceed_budget("an entry that no copy can apply");
+                self.poison_entry(host);
+            }
             Action::FatalRequest(fault) => self.fatal.arm(fault),
             Action::CorruptCopy { host, which } => self.corrupt_copy(host, which),
             Action::DamageCopy { host, which, row } => self.damage_copy(host, which, row),
             Action::MisplaceCopy { host, which, other, down } => {
                 self.misplace_copy(host, (which, other), down)?;
             }
-            Action::CorruptLog { host, which, back, more, records, ruthless } => {
-                if ruthless || self.can_lose_disk(host) {
-                    self.corrupt_log(host, which, (back, more), records);
-                }
+            Action::CorruptLog { host, which, back, more, records } => {
+                self.corrupt_log(host, which, (back, more), records);
             }
             Action::Trigger { mark, skip, strike } => self.triggers.add_trigger(mark, skip, strike),
             Action::Drift { host, ppm } => {
@@ -126,6 +128,10 @@ impl World {
                 }
             }
             Action::Request { host, order } => self.send_operator_request(host, order)?,
+            Action::Reseed { seed } => {
+                self.rng = RngStreams::new(seed);
+                self.network.rng = SimRng::new(seed, RngStream::Network);
+            }
             Action::IsolateLeader { .. } => unreachable!("it was converted to a partition above"),
         }
         Ok(())
@@ -158,14 +164,9 @@ impl World {
         Ok(())
     }
 
-    /// Selects a copy on `host`, provided that the other voters with intact copies still form a
-    /// quorum. A shard whose copies are all corrupt could never recover.
-    pub(super) fn expendable_copy(
-        &self,
-        host: usize,
-        which: usize,
-    ) -> Option<(DirId, LogId, Generation)> {
-        self.expendable_copy_of(host, self.select_log(host, which)?)
+    /// Selects a live copy on `host`.
+    fn select_copy(&self, host: usize, which: usize) -> Option<(DirId, LogId, Generation)> {
+        self.copy_of(host, self.select_log(host, which)?)
     }
 
     /// Selects one of the shards that have a copy on `host`.
@@ -176,34 +177,18 @@ impl World {
         logs.get(which % logs.len().max(1)).copied()
     }
 
-    /// Like [`World::expendable_copy`], for a given shard.
-    pub(super) fn expendable_copy_of(
-        &self,
-        host: usize,
-        log: LogId,
-    ) -> Option<(DirId, LogId, Generation)> {
+    /// The live copy of a shard on `host`.
+    pub(super) fn copy_of(&self, host: usize, log: LogId) -> Option<(DirId, LogId, Generation)> {
         let dir = self.hosts[host].dir?;
-        let directory = self.disks.get(dir);
-        let generation = directory.durable.logs.get(&log)?.copy?;
-        let ledger = directory.written_log.cluster.and_then(|c| self.checks.shard(c, log));
-        let lost = directory.node;
-        let is_intact = |id| {
-            let holds = |h: &Host| h.dir.is_some_and(|d| self.disks.get(d).node == id);
-            let ended = self.hosts.iter().any(|h| h.end_reason.is_some() && holds(h));
-            let stored = self.disks.current_of(id).filter(|_| id != lost && !ended);
-            let stored = stored.filter(|stored| !stored.has_corrupt_logs());
-            stored.is_some_and(|stored| stored.has_intact_copy(log) == Some(true))
-        };
-        let committed = ledger.and_then(|ledger| ledger.commit_membership.as_ref());
-        let local = directory.written(log).and_then(|log| log.membership());
-        let is_expendable =
-            committed.into_iter().chain(local).all(|stored| is_quorum(stored, &is_intact));
-        is_expendable.then_some((dir, log, generation))
+        Some((dir, log, self.disks.get(dir).durable.logs.get(&log)?.copy?))
     }
 
-    /// Corrupts the file of a copy, if the shard can tolerate it.
+    /// Corrupts the file of a copy.
     fn corrupt_copy(&mut self, host: usize, which: usize) {
-        let Some((dir, log, generation)) = self.expendable_copy(host, which) else { return };
+        let Some((dir, log, generation)) = self.select_copy(host, which) else { return };
+        if !self.inflict(host, Loss::Copy(log), "a corrupt copy") {
+            return;
+        }
         self.disks.get_mut(dir).files(log).corrupt.insert(generation);
         self.counts.add(Count::CopiesCorrupted);
         trace_host!(self, host, Copies(log), "host {host}: the copy of {log:?} is corrupted");
@@ -216,12 +201,12 @@ impl World {
         (which, other): (usize, usize),
         down: u64,
     ) -> CheckResult {
-        if self.expendable_copy(host, which).is_none() || self.hosts[host].node.is_none() {
+        if self.select_copy(host, which).is_none() || self.hosts[host].node.is_none() {
             return Ok(());
         }
         self.kill(host, false, Some(down))?;
         // The crash may have completed a pending switch to another generation, so select again.
-        let Some((dir, log, generation)) = self.expendable_copy(host, which) else { return Ok(()) };
+        let Some((dir, log, generation)) = self.select_copy(host, which) else { return Ok(()) };
         let name = |copy: &MemoryEngine| copy.committed_metadata().get(&CopyIdentity::KEY).cloned();
         let intact_copy = |log: &LogId, directory: &Directory, generation| {
             let files = directory.copy_files.get(log).filter(|files| files.is_intact(generation));
@@ -241,9 +226,12 @@ impl World {
             // A copy that was never written to has no shard name, so it would not count as
             // misplaced.
             .filter(|copy| name(copy).is_some_and(|name| name != identity))
-            .filter(|copy| copy.disk_bytes() <= room)
+            .filter(|copy| copy.disk_bytes() <= room && !damage::affects(copy))
             .collect();
         let Some(other) = others.get(other % others.len().max(1)) else { return Ok(()) };
+        if !self.inflict(host, Loss::Copy(log), "a misplaced copy") {
+            return Ok(());
+        }
         self.disks.get_mut(dir).files(log).misplace(generation, other.clone());
         self.counts.add(Count::CopiesMisplaced);
         trace_host!(
@@ -260,57 +248,22 @@ impl World {
         let Some(dir) = self.hosts[host].dir else { return };
         let directory = self.disks.get(dir);
         let member = directory.durable.identity.cluster.is_some() && directory.retired.is_none();
-        if !member || self.hosts[host].end_reason.is_some() {
+        if !member || self.hosts[host].is_gone {
             return;
         }
         let logs: Vec<LogId> = directory.durable.logs.keys().copied().collect();
         let Some(log) = logs.get(which % logs.len().max(1)).copied() else { return };
-        if self.disks.get_mut(dir).corrupt_entries(log, spacing, records) {
+        if self.inflict(host, Loss::Log, "a corrupt log")
+            && self.disks.get_mut(dir).corrupt_entries(log, spacing, records)
+        {
             self.counts.add(Count::LogsCorrupted);
             trace_host!(self, host, Disk(log), "host {host}: entries of {log:?} are corrupted");
         }
     }
 
-    /// Whether all logs keep a quorum if the disk of `host` is lost.
-    fn can_lose_disk(&self, host: usize) -> bool {
-        let Some(dir) = self.hosts[host].dir else { return true };
-        let directory = self.disks.get(dir);
-        let Some(ledger) = directory.written_log.cluster.and_then(|c| self.checks.config_ledger(c))
-        else {
-            return true;
-        };
-        let lost = directory.node;
-        let survives = |id| {
-            let holder = |h: &&Host| h.dir.is_some_and(|d| self.disks.get(d).node == id);
-            let ended = self.hosts.iter().find(holder).is_none_or(|h| h.end_reason.is_some());
-            // A node with a corrupt log stops voting once it detects the corruption.
-            let is_readable =
-                self.disks.current_of(id).is_some_and(|candidate| !candidate.has_corrupt_logs());
-            id != lost && !ended && is_readable
-        };
-        let mut memberships =
-            ledger.commit_membership.iter().chain(directory.written_log.membership());
-        let shards = self.checks.shards_of(ledger.cluster);
-        let mut committed =
-            shards.filter_map(|shard| Some((shard.log, shard.commit_membership.as_ref()?)));
-        let local = directory.written_shards.iter();
-        let mut local = local.filter_map(|(log, shard)| Some((*log, shard.membership()?)));
-        let keeps_quorum = |(log, membership): (LogId, &Arc<Membership>)| {
-            // A node with a corrupt copy can still vote but cannot supply the data.
-            let is_intact = |id| {
-                self.disks.current_of(id).is_some_and(|d| d.has_intact_copy(log) != Some(false))
-            };
-            let candidate = |id| (survives(id) && is_intact(id)) || !membership.is_voter(lost);
-            is_quorum(membership, &candidate)
-        };
-        memberships.all(|membership| is_quorum(membership, &survives))
-            && committed.all(keeps_quorum)
-            && local.all(keeps_quorum)
-    }
-
-    fn wipe(&mut self, host: usize, down: u64, ruthless: bool) -> CheckResult {
+    fn wipe(&mut self, host: usize, down: u64) -> CheckResult {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        if self.hosts[host].end_reason.is_some() || !(ruthless || self.can_lose_disk(host)) {
+        if self.hosts[host].is_gone || !self.inflict(host, Loss::Server, "a wiped disk") {
             return Ok(());
         }
         self.kill(host, true, None)?;
@@ -326,13 +279,15 @@ impl World {
     fn roll_back_directory(&mut self, host: usize, copy: usize) -> CheckResult {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let directory = self.disks.get(dir);
-        let is_expendable = self.can_lose_disk(host) && self.hosts[host].end_reason.is_none();
-        if !is_expendable || directory.retired.is_some() {
+        if self.hosts[host].is_gone || directory.retired.is_some() {
             return Ok(());
         }
         let mut older = directory.backups.iter().rev().skip(copy);
         let detectable = older.find(|old| self.may_roll_back(dir, old));
         let Some(old) = detectable.cloned() else { return Ok(()) };
+        if !self.inflict(host, Loss::Identity, "a rolled-back directory") {
+            return Ok(());
+        }
         self.kill(host, true, None)?;
         self.counts.add(Count::Restores);
         trace_host!(self, host, Disk, "host {host}: data directory rolled back to a backup");
@@ -356,6 +311,9 @@ impl World {
         }
         let mut backups = original.backups.iter().rev();
         let backup = backups.find(|old| self.may_start_beside(dir, old))?.clone();
+        if !self.inflict(host, Loss::Identity, "a snapshot beside its original") {
+            return None;
+        }
         let mut copy = Directory::new(backup.state);
         (copy.copy_files, copy.appends, copy.is_snapshot) = (backup.copies, backup.appends, true);
         copy.retire();
@@ -375,7 +333,10 @@ impl World {
         let Some((spare, dir)) = self.spare_host().zip(self.hosts[host].dir) else { return Ok(()) };
         let directory = self.disks.get(dir);
         let member = directory.durable.identity.cluster.is_some();
-        if self.hosts[host].end_reason.is_some() || directory.retired.is_some() || !member {
+        if self.hosts[host].is_gone || directory.retired.is_some() || !member {
+            return Ok(());
+        }
+        if !self.inflict(host, Loss::Identity, "a cloned directory") {
             return Ok(());
         }
         self.kill(host, false, None)?;

@@ -97,8 +97,8 @@ pub(crate) struct Host {
     pub reported_config: ReportedConfig,
     /// A crash that is waiting for its crash point.
     pub pending_crash: Option<PendingCrash>,
-    /// The reason why the host will never be restarted, if there is one.
-    pub end_reason: Option<&'static str>,
+    /// Whether the host will never be restarted.
+    pub is_gone: bool,
     /// The addresses of the cluster that the host's former cluster dissolved into.
     pub merge_targets: Vec<SocketAddr>,
     /// Whether the disk has failed, so that no write becomes durable.

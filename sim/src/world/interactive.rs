@@ -63,7 +63,7 @@ enum Stage {
 fn draw_script(rng: &mut SimRng, [from, to]: [i64; 2], amount: i64) -> (Vec<Statement>, bool) {
     let (_, mut increments) = workload::transfer(from, to, amount);
     let (_, table) = read_bank(Consistency::Local);
-    let kind = rng.below(4);
+    let kind = rng.below(5);
     let mut script = match kind {
         0 => increments,
         1 => {
@@ -75,6 +75,7 @@ fn draw_script(rng: &mut SimRng, [from, to]: [i64; 2], amount: i64) -> (Vec<Stat
         // A worker that writes only when its query finds a row, which it rarely does.
         2 if rng.one_in(4) => [vec![workload::read_generated(1)], increments].concat(),
         2 => vec![workload::read_generated(0)],
+        4 => [vec![workload::flip_lock(rng.integer(2))], increments].concat(),
         _ if rng.one_in(3) => [read_balances([from, to]), table].concat(),
         _ => [table, read_balances([from, to])].concat(),
     };

@@ -7,6 +7,7 @@ mod archives;
 mod attempts;
 mod backup_keys;
 mod backups;
+mod budget;
 mod call;
 mod clients;
 mod convergence;
@@ -21,6 +22,7 @@ mod fatal_requests;
 mod faults;
 mod feed;
 mod files;
+mod follow_up;
 mod fresh_reads;
 mod host;
 mod interactive;
@@ -124,6 +126,11 @@ pub(crate) struct World {
     /// The probe writes of the fault-free phase.
     probes: Probes,
     refusals: refusals::Refusals,
+    /// The first fault that exceeded the budget.
+    budget_exceeded_by: Option<&'static str>,
+    /// Whether a lasting fault has been injected.
+    has_lost_or_damaged: bool,
+    confirmed_damage: damage::ConfirmedDamage,
     /// Set once the fault-free phase has begun.
     fault_free: Option<FaultFreePhase>,
     queue: Queue<SimEvent>,
@@ -190,6 +197,9 @@ impl World {
             fatal: fatal_requests::FatalRequests::default(),
             probes: Probes::default(),
             refusals: refusals::Refusals::default(),
+            budget_exceeded_by: plan.misconfiguration(),
+            has_lost_or_damaged: false,
+            confirmed_damage: damage::ConfirmedDamage::default(),
             fault_free: None,
             queue,
             fingerprint,
@@ -230,7 +240,9 @@ impl World {
             violated_at: violation.as_ref().map_or(0, |_| self.now),
             violation,
             converged_ms: fault_free.as_ref().and_then(|p| p.converged_ms),
-            reasons: fault_free.map(|p| p.degraded).unwrap_or_default(),
+            is_healthy: fault_free.is_some_and(|phase| phase.is_healthy),
+            budget_exceeded_by: self.budget_exceeded_by.map(str::to_owned),
+            has_database: self.checks.acknowledged_writes() > 0,
             counts: self.counts.by_name(),
             ..Report::default()
         }
@@ -241,7 +253,9 @@ impl World {
         let (host, timer) = first_due(&self.due[..self.hosts.len()]);
         let event = self.queue.next_at().unwrap_or(NEVER);
         let at = timer.min(event);
-        if at == NEVER || self.fault_free.as_ref().is_some_and(|p| p.converged || at > p.deadline) {
+        if at == NEVER
+            || self.fault_free.as_ref().is_some_and(|p| p.converged_ms.is_some() || at > p.deadline)
+        {
             return Ok(false);
         }
         if self.fingerprint.events() >= EVENTS_MAX {
@@ -264,6 +278,7 @@ impl World {
             self.fire_triggers()?;
         }
         self.sample_conditions();
+        self.trace.record_marks(self.now);
         self.fingerprint.word(self.rng_hash());
         self.fingerprint.end_event();
         if self.fingerprint.events().is_multiple_of(SWEEP_EVERY) {

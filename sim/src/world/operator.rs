@@ -48,12 +48,14 @@ impl World {
         if !self.hosts[host].is_up() || self.hosts[host].paused {
             return Ok(());
         }
+        // A node that accepts only one command at a time must still get this one.
+        self.send_request(host, request)?;
         self.cancel_activity(host)?;
         self.choose_tie_breakers(host)?;
-        self.rotate_backup_keys(host)?;
-        if !self.hosts[host].is_up() {
-            return Ok(());
-        }
+        self.rotate_backup_keys(host)
+    }
+
+    fn send_request(&mut self, host: usize, request: OperatorRequest) -> CheckResult {
         if let OperatorRequest::Database(database, request) = &request
             && self.handle_backup_or_restore(host, *database, request)?
         {
@@ -111,7 +113,7 @@ impl World {
         command.map_or(Ok(()), |command| self.issue_command(host, Command::Change(command)))
     }
 
-    fn issue_command(&mut self, host: usize, command: Command) -> CheckResult {
+    pub(super) fn issue_command(&mut self, host: usize, command: Command) -> CheckResult {
         let id = CommandId(self.issued.len() as u64);
         let (request_ref, lane, description) =
             (RequestRef::Command(id.0), Lane::Operators, &command);

@@ -52,6 +52,8 @@ pub(super) enum DeferredCheck {
     Import(LogId, Box<Snapshot>),
     /// The previous and the new membership of a shard.
     MembershipChange(LogId, Arc<Membership>, Arc<Membership>),
+    /// A leader of this term has created a membership entry.
+    MembershipProposed(LogId, Term),
     /// An owner starts a batch or an interactive transaction with these limits.
     Execution(LogId, SqlLimits),
     LogDropped(LogId),
@@ -139,10 +141,13 @@ impl World {
                     attempt.deadline = attempt.deadline.max(self.now + grace * 1_000_000_000);
                 }
             }
-            Output::SqlReply { id, response } if is_failover_request(id) => {
-                self.on_failover_reply(host, id, response)?;
+            Output::SqlReply { id, mut response } => {
+                self.note_damaged_read(&mut response.reply);
+                match is_failover_request(id) {
+                    true => self.on_failover_reply(host, id, response)?,
+                    false => self.on_sql_reply(host, id, &response)?,
+                }
             }
-            Output::SqlReply { id, response } => self.on_sql_reply(host, id, &response)?,
             Output::Permit(update) => self.hosts[host].permits.apply(update),
             Output::Engine { log, call } if self.plan.databases.is_some() => {
                 self.call_engine(host, log, call)?;
@@ -211,7 +216,9 @@ impl World {
             let shard_log = shard_of(op);
             let known = shard_log.and_then(|log| self.hosts[host].seen_shards.get(&log));
             let known = shard_log.map_or(commit, |_| known.map_or(Index::ZERO, |s| s.commit));
+            let proposed = cluster.and_then(|cluster| self.proposed_membership(cluster, op));
             self.checks.check_storage_op(directory, known, cluster, op)?;
+            self.deferred_checks.extend(proposed);
             if let Some(cluster) = cluster {
                 self.queue_membership_checks(host, dir, cluster, op);
             }
@@ -221,9 +228,7 @@ impl World {
                 self.defer(DeferredCheck::LogDropped(*log));
             }
             if let StorageOp::Copy { log, generation, trust } = op {
-                if trust.standing == quorate_core::Standing::Outvoted {
-                    self.check_outvoted(host, dir, *log)?;
-                }
+                self.check_copy_record((host, dir), (*log, *generation), *trust)?;
                 self.hosts[host].live_generations.insert(*log, *generation);
             }
             if let StorageOp::Snapshot { log, snapshot, reset } = op {
@@ -574,6 +579,15 @@ impl World {
                     let Some(cluster) = cluster else { continue };
                     self.checks.check_shard_membership(node, (cluster, log), &old, &new)?;
                 }
+                DeferredCheck::MembershipProposed(log, term) => {
+                    let ledger = cluster.and_then(|cluster| self.checks.ledger(cluster, log));
+                    let committed = ledger.and_then(|it| it.committed_term(it.commit()));
+                    ensure(committed >= Some(term), "membership-changed-before-own-term", || {
+                        format!(
+                            "{node:?} changes the members of {log:?} in term {term}, but the last committed entry has term {committed:?}"
+                        )
+                    })?;
+                }
                 DeferredCheck::LogDropped(log) => {
                     let Some(cluster) = cluster else { continue };
                     self.checks.check_log_drop(node, cluster, log)?;
@@ -655,6 +669,17 @@ impl World {
                 raft.membership()
             )
         })
+    }
+
+    /// The check of a change of membership that no disk has had before.
+    fn proposed_membership(&self, cluster: ClusterId, op: &StorageOp) -> Option<DeferredCheck> {
+        let StorageOp::Append { log, entries } = op else { return None };
+        let entry =
+            entries.iter().rfind(|entry| matches!(entry.payload, Payload::Membership(_)))?;
+        let ledger = self.checks.ledger(cluster, *log)?;
+        let is_new = !ledger.entries.contains_key(&(entry.index, entry.term));
+        (is_new && entry.index > ledger.base().next())
+            .then_some(DeferredCheck::MembershipProposed(*log, entry.term))
     }
 
     /// Queues checks of the membership entries in an append. They are deferred because they need

@@ -38,6 +38,17 @@ pub(crate) struct Probes {
 }
 
 impl Probes {
+    pub(super) fn has_succeeded(&self, probe: &Probe) -> bool {
+        matches!(self.all.get(probe), Some(ProbeState::Done))
+    }
+
+    /// Makes a probe that has succeeded due again.
+    pub(super) fn repeat(&mut self, probe: &Probe) {
+        if self.has_succeeded(probe) {
+            self.all.remove(probe);
+        }
+    }
+
     pub(super) fn on_probe_reply(
         &mut self,
         counts: &mut Counts,

@@ -16,7 +16,7 @@ use crate::counts::Count;
 use crate::disk::{DirId, Directory, ShadowLog};
 use crate::network::{MS, PORT, address};
 use crate::outcome::{CheckResult, Violation, ensure};
-use crate::plan::{AddressKnowledge, CrashPoint, SwapStep};
+use crate::plan::{Action, AddressKnowledge, CrashPoint, ScheduledAction, SwapStep};
 use crate::trace::{trace_event, trace_host};
 use crate::view::TraceEvent;
 
@@ -28,6 +28,19 @@ fn provider(state: SeedSourceState) -> Vec<SeedSource> {
 impl World {
     /// Gives a host an empty directory with a new node id.
     pub(super) fn new_directory(&mut self, host: usize) -> DirId {
+        let name = &self.hosts[host].plan.name;
+        let is_namesake = |other: &Host| {
+            other.plan.index != host
+                && other.dir.is_some()
+                && !other.is_gone
+                && other.plan.name == *name
+        };
+        if name.is_some()
+            && self.hosts.iter().any(is_namesake)
+            && !self.spend("a duplicate name", false)
+        {
+            self.hosts[host].plan.name = Some(format!("m{host}"));
+        }
         let node = NodeId(self.rng.node.bits128());
         let dir = self.disks.add(Directory::new(Recovered::fresh(node)));
         self.hosts[host].dir = Some(dir);
@@ -38,7 +51,7 @@ impl World {
     /// stale directory that peers could not detect.
     pub(super) fn start_if_allowed(&mut self, host: usize, boot: u32) -> CheckResult {
         let host_state = &self.hosts[host];
-        if host_state.is_up() || host_state.boot != boot || host_state.end_reason.is_some() {
+        if host_state.is_up() || host_state.boot != boot || host_state.is_gone {
             return Ok(());
         }
         let dir = match host_state.dir {
@@ -53,7 +66,7 @@ impl World {
                 "host {host} stays down: peers could not detect that its directory is stale"
             );
             if self.fault_free.is_some() {
-                self.hosts[host].end_reason = Some("superseded");
+                self.discard_stale_directory(host, dir);
             }
             return Ok(());
         }
@@ -64,7 +77,12 @@ impl World {
         self.counts.add(Count::Starts);
         self.hosts[host].state = None;
         // Back up the directory before each start, for later rollback faults.
-        self.disks.get_mut(dir).back_up();
+        let needs_backup = |it: &ScheduledAction| {
+            matches!(it.action, Action::Restore { .. } | Action::StartSnapshot { .. })
+        };
+        if self.schedule.iter().any(needs_backup) {
+            self.disks.get_mut(dir).back_up();
+        }
         let seed = self.rng.node.seed();
         let config = self.node_config(host);
         let mut recovered = self.disks.get_mut(dir).recovered(config.limits.window, self.now);
@@ -271,16 +289,15 @@ impl World {
         match reason {
             StopReason::Left | StopReason::LeftUnacknowledged | StopReason::Removed => {
                 self.counts.add(Count::Leaves);
-                if self.hosts[host].plan.returns_after_leaving {
+                // A server that has been allowed to leave must not be needed again.
+                let is_released = reason == StopReason::Left
+                    && !self.is_listed(dir)
+                    && self.has_remaining_member(dir)
+                    && !self.has_lasting_fault();
+                if self.hosts[host].plan.returns_after_leaving
+                    || !self.stays_away(host, is_released)
+                {
                     self.start_in(host, 100, 20_000);
-                } else {
-                    self.hosts[host].end_reason = Some(match reason {
-                        StopReason::Removed => "removed",
-                        StopReason::LeftUnacknowledged => "left-unheard",
-                        _ if self.is_listed(dir) => "left-awaited",
-                        _ if self.has_remaining_member(dir) => "left",
-                        _ => "left-with-all",
-                    });
                 }
             }
             StopReason::CommittedEntryLost { .. } => {
@@ -290,19 +307,15 @@ impl World {
             StopReason::StaleDisk(cause) => {
                 return self.on_stale_stop(host, dir, &cause.to_string());
             }
-            StopReason::Dissolved { from, addresses, committed, importer_id, archived, .. } => {
-                if committed {
+            StopReason::Dissolved { from, addresses, dissolved, importer_id, archived, .. } => {
+                if !dissolved.is_empty() {
                     self.checks.check_dissolve(self.disks.get(dir), from)?;
                     self.check_archives((host, dir), from, &archived)?;
                 }
                 self.counts.add(Count::Dissolutions);
                 self.disks.get_mut(dir).retire();
                 let node = NodeId(self.rng.node.bits128());
-                let new = if committed {
-                    Recovered::after_dissolve(node, from)
-                } else {
-                    Recovered::fresh(node)
-                };
+                let new = Recovered::after_dissolve(node, dissolved);
                 let new = match importer_id {
                     Some(former_node) => {
                         self.counts.add(Count::DissolutionsForImport);
@@ -375,15 +388,20 @@ impl World {
         self.disks.get_mut(dir).retire();
         if self.disks.get(dir).is_snapshot {
             self.counts.add(Count::SnapshotsRefused);
+        }
+        self.discard_stale_directory(host, dir);
+        Ok(())
+    }
+
+    /// Replaces a stale directory with an empty one, or takes its host out of service.
+    fn discard_stale_directory(&mut self, host: usize, dir: DirId) {
+        if self.disks.get(dir).is_snapshot {
             // The host is a spare again.
             self.hosts[host].dir = None;
-        } else if self.hosts[host].plan.replaces_stale_directory {
+        } else if self.hosts[host].plan.replaces_stale_directory || !self.stays_away(host, true) {
             self.new_directory(host);
             self.start_in(host, 100, 10_000);
-        } else {
-            self.hosts[host].end_reason = Some("stale-disk");
         }
-        Ok(())
     }
 
     /// Pauses a process for `lasts` nanoseconds without notifying it.

@@ -22,6 +22,9 @@ use crate::trace::trace_host;
 impl World {
     /// Recovers each cluster that has permanently lost its quorum, with a probability of one half.
     pub(super) fn recover_lost_clusters(&mut self) -> CheckResult {
+        if self.budget_exceeded_by.is_none() {
+            return Ok(());
+        }
         let clusters: Vec<ClusterId> = self.checks.ledgers().iter().map(|l| l.cluster).collect();
         for cluster in clusters {
             let members = self.members(cluster);
@@ -49,7 +52,7 @@ impl World {
 
     /// The hosts that may still take part in a cluster, up or down.
     fn members(&self, cluster: ClusterId) -> Vec<(usize, DirId)> {
-        let hosts = self.hosts.iter().enumerate().filter(|(_, host)| host.end_reason.is_none());
+        let hosts = self.hosts.iter().enumerate().filter(|(_, host)| !host.is_gone);
         let with_dir = hosts.filter_map(|(index, host)| host.dir.map(|dir| (index, dir)));
         let takes_part =
             |dir: &Directory| dir.retired.is_none() && dir.written_log.cluster == Some(cluster);

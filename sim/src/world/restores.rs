@@ -8,6 +8,7 @@ use quorate_core::sql::{Position, Statement, Value};
 use quorate_core::{Command, Index, LogId};
 
 use super::World;
+use crate::checks::damage;
 use crate::checks::workloads::Operation;
 use crate::counts::Count;
 use crate::disk::DirId;
@@ -46,7 +47,8 @@ impl World {
         let open = open.or_else(|| self.hosts[host].node.as_ref()?.backup_source(log))?;
         let files = self.disks.get_mut(dir).files(log);
         let is_intact = files.is_intact(open);
-        files.copy(open).filter(|_| is_intact).map(|copy| copy.to_file())
+        // The checks could not tell a restored damaged value from an injected one.
+        files.copy(open).filter(|_| is_intact).map(|copy| damage::without(copy).to_file())
     }
 
     fn back_up_shard(&mut self, host: usize, database: &str, shard: &str) -> CheckResult {

@@ -82,8 +82,7 @@ impl World {
 
     /// Whether a directory is stale and its host may still start it.
     fn is_startable_stale(&self, dir: DirId, directory: &Directory) -> bool {
-        directory.retired.is_some()
-            && self.hosts.iter().any(|h| h.dir == Some(dir) && h.end_reason.is_none())
+        directory.retired.is_some() && self.hosts.iter().any(|h| h.dir == Some(dir) && !h.is_gone)
     }
 
     /// Whether all peers know of a later state than `old`. `pending_rollback` substitutes

@@ -1,10 +1,10 @@
 //! Generates the tables and operations of the clients' workloads.
 
-use quorate_core::LogId;
-use quorate_core::sql::{Consistency, Statement, Value};
+use quorate_core::sql::{Consistency, ConsistencyToken, Statement, Value};
 
 use super::World;
-use crate::checks::workloads::{APPENDS, BANK, COUNTERS, GENERATED, Operation, REGISTERS};
+use crate::checks::ShardKey;
+use crate::checks::workloads::{APPENDS, BANK, COUNTERS, GENERATED, LOCKS, Operation, REGISTERS};
 use crate::plan::ClientWorkload;
 use crate::random::SimRng;
 
@@ -28,16 +28,18 @@ pub(super) fn statement(sql: String, args: &[i64]) -> Statement {
 pub(super) fn create_table(name: &'static str) -> SqlOperation {
     let create = |name| statement(format!("CREATE TABLE {name} (k INTEGER PRIMARY KEY, v)"), &[]);
     let mut statements = vec![create(name)];
-    statements.extend((name == BANK).then(|| create(GENERATED)));
+    let insert =
+        |name, row: [i64; 2]| statement(format!("INSERT INTO {name} (k, v) VALUES (?, ?)"), &row);
+    if name == BANK {
+        statements.extend([create(GENERATED), create(LOCKS), insert(LOCKS, [0, 0])]);
+    }
     let rows = match name {
         BANK => (0..ACCOUNTS).map(|account| [account, INITIAL_BALANCE]).collect(),
         REGISTERS => (0..REGISTERS_MAX).map(|register| [register, 0]).collect(),
         COUNTERS => (0..COUNTERS_MAX).map(|counter| [counter, 0]).collect(),
         _ => Vec::new(),
     };
-    for row in rows {
-        statements.push(statement(format!("INSERT INTO {name} (k, v) VALUES (?, ?)"), &row));
-    }
+    statements.extend(rows.into_iter().map(|row| insert(name, row)));
     (Operation::CreateTable(name), statements)
 }
 
@@ -50,6 +52,15 @@ pub(super) fn append(key: i64) -> SqlOperation {
 /// Inserts a row with a generated key.
 pub(super) fn generate(value: i64) -> Statement {
     statement(format!("INSERT INTO {GENERATED} (v) VALUES (?)"), &[value])
+}
+
+/// Flips the optimistic lock if it has the value `expected`, 0 or 1. Only the number of changed rows
+/// tells whether it had.
+pub(super) fn flip_lock(expected: i64) -> Statement {
+    statement(
+        format!("UPDATE {LOCKS} SET v = ? WHERE k = ? AND v = ?"),
+        &[1 - expected, 0, expected],
+    )
 }
 
 /// Reads the row with a generated key. The first key is 1.
@@ -105,7 +116,11 @@ pub(super) fn read_register(key: i64, consistency: Consistency) -> SqlOperation 
 
 impl World {
     /// Generates a client's next operation on the shard with this log.
-    pub(super) fn next_operation(&mut self, client_index: usize, log: LogId) -> SqlOperation {
+    pub(super) fn next_operation(
+        &mut self,
+        client_index: usize,
+        (cluster, log): ShardKey,
+    ) -> SqlOperation {
         let rng = &mut self.rng.client;
         let client = &self.clients.all[client_index].plan;
         let workload = client.workload;
@@ -127,10 +142,17 @@ impl World {
         }
         let last_write =
             self.clients.all[client_index].last_write.filter(|(written, _)| *written == log);
-        let consistency = match (rng.below(4), last_write) {
-            (0, _) => Consistency::Local,
-            (1, Some((_, position))) => Consistency::AtLeast(position),
-            (2, _) => Consistency::AsConfigured,
+        let token = |at| {
+            let database = self.checks.config(cluster)?.shard_of(log)?.database.id;
+            Some(Consistency::Since(ConsistencyToken { database, log, at }))
+        };
+        let consistency = match (rng.below(16), last_write) {
+            (0..3, _) => Consistency::Local,
+            (3..6, _) => Consistency::AsConfigured,
+            (6..9, Some((_, at))) => Consistency::AtLeast(at),
+            (9 | 10, Some((_, at))) => token(at).unwrap_or(Consistency::AsConfigured),
+            (11, Some((_, at))) => Consistency::LinearizableAtLeast(at),
+            (12, Some((_, at))) => Consistency::After(at.index.previous()),
             _ => Consistency::Linearizable,
         };
         match workload {

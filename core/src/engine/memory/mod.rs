@@ -15,7 +15,7 @@
 //! The cost of a call therefore depends on the size of its changes, not of the copy.
 
 mod feed;
-mod flaw;
+
 mod inputs;
 mod interactive;
 mod sql;
@@ -33,7 +33,7 @@ use super::{
 use crate::engine::Work;
 use crate::feed::TABLE as FEED_TABLE;
 use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Statements, Value};
-pub use flaw::Flaw;
+
 use inputs::Sources;
 use interactive::Interactive;
 use workspace::Workspace;
@@ -74,7 +74,7 @@ impl RowChange {
     /// # Errors
     /// The effects do not come from a [`MemoryEngine`].
     pub fn decode(effect: &Effect) -> Result<Vec<Self>, Fault> {
-        let (changes, _) = decode(effect.at, &effect.effects)?;
+        let changes = decode(effect.at, &effect.effects)?;
         let rows = changes.into_iter().filter_map(|change| match change {
             Change::Row { table, key, after, .. } => Some(Self { table, key, value: after }),
             Change::Create(_) | Change::Drop(_) => None,
@@ -124,11 +124,6 @@ pub struct MemoryEngine {
     sources: Sources,
     /// A fault to inject into the next call, other than a query.
     pub fail: Option<Fault>,
-    /// Damage that has been injected into this file, or into the one from which it descends.
-    pub flaw: Option<Flaw>,
-    /// Whether effects conflict with this copy if the owner's flaw differs. Reference models leave
-    /// this unset.
-    pub detects_flaws: bool,
 }
 
 impl MemoryEngine {
@@ -203,7 +198,7 @@ impl MemoryEngine {
     /// Serializes the committed content.
     #[must_use]
     pub fn to_file(&self) -> Vec<u8> {
-        let content = (self.at, self.committed_tables(), &self.metadata, &self.flaw);
+        let content = (self.at, self.committed_tables(), &self.metadata);
         let bytes = postcard::to_allocvec(&content);
         bytes.unwrap_or_else(|e| unreachable!("content always encodes: {e}"))
     }
@@ -212,16 +207,9 @@ impl MemoryEngine {
     /// invalid.
     #[must_use]
     pub fn from_file(bytes: &[u8]) -> Option<Self> {
-        let ((at, tables, metadata, flaw), rest): ((Position, Tables, Metadata, _), &[u8]) =
+        let ((at, tables, metadata), rest): ((Position, Tables, Metadata), &[u8]) =
             postcard::take_from_bytes(bytes).ok()?;
-        let mut checksum: u128 = 0;
-        for (table, rows) in &tables {
-            checksum = checksum.wrapping_add(digest(table, None));
-            for (key, value) in rows {
-                checksum = checksum.wrapping_add(digest(table, Some((*key, value))));
-            }
-        }
-        let copy = Self { at, tables, metadata, checksum, flaw, ..Self::default() };
+        let copy = Self { at, checksum: checksum_of(&tables), tables, metadata, ..Self::default() };
         rest.is_empty().then(|| Self { file_bytes: copy.used_bytes(), ..copy })
     }
 
@@ -342,17 +330,24 @@ impl MemoryEngine {
         ContentHash { at: self.at, hash }
     }
 
-    /// The hash that a comparison gets: [`MemoryEngine::hash`], with any flaw in its second half.
-    #[must_use]
-    pub fn scrub(&self) -> ContentHash {
-        let mut hashed = self.hash();
-        let flaw = self.flaw.as_ref().map_or(0, |flaw| flaw.value);
-        hashed.hash[24..].copy_from_slice(&flaw.to_le_bytes());
-        hashed
+    /// The values of all rows, including uncommitted changes.
+    pub fn values(&self) -> impl Iterator<Item = &Value> {
+        self.tables.values().flat_map(BTreeMap::values)
     }
 
-    fn flaw_in(&self, changes: &[Change]) -> Option<u64> {
-        self.flaw.as_ref()?.old_value_in(changes)
+    /// Changes values as damage that passes every checksum would. `change` gets the table, key and
+    /// value of each row, and of each version of it that a rollback or power failure could restore.
+    pub fn change_values(&mut self, change: impl Fn(&str, i64, &mut Value)) {
+        for (table, rows) in &mut self.tables {
+            rows.iter_mut().for_each(|(key, value)| change(table, *key, value));
+        }
+        let unsynced = self.unsynced.iter_mut().map(|commit| &mut commit.changes);
+        for undo in unsynced.chain(&mut self.open).flatten() {
+            if let Change::Row { table, key, before, after } = undo {
+                before.iter_mut().chain(after).for_each(|value| change(table, *key, value));
+            }
+        }
+        self.checksum = checksum_of(&self.committed_tables());
     }
 
     fn take_fault(&mut self) -> Result<(), Fault> {
@@ -388,9 +383,6 @@ impl MemoryEngine {
     /// The result for the open transaction. Effects beyond the size of an entry are spooled.
     fn execute_result(&mut self, outcomes: Vec<Outcome>, limits: &SqlLimits) -> ExecuteResult {
         let mut effects = self.open.as_ref().map_or_else(Bytes::new, encode);
-        if let Some(flaw) = self.open.as_ref().and_then(|changes| self.flaw_in(changes)) {
-            effects = [&effects[..], &flaw.to_le_bytes()].concat().into();
-        }
         let spools = limits.spool_bytes > 0 && effects.len() > limits.effect_bytes;
         self.spool = spools.then(|| effects.split_off(limits.effect_bytes));
         let spooled = self.spool.as_ref().map_or(0, |spool| spool.len() as u64);
@@ -433,11 +425,7 @@ impl MemoryEngine {
         let mut reached = self.at;
         for Effect { at, effects } in entries.iter().filter(|entry| entry.at.index > self.at.index)
         {
-            let (changes, owners_flaw) = decode(*at, effects)?;
-            if self.detects_flaws && owners_flaw != self.flaw_in(&changes) {
-                return Err(Fault::Conflict { at: *at, reason: Flaw::CONFLICT.to_owned() });
-            }
-            for change in changes {
+            for change in decode(*at, effects)? {
                 apply_change(&mut self.tables, *at, &change)?;
                 applied.push(change);
             }
@@ -629,14 +617,23 @@ fn encode(changes: &Vec<Change>) -> Bytes {
     bytes.unwrap_or_else(|e| unreachable!("changes always encode: {e}")).into()
 }
 
-/// Returns the changes, and the owner's flaw if they modify its row.
-fn decode(at: Position, effects: &Bytes) -> Result<(Vec<Change>, Option<u64>), Fault> {
+fn decode(at: Position, effects: &Bytes) -> Result<Vec<Change>, Fault> {
     if effects.is_empty() {
-        return Ok((Vec::new(), None));
+        return Ok(Vec::new());
     }
-    let (changes, rest) = postcard::take_from_bytes(effects)
-        .map_err(|e| Fault::Unreadable { at, reason: e.to_string() })?;
-    Ok((changes, rest.try_into().ok().map(u64::from_le_bytes)))
+    postcard::from_bytes(effects).map_err(|e| Fault::Unreadable { at, reason: e.to_string() })
+}
+
+/// Passes the old and new values in `effects` to `change`, which returns whether it has changed one.
+/// Returns the new effects, or `None` if they are the same or do not come from a [`MemoryEngine`].
+pub fn change_effects(effects: &Bytes, change: impl Fn(&mut Value) -> bool) -> Option<Bytes> {
+    let (mut changes, mut is_changed) = (decode(Position::ZERO, effects).ok()?, false);
+    for row in &mut changes {
+        if let Change::Row { before, after, .. } = row {
+            before.iter_mut().chain(after).for_each(|value| is_changed |= change(value));
+        }
+    }
+    is_changed.then(|| encode(&changes))
 }
 
 /// Applies a change from another copy, after checking that its before-image matches.
@@ -678,6 +675,14 @@ fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> Option<
         Some(value) => map.insert(key, value),
         None => map.remove(&key),
     }
+}
+
+fn checksum_of(tables: &Tables) -> u128 {
+    let digests = tables.iter().flat_map(|(table, rows)| {
+        let rows = rows.iter().map(|(key, value)| Some((*key, value)));
+        rows.chain([None]).map(move |row| digest(table, row))
+    });
+    digests.fold(0, u128::wrapping_add)
 }
 
 /// The amount by which a change alters the content checksum.

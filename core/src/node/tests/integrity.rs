@@ -1,7 +1,7 @@
 //! Copies that are wrong: comparisons, votes, and requests that meet damage.
 
 use super::*;
-use crate::engine::memory::Flaw;
+
 use crate::shard::Verdict;
 
 fn update(key: i64) -> Work {
@@ -13,16 +13,24 @@ fn live_copy(world: &mut World, at: usize, log: LogId) -> &mut MemoryEngine {
     world[at].files.get_mut(&log).unwrap().generations.get_mut(&generation).unwrap()
 }
 
+const DAMAGE: i64 = 1 << 50;
+
 /// Changes a value of row 1 without failing any check of the copy.
 fn damage(world: &mut World, at: usize, log: LogId) {
-    live_copy(world, at, log).flaw = Some(Flaw { table: "t".to_owned(), key: 1, value: 9 });
+    live_copy(world, at, log).change_values(|table, key, value| {
+        if let ("t", 1, Value::Integer(number)) = (table, key, value) {
+            *number |= DAMAGE;
+        }
+    });
 }
 
 /// The generation of each copy, and whether it is damaged.
 fn copies(world: &mut World, log: LogId) -> Vec<(u64, bool)> {
     let servers = 0..world.machines.len();
-    let state =
-        |at| (world.generation(at, log).unwrap().0, live_copy(world, at, log).flaw.is_some());
+    let is_damaged = |value: &Value| matches!(value, Value::Integer(DAMAGE..));
+    let state = |at| {
+        (world.generation(at, log).unwrap().0, live_copy(world, at, log).values().any(is_damaged))
+    };
     servers.map(state).collect()
 }
 

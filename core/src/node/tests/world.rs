@@ -182,7 +182,6 @@ impl Machine {
             }
             _ if writes && has_bad_page => Err(bad_page),
             EngineCallKind::Open { .. } => {
-                engine.detects_flaws = true;
                 Ok(EngineResponse::Opened(engine.position(), engine.metadata()?))
             }
             EngineCallKind::Execute(batch, limits) => {

@@ -5,7 +5,7 @@
 //! transaction was committed. Half of the transfers also use a random number and a generated id, which
 //! a replay must reproduce. In runs with client faults, some applications miss the response to their
 //! commit and repeat it. Some send the first commit through another client, as a load balancer in
-//! front of several proxies would.
+//! front of several proxies would. A quarter of the transactions only read the accounts, several times.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use quorate_core::Index;
 use quorate_core::client::{Input, TicketId};
 use quorate_core::connection::{Connection, ConnectionError};
 use quorate_core::sql::{
-    Op, Position, Reply, RequestError, Response, Rows, Statements, TransactionId,
+    Op, Position, Reply, RequestError, Response, Rows, ShardId, Statement, Statements,
+    TransactionId,
 };
 
 use super::World;
@@ -31,10 +32,15 @@ use crate::world::workload::{
     append, draw_transfer, generate, random, read_balances, write_balances,
 };
 
+/// The number of times that a read-only transaction reads the two accounts.
+const AUDIT_READS: u8 = 3;
+
 /// The step of a transfer that was requested last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Begin,
+    /// A step of a read-only transaction, after which this many reads remain.
+    Audit(u8),
     Read,
     Write,
     AddKey,
@@ -67,10 +73,14 @@ impl World {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let (accounts, amount) = draw_transfer(&mut failover.rng);
         let (key, mode) = (failover.unique(), call::draw_mode(&mut failover.rng));
+        let (stage, begin) = match failover.rng.one_in(4) {
+            true => (Stage::Audit(AUDIT_READS), vec![Statement::new("BEGIN READONLY")]),
+            false => (Stage::Begin, call::begin(mode)),
+        };
         let transfer = Transfer {
-            stage: Stage::Begin,
+            stage,
             home: app_index,
-            call: Call::new(Connection::default(), call::begin(mode), key),
+            call: Call::new(Connection::default(), begin, key),
             transaction: None,
             accounts,
             amount,
@@ -195,7 +205,11 @@ impl World {
     ) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let balances: Vec<i64> = result.iter().flatten().filter_map(first_integer).collect();
-        if let (Stage::Read | Stage::Write | Stage::AddKey, Ok(rows)) = (transfer.stage, result) {
+        if let (
+            Stage::Audit(0..AUDIT_READS) | Stage::Read | Stage::Write | Stage::AddKey,
+            Ok(rows),
+        ) = (transfer.stage, result)
+        {
             transfer.transcript.record(transfer.call.statements(), rows);
         }
         if let (Stage::Commit | Stage::RepeatedCommit, Err(error)) = (transfer.stage, result) {
@@ -214,6 +228,21 @@ impl World {
             (Stage::RepeatedCommit, Err(error)) if call::denies_commit(error) => {
                 return self.record_failed_transfer(app_index, &transfer, error);
             }
+            (Stage::Audit(0), Ok(_)) => {
+                if let Some(ShardId { cluster, log, .. }) = transfer.transaction.map(|id| id.shard)
+                {
+                    self.checks.check_transcript(
+                        (cluster, log),
+                        &transfer.transcript,
+                        Ending::Other,
+                    )?;
+                }
+                (Stage::Rollback, call::end(false))
+            }
+            (Stage::Audit(left), Ok(_)) => {
+                (Stage::Audit(left - 1), read_balances(transfer.accounts))
+            }
+            (Stage::Audit(_), Err(_)) => return Ok(()),
             (Stage::Begin, Ok(_)) => (Stage::Read, read_balances(transfer.accounts)),
             (Stage::Read, Ok(_)) if balances.len() == transfer.accounts.len() => {
                 let mut writes = write_balances(transfer.accounts, &balances, transfer.amount);

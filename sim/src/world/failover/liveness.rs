@@ -1,64 +1,22 @@
 //! Final checks for failover clients. After faults end, each client must complete a write and learn
 //! the current layout, and no rejected write may have been applied.
 
-use std::collections::BTreeSet;
-
-use quorate_core::{ClusterId, State};
-
 use crate::counts::Count;
 use crate::outcome::CheckResult;
-use crate::world::{Probe, World};
-
-/// The reason why a client has not converged.
-pub(in crate::world) enum ClientStall {
-    /// A known, acceptable reason.
-    Expected(&'static str),
-    /// A liveness failure, with its description.
-    Unexpected(String),
-}
+use crate::world::World;
 
 impl World {
-    /// The reasons why clients have not converged although the cluster has.
-    pub(in crate::world) fn stalled_clients(&self, probes: &[Probe]) -> Vec<ClientStall> {
-        let Some(failover) = &self.failover else { return Vec::new() };
-        let clusters: BTreeSet<ClusterId> =
-            self.running().filter_map(|(_, node)| node.cluster()).collect();
-        let single_cluster = clusters.len() <= 1;
-        let apps = (0..failover.apps.len())
-            .filter_map(|app_index| self.client_stall(app_index, single_cluster, probes));
-        apps.collect()
+    /// Describes the clients that have not converged although the cluster has.
+    pub(in crate::world) fn stalled_clients(&self) -> Vec<String> {
+        (0..self.plan.apps().len()).filter_map(|app_index| self.client_stall(app_index)).collect()
     }
 
     /// Why a client has not converged, or `None` if it has.
-    fn client_stall(
-        &self,
-        app_index: usize,
-        single_cluster: bool,
-        probes: &[Probe],
-    ) -> Option<ClientStall> {
+    fn client_stall(&self, app_index: usize) -> Option<String> {
         let failover = self.failover.as_ref()?;
         let app = &failover.apps[app_index];
         if let Err(reason) = &app.final_write {
-            let database = format!("db{}", app.plan.database);
-            let accepts_writes = probes.iter().any(|(host, _, log)| {
-                let node = self.node(*host);
-                let config = node.and_then(|node| node.configuration());
-                let shard = config.and_then(|config| config.shard(&database, app.plan.shard));
-                shard.is_some_and(|shard| shard.shard.log == *log)
-            });
-            return Some(match () {
-                () if !accepts_writes => ClientStall::Expected("client-of-a-shard-without-writes"),
-                () if !single_cluster => ClientStall::Expected("client-between-clusters"),
-                () if !self.knows_a_member(app_index) => {
-                    ClientStall::Expected("client-knows-no-member")
-                }
-                () => ClientStall::Unexpected(format!(
-                    "client {app_index} has not completed its final write: {reason}"
-                )),
-            });
-        }
-        if !single_cluster {
-            return None;
+            return Some(format!("client {app_index} has not completed its final write: {reason}"));
         }
         let host = app.current_server.and_then(|node| self.host_of(node))?;
         let on_host = self.node(host)?.layout()?;
@@ -78,35 +36,18 @@ impl World {
         let is_current =
             seen.cluster == on_host.cluster && seen.version >= on_host.version && owners;
         if !is_current {
-            return Some(ClientStall::Unexpected(format!(
+            return Some(format!(
                 "client {app_index} has layout version {} of {:?}, but its server on host {host} \
                  has version {} of {:?} (owners up to date: {owners})",
                 seen.version, seen.cluster, on_host.version, on_host.cluster
-            )));
+            ));
         }
         let (on_host, seen) = (&failover.servers[host].copies, client.copies());
         (on_host != seen).then(|| {
-            ClientStall::Unexpected(format!(
+            format!(
                 "client {app_index} has copy statuses {seen:?}, but its server on host {host} \
                  reports {on_host:?}"
-            ))
-        })
-    }
-
-    /// Whether a client knows the address of any running cluster member.
-    fn knows_a_member(&self, app_index: usize) -> bool {
-        let Some(app) = self.failover.as_ref().map(|failover| &failover.apps[app_index]) else {
-            return false;
-        };
-        let layout = app.client.as_ref().map(|client| client.layout());
-        let listed = layout.into_iter().flat_map(|layout| &layout.servers);
-        let listed: Vec<_> = listed.filter_map(|server| server.address).collect();
-        self.running().any(|(host, node)| {
-            let known = app.plan.seeds.contains(&host)
-                || listed.contains(&super::connections::client_address(host));
-            // A node that is trying to join may still carry the id of a cluster that removed it.
-            let is_member = matches!(node.state(), State::Member | State::Returning);
-            known && is_member && node.cluster().is_some()
+            )
         })
     }
 

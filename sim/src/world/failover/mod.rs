@@ -21,7 +21,7 @@ use quorate_core::{ClusterId, LogId};
 
 use connections::Connection;
 pub(super) use connections::client_address;
-pub(super) use liveness::ClientStall;
+
 pub(super) use server::is_failover_request;
 
 use super::{SimEvent, World};

@@ -1,0 +1,176 @@
+//! The state in which every run within its fault budget must end.
+//!
+//! Each group forms one cluster, whose configuration lists exactly the running servers. In every
+//! log the masters vote, and no change is in progress. Every copy is `ONLINE` and has the committed
+//! content. No server reports a problem.
+
+use std::collections::BTreeSet;
+
+use quorate_core::configuration::{Configuration, CopyStatus, ServerStatus, ShardRef};
+use quorate_core::node::Cause;
+use quorate_core::raft::VoterSet;
+use quorate_core::{LogId, NodeId, Standing, State};
+
+use super::{Observation, RunningServer};
+use crate::checks::Ledger;
+use crate::checks::copies::masters;
+use crate::hash::mix;
+use crate::world::Probe;
+
+/// A description of the first requirement that is not met.
+type Problem = String;
+
+/// A run that looks healthy at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    /// A write to every shard through every server. All must succeed.
+    pub probes: Vec<Probe>,
+    /// A hash of the terms and configuration versions, which must stop changing.
+    pub hash: u64,
+}
+
+macro_rules! require {
+    ($holds:expr, $($problem:tt)*) => {
+        if !$holds {
+            return Err(format!($($problem)*));
+        }
+    };
+}
+
+/// Checks every group. `is_injected` accepts the conditions whose fault never ends.
+pub(crate) fn check(
+    observation: &Observation<'_>,
+    is_injected: &dyn Fn(&Cause) -> bool,
+) -> Result<Health, Problem> {
+    let mut health = Health::default();
+    for servers in observation.groups.values() {
+        let config = check_cluster(observation, servers, &mut health)?;
+        for shard in config.shards() {
+            check_shard(observation, servers, shard, &mut health)?;
+        }
+        for RunningServer { host, status, .. } in servers {
+            let alarm = status.conditions.iter().find(|it| !is_injected(&it.cause));
+            require!(alarm.is_none(), "host {host} is healthy, but reports {alarm:?}");
+        }
+    }
+    Ok(health)
+}
+
+fn check_cluster<'a>(
+    observation: &Observation<'a>,
+    servers: &[RunningServer<'_>],
+    health: &mut Health,
+) -> Result<&'a Configuration, Problem> {
+    let clusters = Vec::from_iter(servers.iter().map(|it| (it.host, it.cluster())));
+    let cluster = clusters[0].1.filter(|first| clusters.iter().all(|it| it.1 == Some(*first)));
+    let ledger = cluster.and_then(|cluster| observation.ledgers.config_ledger(cluster));
+    let Some((ledger, config)) = ledger.and_then(|ledger| Some((ledger, ledger.config()?))) else {
+        return Err(format!("the hosts are not in one cluster: {clusters:?}"));
+    };
+    for (id, listed) in &config.servers {
+        let is_running = servers.iter().any(|server| server.id() == *id);
+        require!(
+            is_running && listed.status == ServerStatus::Online,
+            "{id:?} '{}' is listed as {:?} (running: {is_running})",
+            listed.name,
+            listed.status
+        );
+    }
+    let members = BTreeSet::from_iter(config.servers.keys().copied());
+    let voters = config.masters().map(|(id, _)| id).collect();
+    let leader = check_log(ledger, config, servers, (&members, &voters), health)?;
+    for server @ RunningServer { host, directory, status } in servers {
+        require!(members.contains(&server.id()), "host {host} is not listed: {:?}", status.state);
+        require!(directory.retired.is_none(), "host {host} runs on a stale directory");
+        require!(!directory.abstains(), "host {host} is damaged, but does not rejoin");
+        let version = status.configuration.as_ref().map(|config| config.version);
+        let reported = (status.state, status.coordinator, version, status.joint);
+        let expected = (State::Member, Some(leader), Some(config.version), false);
+        require!(reported == expected, "host {host} reports {reported:?}, not {expected:?}");
+    }
+    health.hash = mix(health.hash, config.version.0);
+    Ok(config)
+}
+
+/// Checks the membership in the disk of each of the `members`, and returns the log's leader.
+fn check_log(
+    ledger: &Ledger,
+    config: &Configuration,
+    servers: &[RunningServer<'_>],
+    (members, masters): (&BTreeSet<NodeId>, &BTreeSet<NodeId>),
+    health: &mut Health,
+) -> Result<NodeId, Problem> {
+    let log = ledger.log;
+    let Some((term, leader)) = ledger.leaders.last_key_value() else {
+        return Err(format!("{log:?} has never had a leader"));
+    };
+    require!(masters.contains(leader), "the last leader of {log:?}, {leader:?}, is not a master");
+    let chosen = config.tie_breakers.iter().filter_map(|name| Some(config.by_name(name)?.0));
+    let chosen = chosen.into_iter().find(|id| masters.contains(id));
+    for RunningServer { host, directory, .. } in servers {
+        if !members.contains(&directory.node) {
+            continue;
+        }
+        let written = directory.written(log);
+        let Some((written, membership)) = written.and_then(|it| Some((it, it.membership()?)))
+        else {
+            return Err(format!("host {host} has not received {log:?}"));
+        };
+        let end = (written.hard.term, written.last_index());
+        require!(
+            end == (*term, ledger.commit()),
+            "host {host} has {log:?} up to {end:?}, but {leader:?} has committed entry {} in term \
+             {term}",
+            ledger.commit()
+        );
+        let VoterSet { voters, tie_breaker } = &membership.incoming;
+        let is_expected = !membership.is_joint()
+            && voters == masters
+            && members.iter().all(|id| membership.contains(*id))
+            && (log != LogId::CONFIGURATION || membership.members().len() == members.len())
+            && tie_breaker.is_some_and(|id| chosen.map_or(masters.contains(&id), |it| it == id));
+        require!(
+            is_expected,
+            "{log:?} has {membership:?}, but its servers are {members:?}, its masters {masters:?}, \
+             and the chosen tie-breaker is {chosen:?}"
+        );
+    }
+    health.hash = mix(health.hash, term.0);
+    Ok(*leader)
+}
+
+fn check_shard(
+    observation: &Observation<'_>,
+    servers: &[RunningServer<'_>],
+    shard: ShardRef<'_>,
+    health: &mut Health,
+) -> Result<(), Problem> {
+    let (config, log) = (shard.config, shard.shard.log);
+    let Some(ledger) = observation.ledgers.shard(config.cluster, log) else {
+        return Err(format!("{log:?} ({}/{}) has not started", shard.database_name, shard.name));
+    };
+    let members = shard.servers().map(|(id, _)| id).collect();
+    let masters = masters(config, log).unwrap_or_default();
+    check_log(ledger, config, servers, (&members, &masters), health)?;
+    for server @ RunningServer { host, directory, .. } in servers {
+        health.probes.push((*host, config.cluster, log));
+        if !members.contains(&server.id()) {
+            continue;
+        }
+        let status = shard.shard.copies.get(&server.id());
+        let standing = directory.durable.logs.get(&log).map(|it| it.trust.standing);
+        let state = (status, standing, directory.has_intact_copy(log));
+        require!(
+            state == (Some(&CopyStatus::Online), Some(Standing::Sound), Some(true)),
+            "the copy of {log:?} on host {host} has the status, standing and integrity {state:?}"
+        );
+        let (actual, expected) = (directory.live_copy(log), &ledger.content.last);
+        require!(
+            actual.is_some_and(|copy| copy.hash() == expected.hash()),
+            "the copy of {log:?} on host {host} is at {:?}, and lacks the content committed at {:?}",
+            actual.map(|copy| copy.hash().at),
+            ledger.content.position()
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,88 @@
+//! Dense plans: three servers, one busy shard, and a brief fault every few hundred milliseconds.
+//!
+//! Little of such a run goes to discovery, idle servers or waiting for a fault to end, so it checks
+//! many more writes per CPU second than one that draws from all faults.
+
+use quorate_core::configuration::{DatabaseRules, MAIN};
+use quorate_core::shard::ShardLimits;
+
+use super::schedule::ActionGenerator;
+use super::{Action, ClientPlan, ClientWorkload, CrashPoint, DatabasePlan, Plan, databases};
+use crate::network::{MS, address};
+use crate::random::{RngStream, SimRng};
+
+fn env(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|it| it.parse().ok()).unwrap_or(default)
+}
+
+impl Plan {
+    /// Generates the dense plan for `seed`.
+    pub(super) fn dense(seed: u64) -> Self {
+        use ClientWorkload::{Appends, Bank, Registers};
+        let mut rng = SimRng::new(seed, RngStream::Dense);
+        let mut plan = Self::fault_free(seed, 3, env("DUR", 30_000));
+        for host in &mut plan.hosts {
+            (host.multicast, host.seeds) = (false, (0..3).map(address).collect());
+        }
+        let every_ms = env("EVERY", 100);
+        let client = |workload| ClientPlan {
+            workload,
+            database: 0,
+            shard: MAIN,
+            every_ms,
+            timeout_ms: rng.pick(&[300, 2_000]),
+            sticky: rng.one_in(2),
+            home: rng.index(3),
+            sessions: None,
+        };
+        let clients = [Appends, Appends, Appends, Appends, Bank, Registers]
+            .into_iter()
+            .cycle()
+            .take(env("CLIENTS", 6) as usize)
+            .map(client)
+            .collect();
+        let limits = ShardLimits {
+            sync_after: rng.pick(&[5, 20, ShardLimits::default().sync_after]),
+            interactive_idle_timeout: std::time::Duration::from_millis(150),
+            ..ShardLimits::default()
+        };
+        let (limits, window) = databases::short_logs(&mut rng, limits);
+        let databases = DatabasePlan {
+            limits: ShardLimits { chunk_bytes: ShardLimits::default().chunk_bytes, ..limits },
+            window,
+            databases: vec![DatabaseRules::default()],
+            clients,
+            slow_commits_ppm: rng.pick(&[0, 20_000]),
+            ..DatabasePlan::fault_free()
+        };
+        plan.databases =
+            Some(if rng.one_in(3) { databases.with_sessions(&mut rng) } else { databases });
+        plan.network.give_up_ms = 1_000;
+        plan.excess_ppm = 0;
+        plan.brief_fault_every_ms = env("FAULT", 200);
+        plan
+    }
+}
+
+impl ActionGenerator<'_> {
+    /// Schedules faults that end within about an election timeout, once the database exists.
+    pub(super) fn brief_faults(&mut self) {
+        self.repeat_from(2_500 * MS, self.plan.brief_fault_every_ms, |this, at| {
+            let (host, lasts) = (this.host(), this.rng.between(1, env("LASTS", 400)) * MS);
+            let (power, down) = (!this.rng.one_in(4), lasts / 4);
+            let action = match this.rng.below(16) {
+                0 => Action::Crash { hosts: this.random_hosts(), power, down },
+                1..4 => Action::Crash { hosts: 1 << host, power, down },
+                4..7 => {
+                    let moment =
+                        this.rng.pick(&[CrashPoint::Write, CrashPoint::Send, CrashPoint::Durable]);
+                    Action::CrashAt { host, moment, skip: 0, down }
+                }
+                7..10 => return this.isolate_leader(at, lasts),
+                10..14 => Action::Pause { host, lasts },
+                _ => Action::Reset { host, one_in: 2 },
+            };
+            this.push(at, action);
+        });
+    }
+}

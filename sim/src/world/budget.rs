@@ -1,0 +1,250 @@
+//! The fault budget, which decides what a run must achieve once its faults have ended.
+//!
+//! Crashes, pauses, partitions, and slow or full disks end by themselves, and are always within the
+//! budget. A *lasting* fault destroys or damages what a server has stored. It is within the budget if
+//! the unaffected servers still form a quorum of every log. Stale directories and damage that passes
+//! checksums are detected by the other servers, so no other lasting fault may overlap them.
+//!
+//! Most plans skip the faults that would exceed the budget. The others inject some of them.
+
+use std::collections::BTreeSet;
+
+use quorate_core::configuration::{Configuration, ServerStatus};
+use quorate_core::raft::{Membership, VoterSet};
+use quorate_core::{ClusterId, LogId, NodeId};
+
+use super::World;
+use crate::checks::copies::masters;
+use crate::checks::damage;
+use crate::disk::Directory;
+use crate::trace::trace_event;
+use crate::view::{EventKind, Lane, TraceEvent};
+
+/// A lasting fault that is about to hit a host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Loss {
+    /// The server is gone for good, which the others see.
+    Server,
+    /// Its directory is replaced by an outdated one, or gets a rival.
+    Identity,
+    /// One of its logs is damaged. It keeps voting until it notices.
+    Log,
+    /// Its copy of a shard fails checksums.
+    Copy(LogId),
+    /// A value in its copy of a shard changes.
+    Value(LogId),
+}
+
+/// What a server can contribute to a log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Integrity {
+    Lost,
+    /// It may be chosen as a voter or tie-breaker, because nobody need know of its damage.
+    Damaged,
+    Intact,
+}
+
+impl World {
+    /// Whether to inject `fault`. Notes it if it exceeds the budget.
+    pub(super) fn spend(&mut self, fault: &'static str, is_within_budget: bool) -> bool {
+        let is_excess = !is_within_budget && self.rng.fault.chance(self.plan.excess_ppm);
+        if is_excess {
+            self.exceed_budget(fault);
+        }
+        is_within_budget || is_excess
+    }
+
+    /// Whether to inject `fault`, which inflicts `loss` on `host`.
+    pub(super) fn inflict(&mut self, host: usize, loss: Loss, fault: &'static str) -> bool {
+        let is_injected = self.spend(fault, self.tolerates(host, loss));
+        self.has_lost_or_damaged |= is_injected;
+        is_injected
+    }
+
+    /// Decides whether a host that has stopped stays away for good. `is_released` says that its cluster
+    /// has no more use for it.
+    pub(super) fn stays_away(&mut self, host: usize, is_released: bool) -> bool {
+        let remains = |other: &usize| *other != host && !self.hosts[*other].is_gone;
+        let is_peer = |other: usize| {
+            let credentials = self.hosts[other].plan.credentials;
+            self.hosts[other].is_up() && credentials == self.hosts[host].plan.credentials
+        };
+        let is_expected = self.plan.defaults.expect > 0
+            && self.checks.ledgers().iter().filter_map(|it| it.config()).all(|it| !it.expect_met);
+        let is_dispensable = (0..self.hosts.len()).filter(remains).any(is_peer)
+            && self.plan.apps().iter().all(|app| app.seeds.iter().any(remains))
+            && !is_expected
+            && (is_released || self.tolerates(host, Loss::Server));
+        let is_gone = self.spend("a server that never returns", is_dispensable);
+        self.hosts[host].is_gone = is_gone;
+        self.has_lost_or_damaged |= is_gone;
+        is_gone
+    }
+
+    /// Notes that the run has exceeded its budget.
+    pub(super) fn exceed_budget(&mut self, cause: &'static str) {
+        if self.budget_exceeded_by.is_none() {
+            self.budget_exceeded_by = Some(cause);
+            let event = TraceEvent::InLane(Lane::World, EventKind::Process);
+            trace_event!(self, event, "the fault budget is exceeded by {cause}");
+        }
+    }
+
+    /// The directories of the hosts that may still run.
+    fn directories(&self) -> impl Iterator<Item = &Directory> + Clone {
+        let hosts = self.hosts.iter().filter(|host| !host.is_gone);
+        hosts.filter_map(|host| Some(self.disks.get(host.dir?)))
+    }
+
+    /// Whether it is within the budget to inflict `loss` on `host`.
+    pub(super) fn tolerates(&self, host: usize, loss: Loss) -> bool {
+        let Some(dir) = self.hosts[host].dir else { return true };
+        let directory = self.disks.get(dir);
+        // Until clusters have merged, one server may be the only witness or hold the only copy.
+        let clusters =
+            BTreeSet::from_iter(self.directories().filter_map(|it| it.written_log.cluster));
+        let is_importing = |config: &Configuration| {
+            !config.reservations.is_empty()
+                || self.directories().any(|it| it.durable.identity.imports_from.is_some())
+        };
+        let config = clusters.first().and_then(|cluster| self.checks.config(*cluster));
+        let Some(config) = config.filter(|it| clusters.len() == 1 && !is_importing(it)) else {
+            return false;
+        };
+        let needs_witnesses = match loss {
+            Loss::Identity | Loss::Value(_) => self.has_lasting_fault(),
+            Loss::Server | Loss::Log | Loss::Copy(_) => self.has_contested_directory(),
+        };
+        let integrity = |node, log| {
+            let inflicted = match loss {
+                _ if node != directory.node => Integrity::Intact,
+                Loss::Server | Loss::Identity => Integrity::Lost,
+                Loss::Copy(shard) | Loss::Value(shard) if shard != log => Integrity::Intact,
+                Loss::Log | Loss::Copy(_) | Loss::Value(_) => Integrity::Damaged,
+            };
+            inflicted.min(self.integrity(node, log))
+        };
+        !needs_witnesses
+            && config.dissolved_into.is_none()
+            && self.keeps_quorums(config, &integrity)
+            && keeps_future_quorums(self, config, &integrity)
+    }
+
+    /// Checks the budget after a cluster's configuration has changed. Removing a server or moving a
+    /// shard can leave too few copies to outweigh an earlier fault.
+    pub(super) fn review_budget(&mut self, cluster: ClusterId) {
+        let config = self.checks.config(cluster).filter(|it| it.dissolved_into.is_none());
+        let integrity = |node, log| self.integrity(node, log);
+        if self.budget_exceeded_by.is_none()
+            && self.has_lost_or_damaged
+            && config.is_some_and(|config| !keeps_future_quorums(self, config, &integrity))
+        {
+            self.exceed_budget("a smaller membership after a lasting fault");
+        }
+    }
+
+    fn integrity(&self, node: NodeId, log: LogId) -> Integrity {
+        let own = self.directories().find(|it| it.node == node && it.retired.is_none());
+        match own {
+            None => Integrity::Lost,
+            Some(directory) if directory.has_corrupt_logs() => Integrity::Damaged,
+            Some(directory) if has_damaged_copy(directory, log) => Integrity::Damaged,
+            Some(_) => Integrity::Intact,
+        }
+    }
+
+    /// Whether a directory is stale or has a damaged value.
+    fn has_contested_directory(&self) -> bool {
+        self.directories().any(|directory| {
+            let mut copies =
+                directory.durable.logs.keys().filter_map(|it| directory.live_copy(*it));
+            directory.retired.is_some() || self.has_damaged_values() && copies.any(damage::affects)
+        })
+    }
+
+    /// Whether a lasting fault has not been repaired yet.
+    pub(super) fn has_lasting_fault(&self) -> bool {
+        self.has_lost_or_damaged
+            && self.directories().any(|directory| {
+                let mut logs = directory.written_shards.values().chain([&directory.written_log]);
+                directory.retired.is_some()
+                    || logs.any(|log| {
+                        let voters = log.membership().map(|it| it.voters()).unwrap_or_default();
+                        let mut nodes = voters.into_iter().chain([directory.node]);
+                        nodes.any(|node| self.integrity(node, log.log) != Integrity::Intact)
+                    })
+            })
+    }
+
+    /// Whether every membership that is in force or may yet be committed keeps its quorum.
+    fn keeps_quorums(
+        &self,
+        config: &Configuration,
+        integrity: &dyn Fn(NodeId, LogId) -> Integrity,
+    ) -> bool {
+        logs_of(config).all(|log| {
+            let ledger = self.checks.ledger(config.cluster, log);
+            let commit = ledger.map(|ledger| ledger.commit()).unwrap_or_default();
+            let committed = ledger.and_then(|ledger| ledger.commit_membership.as_deref());
+            let initial = config.shard_of(log).and_then(|shard| shard.shard.bootstrap.as_ref());
+            let written = self.directories().filter_map(|directory| directory.written(log));
+            let pending = written.filter(|log| log.last_index() >= commit);
+            let pending = pending.filter_map(|log| Some(&**log.membership()?));
+            let mut all = pending.chain(committed.or(initial.map(|initial| &initial.first)));
+            all.all(|Membership { incoming, outgoing, .. }| {
+                outgoing
+                    .iter()
+                    .chain([incoming])
+                    .all(|voters| is_quorum(voters, |node| integrity(*node, log)))
+            })
+        })
+    }
+}
+
+/// Whether the masters that `config` asks for, and those of them that already vote, have a quorum.
+fn keeps_future_quorums(
+    world: &World,
+    config: &Configuration,
+    integrity: &dyn Fn(NodeId, LogId) -> Integrity,
+) -> bool {
+    logs_of(config).all(|log| {
+        let wanted =
+            masters(config, log).unwrap_or_else(|| config.masters().map(|it| it.0).collect());
+        let ledger = world.checks.ledger(config.cluster, log);
+        let current = ledger.and_then(|ledger| ledger.commit_membership.as_ref());
+        let votes = |node: &&NodeId| current.is_none_or(|it| it.is_voter(**node));
+        let of = |node: &NodeId| integrity(*node, log);
+        let kept = wanted.iter().filter(votes).map(of).filter(|it| *it != Integrity::Lost);
+        // A new log cannot avoid a server whose loss has not been noticed.
+        let is_online = |node: &NodeId| {
+            config.servers.get(node).is_some_and(|it| it.status == ServerStatus::Online)
+        };
+        let unnoticed = |node: &NodeId| if is_online(node) { of(node) } else { Integrity::Intact };
+        let initial = config.shard_of(log).and_then(|shard| shard.shard.bootstrap.as_ref());
+        let starts =
+            initial.filter(|it| !it.led).is_none_or(|it| is_quorum(&it.first.incoming, unnoticed));
+        starts && outweighs(wanted.iter().map(of), true) && outweighs(kept, true)
+    })
+}
+
+fn is_quorum(voter_set: &VoterSet, integrity: impl Fn(&NodeId) -> Integrity) -> bool {
+    let wins_tie = voter_set.tie_breaker.is_some_and(|it| integrity(&it) == Integrity::Intact);
+    outweighs(voter_set.voters.iter().map(integrity), wins_tie)
+}
+
+/// Whether the intact voters form a quorum. The tie-breaker could pass to a damaged voter.
+fn outweighs(voters: impl Iterator<Item = Integrity>, wins_tie: bool) -> bool {
+    let voters = Vec::from_iter(voters);
+    let intact = voters.iter().filter(|it| **it == Integrity::Intact).count();
+    let wins_tie = wins_tie && !voters.contains(&Integrity::Damaged);
+    2 * intact + usize::from(wins_tie) > voters.len()
+}
+
+fn logs_of(config: &Configuration) -> impl Iterator<Item = LogId> {
+    config.shards().map(|shard| shard.shard.log).chain([LogId::CONFIGURATION])
+}
+
+fn has_damaged_copy(directory: &Directory, log: LogId) -> bool {
+    directory.has_intact_copy(log) == Some(false)
+        || directory.live_copy(log).is_some_and(damage::affects)
+}

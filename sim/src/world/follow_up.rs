@@ -1,0 +1,141 @@
+//! What an operator does after the faults, in a run that is within its budget.
+//!
+//! Operators can ask for a shard that accepts no writes, and can create databases on both sides of a
+//! partition. No server may overrule them, so they take those decisions back. They go by the
+//! committed configuration alone, and repair nothing that a server should repair by itself.
+
+use std::collections::BTreeSet;
+
+use quorate_core::configuration::{
+    AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, Registration,
+    ServerStatus, Settings, ShardRef,
+};
+use quorate_core::{Command, DatabaseId, NodeId};
+
+use super::World;
+use crate::checks::quorum::copies_needed;
+use crate::outcome::CheckResult;
+use crate::plan::Credentials;
+
+impl World {
+    /// Sends the next command for each group of hosts that needs one.
+    pub(super) fn follow_up(&mut self) -> CheckResult {
+        let groups = BTreeSet::from_iter(self.hosts.iter().map(|host| host.plan.credentials));
+        for group in groups {
+            let Some((config, command)) = self.next_command(group) else { continue };
+            let members = self.running().filter(|(_, node)| node.cluster() == Some(config.cluster));
+            let hosts = Vec::from_iter(members.map(|(host, _)| host));
+            if !hosts.is_empty() {
+                let host = self.rng.fault.pick(&hosts);
+                self.issue_command(host, command)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn next_command(&self, group: Credentials) -> Option<(&Configuration, Command)> {
+        let hosts = self.hosts.iter().filter(|it| it.is_up() && it.plan.credentials == group);
+        let directories = Vec::from_iter(hosts.filter_map(|it| Some(self.disks.get(it.dir?))));
+        let clusters =
+            BTreeSet::from_iter(directories.iter().filter_map(|it| it.written_log.cluster));
+        let configs = clusters.into_iter().filter_map(|cluster| self.checks.config(cluster));
+        let mut configs = Vec::from_iter(configs.filter(|it| it.dissolved_into.is_none()));
+        configs.sort_by_key(|config| (!config.databases.is_empty(), config.servers.len()));
+        let main = configs.pop()?;
+        let drop =
+            |name: &String| Command::Change(ConfigCommand::DropDatabase { name: name.clone() });
+        // Without engines, databases serve only to fill the configuration log.
+        let mut unused = configs.iter().chain([&main]).filter(|_| self.plan.databases.is_none());
+        if let Some(next) = unused.find_map(|it| Some((*it, drop(it.databases.keys().next()?)))) {
+            return Some(next);
+        }
+        for other in &configs {
+            // Only a single server can bring its databases along, and only under unused names.
+            let is_taken = |name: &&String| {
+                other.servers.len() > 1
+                    || main.databases.contains_key(*name)
+                    || configs
+                        .iter()
+                        .any(|it| it.cluster < other.cluster && it.databases.contains_key(*name))
+            };
+            if let Some(name) = other.databases.keys().find(is_taken) {
+                return Some((other, drop(name)));
+            }
+        }
+        let running = BTreeSet::from_iter(directories.iter().map(|directory| directory.node));
+        if !running.iter().all(|node| main.servers.contains_key(node)) {
+            return None;
+        }
+        if main.servers.len() > running.len() {
+            return Some((main, removal(main, &running)?));
+        }
+        let has_clients = self.hosts[0].plan.credentials == group;
+        let change = main.shards().find_map(lift_restriction);
+        let change = change.or_else(|| self.missing_shard(main).filter(|_| has_clients))?;
+        Some((main, Command::Change(change)))
+    }
+
+    /// Creates a database or shard that a client uses.
+    fn missing_shard(&self, config: &Configuration) -> Option<ConfigCommand> {
+        let direct = self.plan.clients().iter().map(|client| (client.database, client.shard));
+        let mut used = direct.chain(self.plan.apps().iter().map(|app| (app.database, app.shard)));
+        used.find_map(|(number, shard)| {
+            let name = format!("db{number}");
+            let Some(database) = config.databases.get(&name) else {
+                let id = DatabaseId(self.issued.len() as u128 + 1);
+                let mut rules = Box::<DatabaseRules>::default();
+                rules.settings.change_feed = self.plan.feed().map(|feed| feed.settings.clone());
+                return Some(ConfigCommand::CreateDatabase { name, id, rules });
+            };
+            let (id, shard, rules) = (database.id, shard.to_owned(), Box::default());
+            (!database.shards.contains_key(&shard)).then_some(ConfigCommand::AddShard {
+                name,
+                id,
+                shard,
+                rules,
+            })
+        })
+    }
+}
+
+/// Removes a server that is gone for good, unless the cluster must do that by itself.
+fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
+    let (node, _) = config.servers.iter().find(|(node, server)| {
+        let is_kept = server.registration == Registration::Static
+            || config.defaults.auto_remove == AutoRemove::Never;
+        is_kept && server.status == ServerStatus::Away && !running.contains(node)
+    })?;
+    Some(Command::RemoveServer { server: node.to_string() })
+}
+
+/// Brings an offline copy back, or resets the rules that the servers cannot satisfy.
+fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
+    let mut copies = shard.shard.copies.iter();
+    if let Some((node, _)) = copies.find(|(_, status)| **status == CopyStatus::Offline) {
+        return Some(ConfigCommand::SetOffline {
+            log: shard.shard.log,
+            node: *node,
+            offline: false,
+        });
+    }
+    let masters = Vec::from_iter(shard.masters().map(|(_, server)| &server.name));
+    if copies_needed(shard.write_quorum(), masters.len()) <= masters.len()
+        && !masters.is_empty()
+        && shard.shard.owner.as_ref().is_none_or(|owner| masters.contains(&owner))
+        && shard.missing_servers().next().is_none()
+    {
+        return None;
+    }
+    let Settings { read_quorum, change_feed, .. } = shard.database.settings.clone();
+    let others = shard.database.shards.keys().filter(|name| *name != MAIN);
+    let rules = DatabaseRules {
+        settings: Settings { read_quorum, change_feed, ..Settings::default() },
+        shards: others.map(|name| (name.clone(), Default::default())).collect(),
+    };
+    Some(ConfigCommand::Configure {
+        name: shard.database_name.to_owned(),
+        id: shard.database.id,
+        rules: Box::new(rules),
+        drop: BTreeSet::new(),
+    })
+}
