@@ -89,3 +89,19 @@ impl Audit {
         Ok(None)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::catalog::tests::catalog;
+
+    #[test]
+    fn damaged_segment_is_reported_although_another_covers_part_of_it() {
+        let catalog = catalog(&[4], &[(3, 8), (4, 6)], &[]);
+        let (snapshot, damaged) = (catalog.snapshots.first(), *catalog.segments.first().unwrap());
+        let audit =
+            Audit { snapshot: *snapshot.unwrap(), end: Index(8), depth: AuditDepth::Content };
+        let loss = audit.check_segments(catalog, |segment| Ok::<_, ()>(segment != damaged));
+        assert_eq!(loss, Ok(Some(Loss::DamagedSegment(damaged))));
+    }
+}

@@ -226,3 +226,41 @@ impl AuditCycle {
         loss
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::catalog::tests::catalog;
+
+    /// Runs the next audit when it is due. Returns its auditor and the delay until the one after.
+    fn audit(
+        cycle: &mut AuditCycle,
+        peers: &[NodeId],
+        outcome: AuditOutcome,
+    ) -> (Option<NodeId>, Duration) {
+        let snapshot = *catalog(&[2], &[], &[]).snapshots.first().unwrap();
+        let now = cycle.due().unwrap();
+        let (_, auditor) = cycle.begin(now, (snapshot, Index(5)), peers);
+        let budget = AuditBudget { settings: BackupSettings::default(), shards: 1 };
+        cycle.end(now, NodeId(1), outcome, budget);
+        (auditor, cycle.due().unwrap().since(now))
+    }
+
+    #[test]
+    fn audit_that_finds_a_loss_does_not_inherit_the_backoff_of_unreadable_audits() {
+        let cycle = &mut AuditCycle::new(Lane::Presence, Time::ZERO, 0);
+        for _ in 0..5 {
+            audit(cycle, &[], Some(Err("unreachable".to_owned())));
+        }
+        let (_, delay) = audit(cycle, &[], Some(Ok(Verdict::Lost(Loss::MissingEntry(Index(3))))));
+        assert_eq!(delay, BackupSettings::default().interval);
+    }
+
+    #[test]
+    fn owner_audits_its_backup_if_no_peer_will() {
+        let cycle = &mut AuditCycle::new(Lane::Presence, Time::ZERO, 0);
+        let peers = [NodeId(2), NodeId(3)];
+        let first_own = (0..100).position(|_| audit(cycle, &peers, None).0.is_none());
+        assert_eq!(first_own, Some(peers.len() * DECLINES_PER_PEER));
+    }
+}

@@ -186,7 +186,7 @@ impl Catalog {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::ids::Term;
 
@@ -195,7 +195,11 @@ mod tests {
     }
 
     /// A catalog in which the segments that end at `restores` end with a restore entry.
-    fn catalog(snapshots: &[u64], segments: &[(u64, u64)], restores: &[u64]) -> Catalog {
+    pub(in crate::backup) fn catalog(
+        snapshots: &[u64],
+        segments: &[(u64, u64)],
+        restores: &[u64],
+    ) -> Catalog {
         let snapshot = |index: &u64| SnapshotName {
             is_confirmed: true,
             keys: None,

@@ -289,4 +289,22 @@ mod tests {
         node.config.join.role = Some(Role::Replica);
         assert!(!discovery.should_bootstrap(&node.context(), &dialer));
     }
+
+    #[test]
+    fn full_table_of_sightings_hides_no_cluster() {
+        let (mut node, mut discovery) = (Fixture::new(), Discovery::default());
+        node.config.cluster_limits.sightings_max = 1;
+        let (group, address) = (wire::group_hash("demo"), node.config.addresses.node);
+        let mut seen = Vec::new();
+        while node.now.since(Time::ZERO) < SIGHTING_TTL * 2 {
+            for (id, cluster) in [(2, None), (3, Some(ClusterId(1)))] {
+                let seeking = cluster.is_none();
+                let announce = Announce { group, node: NodeId(id), cluster, address, seeking };
+                discovery.record_sighting(&node.context(), &announce, address);
+            }
+            seen.extend(discovery.dial_candidates(None).map(|(id, _)| id.0));
+            node.now = node.now + SIGHTING_TTL / 3;
+        }
+        assert_eq!(seen, [2, 2, 2, 2, 3, 3]);
+    }
 }

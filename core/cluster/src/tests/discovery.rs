@@ -119,3 +119,18 @@ fn lone_node_bootstraps_despite_a_large_seed_range() {
     world.start(0);
     world.converge(SECOND * 5, &[0]);
 }
+
+#[test]
+fn spare_links_do_not_keep_a_peer_from_connecting() {
+    let mut world = machines(3, &Defaults::default());
+    world[1].config.cluster_limits.links_max = 2;
+    start_members(&mut world, &[0, 1], &[0, 1]);
+    let peers = |world: &World| {
+        let usable = world.node(1).view().links.all.values().filter(|link| link.usable());
+        Vec::from_iter(usable.map(|link| link.peer))
+    };
+    world.forget_link(0, 1);
+    world.wait(SECOND, |w| peers(w) == [w.id(0); 2]);
+    world.start(2);
+    world.wait(SECOND / 2, |w| peers(w) == [w.id(0), w.id(2)]);
+}

@@ -134,3 +134,21 @@ impl Archiver {
         loss
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::catalog::tests::catalog;
+
+    #[test]
+    fn segment_that_is_reported_again_makes_those_that_overlap_it_suspect() {
+        let stored = catalog(&[2], &[(3, 8), (3, 9), (10, 12)], &[]);
+        let mut losses = Losses::default();
+        for trusted in [&[(3, 9), (10, 12)][..], &[(10, 12)]] {
+            losses.record(Loss::DamagedSegment(*stored.segments.first().unwrap()));
+            let mut listing = stored.clone();
+            losses.apply_to(&mut listing);
+            assert_eq!(listing, catalog(&[2], trusted, &[]));
+        }
+    }
+}

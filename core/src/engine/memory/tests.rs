@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::engine::conformance;
-use crate::ids::{Index, Term};
-use crate::sql::Statement;
+use crate::feed::{FeedOrder, FeedSettings};
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, Term};
+use crate::sql::{ShardId, Statement};
 use conformance::InMemory;
 
 fn sql(text: &str, args: &[i64]) -> Work {
@@ -137,4 +138,16 @@ fn passes_the_conformance_suite() {
     for seed in 0..200 {
         conformance::transcript(&mut InMemory, seed, 40);
     }
+}
+
+#[test]
+fn feed_does_not_make_a_small_transaction_too_large() {
+    let mut copy = with_table();
+    let effect_bytes = write(&mut copy.clone(), 2, insert(1)).len();
+    let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
+    let (version, settings) = (ConfigVersion(1), Some(FeedSettings::default()));
+    write(&mut copy, 2, Work::following(FeedOrder { shard, version, settings }.into()));
+    let limits = SqlLimits { effect_bytes, ..SqlLimits::default() };
+    let result = copy.execute(&[insert(1)], &limits).unwrap();
+    assert!(result.outcomes[0].result.is_ok() && result.effects.len() > effect_bytes, "{result:?}");
 }

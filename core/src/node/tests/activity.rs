@@ -216,3 +216,18 @@ fn cancelled_work_is_listed_until_the_engine_has_stopped_it() {
         world[0].engine = latency;
     }
 }
+
+#[test]
+fn cancelled_write_that_cannot_be_stopped_still_reports_progress() {
+    let (mut world, _) = demo(1);
+    // Writes that wait for the lock share a batch, which cannot be interrupted for one of them.
+    let holder = world.begin(0, TransactionMode::Exclusive);
+    let writes = [1, 2].map(|key| world.sql(0, "demo", Op::Write, insert(key)));
+    (world[0].engine, world[0].engine_is_working) = (SECOND * 4, true);
+    world.sql(0, "demo", Op::Rollback(holder), Work::default());
+    world.run(SECOND / 10);
+    let running = list(&mut world, 0);
+    assert_eq!(Vec::from_iter(running.iter().map(|it| it.1.state)), [ActivityState::Running; 2]);
+    cancel(&mut world, 0, &running[0]);
+    world.wait(SECOND * 3, |w| writes.iter().all(|id| w[0].sql_progress.contains(id)));
+}

@@ -692,3 +692,40 @@ fn server_with_keys_never_uploads_plain_text() {
     assert_eq!(world.store.keys_at(world.now).0, rows(0..3));
     assert_eq!(world.status(0).conditions, []);
 }
+
+#[test]
+fn burst_of_audits_is_not_a_failing_store() {
+    let (mut world, log) = backed_up(1, |machine| machine.config.node_limits.backup_audits_max = 1);
+    world.store.only = Some(log);
+    for name in ["a", "b", "c"] {
+        world.call(0, SECOND, create(name));
+    }
+    world.run(SECOND * 3);
+    // The audits of all shards now fall due together.
+    world.restart(0);
+    for _ in 0..200 {
+        world.run(SECOND / 4);
+        let reports = world.status(0).backup.shards;
+        assert!(reports.iter().all(|(_, report)| report.audit.is_none()), "{reports:?}");
+    }
+}
+
+#[test]
+fn clock_of_a_rejoined_server_has_one_vote() {
+    let mut world = machines(2, &dynamic());
+    (0..2).for_each(|at| world[at].config.backup = Some(BackupSettings::default()));
+    start_members(&mut world, &[0, 1], &[0, 1]);
+    world.run(SECOND * 2);
+    world.store.clocks.insert("n1".to_owned(), DAY);
+    // It returns under a new identity between two readings of the clocks.
+    world.run((world.now + SECOND).after_multiple(SECOND).since(world.now) + STEP * 10);
+    world.stop(1);
+    world.await_stop(SECOND / 2, 1);
+    world[1].archive_directory(Recovered::fresh(NodeId(77 << 96)));
+    world.start(1);
+    world.converge(SECOND / 2, &[0, 1]);
+    world.restart(1);
+    world.run(SECOND * 2);
+    let time = world.status(0).backup.time.unwrap();
+    assert!(time <= TestStore::wall(world.now), "{time:?}");
+}

@@ -471,3 +471,27 @@ fn journals_share_a_limit_and_return_their_part_however_they_end() {
     db.begin_with(Concurrent, &[large_step()]);
     assert_eq!((db.lock_holder(), db.counters().statement_escalations), (None, 2));
 }
+
+#[test]
+fn workspace_is_closed_although_its_step_waits_for_a_reader() {
+    let mut db = Clients::with(&Settings::default(), |limits| limits.queries_max = 1);
+    let (txn, slow) = (db.begin_with(Concurrent, &[select(1)]), db.begin(Concurrent));
+    db.world[db.owner].workspace_latency = SECOND * 3;
+    db.send_step(slow, select(2));
+    let step = db.send_step(txn, select(1));
+    assert!(db.waits(step, MOMENT));
+    assert_eq!(db.workspaces(), 1);
+    db.roll_back(txn);
+    assert_eq!(db.workspaces(), 0);
+}
+
+#[test]
+fn tentative_lock_holder_does_not_write_without_a_quorum() {
+    let settings = Settings { write_quorum: QuorumRule::All, ..Settings::default() };
+    let mut db = Clients::with(&settings, |_| {});
+    let txn = db.begin_with(Deferred, &[select(1)]);
+    db.world.kill(3 - db.owner - db.at);
+    db.world.run(SECOND * 2);
+    assert_eq!(db.lock_holder(), Some(txn));
+    assert_lost(&db.world.run_step(db.at, txn, set(1, 5)), "quorum");
+}

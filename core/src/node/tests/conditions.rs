@@ -1,5 +1,6 @@
 //! The list of conditions, and how it spreads between servers.
 
+use super::corrupt_logs::corrupt_log;
 use super::*;
 
 fn codes(world: &World, at: usize) -> Vec<&'static str> {
@@ -199,4 +200,102 @@ fn writes_behind_a_long_statement_are_reported_but_take_no_node_out_of_service()
     let report = await_condition(&mut world, 1, "writes_waiting");
     assert!(report.message.contains("demo/main are waiting on n0"), "{report}");
     assert_eq!(world.node(1).readiness(ReadyFor::Write, None), Ok(()));
+}
+
+/// The missing voters of a shard without a quorum, as `at` judges by itself.
+#[track_caller]
+fn missing_voters(world: &World, at: usize) -> MissingVoters {
+    let conditions = world.node(at).inspector().own_conditions();
+    let voters = conditions.iter().find_map(|condition| match &condition.cause {
+        Cause::ShardNoQuorum { voters } => Some(voters.clone()),
+        _ => None,
+    });
+    voters.unwrap_or_else(|| panic!("{conditions:?}"))
+}
+
+#[test]
+fn a_voter_without_the_log_is_reported_as_missing() {
+    let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
+    let log = log(&world, 0, "demo");
+    // Like a voter without the log, it is reachable and grants no vote.
+    world[2].sync_latency = SECOND * 60;
+    world.kill(0);
+    await_condition(&mut world, 1, "shard_no_owner");
+    report_copy(&mut world, (2, 1), log, (CopyState::Healthy, 0));
+    assert_eq!(missing_voters(&world, 1).damaged, ["n2"]);
+}
+
+#[test]
+fn a_voter_with_an_outdated_membership_believes_a_peer_that_the_quorum_is_lost() {
+    let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
+    let log = log(&world, 0, "demo");
+    world.kill(0);
+    world.run(SECOND * 2);
+    configure(&mut world, 1, places(&["n0", "n1", "n2", "n3", "n4"]));
+    world.run(SECOND * 10);
+    (2..5).for_each(|at| world.kill(at));
+    world.run(SECOND * 2);
+    world.start(0);
+    world.run(SECOND * 4);
+    assert!(codes(&world, 0).contains(&"shard_no_quorum"), "{:?}", codes(&world, 0));
+    let voters = |at| world.shard(at, log).log().membership().voters().len();
+    assert!(voters(0) == 3 && voters(1) > 3);
+}
+
+#[test]
+fn a_server_without_a_copy_counts_damaged_voters_as_missing() {
+    let mut world = healthy(4, &places(&["n0", "n1", "n2"]));
+    let log = log(&world, 0, "demo");
+    (0..3).for_each(|at| world.kill(at));
+    for at in [1, 2] {
+        corrupt_log(&mut world, at, log, 0);
+        world.start(at);
+    }
+    world.run(SECOND * 3);
+    assert_eq!(missing_voters(&world, 3).damaged, ["n1", "n2"]);
+}
+
+#[test]
+fn a_new_shard_without_its_tie_breaker_is_reported() {
+    let mut world = cluster(5, &Defaults::default());
+    world.run(SECOND);
+    world.kill(3);
+    let rules = DatabaseRules { settings: places(&["n3", "n4"]), shards: BTreeMap::new() };
+    // The other voter is reachable, but has no working copy, so it is not left to judge.
+    world[4].unopenable.insert((LogId(1), Generation(1)));
+    world.call(0, SECOND * 3, Command::Change(create_demo(rules)));
+    world.run(SECOND * 2);
+    let voters = missing_voters(&world, 0);
+    assert_eq!((voters.total, voters.unreachable), (2, vec!["n3".to_owned()]));
+}
+
+#[test]
+fn a_damaged_node_does_not_report_a_missing_owner() {
+    let mut world = healthy(5, &places(&["n0", "n1", "n2", "n3", "n4"]));
+    let log = log(&world, 0, "demo");
+    // This database keeps it from rejoining.
+    let rules = DatabaseRules { settings: places(&["n4"]), shards: BTreeMap::new() };
+    create_database(&mut world, 0, "solo", 8, rules);
+    world.run(SECOND * 2);
+    world.kill(4);
+    corrupt_log(&mut world, 4, log, 0);
+    world.cut(0, 4);
+    world.start(4);
+    world.run(SECOND * 4);
+    assert!(world.leads(0, log) && world.shard(4, log).log().leader().is_none());
+    assert!(!codes(&world, 4).contains(&"shard_no_owner"));
+}
+
+#[test]
+fn conditions_of_a_removed_owner_are_believed() {
+    let mut world = healthy(3, &places(&["n1", "n2", "n0"]));
+    let removed = world.id(1);
+    world.begin(2, TransactionMode::Exclusive);
+    world.sql(2, "demo", Op::Write, insert(1));
+    await_condition(&mut world, 2, "writes_waiting");
+    // It keeps the shard at least until it learns of its removal.
+    [0, 2].into_iter().for_each(|at| world.block(at, 1));
+    world.command(0, remove("n1"));
+    world.wait(SECOND, |w| !w.config(2).servers.contains_key(&removed));
+    assert!(codes(&world, 2).contains(&"writes_waiting"), "{:?}", codes(&world, 2));
 }

@@ -4,7 +4,7 @@
 use super::*;
 
 /// Marks a stopped machine's log as corrupt and deletes its last `lost` entries.
-fn corrupt_log(world: &mut World, at: usize, log: LogId, lost: usize) {
+pub(super) fn corrupt_log(world: &mut World, at: usize, log: LogId, lost: usize) {
     let stored = world[at].disk.logs.get_mut(&log).expect("the log exists");
     stored.entries.truncate(stored.entries.len() - lost);
     stored.damaged = true;
@@ -173,4 +173,15 @@ fn node_with_a_corrupt_config_log_initializes_no_shard_log() {
     world.run(SECOND * 5);
     assert!(!world[2].disk.logs.contains_key(&log));
     assert!(world[2].events.contains(&Event::Cluster(ClusterEvent::Damaged)));
+}
+
+#[test]
+fn damaged_node_does_not_deny_a_newer_database() {
+    let (mut world, _) = with_needed_server();
+    world.call(0, SECOND * 3, create("newer"));
+    corrupt_log(&mut world, 2, LogId::CONFIGURATION, 0);
+    world.start(2);
+    world.run(SECOND * 3);
+    let reply = world.query(2, "newer", Op::Read(Consistency::Local), select_all());
+    assert_matches!(reply, Reply::Failed(RequestError::Unavailable(_)));
 }

@@ -604,3 +604,17 @@ pub(super) fn restore_demo(upload: u64, timeout: Duration) -> Command {
 pub(super) fn assert_restored(reply: &CommandReply) {
     assert_matches!(reply, CommandReply::Restored { .. });
 }
+
+/// Delivers a report to `to` as if `from` had sent it about its copy.
+pub(super) fn report_copy(
+    world: &mut World,
+    (from, to): (usize, usize),
+    log: LogId,
+    (state, applied): (CopyState, u64),
+) {
+    let link = world.link_between(to, from).expect("the nodes are connected");
+    let report = CopyReport { applied: crate::Index(applied), state, trust: Default::default() };
+    let packet = Packet::Copies { cluster: world.config(to).cluster, copies: vec![(log, report)] };
+    let bytes = encode_packet(&packet).into();
+    world.input(to, Input::Cluster(ClusterInput::Packet { link, bytes }));
+}

@@ -75,7 +75,7 @@ use crate::sql::{
     TransactionId, TransactionKey, TransactionMode, Value,
 };
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
-use crate::transfer::CopyState;
+use crate::transfer::{CopyReport, CopyState};
 use crate::versions::SqliteVersion;
 use crate::wire::{BarrierScope, ClusterPacket, Hello, Packet, StaleReason, encode_packet};
 use crate::{ClusterError, ClusterEvent, ClusterInput};

@@ -1,7 +1,7 @@
 //! Resuming a lost transaction from its journal.
 
 use super::activity::{add_user, by};
-use super::clients::{add, append, select, value_of};
+use super::clients::{Clients, MOMENT, add, append, select, value_of};
 use super::*;
 use crate::sql::TransactionMode::{Concurrent, Deferred, Immediate};
 use crate::sql::{Digest, JournalStep, Origin, Reply, Resume};
@@ -289,4 +289,26 @@ fn journal_is_repeated_within_the_limits_of_the_user_who_resumes_it() {
         assert_eq!(users, BTreeSet::from([request.user()]));
         world.query(0, "demo", Op::Rollback(id), request.clone());
     }
+}
+
+#[test]
+fn resumed_transaction_ignores_the_result_from_its_previous_workspace() {
+    let mut db = Clients::new();
+    let lost = Recorded::in_mode(&mut db.world, db.at, Deferred, &[select(1)]);
+    db.world[db.owner].workspace_latency = SECOND * 2;
+    let key = db.world.begin_op(Deferred).begins().unwrap();
+    let request = db.send(lost.resume_op(key), Work::default());
+    db.world.run(MOMENT);
+    // A handover ends the attempt and then fails, so the same owner starts the request again.
+    let third = 3 - db.owner - db.at;
+    db.world.cut(db.owner, third);
+    let (now, successor) = (db.world.now, db.world.id(third));
+    let node = db.world[db.owner].node.as_mut().unwrap();
+    node.host.shards.touch(db.log).unwrap().transfer_ownership(now, successor);
+    db.world.input(db.owner, Input::Cluster(ClusterInput::Timer));
+    let txn = began(&db.reply(request));
+    assert_eq!(db.workspaces(), 1);
+    db.roll_back(txn);
+    db.world.run(SECOND * 2);
+    assert_eq!(db.workspaces(), 0);
 }

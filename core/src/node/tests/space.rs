@@ -210,3 +210,37 @@ fn static_owner_yields_only_when_it_cannot_write_at_all() {
     assert!(error.to_string().contains("server set-owner"), "{error}");
     assert!(has_condition(&world, 0, "static_owner_full"));
 }
+
+#[test]
+fn followers_that_catch_up_do_not_fill_their_disk() {
+    let (mut world, _) = on_small_disks(3, &Settings::default());
+    let names = ["a", "b", "c", "d", "e", "f"];
+    let rules = || DatabaseRules { settings: places(&["n0", "n1", "n2"]), shards: BTreeMap::new() };
+    names.iter().for_each(|name| fill_with(&mut world, 0, name, rules(), 0..0));
+    world.run(SECOND);
+    world.kill(2);
+    for (name, key) in names.iter().flat_map(|name| (0..30).map(move |key| (name, key))) {
+        assert_done(&insert_into(&mut world, 0, name, key));
+    }
+    // The entries of every shard arrive before those of the first are on the disk.
+    world[2].sync_latency = SECOND / 10;
+    leave_free(&mut world, 2, 2 * RESERVE);
+    world.start(2);
+    let is_critical = |w: &World| w[2].disk_space().unwrap().free_bytes < RESERVE / 4;
+    assert!(!world.until(SECOND * 5, is_critical));
+    assert_eq!(keys(&world, 2, log(&world, 0, "a")), rows(0..30));
+}
+
+#[test]
+fn refused_writes_of_sessions_do_not_fill_the_disk() {
+    let (mut world, log) = on_small_disks(1, &Settings::default());
+    let key = open_session(&mut world, 0);
+    leave_free(&mut world, 0, RESERVE / 8);
+    world.run(SECOND * 3);
+    let last = world.shard(0, log).log().last_index();
+    for op in [Op::IdempotentWrite(key), Op::OpenSession] {
+        let reply = world.query(0, "demo", op, insert(1));
+        assert!(reply.error().unwrap().to_string().contains("nearly full"), "{reply:?}");
+    }
+    assert_eq!(world.shard(0, log).log().last_index(), last);
+}

@@ -1,11 +1,23 @@
 //! Recovery from a committed entry that fails on every copy.
 
+use super::corrupt_logs::corrupt_log;
 use super::*;
+use crate::transfer::CopyProgress;
 
 /// Commits keys 0 to 9, then replays them in one batch in which key 5 fails on the first
 /// `poisoned` servers. Returns the index of that entry.
 fn replay_with_failure(servers: usize, poisoned: usize) -> (World, LogId, Index) {
-    let (mut world, log) = demo(servers);
+    let (world, log) = demo(servers);
+    replay_on(world, log, servers, poisoned)
+}
+
+/// Like [`replay_with_failure`], on the first `servers` machines of `world`.
+fn replay_on(
+    mut world: World,
+    log: LogId,
+    servers: usize,
+    poisoned: usize,
+) -> (World, LogId, Index) {
     let entries: Vec<Index> =
         (0..10).map(|key| write(&mut world, 0, insert(key)).applied_at().unwrap().index).collect();
     world.run(SECOND);
@@ -135,4 +147,72 @@ fn a_restore_works_when_every_database_file_is_missing() {
     assert_eq!(world.node(0).backup_source(log), None);
     restore(&mut world, log, file);
     assert_recovered(&mut world, log, 10);
+}
+
+/// A shard that is stuck on three servers. It is also placed on a fourth, which has been down since
+/// before it was created.
+fn stuck_without_a_fourth_server(settings: &Settings) -> (World, LogId) {
+    let mut world = cluster(4, &Defaults::default());
+    world.run(SECOND);
+    world.kill(3);
+    world.wait(SECOND * 10, |w| status_of(w, 0, 3) == Some(ServerStatus::Away));
+    create_demo_with_table(&mut world, 0, settings);
+    let log = log(&world, 0, "demo");
+    let (world, ..) = replay_on(world, log, 3, 3);
+    assert_eq!(unreachable_copies(&world, log), Some(1));
+    (world, log)
+}
+
+/// The number of copies that the first server cannot reach, if it finds the shard stuck.
+fn unreachable_copies(world: &World, log: LogId) -> Option<usize> {
+    world.node(0).inspector().stuck_shard(log).map(|stuck| stuck.unreachable.len())
+}
+
+#[test]
+fn a_transfer_that_no_donor_has_accepted_does_not_hide_a_stuck_shard() {
+    let (mut world, log, _) = replay_with_failure(3, 3);
+    for (total, expected) in [(0, Some(0)), (100, None)] {
+        let progress = CopyProgress { total, ..CopyProgress::from(world.id(1)) };
+        report_copy(&mut world, (2, 0), log, (CopyState::Receiving(progress), 0));
+        assert_eq!(unreachable_copies(&world, log), expected);
+    }
+}
+
+#[test]
+fn an_outdated_copy_that_is_not_deployed_does_not_hide_a_stuck_shard() {
+    let settings = Settings { auto_deploy: false, ..Settings::default() };
+    let (mut world, log) = stuck_without_a_fourth_server(&settings);
+    world.start(3);
+    world.run(SECOND * 2);
+    for (applied, expected) in [(1, Some(0)), (100, None)] {
+        report_copy(&mut world, (3, 0), log, (CopyState::Healthy, applied));
+        assert_eq!(unreachable_copies(&world, log), expected);
+    }
+}
+
+#[test]
+fn a_server_in_another_cluster_does_not_hide_a_stuck_shard() {
+    let (mut world, log) = stuck_without_a_fourth_server(&Settings::default());
+    recover_and_start(&mut world, 3);
+    world.wait(SECOND * 5, |w| w.node(0).inspector().links.info(w.id(3)).is_some());
+    assert_eq!(unreachable_copies(&world, log), Some(1));
+}
+
+#[test]
+fn a_stuck_shard_is_reported_without_word_from_a_damaged_server() {
+    let (mut world, log) = stuck_without_a_fourth_server(&Settings::default());
+    corrupt_log(&mut world, 3, LogId::CONFIGURATION, 0);
+    world.start(3);
+    world.wait(SECOND * 5, |w| unreachable_copies(w, log) == Some(0));
+}
+
+#[test]
+fn a_shard_is_reported_as_stuck_while_it_moves_to_other_servers() {
+    let mut world = with_database(4, &Defaults::default(), &places(&["n0", "n1", "n2"]));
+    let log = log(&world, 0, "demo");
+    world.run(SECOND);
+    world.kill(3);
+    configure(&mut world, 0, places(&["n3"]));
+    let (world, ..) = replay_on(world, log, 3, 3);
+    assert_eq!(unreachable_copies(&world, log), Some(1));
 }

@@ -12,4 +12,5 @@ mod sessions;
 mod stall_detector;
 mod verify;
 mod world;
+mod write_waits;
 mod writes;

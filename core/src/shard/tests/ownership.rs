@@ -2,8 +2,9 @@
 
 use super::super::*;
 use super::world::*;
-use crate::engine::Work;
+use crate::engine::{Fault, Work};
 use crate::marks::reaches;
+use crate::raft::{ConfigVersion, MembershipChange, VoterSet};
 use crate::sql::{Consistency, Value};
 
 #[test]
@@ -54,6 +55,50 @@ fn preferred_node_regains_ownership_after_catching_up() {
     world.run(8000);
     assert_eq!(world.owner(), Some(preferred));
     assert_eq!(world.keys(preferred).len(), 50);
+}
+
+#[test]
+fn preferred_owner_takes_over_as_soon_as_it_votes() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let preferred = world.other_than(owner);
+    let change = |world: &mut World, learners: &[NodeId], version| {
+        let voters = [A, B, C].into_iter().filter(|node| !learners.contains(node)).collect();
+        let voter_set = VoterSet { voters, tie_breaker: Some(owner) };
+        let (learners, version) = (learners.iter().copied().collect(), ConfigVersion(version));
+        let change = MembershipChange { voter_set, learners, version };
+        world.with(owner, |shard, now| shard.change(now, change)).unwrap();
+        world.run(500);
+    };
+    change(&mut world, &[preferred], 2);
+    world.update_policy(|policy| policy.preferred = Some(preferred));
+    world.run(500);
+    change(&mut world, &[], 3);
+    assert_eq!(world.owner(), Some(preferred));
+}
+
+#[test]
+fn new_owner_with_an_unreadable_entry_hands_over() {
+    let nodes = [1, 2, 3, 4, 5].map(NodeId);
+    let (mut world, _) = World::caught_up(&nodes);
+    world.window.entries_max = 3;
+    let first = world.restart_and_elect();
+    let others = Vec::from_iter(nodes.into_iter().filter(|node| *node != first));
+    let (next, lagging) = (others[0], others[1]);
+    world.cut(first, lagging);
+    world.host(next).unreadable = Some(world.shard(first).log().commit().next());
+    write(&mut world, first, 0..10);
+    world.run(100);
+    others[2..].iter().for_each(|node| world.kill(*node, 0, false));
+    world.with(first, |shard, now| shard.transfer_ownership(now, next));
+    world.settle();
+    world.cut.clear();
+    // Its quorum needs the lagging voter, which only the first owner can bring up to date.
+    let log = world.shard(next).log();
+    assert!(log.is_leader() && !log.is_established_leader());
+    let fault = Fault::Conflict { at: world.shard(next).position(), reason: "injected".to_owned() };
+    world.with(next, |shard, _| shard.mark_untrusted(fault));
+    assert_eq!(world.owner_after(3000), first);
+    world.write_ok(first, insert(10));
 }
 
 #[test]
@@ -169,4 +214,15 @@ fn insert_is_redirected_while_the_static_owner_is_reachable() {
     let away = RequestError::OwnerAway { owner: "usa".to_owned() };
     let error = world.error(id);
     assert_eq!(error, away, "the owner is unreachable although the configuration still lists it");
+}
+
+#[test]
+fn caretaker_soon_tries_again_if_the_static_owner_hands_the_shard_back() {
+    let (mut world, caretaker) = World::caught_up(&[A, B, C]);
+    let owner = world.other_than(caretaker);
+    world.update_policy(|policy| policy.static_owner = static_owner(Some(owner)));
+    for (preferred, ms) in [(owner, 200), (caretaker, 200), (owner, 1000)] {
+        world.update_policy(|policy| policy.preferred = Some(preferred));
+        assert_eq!(world.owner_after(ms), preferred);
+    }
 }

@@ -2,9 +2,15 @@
 
 use super::super::*;
 use super::world::*;
+use crate::configuration::QuorumRule;
 use crate::engine::Engine;
 use crate::marks::reaches;
 use crate::sql::{Consistency, Position};
+
+/// Whether a query has been submitted. A real engine may run it before the calls to its writer.
+fn has_query(world: &World, node: NodeId) -> bool {
+    world.hosts[&node].calls.iter().any(|call| matches!(call.kind, EngineCallKind::Query(..)))
+}
 
 #[test]
 fn local_read_never_sees_an_open_batch() {
@@ -148,8 +154,7 @@ fn linearizable_read_waits_for_the_read_index_to_be_applied() {
     assert!(world.shard(next).log().is_established_leader());
     let id = world.read(next, Consistency::Linearizable);
     world.settle_but(&[next]);
-    let is_query = |call: &EngineCall| matches!(call.kind, EngineCallKind::Query(..));
-    assert!(!world.hosts[&next].calls.iter().any(is_query), "the row is not in the copy yet");
+    assert!(!has_query(&world, next), "the row is not in the copy yet");
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 1);
 }
@@ -162,8 +167,7 @@ fn membership_change_during_a_long_batch_does_not_block_reads() {
     world.settle_but(&[owner]);
     world.read(owner, Consistency::Linearizable);
     world.settle_but(&[owner]);
-    let is_query = |call: &EngineCall| matches!(call.kind, EngineCallKind::Query(..));
-    assert!(world.hosts[&owner].calls.iter().any(is_query));
+    assert!(has_query(&world, owner));
 }
 
 #[test]
@@ -228,4 +232,44 @@ fn query_on_an_older_replacement_copy_is_rejected() {
     let id = world.read(owner, Consistency::AtLeast(at));
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 2, "the copy has caught up");
+}
+
+#[test]
+fn default_read_at_a_reopened_copy_sees_acknowledged_writes() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let other = world.other_than(owner);
+    world.write_ok(owner, insert(1));
+    world.run(200);
+    let id = world.read(other, Consistency::AsConfigured);
+    let (_, number) = world.with(other, |shard, _| shard.next_owner_query()).unwrap();
+    let index = world.shard(owner).acknowledged_index().unwrap();
+    world.host(other).engine.fail = io_fault();
+    world.write_ok(owner, insert(2));
+    assert!((0..30).any(|_| {
+        world.run(10);
+        !world.shard(other).is_open()
+    }));
+    world.with(other, |shard, now| shard.on_owner_answer(now, number, index));
+    world.host(other).engine.lose_power();
+    world.run_but(2000, &[other]);
+    world.step_engine(other);
+    assert!(world.shard(other).is_open() && world.keys(other).is_empty());
+    assert!(!has_query(&world, other));
+    world.settle();
+    assert_eq!(world.rows(id)[0].rows.len(), 2);
+}
+
+#[test]
+fn write_committed_below_quorum_is_visible_at_the_owner() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    world.update_policy(|policy| policy.write_quorum = QuorumRule::All);
+    world.cut(owner, world.other_than(owner));
+    let write = world.write(owner, insert(1));
+    world.step_engine(owner);
+    world.run_but(5200, &[owner]);
+    assert!(matches!(world.error(write), RequestError::CommittedBelowQuorum { .. }));
+    let id = world.read(owner, Consistency::Local);
+    assert!(!has_query(&world, owner), "the row is not in the copy yet");
+    world.settle();
+    assert_eq!(world.rows(id)[0].rows.len(), 1);
 }

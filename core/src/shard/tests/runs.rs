@@ -8,6 +8,7 @@ use super::super::*;
 use super::world::*;
 use crate::engine::{Engine as _, Work};
 use crate::marks::reaches;
+use crate::raft::{Payload, size_of_entry};
 use crate::space::{Disk, DiskSpace, SpaceLevel};
 use crate::sql::{Consistency, TransactionKey, TransactionMode};
 
@@ -169,6 +170,17 @@ fn request_that_times_out_inside_a_run_is_answered_once() {
 }
 
 #[test]
+fn run_that_outlasts_its_deadline_completes_for_the_retry() {
+    let (mut world, owner) = with_small_entries();
+    let id = world.send_within(owner, large(), Op::Write, Duration::from_millis(10));
+    run_until(&mut world, |world| world.replies.contains_key(&id));
+    assert!(world.shard(owner).writer.is_sending());
+    // The node cancels a request that makes progress after it has been answered.
+    world.with(owner, |shard, now| shard.cancel(now, id));
+    assert_rows(&mut world, ROWS);
+}
+
+#[test]
 fn slow_run_outlives_the_timeout_of_its_request() {
     let (mut world, owner) = with_small_entries();
     world.with(owner, |shard, _| shard.env.limits.run_chunk_bytes = 1);
@@ -212,6 +224,33 @@ fn short_owner_writes_while_it_cannot_hand_over_to_one_with_more_room() {
     world.with(owner, |shard, _| shard.set_disks(&Arc::new(disks.into())));
     world.update_policy(|policy| policy.preferred = Some(other));
     world.write_ok(owner, insert(1));
+}
+
+#[test]
+fn follower_counts_the_overhead_of_small_entries_against_its_space() {
+    const SPARE: usize = 1_000;
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let short = world.other_than(owner);
+    world.isolate(short);
+    write(&mut world, owner, 0..50);
+    let disks = [A, B, C].map(|node| {
+        let mut space = DiskSpace { free_bytes: 1 << 20, total_bytes: 1 << 20 };
+        if node == short {
+            space.free_bytes = space.reserve() + SPARE as u64;
+        }
+        (node, Disk { server: "a".into(), space, level: SpaceLevel::Ample, answered: 1 })
+    });
+    world.with(short, |shard, _| shard.set_disks(&Arc::new(disks.into())));
+    let before = world.host(short).disk.entries.len();
+    world.cut.clear();
+    world.run_but(2000, &[short]);
+    // Each entry is written to the log, and its data to the WAL.
+    let taken = world.hosts[&short].disk.entries[before..].iter().map(|entry| {
+        let Payload::Data(data) = &entry.payload else { panic!("{entry:?}") };
+        size_of_entry(entry) + data.len()
+    });
+    let taken: usize = taken.sum();
+    assert!((SPARE / 2..=SPARE).contains(&taken), "{taken} bytes");
 }
 
 #[test]

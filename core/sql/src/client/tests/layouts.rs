@@ -160,3 +160,17 @@ fn read_position_survives_a_layout_of_another_cluster() {
         assert_eq!(world.client.usage().seen, 1);
     }
 }
+
+#[test]
+fn lagging_server_does_not_answer_reads_of_a_dropped_database() {
+    let mut world = World::of(2);
+    let id = *world.conns.keys().next().expect("the client is connected");
+    let dropped = Layout { version: ConfigVersion(5), shards: Vec::new(), ..world.layout.clone() };
+    world.to_client.push_back((id, ToClient::Layout(dropped)));
+    world.run_until_idle();
+    world.crash(world.server());
+    let read = world.request(Op::Read(Consistency::AsConfigured), 0, 3000);
+    world.deliver_and_run_for(3000);
+    let unknown = RequestError::UnknownDatabase { name: "demo".to_owned() };
+    assert_eq!(world.results[&read], Err(unknown));
+}

@@ -224,6 +224,22 @@ fn journals_of_transactions_that_never_end_are_evicted() {
 }
 
 #[test]
+fn pending_commit_identifies_a_replayed_transaction_after_its_journal_was_evicted() {
+    let mut world = World::with_config(3, |config| config.limits.journals_max = 1);
+    world.run_until_idle();
+    let txn = begin(&mut world);
+    world.change_owner();
+    world.request_ok(world.step(txn), 1);
+    let (replayed, _) = world.open.clone().expect("the transaction is open");
+    assert_ne!(replayed, txn);
+    world.request(world.commit(txn), 0, 1000);
+    world.to_servers.clear();
+    let mode = TransactionMode::ReadOnly(Consistency::Local);
+    world.request_ok(Op::Begin(TransactionKey(99), mode), 0);
+    assert_eq!(world.client.current_transaction(txn), replayed);
+}
+
+#[test]
 fn transaction_with_a_canceled_or_overlapping_step_is_not_replayed() {
     for is_canceled in [false, true] {
         let mut world = World::of(3);
