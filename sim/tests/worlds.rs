@@ -2,8 +2,8 @@
 
 use quorate_core::backup::BackupSettings;
 use quorate_sim::plan::{
-    Action, BackupPlan, CrashPoint, DatabaseRequest, KeyPlan, Plan, RestoreSource, ScheduledAction,
-    SwapStep, WrongClockPlan,
+    Action, BackupPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan, Plan, RestoreSource,
+    ScheduledAction, SwapStep, WrongClockPlan,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
@@ -66,11 +66,6 @@ fn slow_removal_of_a_feed_is_not_cancelled() {
 #[test]
 fn cancelled_write_that_cannot_be_stopped_still_reports_progress() {
     assert_clean([50_067_377]);
-}
-
-#[test]
-fn follower_counts_the_space_of_entries_that_it_has_just_applied() {
-    assert_clean([50_070_046]);
 }
 
 #[test]
@@ -518,4 +513,22 @@ fn writes_succeed_while_a_quorum_has_room() {
         }
         assert!(done > done_unlimited * 8 / 10, "host {host}: {done} of {done_unlimited}");
     }
+}
+
+/// The driver must measure the disk after it has applied entries, before it reports them as applied.
+#[test]
+fn follower_counts_the_space_of_entries_that_it_has_just_applied() {
+    let (host, second) = (2, 1_000_000_000);
+    let mut plan = Plan::fault_free(0, 3, 8_000).with_database();
+    plan.script = vec![
+        at(3_000, Action::Crash { hosts: 1 << host, power: false, down: 3 * second }),
+        at(5_900, Action::TakeSpace { host, leaves: 48, lasts: 2 * second }),
+    ];
+    let databases = plan.databases.as_mut().expect("a database");
+    databases.disk_bytes = Some(48_000);
+    databases.clients.retain(|client| client.workload == ClientWorkload::Appends);
+    databases.clients[0].every_ms = 10;
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean(), "{:?}", report.violation);
+    assert!(report.marks["entries-declined"] > 0);
 }
