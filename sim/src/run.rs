@@ -9,7 +9,7 @@ use quorate_core::marks;
 
 use crate::hash::Fingerprint;
 use crate::outcome::{Report, Violation};
-use crate::plan::Plan;
+use crate::plan::{Plan, Profile};
 use crate::trace::Trace;
 use crate::world::World;
 
@@ -68,7 +68,7 @@ fn run_world(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> (Report, Fin
 
 /// Runs a seed once. Returns the report and the trace.
 pub fn run(seed: u64, options: Options) -> (Report, Trace) {
-    run_plan(Plan::from_seed(seed), options)
+    run_plan(Profile::default().plan(seed), options)
 }
 
 /// Runs a plan once.
@@ -79,7 +79,7 @@ pub fn run_plan(plan: Plan, options: Options) -> (Report, Trace) {
 
 /// Runs a seed twice and checks that all events are identical.
 pub fn run_twice(seed: u64) -> Report {
-    run_plan_twice(Plan::from_seed(seed))
+    run_plan_twice(Profile::default().plan(seed))
 }
 
 /// Runs a plan twice and checks that all events are identical.

@@ -1,9 +1,10 @@
 //! End-to-end simulations: determinism, small campaigns and scripted scenarios.
 
 use quorate_core::backup::BackupSettings;
+use quorate_core::configuration::{DatabaseRules, PlacementRule};
 use quorate_sim::plan::{
-    Action, BackupPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan, Plan, RestoreSource,
-    ScheduledAction, SwapStep, WrongClockPlan,
+    Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan, Plan,
+    RestoreSource, ScheduledAction, SwapStep, WrongClockPlan,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
@@ -268,4 +269,51 @@ fn follower_counts_the_space_of_entries_that_it_has_just_applied() {
     let (report, _) = run_plan(plan, Options::default());
     assert!(report.is_clean(), "{:?}", report.violation);
     assert!(report.marks["entries-declined"] > 0);
+}
+
+#[test]
+fn budget_allows_the_loss_of_a_minority() {
+    let wipes = |hosts: usize, excess_ppm| {
+        let wipe = |host| at(6_000, Action::Wipe { host, down: 1_000_000_000 });
+        let plan = Plan { excess_ppm, ..scripted(1, (0..hosts).map(wipe).collect()) };
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "{hosts} hosts: {:?}", report.violation);
+        (report.counts["wipes"], report.budget_exceeded_by, report.is_healthy)
+    };
+    assert_eq!(wipes(1, 1_000_000), (1, None, true));
+    assert_eq!(wipes(2, 0), (1, None, true), "the second wipe is skipped");
+    let (wiped, cause, _) = wipes(2, 1_000_000);
+    assert_eq!((wiped, cause.as_deref()), (2, Some("a wiped disk")));
+}
+
+#[test]
+fn operator_takes_back_rules_that_no_server_can_satisfy() {
+    let offline = DatabaseRequest::SetOffline("main", 2, true);
+    let mut rules = DatabaseRules::default();
+    rules.settings.placements.push(PlacementRule::Server("absent".to_owned()));
+    let absent = DatabaseRequest::Configure(rules, false);
+    let script = vec![at(5_000, offline.sent_to(0, 0)), at(6_000, absent.sent_to(0, 0))];
+    let (report, _) = run_plan(scripted(1, script), Options::default());
+    assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
+    assert!(report.converged_ms >= Some(2_000), "it takes two commands: {:?}", report.converged_ms);
+}
+
+#[test]
+fn damaged_value_is_readable_until_its_copy_is_outvoted() {
+    let (mut reads, mut outvoted) = (0, 0);
+    for host in 0..3 {
+        // The fifth row is a register, which a client often reads.
+        let damage = Action::DamageCopy { host, which: 4, row: Some(4) };
+        let mut plan = scripted(2, vec![at(6_000, damage)]);
+        let databases = plan.databases.as_mut().expect("a database");
+        databases.limits.scrub_interval = std::time::Duration::from_secs(4);
+        let reader = ClientPlan { every_ms: 10, ..databases.clients[2].clone() };
+        databases.clients.push(reader);
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "host {host}: {:?}", report.violation);
+        assert_eq!(report.counts["values-damaged"], 1, "host {host}");
+        reads += report.counts["damaged-reads"];
+        outvoted += u64::from(report.marks["copy-outvoted"] > 0 && report.is_healthy);
+    }
+    assert!(reads > 0 && outvoted >= 2, "{reads} reads; {outvoted} runs outvoted the copy");
 }

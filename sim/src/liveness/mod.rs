@@ -1,6 +1,6 @@
 //! What must hold once the faults have ended.
 //!
-//! A run that stayed within its fault budget must end [healthy](healthy), without exception. In any
+//! A run that stayed within its fault budget must end [healthy], without exception. In any
 //! other run, the servers must [name their outages](outages). Both checks see only the disks, the
 //! committed logs, and the replies to status requests and probe writes.
 
@@ -47,4 +47,23 @@ pub(crate) struct Observation<'a> {
     pub ledgers: &'a Checks,
     /// Whether the hosts have engines. Without them, no shard is ever opened.
     pub has_engines: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn checks_cannot_look_into_a_node() {
+        let sources = [
+            include_str!("electability.rs"),
+            include_str!("healthy.rs"),
+            include_str!("outages.rs"),
+        ];
+        let imports = sources
+            .iter()
+            .flat_map(|source| source.lines())
+            .filter(|line| line.starts_with("use "));
+        for word in imports.flat_map(|line| line.split(|c: char| !c.is_alphanumeric())) {
+            assert!(!["Node", "Shard", "Raft", "World"].contains(&word), "{word} is imported");
+        }
+    }
 }

@@ -1,7 +1,9 @@
-//! Dense plans: three servers, one busy shard, and a brief fault every few hundred milliseconds.
+//! Dense plans: three servers, one busy shard, and a brief fault several times a second.
 //!
 //! Little of such a run goes to discovery, idle servers or waiting for a fault to end, so it checks
 //! many more writes per CPU second than one that draws from all faults.
+
+use std::time::Duration;
 
 use quorate_core::configuration::{DatabaseRules, MAIN};
 use quorate_core::shard::ShardLimits;
@@ -11,39 +13,32 @@ use super::{Action, ClientPlan, ClientWorkload, CrashPoint, DatabasePlan, Plan, 
 use crate::network::{MS, address};
 use crate::random::{RngStream, SimRng};
 
-fn env(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|it| it.parse().ok()).unwrap_or(default)
-}
-
 impl Plan {
     /// Generates the dense plan for `seed`.
     pub(super) fn dense(seed: u64) -> Self {
         use ClientWorkload::{Appends, Bank, Registers};
         let mut rng = SimRng::new(seed, RngStream::Dense);
-        let mut plan = Self::fault_free(seed, 3, env("DUR", 30_000));
+        let mut plan = Self::fault_free(seed, 3, 30_000);
         for host in &mut plan.hosts {
             (host.multicast, host.seeds) = (false, (0..3).map(address).collect());
         }
-        let every_ms = env("EVERY", 100);
+
         let client = |workload| ClientPlan {
             workload,
             database: 0,
             shard: MAIN,
-            every_ms,
+            every_ms: 80,
             timeout_ms: rng.pick(&[300, 2_000]),
             sticky: rng.one_in(2),
             home: rng.index(3),
             sessions: None,
         };
-        let clients = [Appends, Appends, Appends, Appends, Bank, Registers]
-            .into_iter()
-            .cycle()
-            .take(env("CLIENTS", 6) as usize)
+        let clients = [Appends, Appends, Appends, Appends, Appends, Appends, Bank, Registers]
             .map(client)
-            .collect();
+            .to_vec();
         let limits = ShardLimits {
             sync_after: rng.pick(&[5, 20, ShardLimits::default().sync_after]),
-            interactive_idle_timeout: std::time::Duration::from_millis(150),
+            interactive_idle_timeout: Duration::from_millis(150),
             ..ShardLimits::default()
         };
         let (limits, window) = databases::short_logs(&mut rng, limits);
@@ -59,16 +54,18 @@ impl Plan {
             Some(if rng.one_in(3) { databases.with_sessions(&mut rng) } else { databases });
         plan.network.give_up_ms = 1_000;
         plan.excess_ppm = 0;
-        plan.brief_fault_every_ms = env("FAULT", 200);
+        plan.brief_fault_every_ms = 140;
         plan
     }
 }
 
 impl ActionGenerator<'_> {
-    /// Schedules faults that end within about an election timeout, once the database exists.
+    /// Schedules faults that end within a second, once the database exists.
     pub(super) fn brief_faults(&mut self) {
         self.repeat_from(2_500 * MS, self.plan.brief_fault_every_ms, |this, at| {
-            let (host, lasts) = (this.host(), this.rng.between(1, env("LASTS", 400)) * MS);
+            // Few outlast an election timeout, because no write is acknowledged in the meantime.
+            let lasts_max = if this.rng.one_in(8) { 700 } else { 100 };
+            let (host, lasts) = (this.host(), this.rng.between(1, lasts_max) * MS);
             let (power, down) = (!this.rng.one_in(4), lasts / 4);
             let action = match this.rng.below(16) {
                 0 => Action::Crash { hosts: this.random_hosts(), power, down },

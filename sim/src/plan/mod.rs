@@ -238,7 +238,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Generates the plan for `seed`.
+    /// Generates a plan that enables a random subset of all faults.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Plan);
         let timings = timings(&mut rng);

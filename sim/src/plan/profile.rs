@@ -27,9 +27,9 @@ pub enum Profile {
     Client,
     /// Contending transactions under crashes, partitions, restores and resyncs.
     Transaction,
-    /// Three servers and one busy shard, with a brief fault every few hundred milliseconds.
+    /// Three servers and one busy shard, with several brief faults per second.
     Dense,
-    /// Each seed enables a random subset of all faults.
+    /// Every third seed is dense, and each other enables a random subset of all faults.
     #[default]
     Swarm,
 }
@@ -51,8 +51,8 @@ impl Profile {
     pub fn plan(self, seed: u64) -> Plan {
         let mut plan = Plan::from_seed(seed);
         let faults = match self {
-            Self::Swarm => return plan,
-            Self::Dense => return Plan::dense(seed),
+            Self::Swarm if !seed.is_multiple_of(3) => return plan,
+            Self::Swarm | Self::Dense => return Plan::dense(seed),
             Self::Crash => "pause long-pause crash crash-at-write crash-many",
             Self::Partition => {
                 "partition one-way isolate datagrams-only streams-only slow-links reset"

@@ -195,7 +195,18 @@ impl World {
                 ];
                 (Ok(Some(health.hash)), pending.concat())
             }
-            (None, Err(problem)) => (Err(problem), Vec::new()),
+            (None, Err(problem)) => {
+                // Only a statement finds out that the file of an idle copy is corrupt.
+                let mut probes = outages::probes(&observation);
+                probes.retain(|(host, _, log)| {
+                    self.hosts[*host]
+                        .dir
+                        .is_some_and(|dir| self.disks.get(dir).has_intact_copy(*log) == Some(false))
+                });
+                probes.iter().for_each(|probe| self.probes.repeat(probe));
+                self.run_probes(&probes)?;
+                (Err(problem), Vec::new())
+            }
         };
         pending.extend(self.check_all_answered().err().map(|violation| violation.detail));
         if self.budget_exceeded_by.is_none() && elapsed.is_multiple_of(FOLLOW_UP_INTERVAL) {

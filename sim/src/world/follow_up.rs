@@ -62,6 +62,14 @@ impl World {
                 return Some((other, drop(name)));
             }
         }
+        // The other cluster may refuse to import a database whose rules name its servers.
+        let mut single =
+            configs.iter().chain([&main]).filter(|it| !configs.is_empty() && it.servers.len() == 1);
+        if let Some((config, change)) =
+            single.find_map(|it| Some((*it, it.shards().find_map(lift_restriction)?)))
+        {
+            return Some((config, Command::Change(change)));
+        }
         let running = BTreeSet::from_iter(directories.iter().map(|directory| directory.node));
         if !running.iter().all(|node| main.servers.contains_key(node)) {
             return None;

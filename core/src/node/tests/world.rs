@@ -227,7 +227,7 @@ impl Machine {
                 engine.step(statements).map(EngineResponse::Stepped)
             }
             EngineCallKind::Finish => engine.finish().map(EngineResponse::Executed),
-            EngineCallKind::Hash(mark, _) => Ok(EngineResponse::Hashed(*mark, Ok(engine.scrub()))),
+            EngineCallKind::Hash(mark, _) => Ok(EngineResponse::Hashed(*mark, Ok(engine.hash()))),
         });
         Some(answer.unwrap_or_else(|fault| {
             self.failed.insert(log, call.epoch);
