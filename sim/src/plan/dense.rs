@@ -18,7 +18,7 @@ impl Plan {
     pub(super) fn dense(seed: u64) -> Self {
         use ClientWorkload::{Appends, Bank, Registers};
         let mut rng = SimRng::new(seed, RngStream::Dense);
-        let mut plan = Self::fault_free(seed, 3, 30_000);
+        let mut plan = Self::fault_free(seed, 3, 20_000);
         for host in &mut plan.hosts {
             (host.multicast, host.seeds) = (false, (0..3).map(address).collect());
         }
@@ -27,7 +27,7 @@ impl Plan {
             workload,
             database: 0,
             shard: MAIN,
-            every_ms: 80,
+            every_ms: 50,
             timeout_ms: rng.pick(&[300, 2_000]),
             sticky: rng.one_in(2),
             home: rng.index(3),
@@ -54,7 +54,7 @@ impl Plan {
             Some(if rng.one_in(3) { databases.with_sessions(&mut rng) } else { databases });
         plan.network.give_up_ms = 1_000;
         plan.excess_ppm = 0;
-        plan.brief_fault_every_ms = 140;
+        plan.brief_fault_every_ms = 70;
         plan
     }
 }
@@ -64,19 +64,23 @@ impl ActionGenerator<'_> {
     pub(super) fn brief_faults(&mut self) {
         self.repeat_from(2_500 * MS, self.plan.brief_fault_every_ms, |this, at| {
             // Few outlast an election timeout, because no write is acknowledged in the meantime.
-            let lasts_max = if this.rng.one_in(8) { 700 } else { 100 };
+            let lasts_max = if this.rng.one_in(16) { 700 } else { 60 };
             let (host, lasts) = (this.host(), this.rng.between(1, lasts_max) * MS);
-            let (power, down) = (!this.rng.one_in(4), lasts / 4);
-            let action = match this.rng.below(16) {
+            let (power, down) = (this.rng.one_in(3), lasts / 4);
+            let action = match this.rng.below(32) {
                 0 => Action::Crash { hosts: this.random_hosts(), power, down },
-                1..4 => Action::Crash { hosts: 1 << host, power, down },
-                4..7 => {
+                1..5 => Action::Crash { hosts: 1 << host, power, down },
+                5..9 => {
                     let moment =
                         this.rng.pick(&[CrashPoint::Write, CrashPoint::Send, CrashPoint::Durable]);
                     Action::CrashAt { host, moment, skip: 0, down }
                 }
-                7..10 => return this.isolate_leader(at, lasts),
-                10..14 => Action::Pause { host, lasts },
+                9..12 => return this.isolate_leader(at, lasts),
+                12..27 => {
+                    let (other, both) = ((host + 1 + this.rng.index(2)) % 3, this.rng.one_in(2));
+                    this.partition(1 << host, 1 << other, both, (true, true), lasts)
+                }
+                27..30 => Action::Pause { host, lasts },
                 _ => Action::Reset { host, one_in: 2 },
             };
             this.push(at, action);
