@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_core::configuration::{ConfigCommand, Configuration};
+use quorate_core::configuration::{ConfigCommand, Configuration, RemoveReason};
 use quorate_core::node::decode_command;
 use quorate_core::raft::{Entry, Membership, Payload, Snapshot};
 use quorate_core::shard::StageId;
 use quorate_core::sql::Position;
-use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term, configuration};
+use quorate_core::{
+    ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term, configuration,
+};
 
 use super::{ShardContent, StagedFiles, restored_stage};
-use crate::disk::{EntrySummary, ShadowLog};
+use crate::disk::{Directory, EntrySummary, ShadowLog};
 use crate::outcome::{CheckResult, Violation, ensure};
 
 /// An entry that some node wrote, with the term of its predecessor.
@@ -62,6 +64,8 @@ pub(crate) struct Ledger {
     /// When each configuration was committed, in nanoseconds.
     times: Vec<u64>,
     removals: u64,
+    /// The servers whose own request has removed them, each with its incarnation at that time.
+    left: BTreeMap<NodeId, Option<Incarnation>>,
     /// Whether any node has advertised this cluster yet.
     pub announced: bool,
 }
@@ -122,6 +126,7 @@ impl Ledger {
             history: Vec::new(),
             times: Vec::new(),
             removals: 0,
+            left: BTreeMap::new(),
             announced: false,
         }
     }
@@ -263,6 +268,29 @@ impl Ledger {
         self.removals
     }
 
+    /// Whether the last process on `directory` has had its server removed by asking to leave.
+    pub(crate) fn has_left(&self, directory: &Directory) -> bool {
+        let last = directory.durable.identity.incarnations.last().copied();
+        self.left.get(&directory.node) == Some(&last)
+            && self.config().is_some_and(|config| !config.servers.contains_key(&directory.node))
+    }
+
+    /// Checks and records a removal that no operator has asked for. Reports `last-copy-removed` if no
+    /// other server has a complete copy of one of its shards.
+    fn record_removal(&mut self, node: NodeId, reason: RemoveReason) -> CheckResult {
+        let Some(before) = self.history.last() else { return Ok(()) };
+        if reason == RemoveReason::Left {
+            self.left.insert(node, before.last_incarnation(node));
+        }
+        before.shards().try_for_each(|shard| {
+            let copies = &shard.shard.copies;
+            let has_other = copies.iter().any(|(id, status)| *id != node && status.is_complete());
+            ensure(has_other || !copies.contains_key(&node), "last-copy-removed", || {
+                format!("{node:?} is removed, but {:?} has only {copies:?}", shard.shard.log)
+            })
+        })
+    }
+
     /// The configuration after the last committed entry.
     pub(crate) fn config(&self) -> Option<&Configuration> {
         self.config.as_ref()
@@ -360,6 +388,11 @@ impl Ledger {
             if let Some(config) = self.config.as_ref().filter(|current| current.version.0 > before)
             {
                 let config = config.clone();
+                if let ConfigCommand::Remove { node, reason } = command
+                    && reason != RemoveReason::Operator
+                {
+                    self.record_removal(node, reason)?;
+                }
                 let archives = matches!(command, ConfigCommand::DissolveArchiving { .. });
                 return self.new_version(config, archives, now);
             }

@@ -57,6 +57,34 @@ impl Checks {
         })
     }
 
+    /// Checks a node that has shut down gracefully. Reports `needed-voter-left` if that has removed it
+    /// from the configuration, but it still votes in a shard whose other servers would need it.
+    pub(crate) fn check_departure(&self, directory: &Directory) -> CheckResult {
+        let node = directory.node;
+        let ledger = directory.durable_log.cluster.and_then(|cluster| self.config_ledger(cluster));
+        let Some(ledger) = ledger.filter(|it| it.has_left(directory)) else { return Ok(()) };
+        for shard in ledger.config().into_iter().flat_map(|config| config.shards()) {
+            let log = shard.shard.log;
+            let committed =
+                self.shard(ledger.cluster, log).and_then(|it| it.commit_membership.as_ref());
+            let votes = directory
+                .written(log)
+                .and_then(ShadowLog::membership)
+                .is_some_and(|it| it.is_voter(node));
+            let is_needed = committed.is_some_and(|it| !is_quorum(it, &|other| other != node));
+            ensure(
+                !(votes && is_needed) || directory.abstains() || shard.shard.copies.is_empty(),
+                "needed-voter-left",
+                || {
+                    format!(
+                        "{node:?} has left, but {log:?} has no quorum without it: {committed:?}"
+                    )
+                },
+            )?;
+        }
+        Ok(())
+    }
+
     fn check_directory(&self, directory: &Directory) -> CheckResult {
         let Some(cluster) = directory.durable_log.cluster else { return Ok(()) };
         let shards = directory.durable_shards.values();

@@ -44,6 +44,8 @@ pub(crate) enum Operation {
     Transfer,
     /// Inserts a row with a generated key.
     Generate,
+    /// Reads a key whose insertion has just been acknowledged.
+    ReadKey(i64),
     /// Reads all accounts.
     ReadBank(Consistency),
     /// Sets a register to a unique value.
@@ -241,7 +243,18 @@ impl Checks {
             {
                 Err(bad_reply("own-token-refused", request, reply))
             }
-            (Operation::Read(..) | Operation::ReadBank(_), Reply::Failed(_)) => Ok(()),
+            (
+                Operation::Read(..) | Operation::ReadBank(_) | Operation::ReadKey(_),
+                Reply::Failed(_),
+            ) => Ok(()),
+            (Operation::ReadKey(key), Reply::Done { at, rows }) => {
+                let history = &ledger.content.rows;
+                let expected = history.row(history.state_at(at.index), APPENDS, *key);
+                if rows.first().and_then(|rows| rows.rows.first()?.first()) != expected {
+                    return Err(bad_reply("read-value-mismatch", request, reply));
+                }
+                check_committed(ledger, request, *at, reply)
+            }
             (Operation::OpenSession, Reply::Session { session }) => {
                 check_successful_write(clients, ledger, request, session.at, reply)?;
                 ledger.content.sessions.check_new_session(*session)

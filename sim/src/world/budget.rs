@@ -143,6 +143,25 @@ impl World {
         }
     }
 
+    /// Checks that every damaged value can still be outvoted. A copy that has fallen behind the compacted
+    /// log has no vote.
+    pub(super) fn review_damaged_values(&mut self) {
+        let is_outvoted = |log: &LogId| {
+            let holders =
+                self.directories().filter_map(|it| it.written(*log).zip(it.live_copy(*log)));
+            let base = holders.clone().map(|(written, _)| written.base).max();
+            let current = holders.filter(|(written, _)| Some(written.last_index()) >= base);
+            let (damaged, intact): (Vec<_>, Vec<_>) =
+                current.partition(|(_, copy)| damage::affects(copy));
+            damaged.is_empty() || intact.len() > damaged.len()
+        };
+        if self.has_damaged_values()
+            && !self.directories().flat_map(|it| it.written_shards.keys()).all(is_outvoted)
+        {
+            self.exceed_budget("a damaged value while other copies lag");
+        }
+    }
+
     fn integrity(&self, node: NodeId, log: LogId) -> Integrity {
         let own = self.directories().find(|it| it.node == node && it.retired.is_none());
         match own {

@@ -461,6 +461,12 @@ impl World {
         request: &RequestRecord,
         reply: &Reply,
     ) {
+        if let (&Operation::Append(key), Reply::Done { .. }) = (&request.operation, reply)
+            && self.fault_free.is_none()
+            && self.rng.client.one_in(8)
+        {
+            self.schedule_in(1, SimEvent::ReadBack { client: client_index, key });
+        }
         let client = &mut self.clients.all[client_index];
         match reply {
             Reply::Done { at, rows } => match &request.operation {

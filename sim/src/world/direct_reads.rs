@@ -6,11 +6,11 @@
 use quorate_core::engine::{Reader as _, SqlLimits, Work};
 use quorate_core::node::DirectRead;
 use quorate_core::sql::Request;
-use quorate_core::{CommandId, Input, Output};
+use quorate_core::{CommandId, Input, Node, Output};
 
 use super::{ProcessId, SimEvent, World};
 use crate::counts::Count;
-use crate::outcome::CheckResult;
+use crate::outcome::{CheckResult, ensure};
 
 /// The longest that the client's thread is delayed, in nanoseconds.
 const DELAY_MAX: u64 = 5_000_000;
@@ -37,6 +37,18 @@ impl World {
         let Some(read) = admitted.filter(|_| self.rng.engine.one_in(2)) else {
             return self.deliver(host, Input::Sql { id, request }, false);
         };
+        let cluster = self.node(host).and_then(Node::cluster);
+        let needs_quorum = request.op.consistency().is_some_and(|level| {
+            !level.can_use_any_copy()
+                || level.follows_owner()
+                    && cluster.is_some_and(|it| self.checks.has_linearizable_reads(it, read.log()))
+        });
+        ensure(!needs_quorum, "leadership-not-confirmed", || {
+            format!(
+                "host {host} lets {:?} bypass the node, although it is linearizable",
+                request.op
+            )
+        })?;
         let (at, process) = (self.now + self.rng.engine.below(DELAY_MAX), self.process_of(host));
         let read = Box::new(PendingDirectRead { id, request, read });
         self.queue.push(at, SimEvent::DirectRead { process, read });

@@ -60,6 +60,8 @@ pub(crate) enum SimEvent {
     StoreReply { process: ProcessId, result: Box<BackupResult> },
     /// A direct client may send its next request.
     ClientTurn(usize),
+    /// A direct client reads the key that it has just inserted.
+    ReadBack { client: usize, key: i64 },
     /// A consumer of a change feed may send its next read.
     ConsumerTurn(usize),
     /// An exactly-once operation is due for its next attempt, unless a later turn was scheduled.

@@ -123,7 +123,14 @@ impl World {
         consumer.mirror.iter_mut().for_each(|mirror| mirror.on_reply(ledger));
         let error = match cursor.on_reply(reply) {
             Ok(None) => return Ok(()),
-            Ok(Some(events)) => {
+            Ok(Some(mut events)) => {
+                // The consumer may stop after any event, even within a transaction.
+                let is_interrupted = events.len() > 1 && self.rng.client.one_in(5);
+                if is_interrupted {
+                    events.truncate(1 + self.rng.client.index(events.len() - 1));
+                    *cursor = Cursor::new(Start::After(events[events.len() - 1].position));
+                    self.counts.add(Count::FeedResumptions);
+                }
                 let mirror =
                     consumer.mirror.get_or_insert_with(|| Mirror::new(ledger, at, plan.settings));
                 for event in &events {

@@ -1,17 +1,23 @@
 //! Checks that a default read at any node sees the writes that were acknowledged before it began.
 //!
 //! The guarantee has two exceptions: a copy without a working owner serves what it has, and a deposed
-//! owner that has not noticed yet knows nothing of its successor's writes.
+//! owner that has not noticed yet knows nothing of its successor's writes. The latter does not apply
+//! if the shard's default reads are linearizable.
+
+use std::time::Duration;
 
 use quorate_core::configuration::MAIN;
 use quorate_core::marks::{self, Mark};
-use quorate_core::sql::{Consistency, Reply, Request};
+use quorate_core::sql::{Consistency, Op, Reply, Request, Statements};
 use quorate_core::{Index, Node};
 
 use super::World;
 use super::outputs::DeferredCheck;
+use super::workload::statement;
 use crate::checks::ShardKey;
+use crate::checks::workloads::{APPENDS, Operation};
 use crate::counts::Count;
+use crate::outcome::CheckResult;
 
 /// What a default read must see.
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +30,27 @@ pub(crate) struct FreshRead {
 }
 
 impl World {
+    /// Has a client read its last insertion through any node, before followers can know of the commit.
+    pub(super) fn read_back(&mut self, client: usize, key: i64) -> CheckResult {
+        let plan = self.clients.plan(client).clone();
+        let database = format!("db{}", plan.database);
+        let host = self.rng.client.index(self.hosts.len());
+        let Some(shard) = self.shard_at(host, &database, plan.shard) else { return Ok(()) };
+        let sql = format!("SELECT v FROM {APPENDS} WHERE k = ?");
+        let request = Request {
+            database,
+            shard: Some(plan.shard.to_owned()),
+            op: Op::Read(Consistency::AsConfigured),
+            transaction: Statements::new(vec![statement(sql, &[key])]),
+            timeout: Duration::from_millis(plan.timeout_ms),
+        };
+        let op = (Some(request.op.clone()), request.timeout);
+        let mut pending =
+            self.pending_request((host, Some(client)), shard, Operation::ReadKey(key), op);
+        (pending.fresh, pending.is_extra) = (self.fresh_read(host, &request), true);
+        self.deliver_request(host, pending, request).map(drop)
+    }
+
     /// What a request that `host` is about to receive must see, if the guarantee applies to it.
     pub(super) fn fresh_read(&self, host: usize, request: &Request) -> Option<FreshRead> {
         let (Consistency::AsConfigured | Consistency::Since(_)) = request.op.consistency()? else {
@@ -42,7 +69,9 @@ impl World {
                 })
         };
         let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
-        (shard.read_your_writes() && !nodes.any(may_lead_earlier_term)).then(|| FreshRead {
+        let is_fresh = self.checks.has_linearizable_reads(cluster, log)
+            || shard.read_your_writes() && !nodes.any(may_lead_earlier_term);
+        is_fresh.then(|| FreshRead {
             shard: (cluster, log),
             acknowledged,
             waits_ended: marks::reached(Mark::ReadWithoutOwner),

@@ -335,6 +335,7 @@ impl World {
             }
             SimEvent::StoreReply { process, result } => self.on_store_reply(process, *result)?,
             SimEvent::ClientTurn(client) => self.client_turn(client)?,
+            SimEvent::ReadBack { client, key } => self.read_back(client, key)?,
             SimEvent::ConsumerTurn(consumer) => self.consumer_turn(consumer)?,
             SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,
             SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,

@@ -39,7 +39,7 @@ impl World {
             && self.hosts.iter().any(is_namesake)
             && !self.spend("a duplicate name", false)
         {
-            self.hosts[host].plan.name = Some(format!("m{host}"));
+            self.hosts[host].plan.name = Some(format!("m{}", self.disks.iter().count()));
         }
         let node = NodeId(self.rng.node.bits128());
         let dir = self.disks.add(Directory::new(Recovered::fresh(node)));
@@ -289,6 +289,9 @@ impl World {
         match reason {
             StopReason::Left | StopReason::LeftUnacknowledged | StopReason::Removed => {
                 self.counts.add(Count::Leaves);
+                if reason == StopReason::Left {
+                    self.checks.check_departure(self.disks.get(dir))?;
+                }
                 // A server that has been allowed to leave must not be needed again.
                 let is_released = reason == StopReason::Left
                     && !self.is_listed(dir)
