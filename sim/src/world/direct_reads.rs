@@ -8,6 +8,7 @@ use quorate_core::node::DirectRead;
 use quorate_core::sql::Request;
 use quorate_core::{CommandId, Input, Node, Output};
 
+use super::fresh_reads::has_linearizable_reads;
 use super::{ProcessId, SimEvent, World};
 use crate::counts::Count;
 use crate::outcome::{CheckResult, ensure};
@@ -37,11 +38,11 @@ impl World {
         let Some(read) = admitted.filter(|_| self.rng.engine.one_in(2)) else {
             return self.deliver(host, Input::Sql { id, request }, false);
         };
-        let cluster = self.node(host).and_then(Node::cluster);
+        let shard =
+            self.node(host).and_then(Node::configuration).and_then(|it| it.shard_of(read.log()));
         let needs_quorum = request.op.consistency().is_some_and(|level| {
             !level.can_use_any_copy()
-                || level.follows_owner()
-                    && cluster.is_some_and(|it| self.checks.has_linearizable_reads(it, read.log()))
+                || level.follows_owner() && shard.is_some_and(has_linearizable_reads)
         });
         ensure(!needs_quorum, "leadership-not-confirmed", || {
             format!(

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_core::configuration::MAIN;
+use quorate_core::configuration::{MAIN, ShardRef};
 use quorate_core::marks::{self, Mark};
 use quorate_core::sql::{Consistency, Op, Reply, Request, Statements};
 use quorate_core::{Index, Node};
@@ -15,6 +15,7 @@ use super::World;
 use super::outputs::DeferredCheck;
 use super::workload::statement;
 use crate::checks::ShardKey;
+use crate::checks::quorum::copies_needed;
 use crate::checks::workloads::{APPENDS, Operation};
 use crate::counts::Count;
 use crate::outcome::CheckResult;
@@ -27,6 +28,11 @@ pub(crate) struct FreshRead {
     acknowledged: Index,
     /// How many reads had stopped waiting for an owner by then.
     waits_ended: u64,
+}
+
+/// Whether a shard's settings make its default reads linearizable.
+pub(super) fn has_linearizable_reads(shard: ShardRef<'_>) -> bool {
+    copies_needed(shard.read_quorum(), shard.masters().count()) > 1
 }
 
 impl World {
@@ -69,7 +75,7 @@ impl World {
                 })
         };
         let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
-        let is_fresh = self.checks.has_linearizable_reads(cluster, log)
+        let is_fresh = has_linearizable_reads(shard)
             || shard.read_your_writes() && !nodes.any(may_lead_earlier_term);
         is_fresh.then(|| FreshRead {
             shard: (cluster, log),
