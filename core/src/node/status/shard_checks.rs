@@ -111,6 +111,10 @@ impl ShardCheck<'_> {
         self.node.shards.shard(self.shard.shard.log)
     }
 
+    fn has_coordinator(&self) -> bool {
+        self.node.raft.is_some_and(|raft| raft.leader().is_some())
+    }
+
     fn report(&self, node: NodeId) -> Option<CopyReport> {
         let Inspector { copies, shards, .. } = self.node;
         copies.report_of(self.node, shards, self.shard.shard.log, node)
@@ -133,7 +137,13 @@ impl ShardCheck<'_> {
             return None;
         }
         if self.shard.shard.bootstrap.is_some() && self.shard.holders().next().is_none() {
-            return Some(Cause::ShardStarting);
+            // Without a coordinator, copies that have started cannot be recorded as `ONLINE`.
+            let has_started = |node: &NodeId| {
+                let report = self.report(*node).filter(|_| self.reachable.contains(node));
+                report.is_some_and(|it| it.state == CopyState::Healthy && it.applied > Index(0))
+            };
+            let serves = !self.has_coordinator() && self.shard.shard.copies.keys().any(has_started);
+            return (!serves).then_some(Cause::ShardStarting);
         }
         let placed = self.shard.shard.copies.keys().copied();
         let unreachable = self.names(placed.filter(|node| !self.reachable.contains(node)));
@@ -199,7 +209,7 @@ impl ShardCheck<'_> {
         let is_unreachable = |voter: &NodeId| is_server(voter) && !self.reachable.contains(voter);
         let missing = || voters.iter().copied().filter(|voter| !can_vote(*voter));
         // Recovery is a last resort, and is advised only by a node that is not itself cut off.
-        let has_coordinator = node.raft.is_some_and(|raft| raft.leader().is_some());
+        let has_coordinator = self.has_coordinator();
         let survivor = self.reachable.iter().filter(|_| has_coordinator).filter_map(|server| {
             let applied = self.report(*server)?.applied;
             Some((voters.contains(server) && can_vote(*server), applied, *server))
