@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::types::{HashResult, Verdict, VerifyMark};
 use crate::configuration::QuorumRule;
 use crate::engine::{
-    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, PrivateOptions, PrivateResult,
-    SnapshotKey, SqlLimits, StepResult, Trimmed, Work, WriteRights,
+    ContentHash, Effect, Engine, ExecuteResult, Fault, MetadataRecord, Pace, PrivateOptions,
+    PrivateResult, SnapshotKey, SqlLimits, StepResult, Trimmed, Work, WriteRights,
 };
 use crate::feed::FeedOrder;
 use crate::ids::{ClusterSecret, Generation, NodeId, Term};
@@ -210,6 +210,39 @@ impl EngineCallKind {
                 | Self::PrivateStep(..)
                 | Self::CloseSnapshot(_)
         )
+    }
+
+    /// Performs this call on the writer of an open copy.
+    ///
+    /// # Errors
+    /// The engine's [`Fault`]. [`Fault::Misuse`] if the call is not a method of [`Engine`]: opening,
+    /// scrubs, supervision and the calls for readers are up to the driver.
+    pub fn perform(&self, engine: &mut impl Engine) -> Result<EngineResponse, Fault> {
+        use EngineResponse as Response;
+        match self {
+            Self::Execute(batch, limits) => engine.execute(batch, limits).map(Response::Executed),
+            Self::Begin(limits) => engine.begin(limits).map(|()| Response::Begun),
+            Self::Step(statements) => engine.step(statements).map(Response::Stepped),
+            Self::Finish => engine.finish().map(Response::Executed),
+            Self::Commit(at, records) => engine.commit(*at, records).map(|()| Response::Committed),
+            Self::Rollback => engine.rollback().map(|()| Response::RolledBack),
+            Self::Apply(entries, records) => {
+                engine.apply(entries, records).map(|()| Response::Applied)
+            }
+            Self::ReadSpool(bytes) => engine.read_spool(*bytes).map(Response::SpoolRead),
+            Self::ApplyChunk(chunk) => engine.apply_chunk(chunk).map(|()| Response::Applied),
+            Self::Sync => engine.sync().map(Response::Synced),
+            Self::Trim => engine.trim().map(Response::Trimmed),
+            Self::Open { .. }
+            | Self::Query(..)
+            | Self::QuerySnapshot(..)
+            | Self::PrivateStep(..)
+            | Self::CloseSnapshot(_)
+            | Self::Hash(..)
+            | Self::Supervise(_) => {
+                Err(Fault::Misuse { call: "for the driver", state: "it is passed to the writer" })
+            }
+        }
     }
 }
 

@@ -194,63 +194,33 @@ impl Writer {
         self.resume()?;
         let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
         *lock(&self.worker) = Some(Worker::current(Some(engine.watch())));
+        if let EngineCallKind::Execute(batch, limits) = &kind {
+            // The memory of a batch is charged to the user of its first transaction.
+            let caller = batch.first().and_then(|first| first.caller.clone());
+            let executed = run_for(caller, None, || self.execute(batch, limits));
+            return executed.map(EngineResponse::Executed);
+        }
         // A failed checksum is certain. Other reports of corruption have to be confirmed.
-        let damage = DamageWatch::start();
-        Ok(match kind {
-            EngineCallKind::Execute(batch, limits) => {
-                // The memory of a batch is charged to the user of its first transaction.
-                let caller = batch.first().and_then(|first| first.caller.clone());
-                EngineResponse::Executed(run_for(caller, None, || self.execute(&batch, &limits))?)
+        let (damage, before) = (DamageWatch::start(), engine.position());
+        let response = match &kind {
+            EngineCallKind::Step(step) => {
+                run_for(step.caller.clone(), None, || kind.perform(&mut **engine))
             }
-            EngineCallKind::Begin(limits) => {
-                engine.begin(&limits).map(|()| EngineResponse::Begun)?
+            _ => kind.perform(&mut **engine),
+        };
+        match (kind, response) {
+            (EngineCallKind::Commit(..) | EngineCallKind::Apply(..), Ok(response)) => {
+                engine.checkpoint_in_background().map(|()| response)
             }
-            EngineCallKind::Step(statements) => {
-                let position_before = engine.position();
-                let stepped = run_for(statements.caller.clone(), None, || engine.step(&statements));
-                EngineResponse::Stepped(match stepped {
-                    Err(Fault::Corrupt(cause)) if damage.is_clean() => {
-                        let error = self.handle_corruption(position_before, cause)?;
-                        StepResult::lost(error)
-                    }
-                    stepped => stepped?,
-                })
+            (EngineCallKind::Step(_), Err(Fault::Corrupt(cause))) if damage.is_clean() => {
+                let error = self.handle_corruption(before, cause)?;
+                Ok(EngineResponse::Stepped(StepResult::lost(error)))
             }
-            EngineCallKind::Finish => {
-                let position_before = engine.position();
-                let executed = match engine.finish() {
-                    Err(Fault::Corrupt(cause)) if damage.is_clean() => {
-                        rejected(self.handle_corruption(position_before, cause)?)
-                    }
-                    executed => executed?,
-                };
-                EngineResponse::Executed(executed)
+            (EngineCallKind::Finish, Err(Fault::Corrupt(cause))) if damage.is_clean() => {
+                Ok(EngineResponse::Executed(rejected(self.handle_corruption(before, cause)?)))
             }
-            EngineCallKind::Commit(at, records) => {
-                engine.commit(at, &records)?;
-                engine.checkpoint_in_background().map(|()| EngineResponse::Committed)?
-            }
-            EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack)?,
-            EngineCallKind::Apply(entries, records) => {
-                engine.apply(&entries, &records)?;
-                engine.checkpoint_in_background().map(|()| EngineResponse::Applied)?
-            }
-            EngineCallKind::ReadSpool(bytes) => {
-                EngineResponse::SpoolRead(engine.read_spool(bytes)?)
-            }
-            EngineCallKind::ApplyChunk(chunk) => {
-                engine.apply_chunk(&chunk).map(|()| EngineResponse::Applied)?
-            }
-            EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?),
-            EngineCallKind::Trim => EngineResponse::Trimmed(engine.trim()?),
-            EngineCallKind::Open { .. }
-            | EngineCallKind::Query(..)
-            | EngineCallKind::QuerySnapshot(..)
-            | EngineCallKind::PrivateStep(..)
-            | EngineCallKind::CloseSnapshot(_)
-            | EngineCallKind::Supervise(_)
-            | EngineCallKind::Hash(..) => unreachable!("handled elsewhere"),
-        })
+            (_, response) => response,
+        }
     }
 
     /// Executes a batch. A transaction that makes the engine panic would otherwise be retried

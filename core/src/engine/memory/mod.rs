@@ -209,8 +209,15 @@ impl MemoryEngine {
     pub fn from_file(bytes: &[u8]) -> Option<Self> {
         let ((at, tables, metadata), rest): ((Position, Tables, Metadata), &[u8]) =
             postcard::take_from_bytes(bytes).ok()?;
+        rest.is_empty().then(|| Self::from_tables(at, tables, metadata))
+    }
+
+    /// Creates a durable copy at `at`. `tables` holds the rows of each table by key, and `metadata`
+    /// the values of the metadata records.
+    #[must_use]
+    pub fn from_tables(at: Position, tables: Tables, metadata: Metadata) -> Self {
         let copy = Self { at, checksum: checksum_of(&tables), tables, metadata, ..Self::default() };
-        rest.is_empty().then(|| Self { file_bytes: copy.used_bytes(), ..copy })
+        Self { file_bytes: copy.used_bytes(), ..copy }
     }
 
     /// The disk space that the copy would take as a file and a WAL.
