@@ -28,6 +28,8 @@ mod spool;
 #[cfg(feature = "node")]
 pub mod sqlite;
 #[cfg(feature = "node")]
+pub mod task;
+#[cfg(feature = "node")]
 pub mod tenant;
 #[cfg(test)]
 mod test_util;

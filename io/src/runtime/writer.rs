@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::{Builder, JoinHandle};
+
 use std::time::Duration;
 
 use quorate_core::engine::{
@@ -23,6 +23,7 @@ use crate::sqlite::{
     DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SqlSummary, SqliteEngine,
     catch_panic, check_copy_integrity, panic_to_fault,
 };
+use crate::task::Task;
 use crate::tenant::run_for;
 
 /// Time limit of the background integrity check of a suspect copy: one day.
@@ -53,7 +54,7 @@ pub(super) struct Writer {
     /// Whether a disk error has occurred since the copy was last opened.
     had_disk_fault: bool,
     /// The background integrity check, started after SQLite reported corruption.
-    integrity_check: Option<JoinHandle<Result<Position, Fault>>>,
+    integrity_check: Option<Task<Result<Position, Fault>>>,
 }
 
 impl Writer {
@@ -271,8 +272,8 @@ impl Writer {
             let (path, closing) =
                 (self.files.copy(self.log, self.generation), Arc::clone(&self.closing));
             let check = move || check_copy_integrity(&path, &closing, INTEGRITY_CHECK_TIMEOUT_MS);
-            let thread = Builder::new().name(format!("shard-{}-check", self.log.0)).spawn(check);
-            self.integrity_check = Some(thread.map_err(|_| Fault::Corrupt(error.message.clone()))?);
+            let task = Task::start(format!("shard-{}-check", self.log.0), check);
+            self.integrity_check = Some(task.map_err(|_| Fault::Corrupt(error.message.clone()))?);
         }
         let message =
             format!("{}; an integrity check of the database has been started", error.message);

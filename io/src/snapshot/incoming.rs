@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
-use std::thread::{Builder, JoinHandle};
+use std::sync::Arc;
 
 use quorate_core::engine::{Engine as _, Fault};
 use quorate_core::shard::StageId;
@@ -19,6 +18,7 @@ use quorate_core::{Generation, LogId};
 
 use super::{CopyFiles, FILE, INCOMING, disk_space, make_dir, remove_dir, rename, sync};
 use crate::sqlite::{SqliteEngine, io_fault, verify_file};
+use crate::task::Task;
 
 /// Bytes written between background syncs. This shortens the final sync and avoids stalling other
 /// writers on the disk.
@@ -43,41 +43,45 @@ pub struct IncomingFile {
     flusher: Flusher,
 }
 
-/// A background thread that syncs a file while it is being written.
+/// Syncs a file in the background while it is being written.
 #[derive(Debug)]
 struct Flusher {
-    wake: Option<mpsc::SyncSender<()>>,
-    thread: Option<JoinHandle<Result<(), Fault>>>,
+    file: Arc<File>,
+    dir: PathBuf,
+    task: Option<Task<Result<(), Fault>>>,
+    /// The outcome of the syncs that have ended.
+    result: Result<(), Fault>,
 }
 
 impl Flusher {
-    /// Starts a flusher for `file` in directory `dir`.
-    fn start(file: &File, dir: &Path) -> std::io::Result<Self> {
-        let (file, dir) = (file.try_clone()?, dir.to_owned());
-        let (wake, requests) = mpsc::sync_channel(1);
-        let work = move || {
-            while requests.recv().is_ok() {
-                discard_on_error(&dir, file.sync_data().map_err(|error| io_fault(&dir, &error)))?;
-            }
-            Ok(())
-        };
-        let thread = Builder::new().name("snapshot-flush".to_owned()).spawn(work)?;
-        Ok(Self { wake: Some(wake), thread: Some(thread) })
+    /// Creates a flusher for `file` in directory `dir`.
+    fn new(file: &File, dir: &Path) -> std::io::Result<Self> {
+        let (file, dir) = (Arc::new(file.try_clone()?), dir.to_owned());
+        Ok(Self { file, dir, task: None, result: Ok(()) })
     }
 
-    fn flush(&self) {
-        if let Some(wake) = &self.wake {
-            // If a request is already queued, that sync covers this data too.
-            let _ = wake.try_send(());
+    /// Starts a sync, unless one is running or has failed. Returns whether it did.
+    fn flush(&mut self) -> bool {
+        if self.task.as_ref().is_some_and(|task| !task.is_finished()) || self.join().is_err() {
+            return false;
         }
+        let (file, dir) = (Arc::clone(&self.file), self.dir.clone());
+        let sync = move || {
+            discard_on_error(&dir, file.sync_data().map_err(|error| io_fault(&dir, &error)))
+        };
+        // Without a thread, the final sync covers the data.
+        self.task = Task::start("snapshot-flush", sync).ok();
+        true
     }
 
-    /// Waits for pending syncs. The caller must propagate an error, because the kernel reports it
-    /// only once and the final sync may succeed.
+    /// Waits for the running sync. The caller must propagate an error, because the kernel reports
+    /// it only once and the final sync may succeed.
     fn join(&mut self) -> Result<(), Fault> {
-        self.wake = None;
-        let panicked = |_| Err(Fault::Io("the snapshot flush thread panicked".to_owned()));
-        self.thread.take().map_or(Ok(()), |thread| thread.join().unwrap_or_else(panicked))
+        if let Some(task) = self.task.take() {
+            let panicked = |_| Err(Fault::Io("the snapshot flush thread panicked".to_owned()));
+            self.result = task.join().unwrap_or_else(panicked);
+        }
+        self.result.clone()
     }
 }
 
@@ -134,7 +138,7 @@ impl IncomingFile {
         let file = options.open(&path).map_err(|error| io_fault(&path, &error))?;
         let file_len = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
         files.ensure_space(log, &dir, layout.bytes.saturating_sub(file_len))?;
-        let flusher = Flusher::start(&file, &dir).map_err(|error| io_fault(&path, &error))?;
+        let flusher = Flusher::new(&file, &dir).map_err(|error| io_fault(&path, &error))?;
         let incoming = Self {
             files: files.clone(),
             log,
@@ -202,9 +206,8 @@ impl IncomingFile {
             self.replaced.insert(offset, (len, hash));
         }
         self.unflushed += u64::from(len);
-        if self.unflushed >= FLUSH_BYTES {
+        if self.unflushed >= FLUSH_BYTES && self.flusher.flush() {
             self.unflushed = 0;
-            self.flusher.flush();
         }
         Ok(())
     }

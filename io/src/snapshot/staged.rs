@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::thread::Builder;
 
 use quorate_core::engine::{Fault, MetadataRecord};
 use quorate_core::shard::StageId;
@@ -17,6 +16,7 @@ use super::{
     rename, sync,
 };
 use crate::sqlite::{AdoptError, adopt, check_adopted, fault_path, io_fault, write_position};
+use crate::task::Task;
 
 /// The prefix of an uploaded file's directory. Removed on startup.
 pub(super) const UPLOAD: &str = "upload-";
@@ -127,7 +127,7 @@ impl Drop for UploadFile {
         let _ = remove_dir(&self.dir);
         // Closing frees the space, which can take seconds and must not block the node's thread.
         let file = self.file.take();
-        let _ = Builder::new().name("upload-close".to_owned()).spawn(move || drop(file));
+        let _ = Task::start("upload-close", move || drop(file));
     }
 }
 

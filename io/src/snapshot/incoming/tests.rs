@@ -35,7 +35,7 @@ fn unsynced(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> Incomi
     }
     // Syncing `/dev/null` always fails.
     let dev_null = File::open("/dev/null").unwrap();
-    incoming.flusher = Flusher::start(&dev_null, &incoming.dir).unwrap();
+    incoming.flusher = Flusher::new(&dev_null, &incoming.dir).unwrap();
     incoming.flusher.flush();
     incoming
 }

@@ -43,7 +43,8 @@ pub(crate) fn register(watch: &Arc<StatementWatch>) -> std::io::Result<()> {
 pub(crate) fn start() -> std::io::Result<()> {
     // The lock prevents two threads from being spawned.
     let _watched = lock(&WATCHED);
-    if THREAD.get().is_none() {
+    // Time passes only between steps, and no statement is running then.
+    if THREAD.get().is_none() && !crate::task::uses_steps() {
         let thread = Builder::new().name("sql-watchdog".to_owned()).spawn(run)?;
         THREAD.get_or_init(|| thread.thread().clone());
     }

@@ -24,7 +24,7 @@ use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::{Builder, JoinHandle};
+
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::Fault;
@@ -38,6 +38,7 @@ use super::wal_limit::WalContext;
 use crate::sqlite::checksum::damage;
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::file;
+use crate::task::Task;
 
 /// Checkpoint once this many WAL pages are pending. SQLite's default, 4 MiB.
 const CHECKPOINT_PAGES: i64 = 1_000;
@@ -75,7 +76,7 @@ pub struct Syncer {
     directory_synced: bool,
     /// The size of the WAL when the current transaction began.
     wal_bytes_before: u64,
-    background: Option<JoinHandle<Result<(), Fault>>>,
+    background: Option<Task<Result<(), Fault>>>,
     /// The number of frames in the WAL when the last background checkpoint started.
     background_frames: u32,
 }
@@ -161,8 +162,8 @@ impl Syncer {
         if frames - self.background_frames >= BACKGROUND_PAGES && self.wal_bytes() <= WAL_BYTES_MAX
         {
             let path = self.path.clone();
-            let thread = Builder::new().name("sql-checkpoint".to_owned());
-            self.background = thread.spawn(move || Self::open(&path)?.catch_up()).ok();
+            self.background =
+                Task::start("sql-checkpoint", move || Self::open(&path)?.catch_up()).ok();
             self.background_frames = frames;
         }
         Ok(())
@@ -185,7 +186,7 @@ impl Syncer {
     }
 
     fn join_background(&mut self) -> Result<(), Fault> {
-        let joined = self.background.take().map_or(Ok(Ok(())), JoinHandle::join);
+        let joined = self.background.take().map_or(Ok(Ok(())), Task::join);
         if let Ok(Err(Fault::Corrupt(description))) = &joined {
             // No statement has caused this, so the running call must not be blamed for it.
             damage::record(description.clone());

@@ -3,7 +3,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::{Builder, JoinHandle};
 
 use quorate_core::engine::{ContentHash, Fault, Pace};
 use quorate_core::sql::Position;
@@ -17,6 +16,7 @@ use crate::sqlite::checksum::{PageSize, damage::DamageWatch};
 use crate::sqlite::errors::{fault, panic_to_fault};
 use crate::sqlite::ffi::checksum_vfs;
 use crate::sqlite::replicate::hash;
+use crate::task::Task;
 
 /// The number of SQLite VM instructions between calls of the pacer.
 const STEPS: i32 = 500;
@@ -94,7 +94,7 @@ fn cancelled() -> Fault {
 /// A background thread that scrubs a view. Dropping it cancels the scrub and waits for the thread.
 pub struct HashTask {
     control: Arc<ScrubControl>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Task<()>>,
 }
 
 impl HashTask {
@@ -110,8 +110,7 @@ impl HashTask {
     ) -> Result<Self, Fault> {
         let control = Arc::clone(&view.control);
         control.set_throttled(pace == Pace::Background);
-        let thread =
-            Builder::new().name(name).spawn(move || done(panic_to_fault(move || view.scrub())));
+        let thread = Task::start(name, move || done(panic_to_fault(move || view.scrub())));
         let thread =
             thread.map_err(|error| Fault::Io(format!("cannot spawn the hash thread: {error}")))?;
         Ok(Self { control, thread: Some(thread) })
@@ -130,7 +129,7 @@ impl HashTask {
     /// Whether the thread has finished.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        self.thread.as_ref().is_none_or(JoinHandle::is_finished)
+        self.thread.as_ref().is_none_or(Task::is_finished)
     }
 }
 
