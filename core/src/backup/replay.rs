@@ -145,7 +145,11 @@ impl Replay {
     ///
     /// # Errors
     /// The engine's [`Fault`]. The replay cannot continue.
-    pub fn feed(&mut self, segment: &Segment, engine: &mut impl Engine) -> Result<(), Fault> {
+    pub fn feed(
+        &mut self,
+        segment: &Segment,
+        engine: &mut (impl Engine + ?Sized),
+    ) -> Result<(), Fault> {
         let (mut previous, mut batch) = (segment.after, Vec::new());
         for entry in &segment.entries {
             let at = Position { index: entry.index, term: entry.term };
@@ -176,7 +180,7 @@ impl Replay {
         at: Position,
         payload: &Payload,
         sealed: WallTime,
-        (engine, batch): (&mut impl Engine, &mut Vec<Effect>),
+        (engine, batch): (&mut (impl Engine + ?Sized), &mut Vec<Effect>),
     ) -> Result<Option<ReplayEnd>, Fault> {
         let Ok(DecodedEntry { abandons_run, action }) = self.decoder.decode(at, payload) else {
             return Ok(Some(ReplayEnd::Unreadable));
@@ -212,6 +216,6 @@ impl Replay {
     }
 }
 
-fn apply_batch(engine: &mut impl Engine, batch: &mut Vec<Effect>) -> Result<(), Fault> {
+fn apply_batch(engine: &mut (impl Engine + ?Sized), batch: &mut Vec<Effect>) -> Result<(), Fault> {
     if batch.is_empty() { Ok(()) } else { engine.apply(&std::mem::take(batch), &[]) }
 }

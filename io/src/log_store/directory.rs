@@ -13,9 +13,9 @@ use quorate_core::{ClusterId, Identity, NodeId, Recovered, StorageOp, Window};
 use super::error::{FORMAT_VERSION, StoreError, check_format};
 use super::finding::CorruptionFinding;
 use super::fs::{FileSystem, RealFs, read_full, write_all};
-use super::item::Batch;
+
 use super::log::{SegmentedLog, random_u64, read_only as read_log};
-use super::{Completion, Options, Reader, Store};
+use super::{BlockingStore, Completion, Options, Reader, Store};
 
 const LOCK: &str = "lock";
 const FORMAT: &str = "FORMAT";
@@ -126,19 +126,30 @@ impl DataDir {
         Ok((store, recovered))
     }
 
+    /// Like [`DataDir::open`], without a writer thread.
+    ///
+    /// # Errors
+    /// As [`DataDir::open`].
+    pub fn open_blocking(
+        &self,
+        options: Options,
+    ) -> Result<(BlockingStore, Recovered), StoreError> {
+        let (log, _) = open_log(Arc::new(RealFs), &self.path, options)?;
+        let recovered = super::read_shared(&log.shared()).recovered()?;
+        Ok((BlockingStore(log), recovered))
+    }
+
     /// Durably appends operations to the store of a stopped node.
     ///
     /// # Errors
     /// As [`DataDir::open`], and [`StoreError::NoNode`] if the directory holds no node.
     pub fn append_offline(&self, ops: &[StorageOp]) -> Result<(), StoreError> {
-        let id = quorate_core::PersistId::default();
-        let batch = Batch::encode(ops).map_err(|reason| StoreError::BadBatch { id, reason })?;
         if !has_node(&RealFs, &self.path)? {
             return Err(StoreError::NoNode { dir: self.path.clone() });
         }
-        let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
-        log.append(&batch)?;
-        log.sync_seal()
+        let (mut store, _) = self.open_blocking(Options::default())?;
+        store.append(ops)?;
+        store.close()
     }
 
     /// Moves everything except the lock and earlier backups to `backup/clusters/<time>-<id>/`, or
@@ -180,9 +191,8 @@ impl DataDir {
     }
 
     fn create_node(&self) -> Result<NodeId, StoreError> {
-        let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
-        log.sync_seal()?;
-        Ok(super::read_shared(&log.shared()).recovered()?.identity.node)
+        let (store, recovered) = self.open_blocking(Options::default())?;
+        store.close().map(|()| recovered.identity.node)
     }
 }
 

@@ -134,6 +134,7 @@
 //! terms, memberships and newest entries. [`Reader`] reads other entries on demand and verifies
 //! each one's checksum.
 
+mod blocking;
 mod checkpoint;
 mod directory;
 mod entry_index;
@@ -160,6 +161,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use quorate_core::raft::{Entry, Index};
 use quorate_core::{LogId, NodeId, PersistId, Recovered, StorageOp, Window};
 
+pub use blocking::BlockingStore;
 pub use directory::{
     DataDir, OfflineView, Predecessor, find_archive, is_data_dir, lock_holder, read_only,
 };
@@ -349,6 +351,14 @@ impl std::fmt::Debug for Reader {
 }
 
 impl Reader {
+    /// The segment file that holds a durable entry, and the entry's bytes in it.
+    #[must_use]
+    pub fn locate(&self, log: LogId, index: Index) -> Option<(PathBuf, Range<u64>)> {
+        let locations = read_shared(&self.shared).locations(log, index..index.next(), 0);
+        let (_, ItemLocation { offset, len, .. }, segment) = locations.into_iter().next()?;
+        Some((segment.path, offset..offset + u64::from(len)))
+    }
+
     /// Reads the existing, durable entries of `log` in `range`, in order. Stops before the total
     /// exceeds `bytes_max`, but always returns the first entry. Also stops before an unreadable
     /// entry.

@@ -60,7 +60,15 @@ impl Drop for EntryReader {
     }
 }
 
-fn read_entries(reader: &Reader, log: LogId, read: LogRead) -> Result<Vec<Entry>, UnreadableEntry> {
+/// Carries out [`quorate_core::Output::ReadLog`].
+///
+/// # Errors
+/// The first entry cannot be read.
+pub fn read_entries(
+    reader: &Reader,
+    log: LogId,
+    read: LogRead,
+) -> Result<Vec<Entry>, UnreadableEntry> {
     reader.read(log, read.from..read.to, read.bytes_max).map_err(|error| {
         error!(log = log.0, %error, "cannot read log entries");
         match error {

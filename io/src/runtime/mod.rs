@@ -30,6 +30,7 @@ mod log_throttle;
 mod pool;
 mod readers;
 mod snapshot;
+mod stepped;
 #[cfg(test)]
 mod tests;
 mod transfers;
@@ -40,5 +41,7 @@ mod writer;
 pub use crate::spool::RESULT_BYTES_DEFAULT;
 pub use event_loop::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
 pub use handle::{Handle, Inbox, Layout, SnapshotError, Stopped, channel};
+pub use log_reader::read_entries;
 pub use snapshot::Snapshot;
+pub use stepped::SteppedCopies;
 pub use usage::{CopyUsage, Usage};

@@ -62,7 +62,8 @@ impl IdleThread {
 }
 
 impl WorkerPool {
-    /// Starts the first thread and the monitor.
+    /// Starts the first thread and the monitor. A caller that [uses steps](crate::task::use_steps)
+    /// gets neither, and runs each job as it submits it.
     ///
     /// # Errors
     /// A thread could not be spawned.
@@ -72,6 +73,9 @@ impl WorkerPool {
             eager_threads: crate::cores().max(EAGER_THREADS),
             monitor: OnceLock::new(),
         }));
+        if crate::task::uses_steps() {
+            return Ok(pool);
+        }
         let monitored = pool.clone();
         let monitor =
             Builder::new().name("sql-monitor".to_owned()).spawn(move || monitored.monitor())?;
@@ -80,8 +84,11 @@ impl WorkerPool {
         Ok(pool)
     }
 
-    /// Runs a job. Never blocks.
+    /// Runs a job. Never blocks, if the pool has threads.
     pub(super) fn submit(&self, job: Job) {
+        if self.0.monitor.get().is_none() {
+            return job();
+        }
         let mut state = lock(&self.0.state);
         state.queue.push_back(job);
         if let Some(idle) = state.idle.pop() {

@@ -18,8 +18,8 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-pub(super) use self::receive_pool::CopyResponse;
 use self::receive_pool::ReceivePool;
+pub(super) use self::receive_pool::{CopyResponse, Receiver, ShardTransfers};
 use super::engines::EngineClosed;
 use super::handle::{SnapshotError, SnapshotResult, UploadResult};
 use super::snapshot::{Snapshot, stream_chunks};
@@ -40,7 +40,7 @@ struct Export {
 
 /// The data that an export sends.
 #[derive(Clone, Copy)]
-enum ExportSource {
+pub(super) enum ExportSource {
     /// The shard's live copy.
     Live(Generation),
     /// A file that was uploaded to this node.
@@ -203,23 +203,13 @@ impl Drop for Transfers {
     }
 }
 
-/// The body of an export thread: opens the source and serves chunk reads until the export ends.
-fn run_export(
+/// Opens the data of an export. Fails if `should_continue` returns false meanwhile.
+pub(super) fn open_export(
     files: &CopyFiles,
     (log, export, source): (LogId, u64, ExportSource),
-    queue: &mpsc::Receiver<Call>,
-    responses: &UnboundedSender<CopyResponse>,
-    stopped: &Arc<AtomicBool>,
-) {
-    let (mut last_report, progress, stopped) = (Instant::now(), responses.clone(), stopped.clone());
-    let should_continue = move || {
-        if last_report.elapsed() >= MAINTENANCE_INTERVAL {
-            last_report = Instant::now();
-            let _ = progress.send((log, CopyResult::Exporting { export }));
-        }
-        !stopped.load(Ordering::Relaxed)
-    };
-    let opened = match source {
+    should_continue: impl FnMut() -> bool + Clone + Send + 'static,
+) -> Result<SnapshotSource, Fault> {
+    match source {
         // Reads verify checksums. This keeps damage with valid checksums from spreading.
         ExportSource::Live(live) => {
             check_copy_pages(&files.copy(log, live), should_continue.clone()).and_then(|()| {
@@ -236,8 +226,26 @@ fn run_export(
         ExportSource::Upload(upload) => {
             OutgoingFile::from_upload(files, log, upload).map(SnapshotSource::file)
         }
+    }
+}
+
+/// The body of an export thread: opens the source and serves chunk reads until the export ends.
+fn run_export(
+    files: &CopyFiles,
+    (log, export, source): (LogId, u64, ExportSource),
+    queue: &mpsc::Receiver<Call>,
+    responses: &UnboundedSender<CopyResponse>,
+    stopped: &Arc<AtomicBool>,
+) {
+    let (mut last_report, progress, stopped) = (Instant::now(), responses.clone(), stopped.clone());
+    let should_continue = move || {
+        if last_report.elapsed() >= MAINTENANCE_INTERVAL {
+            last_report = Instant::now();
+            let _ = progress.send((log, CopyResult::Exporting { export }));
+        }
+        !stopped.load(Ordering::Relaxed)
     };
-    let mut source = match opened {
+    let mut source = match open_export(files, (log, export, source), should_continue) {
         Ok(source) => source,
         Err(fault) => {
             return drop(responses.send((log, CopyResult::ExportFailed { export, fault })));

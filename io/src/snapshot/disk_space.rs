@@ -23,11 +23,13 @@ pub(super) const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Measures the file system of `dir`.
 pub(super) fn measure(dir: &Path) -> Result<DiskSpace, Fault> {
-    let disk = rustix::fs::statvfs(dir).map_err(|error| io_fault(dir, &error.into()))?;
-    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let disk = nix::sys::statvfs::statvfs(dir).map_err(|error| io_fault(dir, &error.into()))?;
+    #[allow(clippy::useless_conversion, reason = "the types differ between systems")]
+    let bytes = |blocks| u64::from(blocks).saturating_mul(disk.fragment_size().into());
+    let free_bytes = bytes(disk.blocks_available());
     #[cfg(test)]
     let free_bytes = FREE.get().unwrap_or(free_bytes);
-    Ok(DiskSpace { free_bytes, total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize) })
+    Ok(DiskSpace { free_bytes, total_bytes: bytes(disk.blocks()) })
 }
 
 /// The free bytes on the file system of `dir`, and the size of its reserve.

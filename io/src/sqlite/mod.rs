@@ -129,6 +129,7 @@ pub(crate) use files::temp::ensure as ensure_temp_dir;
 pub(crate) use files::user_rows::user_content;
 pub use files::view::{HashTask, ReadView};
 pub(crate) use files::wal::check_recoverable;
+pub use replicate::effects::EffectChange;
 pub use summary::SqlSummary;
 
 /// Opens a connection that bypasses the engine. The allocator is installed first, because that is

@@ -41,12 +41,18 @@ enum Job {
 }
 
 /// The incoming transfers of one shard, by transfer id.
-type ShardTransfers = BTreeMap<u64, Receiving>;
+pub(in crate::runtime) type ShardTransfers = BTreeMap<u64, Receiving>;
 
-struct Receiving {
+pub(in crate::runtime) struct Receiving {
     /// The stage id, if the file is staged for a restore rather than installed directly.
     stage: Option<StageId>,
     incoming: IncomingFile,
+}
+
+/// Performs the receive-side file operations of a node.
+pub(in crate::runtime) struct Receiver {
+    files: CopyFiles,
+    previous_node: PreviousNodeCache,
 }
 
 /// The pool of threads that execute receive-side file operations.
@@ -59,9 +65,8 @@ pub(super) struct ReceivePool {
 
 /// State shared by the pool's threads.
 struct PoolState {
-    files: CopyFiles,
+    receiver: Receiver,
     responses: UnboundedSender<CopyResponse>,
-    previous_node: PreviousNodeCache,
     work: Mutex<WorkQueue>,
     /// Signaled when `work` changes.
     work_available: Condvar,
@@ -100,9 +105,9 @@ impl ReceivePool {
         };
         let disk_monitor =
             Some((stop_tx, Builder::new().name("disk-monitor".to_owned()).spawn(monitor)?));
-        let (previous_node, work, work_available) =
-            (PreviousNodeCache::default(), Mutex::default(), Condvar::new());
-        let shared = Arc::new(PoolState { files, responses, previous_node, work, work_available });
+        let (receiver, work, work_available) =
+            (Receiver::new(files), Mutex::default(), Condvar::new());
+        let shared = Arc::new(PoolState { receiver, responses, work, work_available });
         let spawn_worker = || {
             let for_thread = Arc::clone(&shared);
             Builder::new().name("snapshot-recv".to_owned()).spawn(move || for_thread.run_worker())
@@ -190,7 +195,7 @@ impl PoolState {
         while let Some((log, job, mut transfers)) = self.next_job() {
             match job {
                 Job::Call(call) => {
-                    if let Some(response) = self.handle_call(log, &mut transfers, &call) {
+                    if let Some(response) = self.receiver.handle_call(log, &mut transfers, &call) {
                         // The receiver is gone if the node has stopped.
                         let _ = self.responses.send((log, response));
                     }
@@ -200,8 +205,15 @@ impl PoolState {
             self.finish_job(log, transfers);
         }
     }
+}
 
-    fn handle_call(
+impl Receiver {
+    pub(in crate::runtime) fn new(files: CopyFiles) -> Self {
+        Self { files, previous_node: PreviousNodeCache::default() }
+    }
+
+    /// Performs a call on the shard that has these `transfers`, and returns its result, if any.
+    pub(in crate::runtime) fn handle_call(
         &self,
         log: LogId,
         transfers: &mut ShardTransfers,

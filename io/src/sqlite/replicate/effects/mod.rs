@@ -10,12 +10,14 @@
 //! a length that exceeds the remaining input.
 
 mod decode;
+mod rows;
 
 use rusqlite::types::ValueRef;
 
 use crate::sqlite::auto_vacuum::AutoVacuum;
 
 pub(crate) use decode::{DecodeError, Decoder, DecoderState, TRUNCATED};
+pub use rows::EffectChange;
 
 /// The only format version that is written or read.
 pub(crate) const VERSION: u8 = 1;

@@ -1,0 +1,130 @@
+//! The engines and transfers of a node without their threads, for a simulator.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Instant;
+
+use quorate_core::engine::Work;
+use quorate_core::node::DirectRead;
+use quorate_core::shard::{EngineCall, EngineResponse};
+use quorate_core::sql::Response;
+use quorate_core::transfer::{CopyCall, CopyResult};
+use quorate_core::{LogId, NodeId};
+
+use super::engines::{Dispatch, Engines, TaggedResponse};
+use super::transfers::{ExportSource, Receiver, ShardTransfers, open_export};
+use crate::snapshot::{CopyFiles, SnapshotSource};
+use crate::spool::{RESULT_BYTES_DEFAULT, Spooler};
+use crate::sqlite::ensure_temp_dir;
+
+/// Performs the calls of a node on its copies with the code of [`Runtime`](super::Runtime), but on
+/// the calling thread and one at a time. Background work becomes [steps](crate::task::take_steps).
+pub struct SteppedCopies {
+    files: CopyFiles,
+    exports: BTreeMap<u64, SnapshotSource>,
+    receiver: Receiver,
+    incoming: BTreeMap<LogId, ShardTransfers>,
+    engines: Engines,
+    responses: mpsc::Receiver<TaggedResponse>,
+}
+
+impl SteppedCopies {
+    /// Prepares the data directory `dir` of `node` as a starting node does, and makes this thread
+    /// [use steps](crate::task::use_steps).
+    #[must_use]
+    pub fn new(node: NodeId, dir: &Path) -> Self {
+        crate::task::use_steps();
+        ensure_temp_dir(dir);
+        let (files, (sender, responses)) = (CopyFiles::new(dir), mpsc::channel());
+        // The next start tries again.
+        let _ = files.remove_temporary_files();
+        files.reserve_log_space();
+        let spooler = Spooler::new(node, dir, RESULT_BYTES_DEFAULT);
+        let engines = Engines::new(dir, spooler, move |response| _ = sender.send(response));
+        Self {
+            exports: BTreeMap::new(),
+            receiver: Receiver::new(files.clone()),
+            incoming: BTreeMap::new(),
+            engines: engines.unwrap_or_else(|error| unreachable!("no thread is spawned: {error}")),
+            files,
+            responses,
+        }
+    }
+
+    /// Carries out [`quorate_core::Output::Engine`]. See [`Self::responses`].
+    pub fn call_engine(&mut self, log: LogId, call: EngineCall) {
+        // No call is ever running when another is made, so supervision has nothing to report.
+        if let Dispatch::Job(job) = self.engines.call(log, call) {
+            job();
+        }
+    }
+
+    /// Takes the responses that calls and steps have given, each with its log and epoch.
+    pub fn responses(&mut self) -> impl Iterator<Item = (LogId, u64, EngineResponse)> {
+        self.responses.try_iter()
+    }
+
+    /// Answers a read that the node's permits have admitted, unless it has to go to the node.
+    #[must_use]
+    pub fn read_directly(&self, read: DirectRead, transaction: &Work) -> Option<Response> {
+        self.engines.engine(read.log()).upgrade()?.read_directly(read, transaction)
+    }
+
+    /// Carries out [`quorate_core::Output::CloseEngine`].
+    pub fn close_engine(&mut self, log: LogId) {
+        self.engines.close(log);
+    }
+
+    /// Closes the files of the copies that have been idle for long enough.
+    pub fn suspend_idle(&mut self) {
+        self.engines.suspend_idle(Instant::now()).into_iter().for_each(|job| job());
+    }
+
+    /// Carries out [`quorate_core::Output::Copy`], and returns the result, if the call has one.
+    pub fn call_files(&mut self, log: LogId, call: &CopyCall) -> Option<CopyResult> {
+        let (export, result) = match *call {
+            CopyCall::Export { export, live } => {
+                return Some(self.export(log, export, ExportSource::Live(live)));
+            }
+            CopyCall::ExportUpload { export, upload } => {
+                return Some(self.export(log, export, ExportSource::Upload(upload)));
+            }
+            CopyCall::Read { export, at, len, known, compress } => {
+                let source = self.exports.get_mut(&export)?;
+                let limited = source.limit_wal_growth();
+                (export, limited.and_then(|_| source.read(at, len, known, compress)))
+            }
+            CopyCall::EndExport { export } => {
+                self.exports.remove(&export);
+                return None;
+            }
+            _ => {
+                return self.receiver.handle_call(log, self.incoming.entry(log).or_default(), call);
+            }
+        };
+        Some(match result {
+            Ok((hash, data)) => CopyResult::Read { export, hash, data },
+            Err(fault) => {
+                self.exports.remove(&export);
+                CopyResult::ExportFailed { export, fault }
+            }
+        })
+    }
+
+    fn export(&mut self, log: LogId, export: u64, source: ExportSource) -> CopyResult {
+        match open_export(&self.files, (log, export, source), || true) {
+            Ok(source) => {
+                let (at, bytes) = (source.position(), source.bytes());
+                self.exports.insert(export, source);
+                CopyResult::Exported { export, at, bytes }
+            }
+            Err(fault) => CopyResult::ExportFailed { export, fault },
+        }
+    }
+
+    /// Evicts archived copies, as [`quorate_core::Output::ReclaimSpace`] asks.
+    pub fn evict_archives(&self, spare_bytes: u64) {
+        self.files.evict_archives(spare_bytes);
+    }
+}
