@@ -121,7 +121,7 @@ impl SegmentedLog {
         options: Options,
     ) -> Result<Option<(Self, Vec<CorruptionFinding>)>, StoreError> {
         match Self::try_open(Arc::clone(&fs), dir, expected, options.clone(), true) {
-            // Without the space to rewrite a corrupt segment, leave that to a later checkpoint.
+            // Without the space for a checkpoint, leave even a corrupt segment to a later one.
             Err(StoreError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {
                 Self::try_open(fs, dir, expected, options, false)
             }
@@ -134,7 +134,7 @@ impl SegmentedLog {
         dir: &Path,
         expected: Option<NodeId>,
         options: Options,
-        may_repair: bool,
+        may_checkpoint: bool,
     ) -> Result<Option<(Self, Vec<CorruptionFinding>)>, StoreError> {
         let Some(mut scanned) = scan(&*fs, dir)? else { return Ok(None) };
         if scanned.node.is_some() {
@@ -171,9 +171,9 @@ impl SegmentedLog {
         if let Some(mut last) = shared.segments.last_entry() {
             last.get_mut().end = header.first_frame;
         }
-        let repairs = may_repair && has_new_damage && !shared.state.damaged;
+        let repairs = has_new_damage && !shared.state.damaged;
         let purpose = if repairs { Purpose::Repair } else { Purpose::Routine };
-        let plan = checkpoint::plan(&shared, &options, purpose);
+        let plan = may_checkpoint.then(|| checkpoint::plan(&shared, &options, purpose)).flatten();
         header.checkpoint = plan.is_some();
         let mut new_segment = NewSegment::new(&*fs, dir, header)?;
         if let Some(plan) = &plan {

@@ -3,7 +3,7 @@
 use quorate_core::raft::{Entry, Index, Snapshot};
 use quorate_core::{LogId, StorageOp, Term};
 
-use super::sim_fs::SimFs;
+use super::sim_fs::{Faults, SimFs};
 use super::{Opened, append, entries_op, find_run, open, read_shared, segments, small};
 use crate::log_store::{Options, StoreError};
 
@@ -194,4 +194,21 @@ fn reclaiming_frees_compacted_entries_without_another_write() {
     assert_eq!(fs.bytes_written(), written, "nothing is left to reclaim");
     let reopened = open(&fs, &options).unwrap();
     assert_eq!((all_entries(&reopened, BUSY), &reopened.findings[..]), (entries, &[][..]));
+}
+
+#[test]
+fn start_skips_a_checkpoint_for_which_there_is_no_space() {
+    let (fs, log) = (SimFs::new(), LogId(1));
+    let options = Options { segment_bytes: 1 << 20, carry_bytes_max: 1 << 20, ..small() };
+    let mut opened = open(&fs, &options).unwrap();
+    let ops = [entry(log, 1, 400_000), entry(log, 2, 80_000), compacted(log, 1)];
+    append(&mut opened.log, &ops).unwrap();
+    let path = segments(&fs)[0].clone();
+    let space = Some(fs.content(&path).len() + 40_000);
+    fs.set_faults(Faults { space, ..Faults::default() });
+    assert_eq!(all_entries(&open(&fs, &options).unwrap(), log).len(), 1);
+    assert!(segments(&fs).contains(&path));
+    fs.set_faults(Faults::default());
+    open(&fs, &options).unwrap();
+    assert!(!segments(&fs).contains(&path), "the checkpoint was due");
 }
