@@ -28,6 +28,7 @@ mod queue;
 mod random;
 mod run;
 mod shrink;
+pub mod storage;
 mod story;
 pub mod trace;
 mod view;

@@ -6,8 +6,7 @@ use quorate_core::backup::{
     Audit, AuditDepth, Catalog, Loss, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName,
     SnapshotName, Verdict, Watermark,
 };
-use quorate_core::engine::Engine as _;
-use quorate_core::engine::memory::MemoryEngine;
+use quorate_core::engine::{ContentHash, Engine};
 use quorate_core::raft::Payload;
 use quorate_core::shard::commit_time;
 use quorate_core::sql::Position;
@@ -16,6 +15,7 @@ use quorate_core::{Index, Term, WallTime};
 use super::Ledger;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::random::SimRng;
+use crate::storage::Tier;
 
 /// The number of writes per timeline around which a restore to a time is checked.
 const RESTORE_SAMPLES: usize = 6;
@@ -32,8 +32,8 @@ pub(crate) enum Location {
 /// The objects of one timeline in one store. A damaged object has no content.
 #[derive(Debug, Default)]
 pub(crate) struct Objects {
-    /// Each with the true time at which it was taken.
-    snapshots: BTreeMap<SnapshotName, Option<(WallTime, MemoryEngine)>>,
+    /// The files, each with the true time at which it was taken.
+    snapshots: BTreeMap<SnapshotName, Option<(WallTime, Vec<u8>)>>,
     segments: BTreeMap<SegmentName, Option<Segment>>,
 }
 
@@ -121,25 +121,37 @@ impl Objects {
         Ok(None)
     }
 
-    /// Replays the intact segments on the intact snapshot `start`.
+    /// Replays the intact segments on the intact snapshot `start`, and returns the resulting file.
     fn replay(
         &self,
+        tier: &dyn Tier,
         start: SnapshotName,
         target: RestoreTarget,
-    ) -> Result<(Replay, MemoryEngine), Violation> {
+    ) -> Result<(Replay, Vec<u8>), Violation> {
         let failure = |reason: String| {
             Violation::new("backup-not-restorable", format!("{start:?} to {target:?}: {reason}"))
         };
-        let snapshot = self.snapshots[&start].clone();
-        let (_, mut engine) = snapshot.ok_or_else(|| failure("it is damaged".to_owned()))?;
+        let snapshot = self.snapshots[&start].as_ref();
+        let (_, file) = snapshot.ok_or_else(|| failure("it is damaged".to_owned()))?;
         let mut replay = Replay::new(start, target);
-        for name in self.intact().chain(start.at.index) {
-            if let (Some(segment), None) = (&self.segments[&name], replay.end()) {
-                replay.feed(segment, &mut engine).map_err(|fault| failure(fault.to_string()))?;
+        let mut feed = |engine: &mut dyn Engine| {
+            for name in self.intact().chain(start.at.index) {
+                if let (Some(segment), None) = (&self.segments[&name], replay.end()) {
+                    replay.feed(segment, engine)?;
+                }
             }
-        }
-        Ok((replay, engine))
+            Ok(())
+        };
+        let file =
+            tier.edit_file(Some(file), &mut feed).map_err(|fault| failure(fault.to_string()))?;
+        Ok((replay, file))
     }
+}
+
+/// Hashes a file of the backup. Reports `backup-not-restorable` if it cannot be read.
+fn hash_file(tier: &dyn Tier, file: &[u8]) -> Result<ContentHash, Violation> {
+    let unreadable = || Violation::new("backup-not-restorable", "a file is not a copy");
+    tier.read_file(file).map(|content| content.hash()).ok_or_else(unreadable)
 }
 
 /// The objects of one timeline, and the truth about its shard.
@@ -177,12 +189,13 @@ impl StoredTimeline {
         &mut self,
         (ledger, location): (&Ledger, Location),
         name: SnapshotName,
-        (taken, content): (WallTime, MemoryEngine),
+        (taken, file): (WallTime, Vec<u8>),
     ) -> CheckResult {
-        let content = super::damage::without(&content);
-        ledger.content.check_copy("a backup snapshot", &content.hash())?;
+        let damaged = ledger.content.tier.read_file(&file).filter(super::damage::affects);
+        let file = damaged.map_or(file, |content| super::damage::without(&content).to_file());
+        ledger.content.check_copy("a backup snapshot", &hash_file(ledger.content.tier, &file)?)?;
         self.ends.insert(name.at);
-        self.at_mut(location).snapshots.insert(name, Some((taken, content)));
+        self.at_mut(location).snapshots.insert(name, Some((taken, file)));
         Ok(())
     }
 
@@ -225,18 +238,19 @@ impl StoredTimeline {
     /// Replays every restorable range and compares the result with the committed content. Reports
     /// `backup-not-restorable` or `copies-differ`.
     pub(crate) fn check_restorable(&self, ledger: &Ledger) -> CheckResult {
-        let objects = self.at(Location::Shared);
+        let (objects, tier) = (self.at(Location::Shared), ledger.content.tier);
         for range in objects.intact().ranges() {
-            let (replay, engine) =
-                objects.replay(range.start, RestoreTarget::Index(range.end.index))?;
+            let (replay, file) =
+                objects.replay(tier, range.start, RestoreTarget::Index(range.end.index))?;
             let expected =
                 if range.ends_with_restore { ReplayEnd::RestoreEntry } else { ReplayEnd::Reached };
             ensure(replay.end() == Some(expected), "backup-not-restorable", || {
                 format!("{range:?}: replay ends with {:?}", replay.end())
             })?;
+            let restored = hash_file(tier, &file)?;
             // Content from before an unsafe recovery may be missing from the ledger.
-            if engine.position().index > ledger.base() {
-                ledger.content.check_copy("a restored backup", &engine.hash())?;
+            if restored.at.index > ledger.base() {
+                ledger.content.check_copy("a restored backup", &restored)?;
             }
         }
         Ok(())
@@ -245,7 +259,11 @@ impl StoredTimeline {
     /// Restores to several true times. Reports `restore-at-wrong-point` if one gives no warning but
     /// has a write from more than `slack` microseconds later, or lacks one from that much earlier.
     /// Returns the number of restores without a warning and with one.
-    pub(crate) fn check_restores_to_times(&self, slack: u64) -> Result<[u64; 2], Violation> {
+    pub(crate) fn check_restores_to_times(
+        &self,
+        tier: &dyn Tier,
+        slack: u64,
+    ) -> Result<[u64; 2], Violation> {
         let (objects, mut counts) = (self.at(Location::Shared), [0; 2]);
         let entries = objects.segments.values().flatten().flat_map(|segment| &segment.entries);
         let writes: BTreeMap<Index, u64> = entries
@@ -259,7 +277,7 @@ impl StoredTimeline {
         for time in samples.flat_map(|time| [time - 1, *time]) {
             let target = RestoreTarget::Time(WallTime(time));
             let Some(start) = target.snapshot_in(&objects.intact()) else { continue };
-            let (replay, _) = objects.replay(start, target)?;
+            let (replay, _) = objects.replay(tier, start, target)?;
             let is_doubted = replay.doubt(&objects.listed()).is_some();
             counts[usize::from(is_doubted)] += 1;
             let end = replay.position().index;

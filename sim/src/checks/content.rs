@@ -15,6 +15,7 @@ use super::row_history::RowHistory;
 use super::sessions::SessionModel;
 use super::workloads::{APPENDS, BANK, COUNTERS, GENERATED, REGISTERS};
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::storage::Tier;
 
 /// Files staged for a restore, keyed by the stage id that the restore entry refers to.
 pub(crate) type StagedFiles = BTreeMap<StageId, MemoryEngine>;
@@ -29,12 +30,16 @@ pub(crate) fn restored_stage(payload: &Payload) -> Option<StageId> {
 /// position and before each restore.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardContent {
+    /// The storage whose effects the entries hold.
+    pub(super) tier: &'static dyn Tier,
     /// The content after the last committed entry.
     pub last: MemoryEngine,
     /// The index of each restore entry, with the content that it replaced.
     pre_restore: Vec<(Index, MemoryEngine)>,
     /// The term and content hash at each position that a copy can be at.
     hashes: BTreeMap<Index, (Term, [u8; 32])>,
+    /// The hash of what the model leaves out, from the first copy that was audited at an index.
+    unmodelled: BTreeMap<Index, u64>,
     /// The total balance of the bank table (`None` if it does not exist), from each index on.
     sums: Vec<(Index, Option<i64>)>,
     /// The value of each register, from each index on.
@@ -83,6 +88,8 @@ impl ShardContent {
             Payload::Data(data) => shard::records(data),
             Payload::Empty | Payload::Membership(_) => None,
         };
+        let effect = self.tier.model_effect(Effect { at, effects }, &mut self.last);
+        let Effect { effects, .. } = effect.map_err(|fault| inapplicable(fault.to_string()))?;
         let intact = damage::remove_from_effects(&effects);
         self.has_damaged_write |= intact.is_some();
         let effect = Effect { at, effects: intact.unwrap_or(effects) };
@@ -177,6 +184,7 @@ impl ShardContent {
         let mut rows = RowHistory::default();
         rows.replace(at.index, last.all_rows());
         Self {
+            tier: self.tier,
             sessions,
             rows,
             registers: registers.collect(),
@@ -212,6 +220,13 @@ impl ShardContent {
         all.into_iter().any(|content| content.row(APPENDS, key).is_some())
     }
 
+    /// Like [`Self::check_copy`] for the result of a scrub, whose second half covers what the model
+    /// leaves out.
+    pub(crate) fn check_scrub(&self, subject: &str, mut actual: ContentHash) -> CheckResult {
+        actual.hash[16..].fill(0);
+        self.check_copy(subject, &actual)
+    }
+
     /// Checks a copy's content hash against the expected hash at the position that it reports.
     /// Reports `copy-ahead` if no content is committed at that position, `copies-differ` if the
     /// term or hash differs.
@@ -238,6 +253,16 @@ impl ShardContent {
                 Err(Violation::new("copy-ahead", detail))
             }
         }
+    }
+
+    /// Checks the hash of what the model leaves out of a copy at `at`.
+    /// Reports `copies-differ` if another copy had another one there.
+    pub(crate) fn check_unmodelled(&mut self, subject: &str, at: Index, hash: u64) -> CheckResult {
+        ensure(*self.unmodelled.entry(at).or_insert(hash) == hash, "copies-differ", || {
+            format!(
+                "{subject} differs from another copy at entry {at}, outside the workloads' tables"
+            )
+        })
     }
 
     /// The value of a register at an index.

@@ -10,6 +10,7 @@ use quorate_core::sql::Value;
 use super::workloads::BANK;
 use super::{Ledger, ShardKey, sum_integers};
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::storage::UNMODELLED;
 
 type Rows = BTreeMap<(String, i64), Value>;
 
@@ -37,8 +38,16 @@ pub(crate) struct EventNumbers(BTreeMap<ShardKey, BTreeMap<usize, u64>>);
 impl EventNumbers {
     /// Takes the number of the event that `mirror` has just applied. Reports `feed-lsn-differs` if
     /// another consumer got another one, and otherwise as [`Self::check_order`].
-    pub(crate) fn record(&mut self, ledger: &Ledger, mirror: &Mirror, lsn: u64) -> CheckResult {
-        let Some(state) = mirror.state else { return Ok(()) };
+    pub(crate) fn record(
+        &mut self,
+        ledger: &Ledger,
+        mirror: &Mirror,
+        event: &Event,
+    ) -> CheckResult {
+        let Some(state) = mirror.state.filter(|_| parts(&event.change).is_some()) else {
+            return Ok(());
+        };
+        let lsn = event.lsn;
         let known = *self.0.entry(mirror.origin.0).or_default().entry(state).or_insert(lsn);
         ensure(known == lsn, "feed-lsn-differs", || {
             format!("change {state} from {:?} has the numbers {known} and {lsn}", mirror.origin)
@@ -72,15 +81,21 @@ impl EventNumbers {
 }
 
 /// The table, key, and old and new value in a change.
-fn parts(change: &Change) -> ((String, i64), [Option<Value>; 2]) {
-    let Change::Row(row) = change else { unreachable!("the memory engine reports only rows") };
+type Parts = ((String, i64), [Option<Value>; 2]);
+
+/// The parts of a change to a row of the workloads' tables. `None` for any other change.
+fn parts(change: &Change) -> Option<Parts> {
+    let Change::Row(row) = change else { return None };
+    if row.table.name.starts_with(UNMODELLED) {
+        return None;
+    }
     let key = row.after.as_ref().or(row.before.as_ref()).map_or(0, |row| row.rowid);
     let value = |row: &Option<Row>| {
         let mut value = row.as_ref()?.values[1].clone();
         super::damage::remove(&mut value);
         Some(value)
     };
-    ((row.table.name.clone(), key), [value(&row.before), value(&row.after)])
+    Some(((row.table.name.clone(), key), [value(&row.before), value(&row.after)]))
 }
 
 impl Mirror {
@@ -94,9 +109,11 @@ impl Mirror {
 
     /// Reports `feed-snapshot-differs` unless `changes` list the rows of a new mirror.
     pub(crate) fn check_snapshot(&self, changes: &[Change]) -> CheckResult {
-        let listed = changes.iter().map(parts).filter_map(|(key, [_, value])| Some((key, value?)));
+        let listed = changes.iter().filter_map(parts);
+        let count = listed.clone().count();
+        let listed = listed.filter_map(|(key, [_, value])| Some((key, value?)));
         ensure(
-            changes.len() == self.rows.len() && listed.eq(self.rows.clone()),
+            count == self.rows.len() && listed.eq(self.rows.clone()),
             "feed-snapshot-differs",
             || {
                 format!(
@@ -119,24 +136,9 @@ impl Mirror {
     /// - `feed-transaction-torn`: it is misnumbered, or ends a transaction in the middle of a transfer.
     /// - `feed-lsn-out-of-order`: its number does not exceed that of the preceding event.
     pub(crate) fn apply(&mut self, ledger: &Ledger, event: &Event) -> CheckResult {
-        let (key, [before, after]) = parts(&event.change);
-        if let Some(state) = self.state {
-            let next = self.next_change(ledger, state);
-            let Some((state, _)) = next.filter(|(_, next)| {
-                (&next.table, next.key, &next.value) == (&key.0, key.1, &after)
-            }) else {
-                let detail = format!("{:?} has {event:?} instead of {next:?}", self.origin);
-                return Err(Violation::new("feed-out-of-order", detail));
-            };
-            self.state = Some(state + 1);
+        if let Some(parts) = parts(&event.change) {
+            self.change_row(ledger, event, parts)?;
         }
-        let known = match after {
-            Some(value) => self.rows.insert(key, value),
-            None => self.rows.remove(&key),
-        };
-        ensure(known == before, "feed-old-value-differs", || {
-            format!("{event:?} changes a row that is {known:?}")
-        })?;
         let is_in_sequence = match self.unfinished {
             Some((transaction, order)) => {
                 (event.transaction, event.order) == (transaction, order + 1)
@@ -153,6 +155,31 @@ impl Mirror {
         let previous = self.lsn.replace(event.lsn);
         ensure(previous < Some(event.lsn), "feed-lsn-out-of-order", || {
             format!("{event:?} follows {previous:?}")
+        })
+    }
+
+    fn change_row(
+        &mut self,
+        ledger: &Ledger,
+        event: &Event,
+        (key, [before, after]): Parts,
+    ) -> CheckResult {
+        if let Some(state) = self.state {
+            let next = self.next_change(ledger, state);
+            let Some((state, _)) = next.filter(|(_, next)| {
+                (&next.table, next.key, &next.value) == (&key.0, key.1, &after)
+            }) else {
+                let detail = format!("{:?} has {event:?} instead of {next:?}", self.origin);
+                return Err(Violation::new("feed-out-of-order", detail));
+            };
+            self.state = Some(state + 1);
+        }
+        let known = match after {
+            Some(value) => self.rows.insert(key, value),
+            None => self.rows.remove(&key),
+        };
+        ensure(known == before, "feed-old-value-differs", || {
+            format!("{event:?} changes a row that is {known:?}")
         })
     }
 

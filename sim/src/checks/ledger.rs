@@ -15,6 +15,7 @@ use quorate_core::{
 use super::{ShardContent, StagedFiles, restored_stage};
 use crate::disk::{Directory, EntrySummary, ShadowLog};
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::storage::Tier;
 
 /// An entry that some node wrote, with the term of its predecessor.
 #[derive(Clone, Debug)]
@@ -129,6 +130,12 @@ impl Ledger {
             left: BTreeMap::new(),
             announced: false,
         }
+    }
+
+    /// This ledger, for a shard whose entries hold the effects of `tier`.
+    pub(super) fn on(mut self, tier: &'static dyn Tier) -> Self {
+        (self.content.tier, self.initial_content.tier) = (tier, tier);
+        self
     }
 
     /// Creates the configuration ledger of a cluster produced by an unsafe recovery. Its history

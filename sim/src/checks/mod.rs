@@ -16,6 +16,7 @@ mod feed;
 pub(crate) mod leadership;
 mod ledger;
 pub(crate) mod linearizability;
+pub(crate) mod log_store;
 mod manifests;
 mod messages;
 pub(crate) mod quorum;
@@ -47,6 +48,7 @@ use quorate_core::raft::{Raft, size_of_entry};
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use crate::outcome::{CheckResult, ensure};
+use crate::storage::Tier;
 
 /// Identifies a shard across clusters.
 pub(crate) type ShardKey = (ClusterId, LogId);
@@ -54,6 +56,8 @@ pub(crate) type ShardKey = (ClusterId, LogId);
 /// The state of all invariant checks.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
+    /// The storage whose effects the shards' entries hold.
+    tier: &'static dyn Tier,
     ledgers: Vec<Ledger>,
     /// The ledgers of shard logs.
     shards: BTreeMap<(ClusterId, LogId), Ledger>,
@@ -80,6 +84,10 @@ pub(crate) const PENDING_MAX: usize = 512;
 pub(crate) const DIALS_MAX: usize = 256;
 
 impl Checks {
+    pub(crate) fn new(tier: &'static dyn Tier) -> Self {
+        Self { tier, ..Self::default() }
+    }
+
     /// The ledger of a cluster's configuration log, created on first use.
     pub(crate) fn config_ledger_mut(&mut self, cluster: ClusterId) -> &mut Ledger {
         let known = self.ledgers.iter().position(|ledger| ledger.cluster == cluster);
@@ -105,7 +113,7 @@ impl Checks {
         if log == LogId::CONFIGURATION {
             return self.config_ledger_mut(cluster);
         }
-        self.shards.entry((cluster, log)).or_insert_with(|| Ledger::new(cluster, log))
+        self.shards.entry((cluster, log)).or_insert_with(|| Ledger::new(cluster, log).on(self.tier))
     }
 
     /// The ledger of any log of a cluster, if it exists.
@@ -129,7 +137,7 @@ impl Checks {
 
     /// Adds the ledger of a shard that was carried over by an unsafe recovery.
     pub(crate) fn add_shard_ledger(&mut self, ledger: Ledger) {
-        self.shards.insert((ledger.cluster, ledger.log), ledger);
+        self.shards.insert((ledger.cluster, ledger.log), ledger.on(self.tier));
     }
 
     /// Records an unsafe recovery, which abandons cluster `from` and starts the one in `ledger`.

@@ -373,8 +373,8 @@ fn detects_double_vote_after_a_directory_rollback() {
     fixture.store(2, vec![hard(2, Some(3), 0)]);
     fixture.send_raft(2, 3, 2, Body::VoteReply { granted: true }).expect("durable");
     let directory = fixture.disks.get_mut(Fixture::dir(2));
-    let copies = crate::disk::CopyFiles::default();
-    directory.restore(crate::disk::DirectoryBackup { state: before, copies, appends: 0 });
+    let backup = directory.to_backup();
+    directory.restore(crate::disk::DirectoryBackup { state: before, appends: 0, ..backup });
     directory.votes.clear();
     fixture.store(2, vec![hard(2, Some(1), 0)]);
     let again = fixture.send_raft(2, 1, 2, Body::VoteReply { granted: true });

@@ -73,7 +73,7 @@ impl Transcript {
             };
             let words = Vec::from_iter(statement.sql.split(' '));
             let (rows, write) = match words[..] {
-                ["SELECT", "random()"] => continue,
+                ["SELECT", "random()", ..] => continue,
                 ["SELECT", "v", "FROM", table, ..] => {
                     (Vec::from_iter(row(table, arg(0)).map(|value| vec![value])), None)
                 }

@@ -59,6 +59,8 @@ pub(crate) enum Operation {
     /// Reads a register.
     Read(i64, Consistency),
     Increment(i64),
+    /// Runs SQL that only the run's tier supports, on tables of its own.
+    TierSql,
     /// Opens a session.
     OpenSession,
     /// Compares the hashes of all copies at one position.
@@ -205,7 +207,7 @@ impl Checks {
         let ledger = ledger.ok_or_else(|| violation("replied-before-commit"))?;
         let hashes = copies.iter().filter_map(|copy| Some((copy.node, copy.hashed.as_ref().ok()?)));
         for (node, hash) in hashes.filter(|(_, it)| !self.damaged_hashes.contains(&it.hash)) {
-            ledger.content.check_copy(&format!("the copy of {node:?}"), hash)?;
+            ledger.content.check_scrub(&format!("the copy of {node:?}"), *hash)?;
         }
         let mut positions = copies.iter().filter_map(|copy| Some(copy.hashed.as_ref().ok()?.at));
         let first = positions.next();

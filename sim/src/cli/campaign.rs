@@ -51,7 +51,11 @@ pub(super) struct Campaign {
     summary: Option<PathBuf>,
 }
 
-pub(super) fn seeds(text: &str) -> Result<Range<u64>, String> {
+/// Parses a range of seeds, `A..B`.
+///
+/// # Errors
+/// A message for the user.
+pub fn seeds(text: &str) -> Result<Range<u64>, String> {
     let parts = text.split_once("..").and_then(|(a, b)| Some((a.parse().ok()?, b.parse().ok()?)));
     match parts {
         Some((from, to)) if from < to => Ok(from..to),

@@ -11,6 +11,9 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+pub use campaign::seeds as parse_seeds;
+pub use single::line as result_line;
+
 /// Deterministic simulator that runs real Quorate nodes under seeded fault injection.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-sim", version, about, after_help = EXAMPLES)]

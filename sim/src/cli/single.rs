@@ -102,7 +102,7 @@ impl Run {
 }
 
 /// Formats the result of a run.
-pub(super) fn line(report: &Report) -> String {
+pub fn line(report: &Report) -> String {
     let seconds = report.simulated_ms / 1_000;
     let head = format!(
         "seed {}: {} events in {seconds} simulated seconds, hash {:016x}",

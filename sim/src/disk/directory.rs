@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::raft::{Entry, LogRead, Payload, UnreadableEntry};
 use quorate_core::{
     Incarnation, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term, Window,
 };
 
-use super::copies::{CopyFiles, ShardFiles};
 use super::shadow::{LogChange, ShadowLog};
+use crate::storage::{Context, Volume};
 
 /// The number of backups kept per data directory.
 const BACKUPS_MAX: usize = 4;
@@ -31,10 +32,20 @@ pub(crate) struct Batch {
 pub(crate) struct DirectoryBackup {
     /// The identity and logs.
     pub state: Recovered,
-    /// The files of the shard copies.
-    pub copies: CopyFiles,
+    /// The files.
+    pub volume: Box<dyn Volume>,
     /// [`Directory::appends`] at that time.
     pub appends: u64,
+    /// The corruption of a real log store. The model alone is backed up without corruption.
+    pub corruption: Corruption,
+}
+
+/// The fields of a [`Directory`] that describe the corruption of its logs.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Corruption {
+    unreadable: BTreeMap<LogId, BTreeSet<Index>>,
+    lost_records: BTreeMap<LogId, Index>,
+    damaged_since: Option<u64>,
 }
 
 /// A data directory: its durable state and its pending writes.
@@ -52,8 +63,8 @@ pub(crate) struct Directory {
     pub durable_shards: BTreeMap<LogId, ShadowLog>,
     /// Summaries of the shard logs including pending writes.
     pub written_shards: BTreeMap<LogId, ShadowLog>,
-    /// The files of the shard copies.
-    pub copy_files: CopyFiles,
+    /// The files of the copies, and of the log store if that is real.
+    pub volume: Box<dyn Volume>,
     /// Corrupt entries, which can no longer be read.
     unreadable: BTreeMap<LogId, BTreeSet<Index>>,
     /// The corrupt entries that the last restart found, until they are repaired.
@@ -86,8 +97,16 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Creates a directory that contains only `recovered`.
+    /// Creates a directory in memory that contains only `recovered`.
+    #[cfg(test)]
     pub(crate) fn new(recovered: Recovered) -> Self {
+        use crate::storage::{MemoryTier, Tier as _};
+        let volume = MemoryTier.create_volume(&recovered.identity);
+        Self::on(volume, recovered)
+    }
+
+    /// Creates a directory on `volume`, whose log store has the state `recovered`.
+    pub(crate) fn on(volume: Box<dyn Volume>, recovered: Recovered) -> Self {
         let log = ShadowLog::of(&recovered, LogId::CONFIGURATION);
         let shards = shards_of(&recovered);
         let mut votes = BTreeMap::new();
@@ -99,7 +118,7 @@ impl Directory {
             durable_log: log,
             written_shards: shards.clone(),
             durable_shards: shards,
-            copy_files: CopyFiles::default(),
+            volume,
             unreadable: BTreeMap::new(),
             lost: BTreeMap::new(),
             lost_records: BTreeMap::new(),
@@ -202,6 +221,7 @@ impl Directory {
         log: LogId,
         (back, more): (usize, usize),
         records: bool,
+        context: &mut Context<'_>,
     ) -> bool {
         let Some(stored) = self.durable.logs.get(&log).filter(|stored| !stored.entries.is_empty())
         else {
@@ -216,6 +236,10 @@ impl Directory {
             self.lost_records.extend(entries.min().map(|first| (log, first)));
         } else if log != LogId::CONFIGURATION {
             // The store keeps the entries of the configuration log with its records.
+            let entries = Vec::from_iter(entries);
+            if self.volume.log_store().is_some_and(|store| !store.corrupt(log, &entries, context)) {
+                return false;
+            }
             self.unreadable.entry(log).or_default().extend(entries);
         }
         records || log != LogId::CONFIGURATION
@@ -224,6 +248,11 @@ impl Directory {
     /// Whether any log is corrupt, detected or not.
     pub(crate) fn has_corrupt_logs(&self) -> bool {
         !(self.unreadable.is_empty() && self.lost_records.is_empty())
+    }
+
+    /// Whether the next start is the first to find that records are lost.
+    pub(crate) fn is_losing_records(&self) -> bool {
+        !self.lost_records.is_empty() && self.damaged_since.is_none()
     }
 
     /// Whether the node abstains from voting, because it has found that records are lost.
@@ -236,11 +265,15 @@ impl Directory {
         self.lost.get(&log).into_iter().flatten().copied()
     }
 
-    /// Copies the log corruption of the directory that this one was cloned from.
-    pub(crate) fn copy_corruption_from(&mut self, other: &Self) {
-        self.unreadable.clone_from(&other.unreadable);
-        self.lost_records.clone_from(&other.lost_records);
-        self.damaged_since = other.damaged_since;
+    pub(crate) fn corruption(&self) -> Corruption {
+        let (unreadable, lost_records) = (self.unreadable.clone(), self.lost_records.clone());
+        Corruption { unreadable, lost_records, damaged_since: self.damaged_since }
+    }
+
+    /// Takes over the corruption of the directory or backup that this one is made from.
+    pub(crate) fn set_corruption(&mut self, corruption: Corruption) {
+        (self.unreadable, self.lost_records) = (corruption.unreadable, corruption.lost_records);
+        self.damaged_since = corruption.damaged_since;
     }
 
     /// Clears the corruption of entries that an operation overwrites or removes.
@@ -334,8 +367,14 @@ impl Directory {
         if self.backups.len() >= BACKUPS_MAX {
             self.backups.remove(0);
         }
-        let (state, copies) = (self.durable.clone(), self.copy_files.clone());
-        self.backups.push(DirectoryBackup { state, copies, appends: self.appends });
+        let backup = self.to_backup();
+        self.backups.push(backup);
+    }
+
+    pub(crate) fn to_backup(&self) -> DirectoryBackup {
+        let (state, mut volume) = (self.durable.clone(), self.volume.clone());
+        let corruption = volume.log_store().map(|_| self.corruption()).unwrap_or_default();
+        DirectoryBackup { state, volume, appends: self.appends, corruption }
     }
 
     /// Rolls the directory back to a backup. This retires it, and peers must detect it as stale.
@@ -346,14 +385,12 @@ impl Directory {
         self.durable_shards = shards_of(&copy.state);
         self.written_shards = self.durable_shards.clone();
         self.durable = copy.state;
-        self.copy_files = copy.copies;
+        self.volume = copy.volume;
         self.appends = copy.appends;
         self.witnessed.clear();
         self.pending.clear();
-        self.unreadable.clear();
         self.lost.clear();
-        self.lost_records.clear();
-        self.damaged_since = None;
+        self.set_corruption(copy.corruption);
         self.restored = true;
     }
 
@@ -381,24 +418,23 @@ impl Directory {
         self.durable.peers.get(&peer)?.incarnation
     }
 
-    /// The files of a shard.
-    pub(crate) fn files(&mut self, log: LogId) -> &mut ShardFiles {
-        self.copy_files.entry(log).or_default()
+    /// The contents of all generations of a shard.
+    pub(crate) fn copies(&self, log: LogId) -> impl Iterator<Item = &MemoryEngine> {
+        self.volume
+            .generations(log)
+            .into_iter()
+            .filter_map(move |it| self.volume.content((log, it)))
     }
 
-    /// The file of a shard's live copy.
-    pub(crate) fn live_copy(
-        &self,
-        log: LogId,
-    ) -> Option<&quorate_core::engine::memory::MemoryEngine> {
-        let live = self.durable.logs.get(&log)?.copy?;
-        self.copy_files.get(&log)?.store.generations.get(&live)
+    /// The content of a shard's live copy.
+    pub(crate) fn live_copy(&self, log: LogId) -> Option<&MemoryEngine> {
+        self.volume.content((log, self.durable.logs.get(&log)?.copy?))
     }
 
     /// Whether the live copy of a shard is intact, or `None` if no live copy was ever recorded.
     pub(crate) fn has_intact_copy(&self, log: LogId) -> Option<bool> {
         let live = self.durable.logs.get(&log)?.copy?;
-        Some(self.copy_files.get(&log).is_some_and(|files| files.is_intact(live)))
+        Some(self.volume.is_intact((log, live)))
     }
 }
 

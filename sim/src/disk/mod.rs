@@ -1,15 +1,10 @@
 //! Simulated disks, which model durable state, pending writes and the effects of crashes.
 
-mod copies;
 mod directory;
 mod shadow;
 
-pub(crate) use copies::ShardFiles;
 pub(crate) use directory::{Batch, DirId, Directory, DirectoryBackup};
 pub(crate) use shadow::{EntrySummary, LogChange, ShadowLog};
-
-#[cfg(test)]
-pub(crate) use copies::CopyFiles;
 
 use quorate_core::{Index, LogId, NodeId, Term};
 

@@ -39,18 +39,13 @@ impl World {
             let violation =
                 |name| Violation::new(name, format!("host {host}, archive of {log:?} of {from:?}"));
             let copy = archived.iter().find(|copy| copy.log == log);
-            let (copy, files) = copy
-                .zip(directory.copy_files.get(&log))
-                .ok_or_else(|| violation("archive-missing"))?;
-            let file = files
-                .store
-                .generations
-                .get(&copy.generation)
-                .ok_or_else(|| violation("archive-missing"))?;
+            let (volume, copy) = (&directory.volume, copy.map(|copy| (log, copy.generation)));
+            let copy = copy.filter(|(_, generation)| volume.generations(log).contains(generation));
+            let copy = copy.ok_or_else(|| violation("archive-missing"))?;
             if let Some(ledger) = self.checks.shard(from, log)
-                && files.is_intact(copy.generation)
-                && (file.synced_at() != ledger.content.position()
-                    || file.hash() != ledger.content.last.hash())
+                && volume.is_intact(copy)
+                && (volume.synced_at(copy) != Some(ledger.content.position())
+                    || volume.content(copy).map(|it| it.hash()) != Some(ledger.content.last.hash()))
             {
                 return Err(violation("archive-lacks-committed-writes"));
             }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use quorate_core::backup::{
     BackupCall, BackupOp, BackupOutput, BackupResult, Manifest, SnapshotName, Timeline, Verdict,
 };
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, Fault};
+
+use quorate_core::engine::Fault;
 use quorate_core::{ClusterId, Index, Input, LogId, Node, Term, WallTime};
 
 use super::backup_keys::awaits_keys;
@@ -63,7 +63,7 @@ pub(super) struct BackupStore {
 pub(crate) struct StoreRequest {
     call: BackupCall,
     /// The pinned copy, if the call stores a snapshot.
-    snapshot: Option<(SnapshotName, (WallTime, MemoryEngine))>,
+    snapshot: Option<(SnapshotName, (WallTime, Vec<u8>))>,
     /// The node has already been told that the request failed.
     timed_out: bool,
 }
@@ -118,25 +118,25 @@ impl World {
         let (process, time, id) = (self.process_of(host), self.true_time(), call.id);
         let mut snapshot = None;
         if let BackupOp::PutSnapshot(timeline, live, taken, uptime, is_confirmed) = &call.op {
-            let files = self.disks.get_mut(dir).files(timeline.log);
-            if files.corrupt.contains(live) {
-                let fault = Fault::Corrupt("database disk image is malformed".to_owned());
-                let output = BackupOutput::CorruptCopy(*live, fault);
-                return self.reply_from_store(process, id, Ok(output));
-            }
-            let intact = files.is_intact(*live);
-            let file = files.copy(*live).filter(|_| intact).map(|copy| copy.to_file());
-            let Some(copy) = file.and_then(|file| MemoryEngine::from_file(&file)) else {
+            let (volume, copy) = (&mut self.disks.get_mut(dir).volume, (timeline.log, *live));
+            let file = match volume.export(copy) {
+                Err(fault @ Fault::Corrupt(_)) => {
+                    let output = BackupOutput::CorruptCopy(*live, fault);
+                    return self.reply_from_store(process, id, Ok(output));
+                }
+                file => file.ok().filter(|_| !volume.is_misplaced(copy)),
+            };
+            let Some((at, file)) = volume.position(copy).zip(file) else {
                 return self.reply_from_store(process, id, Err("the copy is unreadable".into()));
             };
             let name = SnapshotName {
-                at: copy.position(),
+                at,
                 uptime: *uptime,
                 taken: *taken,
                 is_confirmed: *is_confirmed,
                 keys: call.recipients.id(),
             };
-            snapshot = Some((name, (time, copy)));
+            snapshot = Some((name, (time, file)));
         }
         let outage = (self.now / MS).checked_div(plan.outage_ms).is_some_and(|n| n % 3 == 2);
         let hangs = outage && plan.hangs && self.fault_free.is_none();
@@ -408,7 +408,8 @@ impl World {
                 stored.check_restorable(ledger)?;
             }
             if !self.has_unnoticed_times() {
-                let [certain, doubted] = stored.check_restores_to_times(self.clock_slack())?;
+                let [certain, doubted] =
+                    stored.check_restores_to_times(self.plan.tier, self.clock_slack())?;
                 self.counts.add_many(Count::BackupRestoresToTime, certain);
                 self.counts.add_many(Count::BackupRestoresInDoubt, doubted);
             }

@@ -12,6 +12,7 @@ use crate::checks::{ShardKey, damage};
 use crate::counts::Count;
 use crate::disk::DirId;
 use crate::outcome::{CheckResult, ensure};
+use crate::storage::Damage;
 use crate::trace::trace_host;
 
 /// The fetched copies with a damaged value that a comparison has confirmed: each one's shard, and
@@ -30,7 +31,7 @@ impl World {
         let owner = self.running().find(|(_, node)| leads(node)).map(|(host, _)| host);
         let host = owner.filter(|_| which < 4).unwrap_or(host);
         let Some((dir, log, generation)) = self.copy_of(host, log) else { return };
-        if !self.disks.get_mut(dir).files(log).is_intact(generation) {
+        if !self.disks.get(dir).volume.is_intact((log, generation)) {
             return;
         }
         if let Some(row) = row {
@@ -43,7 +44,7 @@ impl World {
                 return;
             }
             let serial = self.counts.get(Count::ValuesDamaged);
-            if let Some(copy) = self.disks.get_mut(dir).files(log).copy(generation) {
+            if let Some(copy) = self.disks.get_mut(dir).volume.in_memory((log, generation)) {
                 copy.change_values(|other_table, other_key, value| {
                     if (other_table, other_key) == (table, key) {
                         damage::inflict(value, serial);
@@ -55,9 +56,9 @@ impl World {
             if !self.inflict(host, Loss::Copy(log), "a damaged page") {
                 return;
             }
-            let files = self.disks.get_mut(dir).files(log);
-            files.corrupt.insert(generation);
-            files.partly_readable.insert(generation);
+            self.with_volume(dir, |it, context| {
+                it.damage((log, generation), Damage::Page, context)
+            });
             self.counts.add(Count::PagesDamaged);
         }
         self.has_lost_or_damaged = true;
@@ -89,20 +90,6 @@ impl World {
     /// Whether any value has been damaged in this run.
     pub(crate) fn has_damaged_values(&self) -> bool {
         self.counts.get(Count::ValuesDamaged) > 0
-    }
-
-    /// Whether an engine call on this generation fails a checksum.
-    pub(super) fn meets_bad_page(
-        &mut self,
-        dir: DirId,
-        log: LogId,
-        generation: Option<Generation>,
-    ) -> bool {
-        let files = self.disks.get_mut(dir).files(log);
-        generation.is_some_and(|generation| {
-            files.corrupt.contains(&generation)
-                && (!files.partly_readable.contains(&generation) || self.rng.engine.one_in(16))
-        })
     }
 
     /// Counts a reply with a damaged value, and gives it the value that the checks expect.
@@ -137,9 +124,9 @@ impl World {
             return self.check_outvoted(host, dir, log);
         }
         let directory = self.disks.get(dir);
-        let copy =
-            directory.copy_files.get(&log).and_then(|it| it.store.generations.get(&generation));
-        if !self.has_damaged_values() || !copy.is_some_and(damage::affects) {
+        if !self.has_damaged_values()
+            || !directory.volume.content((log, generation)).is_some_and(damage::affects)
+        {
             return Ok(());
         }
         let stored = directory.durable.logs.get(&log);
@@ -172,7 +159,7 @@ impl World {
             return Ok(());
         };
         let is_outvoted = if damage::affects(own) {
-            self.disks.iter().filter(|(_, other)| other.copy_files.contains_key(&log)).count() > 2
+            self.disks.iter().filter(|(_, other)| other.volume.has_held(log)).count() > 2
         } else {
             self.confirmed_damage.0.iter().any(|(shard, members)| {
                 *shard == (cluster, log) && !members.contains(&directory.node)

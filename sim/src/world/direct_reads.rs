@@ -3,7 +3,7 @@
 //! Time passes between the check of the permit and the query, so that writes, restores and changes
 //! of owner fall in between. The reply is checked like any other.
 
-use quorate_core::engine::{Reader as _, SqlLimits, Work};
+use quorate_core::engine::Work;
 use quorate_core::node::DirectRead;
 use quorate_core::sql::Request;
 use quorate_core::{CommandId, Input, Node, Output};
@@ -67,10 +67,10 @@ impl World {
         let (state, log) = (&self.hosts[host], read.log());
         let dir = state.dir.filter(|_| !state.paused && state.engines_hang_until <= self.now);
         let open = self.open_generation(host, log);
-        let response = dir.filter(|dir| !self.meets_bad_page(*dir, log, open)).and_then(|dir| {
-            let copy = self.disks.get_mut(dir).files(log).copy(open?)?;
-            let (at, outcome) = copy.query(&request.transaction, &SqlLimits::default()).ok()?;
-            read.finish(at, outcome)
+        let response = dir.and_then(|dir| {
+            self.with_volume(dir, |it, context| {
+                it.read_directly(open, (read, &request.transaction), context)
+            })
         });
         let Some(response) = response else {
             return self.deliver(host, Input::Sql { id, request }, false);

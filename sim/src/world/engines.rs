@@ -4,8 +4,7 @@
 use std::collections::VecDeque;
 
 use quorate_core::configuration::Configuration;
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, Fault, Reader as _, SnapshotKey, SqlLimits};
+use quorate_core::engine::Fault;
 use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::sql::{Outcome, Position, SqlError};
 use quorate_core::{Generation, Index, Input, LogId, Term};
@@ -16,16 +15,19 @@ use super::outputs::DeferredCheck;
 use super::workspaces::Workspaces;
 use super::{ProcessId, SimEvent, World};
 use crate::checks::{Ledger, damage};
-use crate::counts::{Count, Counts};
-use crate::disk::{DirId, ShardFiles};
+use crate::counts::Count;
+use crate::disk::DirId;
 use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::SwapStep;
-use crate::random::SimRng;
+use crate::storage::InjectedFault;
 use crate::trace::trace_host;
 
 /// The maximum number of pending calls per engine.
 const CALLS_MAX: usize = 16;
+
+/// A copy in a file is compared with the ledger at every this many entries, and when it is opened.
+const FILE_COMPARISON_ENTRIES: u64 = 32;
 
 /// The engine of one copy in one process.
 #[derive(Debug, Default)]
@@ -136,11 +138,8 @@ impl World {
         trace_host!(self, host, Copies(log), "host {host} closes the engine of {log:?}");
         let engine = self.hosts[host].engines.remove(&log);
         let (Some(engine), Some(dir)) = (engine, self.hosts[host].dir) else { return };
-        if let Some(generation) = engine.open
-            && let Some(copy) = self.disks.get_mut(dir).files(log).copy(generation)
-        {
-            copy.kill();
-        }
+        self.disks.get_mut(dir).volume.close_engine((log, engine.open));
+        self.schedule_tasks(host, dir);
     }
 
     /// Executes an engine's oldest pending call and delivers the reply.
@@ -157,16 +156,12 @@ impl World {
         if failed_at == call.epoch || self.crash_if_fatal(host, executed_by(&call.kind))? {
             return Ok(());
         }
-        let answer = match self.execute_engine_call((host, dir), log, &call.kind, call_term)? {
-            Ok(answer) => answer,
-            Err(fault) => {
-                if matches!(call.kind, EngineCallKind::Sync) {
-                    self.lose_unsynced(host, dir, log);
-                }
-                self.fail_engine(host, dir, log, call.epoch);
-                EngineResponse::Failed(fault)
-            }
-        };
+        let answer = self.execute_engine_call((host, dir), log, &call, call_term)?;
+        self.schedule_tasks(host, dir);
+        let Some(answer) = answer else { return Ok(()) };
+        if let EngineResponse::Failed(_) = answer {
+            self.fail_engine(host, dir, log, call.epoch);
+        }
         self.fingerprint.word(0x300 + host as u64);
         trace_host!(self, host, Copies(log), "host {host} {log:?} engine returns {answer:?}");
         if let EngineResponse::Executed(executed) = &answer {
@@ -185,34 +180,24 @@ impl World {
         self.deliver(host, Input::Engine { log, epoch: call.epoch, answer }, false)
     }
 
-    /// Drops a random suffix of the unsynced commits, as an OS may do after a failed fsync.
-    fn lose_unsynced(&mut self, host: usize, dir: DirId, log: LogId) {
-        let open = self.open_generation(host, log);
-        let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
-        let Some(copy) = copy.filter(|copy| copy.unsynced() > 0) else { return };
-        let kept = draw_surviving_commits(&mut self.rng.engine, &mut self.counts, copy.unsynced());
-        copy.lose_after(kept);
-    }
-
     /// Fails an engine for the rest of `epoch` and rolls back its open transaction.
     fn fail_engine(&mut self, host: usize, dir: DirId, log: LogId, epoch: u64) {
         let Some(engine) = self.hosts[host].engines.get_mut(&log) else { return };
         (engine.failed_epoch, engine.transaction) = (epoch, None);
-        let open = engine.open.take();
-        if let Some(copy) = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
-            copy.kill();
+        if let Some(open) = engine.open.take() {
+            self.disks.get_mut(dir).volume.abandon_engine((log, open));
         }
     }
 
-    /// Draws a fault for a call, together with whether the call takes effect despite the error.
-    fn draw_fault(&mut self, host: usize, kind: &EngineCallKind) -> Option<(Fault, bool)> {
+    /// Draws a fault for a call.
+    fn draw_fault(&mut self, host: usize, kind: &EngineCallKind) -> Option<InjectedFault> {
         let writes = !matches!(kind, EngineCallKind::Rollback | EngineCallKind::Query(..));
         if self.hosts[host].disk_full && writes {
             self.counts.add(Count::EngineFaults);
-            return Some((Fault::Full("no space left on device".to_owned()), false));
+            return Some(Fault::Full("no space left on device".to_owned()).into());
         }
         if let Some(fault) = self.engine_space_fault(host, kind) {
-            return Some((fault, false));
+            return Some(fault.into());
         }
         if !self.draw_io_failure() {
             return None;
@@ -222,102 +207,106 @@ impl World {
             self.counts.add(Count::CommitsFailed);
         }
         // A write that fails in its last step may still have taken effect.
-        let takes_effect = matches!(
+        let is_late = matches!(
             kind,
             EngineCallKind::Commit(..) | EngineCallKind::Apply(..) | EngineCallKind::Sync
         ) && self.rng.engine.one_in(2);
         let text = "input/output error".to_owned();
         let fault = if self.rng.engine.one_in(3) { Fault::Full(text) } else { Fault::Io(text) };
-        Some((fault, takes_effect))
+        Some(InjectedFault { fault, is_late })
     }
 
+    /// Performs a call of the writer, and checks its response and the copy.
     fn execute_engine_call(
         &mut self,
         (host, dir): (usize, DirId),
         log: LogId,
-        kind: &EngineCallKind,
+        call: &EngineCall,
         call_term: Term,
-    ) -> Result<Result<EngineResponse, Fault>, Violation> {
+    ) -> Result<Option<EngineResponse>, Violation> {
+        let kind = &call.kind;
         if let Some(fault) = self.poison.as_mut().and_then(|poison| poison.fault(log, kind)) {
-            return Ok(Err(fault));
+            return Ok(Some(EngineResponse::Failed(fault)));
         }
-        let fault = self.draw_fault(host, kind);
-        if let Some((fault, false)) = fault {
-            return Ok(Err(fault));
-        }
-        if let EngineCallKind::Open { generation, create } = kind {
-            return self.open_copy(host, dir, log, (*generation, *create));
-        }
-        let open = self.open_generation(host, log);
-        let is_corrupt = self.meets_bad_page(dir, log, open);
-        let files = self.disks.get_mut(dir).files(log);
-        // A scrub reads every page, and its failure leaves the engine running.
-        if let EngineCallKind::Hash(mark, _) = kind
-            && open.is_some_and(|generation| files.corrupt.contains(&generation))
+        if let EngineCallKind::Hash(..) = kind
+            && self.has_damaged_values()
+            && let Some(copy) = self
+                .open_generation(host, log)
+                .and_then(|open| self.disks.get(dir).volume.content((log, open)))
         {
-            let fault = Fault::Corrupt("a page fails its checksum".to_owned());
-            return Ok(Ok(EngineResponse::Hashed(*mark, Err(fault))));
-        }
-        let Some(at) = open.and_then(|g| files.copy(g)).map(|copy| copy.position()) else {
-            let detail = format!("host {host} calls {kind:?} on {log:?} before opening the copy");
-            return Err(Violation::new("engine-not-open", detail));
-        };
-        if is_corrupt && !matches!(kind, EngineCallKind::Rollback) {
-            return Ok(Err(Fault::Corrupt("database disk image is malformed".to_owned())));
-        }
-        if let EngineCallKind::Execute(..) | EngineCallKind::Begin(..) = kind {
-            self.check_copy_current((host, dir), log, at, call_term)?;
-        }
-        // Occasionally the first transaction uses up the batch's time limit, leaving the rest for
-        // the next call.
-        let slow = matches!(kind, EngineCallKind::Execute(batch, _) if batch.len() > 1)
-            && self.rng.engine.one_in(8);
-        let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
-        let Some(copy) = copy else { return Ok(Ok(EngineResponse::RolledBack)) };
-        if let EngineCallKind::Hash(..) = kind {
             self.checks.record_scrub(copy);
         }
-        let answer = match kind {
-            EngineCallKind::Execute(batch, limits) if slow => copy
-                .execute(batch, &SqlLimits { batch_ms: 0, ..*limits })
-                .map(EngineResponse::Executed),
-            _ => perform(copy, kind),
-        };
+        let (fault, open) = (self.draw_fault(host, kind), self.open_generation(host, log));
+        let answer =
+            self.with_volume(dir, |it, context| it.call_engine((log, open), call, fault, context))?;
         let answer = match answer {
-            Ok(EngineResponse::Executed(executed)) => {
-                self.refuse_without_room((host, dir), log, executed).map(EngineResponse::Executed)
+            Some(EngineResponse::Executed(executed)) => {
+                let executed = self.refuse_without_room((host, dir), log, executed);
+                executed.map_or_else(EngineResponse::Failed, EngineResponse::Executed)
             }
-            answer => answer,
+            Some(answer) => answer,
+            None => return Ok(None),
         };
-        if let Err(
-            fault @ (Fault::Conflict { .. } | Fault::Misuse { .. } | Fault::Unreadable { .. }),
-        ) = &answer
-            && !(self.has_damaged_values() && is_rejection(fault))
-        {
-            let detail = format!("host {host} {log:?} {kind:?}: {fault}");
-            return Err(Violation::new("copy-rejects-entry", detail));
+        let position = |world: &Self| world.disks.get(dir).volume.position((log, open?));
+        match (kind, &answer) {
+            (_, EngineResponse::Failed(fault)) => {
+                self.check_failure((host, dir), log, kind, fault)?
+            }
+            (EngineCallKind::Open { generation, .. }, _) => {
+                if let Some(engine) = self.hosts[host].engines.get_mut(&log) {
+                    engine.open = Some(*generation);
+                }
+                // The node must detect a misplaced copy itself. Any later use of it is still checked.
+                if !self.disks.get(dir).volume.is_misplaced((log, *generation)) {
+                    self.compare_copy(host, dir, log)?;
+                }
+            }
+            (EngineCallKind::Execute(..) | EngineCallKind::Begin(..), _) => {
+                self.check_copy_current(
+                    (host, dir),
+                    log,
+                    position(self).unwrap_or_default(),
+                    call_term,
+                )?;
+            }
+            (EngineCallKind::Commit(..) | EngineCallKind::Apply(..), _) => {
+                let is_due = |at: Position| at.index.0.is_multiple_of(FILE_COMPARISON_ENTRIES);
+                if !self.plan.tier.has_files() || position(self).is_some_and(is_due) {
+                    self.compare_copy(host, dir, log)?;
+                }
+            }
+            _ => {}
         }
         self.track_open_transaction(host, log, &answer);
-        if matches!(kind, EngineCallKind::Commit(..) | EngineCallKind::Apply(..)) {
-            self.compare_copy(host, dir, log)?;
-        }
-        Ok(match fault {
-            Some((fault, _)) => Err(fault),
-            None => answer,
-        })
+        Ok(Some(answer))
+    }
+
+    /// Checks the fault of a call. Reports `copy-rejects-entry` or `live-copy-missing`.
+    fn check_failure(
+        &self,
+        (host, dir): (usize, DirId),
+        log: LogId,
+        kind: &EngineCallKind,
+        fault: &Fault,
+    ) -> CheckResult {
+        let invariant = match fault {
+            _ if self.has_damaged_values() && is_rejection(fault) => return Ok(()),
+            Fault::Conflict { .. } | Fault::Misuse { .. } | Fault::Unreadable { .. } => {
+                "copy-rejects-entry"
+            }
+            // A node may no longer know that the database was dropped.
+            Fault::Missing(_) if !self.was_dropped(dir, log) => "live-copy-missing",
+            _ => return Ok(()),
+        };
+        Err(Violation::new(invariant, format!("host {host} {log:?} {kind:?}: {fault}")))
     }
 
     /// Updates from a call's reply whether the engine has an open transaction.
-    fn track_open_transaction(
-        &mut self,
-        host: usize,
-        log: LogId,
-        answer: &Result<EngineResponse, Fault>,
-    ) {
+    fn track_open_transaction(&mut self, host: usize, log: LogId, answer: &EngineResponse) {
         let open = match answer {
-            Ok(EngineResponse::Begun) => true,
-            Ok(EngineResponse::Executed(executed)) => !executed.effects.is_empty(),
-            Ok(EngineResponse::Stepped(stepped)) if stepped.lost => false,
+            EngineResponse::Begun => true,
+            EngineResponse::Executed(executed) => !executed.effects.is_empty(),
+            EngineResponse::Stepped(stepped) if stepped.lost => false,
             _ => return,
         };
         let shard = self.hosts[host].node.as_ref().and_then(|node| node.shard(log));
@@ -329,43 +318,6 @@ impl World {
             let closing = engine.calls.iter().any(|(call, _)| closes(call));
             engine.transaction = term.filter(|_| open && !closing);
         }
-    }
-
-    fn open_copy(
-        &mut self,
-        host: usize,
-        dir: DirId,
-        log: LogId,
-        (generation, create): (Generation, bool),
-    ) -> Result<Result<EngineResponse, Fault>, Violation> {
-        let is_corrupt = self.meets_bad_page(dir, log, Some(generation));
-        let files = self.disks.get_mut(dir).files(log);
-        if is_corrupt && !create {
-            return Ok(Err(Fault::Corrupt("file is not a database".to_owned())));
-        }
-        if create {
-            files.clear_faults(generation);
-        }
-        let misplaced = files.misplaced.contains(&generation);
-        let opened = files.store.open(generation, create);
-        let opened = opened.and_then(|copy| Ok((copy.position(), copy.metadata()?)));
-        let (at, metadata) = match opened {
-            Ok(opened) => opened,
-            // The database was dropped, but this node no longer knows that.
-            Err(fault) if self.was_dropped(dir, log) => return Ok(Err(fault)),
-            Err(fault) => {
-                let detail = format!("host {host} {log:?}: {fault}");
-                return Err(Violation::new("live-copy-missing", detail));
-            }
-        };
-        if let Some(engine) = self.hosts[host].engines.get_mut(&log) {
-            engine.open = Some(generation);
-        }
-        // The node must detect a misplaced copy itself. Any later use of it is still checked.
-        if !misplaced {
-            self.compare_copy(host, dir, log)?;
-        }
-        Ok(Ok(EngineResponse::Opened(at, metadata)))
     }
 
     /// The generation of a shard's copy that a host's engine has open.
@@ -396,13 +348,15 @@ impl World {
 
     /// Checks the open copy's content, sessions and shard name against the reference model.
     fn compare_copy(&mut self, host: usize, dir: DirId, log: LogId) -> CheckResult {
-        let (open, has_damage) = (self.open_generation(host, log), self.has_damaged_values());
-        let directory = self.disks.get_mut(dir);
+        let Some(open) = self.open_generation(host, log) else { return Ok(()) };
+        let directory = self.disks.get(dir);
         let cluster = directory.written_log.cluster;
-        let copy = open.and_then(|g| directory.files(log).copy(g));
         let ledger = cluster.and_then(|cluster| self.checks.shard(cluster, log));
-        let (Some(copy), Some(ledger)) = (copy, ledger) else { return Ok(()) };
-        let actual = if has_damage { damage::intact_hash(copy) } else { copy.hash() };
+        let (Some(copy), Some(ledger)) = (directory.volume.content((log, open)), ledger) else {
+            return Ok(());
+        };
+        let actual =
+            if self.has_damaged_values() { damage::intact_hash(copy) } else { copy.hash() };
         ledger.content.check_copy(&format!("host {host} {log:?}"), &actual)?;
         let metadata = copy.committed_metadata();
         ledger.content.sessions.check_copy(&format!("host {host} {log:?}"), actual.at, metadata)?;
@@ -419,7 +373,12 @@ impl World {
             );
             return Err(Violation::new("copy-misnamed", detail));
         }
-        Ok(())
+        let Some((hash, cluster)) = self.disks.get_mut(dir).volume.audit((log, open))?.zip(cluster)
+        else {
+            return Ok(());
+        };
+        let content = &mut self.checks.ledger_mut(cluster, log).content;
+        content.check_unmodelled(&format!("host {host} {log:?}"), actual.at.index, hash)
     }
 
     /// Executes a read-only call and delivers the reply.
@@ -435,31 +394,7 @@ impl World {
         if self.crash_if_fatal(process.host, executed_by(&call.kind))? {
             return Ok(());
         }
-        let open = self.open_generation(process.host, log);
-        let answer = match call.kind {
-            EngineCallKind::Query(id, transaction, _) => {
-                let copy = self.copy_for_reader(dir, log, (open, None));
-                let result = copy.and_then(|copy| copy.query(&transaction, &SqlLimits::default()));
-                EngineResponse::Queried(id, result)
-            }
-            EngineCallKind::QuerySnapshot(id, key, transaction, _) => {
-                let copy = self.copy_for_reader(dir, log, (open, Some(key)));
-                let limits = SqlLimits::default();
-                let result = copy.and_then(|copy| copy.snapshot(key).query(&transaction, &limits));
-                EngineResponse::Queried(id, result)
-            }
-            EngineCallKind::PrivateStep(id, key, step, options) => {
-                let copy = self.copy_for_reader(dir, log, (open, Some(key)));
-                let result = copy.map(|copy| copy.step_privately(key, &step, &options));
-                self.on_private_step((process.host, log), key, &result);
-                EngineResponse::PrivateStepped(id, result)
-            }
-            EngineCallKind::CloseSnapshot(key) => {
-                if let Some(copy) = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
-                    copy.close_snapshot(key);
-                }
-                return Ok(());
-            }
+        let fault = match call.kind {
             EngineCallKind::Supervise(_) => {
                 // A slow engine is working, and a hung one is not.
                 let writer = self.hosts[process.host].engines_hang_until <= self.now;
@@ -467,33 +402,23 @@ impl World {
                 let input = Input::Engine { log, epoch: call.epoch, answer };
                 return self.deliver(process.host, input, false);
             }
-            _ => return Ok(()),
+            EngineCallKind::CloseSnapshot(_) => None,
+            _ => self.draw_io_failure().then(|| Fault::Io("disk I/O error".to_owned()).into()),
         };
+        let shard = (log, self.open_generation(process.host, log));
+        let answer =
+            self.with_volume(dir, |it, context| it.call_engine(shard, &call, fault, context))?;
+        self.schedule_tasks(process.host, dir);
+        let Some(answer) = answer else { return Ok(()) };
+        if let (
+            EngineCallKind::PrivateStep(_, key, ..),
+            EngineResponse::PrivateStepped(_, result),
+        ) = (&call.kind, &answer)
+        {
+            self.on_private_step((process.host, log), *key, result);
+        }
         self.fingerprint.word(0x400 + process.host as u64);
         self.deliver(process.host, Input::Engine { log, epoch: call.epoch, answer }, false)
-    }
-
-    /// The copy on which a call runs that may use the snapshot or workspace `key`, or its fault.
-    fn copy_for_reader(
-        &mut self,
-        dir: DirId,
-        log: LogId,
-        (open, key): (Option<Generation>, Option<SnapshotKey>),
-    ) -> Result<&mut MemoryEngine, Fault> {
-        let fails = self.draw_io_failure();
-        let is_corrupt = self.meets_bad_page(dir, log, open);
-        match open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
-            None => Err(Fault::Io("the database is closed".to_owned())),
-            Some(_) if is_corrupt => Err(Fault::Corrupt("malformed".to_owned())),
-            Some(_) if fails => Err(Fault::Io("disk I/O error".to_owned())),
-            Some(copy) => {
-                // The real engine releases snapshots when the WAL grows too large.
-                if let Some(key) = key.filter(|_| self.rng.engine.one_in(8)) {
-                    copy.close_snapshot(key);
-                }
-                Ok(copy)
-            }
-        }
     }
 
     /// Checks that an owner executes transactions only on a copy that has applied all content from
@@ -527,105 +452,17 @@ impl World {
         )
     }
 
-    /// Simulates a crash of a host's engines. The call in progress may or may not take effect, and
-    /// open transactions are rolled back. A power loss also drops a random suffix of the unsynced
-    /// commits.
-    pub(super) fn crash_engines(&mut self, host: usize, power: bool) {
-        let Some(dir) = self.hosts[host].dir else { return };
-        let engines = std::mem::take(&mut self.hosts[host].engines);
-        for (log, mut engine) in engines {
-            let Some((call, _)) = engine.calls.pop_front() else { continue };
-            let took_effect = call.epoch != engine.failed_epoch && self.rng.engine.one_in(2);
-            let files = self.disks.get_mut(dir).files(log);
-            match (call.kind, engine.open) {
-                (EngineCallKind::Open { generation, create: true }, _) if took_effect => {
-                    files.clear_faults(generation);
-                    let _created = files.store.open(generation, true);
-                }
-                (
-                    kind @ (EngineCallKind::Commit(..)
-                    | EngineCallKind::Apply(..)
-                    | EngineCallKind::Sync),
-                    Some(g),
-                ) if took_effect && files.is_intact(g) => {
-                    let _result = files.copy(g).map(|copy| perform(copy, &kind));
-                }
-                _ => {}
-            }
-        }
-        self.crash_files(host, dir);
-        let logs: Vec<LogId> = self.disks.get(dir).copy_files.keys().copied().collect();
-        for log in logs {
-            self.disks.get_mut(dir).files(log).store.kill();
-            if !power {
-                continue;
-            }
-            self.lose_unsynced_renames(dir, log);
-            let ShardFiles { store, .. } = self.disks.get_mut(dir).files(log);
-            // A partially received file has never been synced.
-            if let Some(incoming) = &mut store.incoming {
-                incoming.truncate(self.rng.engine.index(incoming.len() + 1));
-            }
-            for copy in store.generations.values_mut() {
-                let kept =
-                    draw_surviving_commits(&mut self.rng.engine, &mut self.counts, copy.unsynced());
-                copy.lose_power_after(kept);
+    /// Interrupts the engines of a process that ends. The call in progress may or may not take effect.
+    pub(super) fn interrupt_engines(&mut self, host: usize, dir: DirId) {
+        for (log, mut engine) in std::mem::take(&mut self.hosts[host].engines) {
+            if let Some((call, _)) = engine.calls.pop_front()
+                && call.epoch != engine.failed_epoch
+                && self.rng.engine.one_in(2)
+            {
+                self.with_volume(dir, |it, context| {
+                    it.interrupt_engine((log, engine.open), &call, context)
+                });
             }
         }
     }
-}
-
-/// Draws how many of a copy's unsynced commits survive.
-fn draw_surviving_commits(rng: &mut SimRng, counts: &mut Counts, unsynced: usize) -> usize {
-    let kept = rng.index(unsynced + 1);
-    if kept < unsynced {
-        counts.add(Count::CommitsLost);
-    }
-    kept
-}
-
-fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineResponse, Fault> {
-    Ok(match kind {
-        EngineCallKind::Execute(batch, limits) => {
-            EngineResponse::Executed(memory.execute(batch, limits)?)
-        }
-        EngineCallKind::Begin(limits) => {
-            memory.begin(limits)?;
-            EngineResponse::Begun
-        }
-        EngineCallKind::ReadSpool(bytes) => EngineResponse::SpoolRead(memory.read_spool(*bytes)?),
-        EngineCallKind::ApplyChunk(chunk) => {
-            memory.apply_chunk(chunk)?;
-            EngineResponse::Applied
-        }
-        EngineCallKind::Step(statements) => EngineResponse::Stepped(memory.step(statements)?),
-        EngineCallKind::Finish => EngineResponse::Executed(memory.finish()?),
-        EngineCallKind::Hash(mark, _) => EngineResponse::Hashed(*mark, Ok(memory.hash())),
-        EngineCallKind::Commit(at, metadata) => {
-            memory.commit(*at, metadata)?;
-            EngineResponse::Committed
-        }
-        EngineCallKind::Rollback => {
-            memory.rollback()?;
-            EngineResponse::RolledBack
-        }
-        EngineCallKind::Apply(entries, metadata) => {
-            memory.apply(entries, metadata)?;
-            EngineResponse::Applied
-        }
-        EngineCallKind::Trim => EngineResponse::Trimmed(memory.trim()?),
-        EngineCallKind::Sync => EngineResponse::Synced(memory.sync()?),
-        EngineCallKind::Open { .. } => {
-            EngineResponse::Opened(memory.position(), memory.metadata()?)
-        }
-        EngineCallKind::QuerySnapshot(..)
-        | EngineCallKind::PrivateStep(..)
-        | EngineCallKind::CloseSnapshot(_) => {
-            unreachable!("snapshot calls go to the readers")
-        }
-        EngineCallKind::Supervise(_) => unreachable!("supervision bypasses the queue of calls"),
-        EngineCallKind::Query(id, transaction, _) => {
-            EngineResponse::Queried(*id, memory.query(transaction, &SqlLimits::default()))
-        }
-    })
 }

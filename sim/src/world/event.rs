@@ -52,6 +52,8 @@ pub(crate) enum SimEvent {
     Files { process: ProcessId, log: LogId },
     /// A read-only call on a copy completes.
     Query { process: ProcessId, log: LogId, call: Box<EngineCall> },
+    /// The oldest background task of a process's volume runs.
+    Task(ProcessId),
     /// A client's thread runs a read that the node's permits have admitted.
     DirectRead { process: ProcessId, read: Box<PendingDirectRead> },
     /// A request arrives at the backup store, even if its process has died.
@@ -74,8 +76,8 @@ pub(crate) enum SimEvent {
     MeasureDisks,
     /// Another program frees the space that it took on a host's finite disk.
     SpaceReturned { host: usize, bytes: u64 },
-    /// The log store has removed the compacted entries.
-    SpaceReclaimed(ProcessId),
+    /// The log store removes the compacted entries. Archives give way to this many spare bytes.
+    SpaceReclaimed(ProcessId, u64),
     /// A host's engines return to normal speed.
     EnginesRecovered(usize),
     /// A read of log entries from disk completes.

@@ -10,8 +10,9 @@ use super::World;
 use crate::counts::Count;
 use crate::outcome::{Violation, ensure};
 use crate::plan::FatalRequest;
+use crate::storage::Tier;
 
-/// Starts the unused argument that marks a fatal statement. Its number follows.
+/// Starts the tag that marks a fatal statement. Its number follows.
 const MARK: &str = "fatal ";
 
 /// The fatal requests of a run.
@@ -34,13 +35,18 @@ impl FatalRequests {
     }
 
     /// Makes the statements of a new request fatal, if that is due.
-    pub(super) fn mark(&mut self, is_failover: bool, statements: &mut [Statement]) {
+    pub(super) fn mark(
+        &mut self,
+        tier: &dyn Tier,
+        is_failover: bool,
+        statements: &mut [Statement],
+    ) {
         if self.is_armed(is_failover)
             && let Some(last) = statements.last_mut()
             && let Some(fault) = self.armed.take()
         {
             let mark = format!("{MARK}{}", self.crashes.len());
-            last.args.push(Value::Text(mark.clone()));
+            tier.tag(last, Value::Text(mark.clone()));
             self.crashes.insert(mark, (fault, 0));
         }
     }
@@ -70,9 +76,9 @@ impl World {
             return Ok(false);
         }
         let mut statements = executed.iter().flat_map(|work| work.statements());
-        let mark = statements.find_map(|statement| match statement.args.last()? {
-            Value::Text(text) if text.starts_with(MARK) => Some(text.clone()),
-            _ => None,
+        let mark = statements.find_map(|statement| {
+            let mut marks = self.fatal.crashes.keys().cloned();
+            marks.find(|mark| self.plan.tier.has_tag(statement, &Value::Text(mark.clone())))
         });
         let Some((fault, crashes)) = mark.and_then(|mark| self.fatal.crashes.get_mut(&mark)) else {
             return Ok(false);

@@ -18,6 +18,7 @@ use crate::outcome::CheckResult;
 use crate::plan::Action;
 use crate::plan::words::Words;
 use crate::random::{RngStream, RngStreams, SimRng};
+use crate::storage::Damage;
 use crate::trace::{trace_event, trace_host};
 use crate::view::TraceEvent;
 
@@ -189,7 +190,7 @@ impl World {
         if !self.inflict(host, Loss::Copy(log), "a corrupt copy") {
             return;
         }
-        self.disks.get_mut(dir).files(log).corrupt.insert(generation);
+        self.with_volume(dir, |it, context| it.damage((log, generation), Damage::File, context));
         self.counts.add(Count::CopiesCorrupted);
         trace_host!(self, host, Copies(log), "host {host}: the copy of {log:?} is corrupted");
     }
@@ -208,31 +209,31 @@ impl World {
         // The crash may have completed a pending switch to another generation, so select again.
         let Some((dir, log, generation)) = self.select_copy(host, which) else { return Ok(()) };
         let name = |copy: &MemoryEngine| copy.committed_metadata().get(&CopyIdentity::KEY).cloned();
-        let intact_copy = |log: &LogId, directory: &Directory, generation| {
-            let files = directory.copy_files.get(log).filter(|files| files.is_intact(generation));
-            files.and_then(|files| files.store.generations.get(&generation)).cloned()
-        };
         let config = self.committed_config(dir);
         let Some(origin) = config.map(|config| config.origin) else { return Ok(()) };
         let identity = CopyIdentity::new(origin, log).to_record().value;
         let room = self.measure(host).map_or(u64::MAX, DiskSpace::spare);
-        let others: Vec<MemoryEngine> = self
-            .disks
-            .iter()
-            .flat_map(|(_, directory)| {
-                let live = directory.durable.logs.iter();
-                live.filter_map(move |(log, live)| intact_copy(log, directory, live.copy?))
-            })
-            // A copy that was never written to has no shard name, so it would not count as
-            // misplaced.
-            .filter(|copy| name(copy).is_some_and(|name| name != identity))
-            .filter(|copy| copy.disk_bytes() <= room && !damage::affects(copy))
-            .collect();
-        let Some(other) = others.get(other % others.len().max(1)) else { return Ok(()) };
+        let live_copies = self.disks.iter().flat_map(|(_, directory)| {
+            let live = directory.durable.logs.iter();
+            live.filter_map(move |(log, stored)| Some((&directory.volume, (*log, stored.copy?))))
+        });
+        // A copy that was never written to has no shard name, so it would not count as misplaced.
+        let fits = |copy: &MemoryEngine| {
+            name(copy).is_some_and(|name| name != identity)
+                && copy.disk_bytes() <= room
+                && !damage::affects(copy)
+        };
+        let others = Vec::from_iter(live_copies.filter(|(volume, copy)| {
+            volume.is_intact(*copy) && volume.content(*copy).is_some_and(fits)
+        }));
+        let other = others.get(other % others.len().max(1));
+        let Some(other) = other.and_then(|(volume, copy)| volume.take_image(*copy)) else {
+            return Ok(());
+        };
         if !self.inflict(host, Loss::Copy(log), "a misplaced copy") {
             return Ok(());
         }
-        self.disks.get_mut(dir).files(log).misplace(generation, other.clone());
+        self.disks.get_mut(dir).volume.misplace((log, generation), other);
         self.counts.add(Count::CopiesMisplaced);
         trace_host!(
             self,
@@ -253,9 +254,11 @@ impl World {
         }
         let logs: Vec<LogId> = directory.durable.logs.keys().copied().collect();
         let Some(log) = logs.get(which % logs.len().max(1)).copied() else { return };
-        if self.inflict(host, Loss::Log, "a corrupt log")
-            && self.disks.get_mut(dir).corrupt_entries(log, spacing, records)
-        {
+        if !self.inflict(host, Loss::Log, "a corrupt log") {
+            return;
+        }
+        let (directory, mut context) = self.directory_in_context(dir);
+        if directory.corrupt_entries(log, spacing, records, &mut context) {
             self.counts.add(Count::LogsCorrupted);
             trace_host!(self, host, Disk(log), "host {host}: entries of {log:?} are corrupted");
         }
@@ -314,8 +317,9 @@ impl World {
         if !self.inflict(host, Loss::Identity, "a snapshot beside its original") {
             return None;
         }
-        let mut copy = Directory::new(backup.state);
-        (copy.copy_files, copy.appends, copy.is_snapshot) = (backup.copies, backup.appends, true);
+        let mut copy = Directory::on(backup.volume, backup.state);
+        (copy.appends, copy.is_snapshot) = (backup.appends, true);
+        copy.set_corruption(backup.corruption);
         copy.retire();
         self.hosts[spare].dir = Some(self.disks.add(copy));
         self.hosts[spare].plan.name = self.hosts[host].plan.name.clone();
@@ -342,12 +346,11 @@ impl World {
         self.kill(host, false, None)?;
         self.counts.add(Count::Clones);
         let state = self.disks.get(dir).durable.clone();
-        let files = self.disks.get(dir).copy_files.clone();
+        let volume = self.disks.get(dir).volume.clone();
         self.disks.get_mut(dir).retire();
-        let mut copy = Directory::new(state);
-        copy.copy_files = files;
+        let mut copy = Directory::on(volume, state);
         copy.appends = self.disks.get(dir).appends;
-        copy.copy_corruption_from(self.disks.get(dir));
+        copy.set_corruption(self.disks.get(dir).corruption());
         let copy = self.disks.add(copy);
         self.hosts[spare].dir = Some(copy);
         self.hosts[spare].plan.name = self.hosts[host].plan.name.clone();

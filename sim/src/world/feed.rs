@@ -136,7 +136,7 @@ impl World {
                 for event in &events {
                     self.counts.add(Count::FeedEvents);
                     mirror.apply(ledger, event)?;
-                    self.consumers.numbers.record(ledger, mirror, event.lsn)?;
+                    self.consumers.numbers.record(ledger, mirror, event)?;
                 }
                 if cursor.caught_up_at().is_none() {
                     return Ok(());

@@ -3,12 +3,11 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::configuration::ImportOrigin;
-use quorate_core::engine::{Fault, MetadataRecord};
+use quorate_core::engine::Fault;
 use quorate_core::shard::{CopyIdentity, StageId};
-use quorate_core::sql::Position;
+
 use quorate_core::transfer::{CopyCall, CopyResult};
-use quorate_core::{Generation, Input, LogId};
+use quorate_core::{Input, LogId};
 
 use super::{ProcessId, SimEvent, World};
 use crate::counts::Count;
@@ -65,7 +64,7 @@ impl World {
             self.queue.push(self.now + wait, SimEvent::Files { process, log });
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        self.draw_file_fault(host, dir, log, &call);
+        let fault = self.draw_file_fault(host, log, &call);
         let finishes = matches!(call, CopyCall::Finish { .. });
         let staged = match &call {
             CopyCall::FinishStage { stage, .. } | CopyCall::StageUpload { stage, .. } => {
@@ -73,7 +72,8 @@ impl World {
             }
             _ => None,
         };
-        let answer = self.execute_file_call(host, dir, log, call);
+        let answer = self.with_volume(dir, |it, context| it.call_files(log, call, fault, context));
+        self.schedule_tasks(host, dir);
         if finishes {
             self.counts.add(Count::FullCopies);
             self.count_copied_sessions(dir, log);
@@ -82,12 +82,14 @@ impl World {
             self.counts.add(Count::ContentPlaced);
         }
         if let Some(CopyResult::CleanedUp { result: Ok(()), .. }) = &answer {
-            self.disks.get_mut(dir).files(log).sync_directory();
             self.trace.narrate(self.now, |narrator| {
                 let directory = self.disks.get(dir);
-                let archived = directory.copy_files[&log].store.backups.len();
+                let archived = directory.volume.archived(log);
                 narrator.on_cleanup(directory.node, (directory.written_log.cluster, log), archived);
             });
+        }
+        if let Some(CopyResult::Imported { result: Ok(()) }) = &answer {
+            self.counts.add(Count::Imports);
         }
         self.check_staged(dir, log, staged)?;
         self.check_live_copy_exists(host, dir, log)?;
@@ -111,8 +113,8 @@ impl World {
     /// Counts a completed full sync if the received copy, which is the newest generation, contains
     /// sessions.
     fn count_copied_sessions(&mut self, dir: DirId, log: LogId) {
-        let files = self.disks.get(dir).copy_files.get(&log);
-        let last = files.and_then(|files| files.store.generations.values().next_back());
+        let volume = &self.disks.get(dir).volume;
+        let last = volume.generations(log).last().and_then(|last| volume.content((log, *last)));
         if last.is_some_and(|copy| {
             copy.committed_metadata().keys().any(|key| *key != CopyIdentity::KEY)
         }) {
@@ -120,12 +122,7 @@ impl World {
         }
     }
 
-    fn draw_file_fault(&mut self, host: usize, dir: DirId, log: LogId, call: &CopyCall) {
-        let files = self.disks.get(dir).copy_files.get(&log);
-        let damaged = match call {
-            CopyCall::Export { live, .. } => files.is_some_and(|f| f.corrupt.contains(live)),
-            _ => false,
-        };
+    fn draw_file_fault(&mut self, host: usize, log: LogId, call: &CopyCall) -> Option<Fault> {
         let writes = matches!(
             call,
             CopyCall::Export { .. }
@@ -140,9 +137,7 @@ impl World {
                 | CopyCall::Cleanup { .. }
         );
         let fails = self.draw_io_failure();
-        let fault = if damaged {
-            Some(Fault::Corrupt("database disk image is malformed".to_owned()))
-        } else if self.hosts[host].disk_full && writes {
+        if self.hosts[host].disk_full && writes {
             Some(Fault::Full("no space left on device".to_owned()))
         } else if let Some(fault) = self.file_space_fault(host, log, call) {
             Some(fault)
@@ -151,88 +146,27 @@ impl World {
             Some(Fault::Io("input/output error".to_owned()))
         } else {
             None
-        };
-        self.disks.get_mut(dir).files(log).store.fail = fault;
-    }
-
-    fn execute_file_call(
-        &mut self,
-        host: usize,
-        dir: DirId,
-        log: LogId,
-        call: CopyCall,
-    ) -> Option<CopyResult> {
-        if let CopyCall::Import { origin, at, metadata, generation } = call {
-            let result = self.import_copy(host, dir, (log, generation), origin, (at, &metadata));
-            return Some(CopyResult::Imported { result });
         }
-        let files = self.disks.get_mut(dir).files(log);
-        if let CopyCall::Finish { generation, .. } | CopyCall::InstallStaged { generation, .. } =
-            &call
-        {
-            files.clear_faults(*generation);
-        }
-        if let CopyCall::StageUpload { stage, .. } = &call
-            && let Some(fault) = files.store.fail.take()
-        {
-            return Some(CopyResult::Staged { stage: *stage, result: Err(fault) });
-        }
-        let answer = files.execute(call);
-        files.store.fail = None;
-        answer
     }
 
     /// Checks a file that was just staged for a restore.
     fn check_staged(&mut self, dir: DirId, log: LogId, stage: Option<StageId>) -> CheckResult {
         let directory = self.disks.get(dir);
-        let files = directory.copy_files.get(&log);
-        let staged = stage.and_then(|stage| Some((stage, files?.store.staged.get(&stage)?)));
+        let staged = stage.and_then(|stage| Some((stage, directory.volume.staged(log, stage)?)));
         match (directory.written_log.cluster, staged) {
             (Some(cluster), Some((stage, file))) => {
-                self.checks.check_staged_file((cluster, log), stage, file)
+                self.checks.check_staged_file((cluster, log), stage, &file)
             }
             _ => Ok(()),
         }
-    }
-
-    /// Imports a copy from the directory that the host used in its former cluster.
-    fn import_copy(
-        &mut self,
-        host: usize,
-        dir: DirId,
-        (log, to): (LogId, Generation),
-        origin: ImportOrigin,
-        at: (Position, &[MetadataRecord]),
-    ) -> Result<(), Fault> {
-        let files = self.disks.get_mut(dir).files(log);
-        if let Some(fault) = files.store.fail.take() {
-            return Err(fault);
-        }
-        let missing =
-            || Fault::Missing(format!("no copy to import from former node {:?}", origin.node));
-        let former = self.hosts[host].former_dirs.get(&origin.node).ok_or_else(missing)?;
-        let former = self.disks.get(*former);
-        let live = former.durable.logs.get(&origin.log).and_then(|stored| stored.copy);
-        let live = live.ok_or_else(missing)?;
-        let source_files = former.copy_files.get(&origin.log).ok_or_else(missing)?;
-        if !source_files.is_intact(live) {
-            return Err(Fault::Corrupt("database disk image is malformed".to_owned()));
-        }
-        let stored = source_files.store.generations.get(&live).cloned().ok_or_else(missing)?;
-        let files = self.disks.get_mut(dir).files(log);
-        files.clear_faults(to);
-        files.store.import(&stored, at, to);
-        self.counts.add(Count::Imports);
-        Ok(())
     }
 
     /// Checks that the copy that a restart would open still exists.
     fn check_live_copy_exists(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
         let directory = self.disks.get(dir);
         let live = directory.durable.logs.get(&log).and_then(|stored| stored.copy);
-        let files = directory.copy_files.get(&log);
         let Some(live) = live else { return Ok(()) };
-        if files.is_some_and(|files| files.store.generations.contains_key(&live)) {
+        if directory.volume.generations(log).contains(&live) {
             return Ok(());
         }
         // The copy of a dropped shard is archived.
@@ -247,40 +181,22 @@ impl World {
     /// Checks that all files of a dropped shard are archived before its log is deleted. A restart
     /// would not find them afterwards.
     pub(super) fn check_files_archived(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
-        let files = self.disks.get(dir).copy_files.get(&log);
-        let archived = files.is_none_or(|files| files.store.generations.is_empty());
+        let archived = self.disks.get(dir).volume.generations(log).is_empty();
         ensure(archived, "dropped-copy-left", || {
             format!("host {host} deletes {log:?} before archiving its copies")
         })
     }
 
-    /// Simulates a crash of a host's file operations. The one in progress may or may not take
-    /// effect.
-    pub(super) fn crash_files(&mut self, host: usize, dir: DirId) {
+    /// Interrupts the file operations of a process that ends. The one in progress may or may not
+    /// take effect.
+    pub(super) fn interrupt_files(&mut self, host: usize, dir: DirId) {
         let calls = std::mem::take(&mut self.hosts[host].file_calls);
         for (log, mut calls) in calls {
             let Some(call) = calls.pop_front() else { continue };
             if self.rng.engine.one_in(2) && self.file_space_fault(host, log, &call).is_none() {
-                let archives = matches!(call, CopyCall::Cleanup { .. });
-                let _unreported = self.execute_file_call(host, dir, log, call);
-                if archives {
-                    // Files are archived one by one, so the crash may interrupt the sequence.
-                    self.lose_unsynced_renames(dir, log);
-                }
+                self.with_volume(dir, |it, context| it.interrupt_files(log, call, context));
             }
         }
-    }
-
-    /// Simulates a crash that undoes a random suffix of the archive renames since the last
-    /// directory sync.
-    pub(super) fn lose_unsynced_renames(&mut self, dir: DirId, log: LogId) {
-        let files = self.disks.get_mut(dir).files(log);
-        let unsynced = files.unsynced();
-        let kept = self.rng.engine.index(unsynced + 1);
-        if kept < unsynced {
-            self.counts.add(Count::RenamesLost);
-        }
-        files.undo_renames_after(kept);
     }
 }
 

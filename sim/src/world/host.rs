@@ -77,8 +77,6 @@ pub(crate) struct Host {
     pub engines: BTreeMap<LogId, SimEngine>,
     /// The reads that the node lets its driver run directly.
     pub permits: quorate_core::node::ReadPermits,
-    /// The directories of the host's former nodes, from which databases are imported.
-    pub former_dirs: BTreeMap<NodeId, DirId>,
     /// The pending file operations of each copy.
     pub file_calls: BTreeMap<LogId, FileCalls>,
     /// Whether engines currently fail for lack of disk space.

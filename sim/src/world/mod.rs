@@ -41,6 +41,7 @@ mod sessions;
 mod snapshot_reads;
 mod space;
 mod stale_directories;
+mod storage;
 mod streams;
 mod triggers;
 mod wall_clocks;
@@ -150,7 +151,8 @@ pub(crate) struct World {
 impl World {
     /// Creates the initial state of a run.
     pub(crate) fn new(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> Self {
-        let plan = plan.with_small_limits_applied();
+        let mut plan = plan.with_small_limits_applied();
+        plan.tier.adapt(&mut plan);
         let seed = plan.seed;
         let mut rng = RngStreams::new(seed);
         let mut queue = Queue::default();
@@ -163,7 +165,9 @@ impl World {
             }
         }
         let schedule = schedule(&plan);
-        for (index, due) in schedule.iter().enumerate() {
+        for (index, due) in
+            schedule.iter().enumerate().filter(|(_, due)| plan.tier.supports(&due.action))
+        {
             queue.push(due.at, SimEvent::Scheduled(index));
         }
         let direct_clients = plan.clients();
@@ -185,7 +189,7 @@ impl World {
             due: [NEVER; HOSTS_MAX],
             disks: Disks::default(),
             network: Network::new(seed, plan.network.clone()),
-            checks: Checks::default(),
+            checks: Checks::new(plan.tier),
             counts: Counts::default(),
             trace,
             issued: Vec::new(),
@@ -300,8 +304,9 @@ impl World {
             | SimEvent::DirectRead { process, .. }
             | SimEvent::LogRead { process, .. }
             | SimEvent::StoreReply { process, .. }
+            | SimEvent::Task(process)
             | SimEvent::Traffic(process)
-            | SimEvent::SpaceReclaimed(process)
+            | SimEvent::SpaceReclaimed(process, _)
             | SimEvent::AddressAssigned(process)
             | SimEvent::ProviderRecovered(process)
                 if !self.is_alive(process) => {}
@@ -329,6 +334,7 @@ impl World {
             SimEvent::Engine { process, log } => self.complete_engine_call(process, log)?,
             SimEvent::Files { process, log } => self.complete_file_call(process, log)?,
             SimEvent::Query { process, log, call } => self.complete_query(process, log, *call)?,
+            SimEvent::Task(process) => self.run_task(process)?,
             SimEvent::DirectRead { process, read } => self.complete_direct_read(process, *read)?,
             SimEvent::StoreRequest { process, request } => {
                 self.on_store_request(process, *request)?
@@ -341,7 +347,7 @@ impl World {
             SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,
             SimEvent::MeasureDisks => self.measure_disks()?,
             SimEvent::SpaceReturned { host, bytes } => self.return_space(host, bytes),
-            SimEvent::SpaceReclaimed(process) => self.finish_reclaiming(process)?,
+            SimEvent::SpaceReclaimed(process, spare) => self.finish_reclaiming(process, spare)?,
             SimEvent::EnginesRecovered(host) => self.hosts[host].engine_delay = 0,
             SimEvent::Traffic(process) => self.report_traffic(process)?,
             SimEvent::LogRead { dir, process, log, read } => {

@@ -179,7 +179,7 @@ impl World {
                 self.check_upload_keys(host, &call)?;
                 self.call_store(host, call);
             }
-            Output::ReclaimSpace { .. } => self.start_reclaiming(host),
+            Output::ReclaimSpace { spare_bytes } => self.start_reclaiming(host, spare_bytes),
             Output::CountTraffic => {
                 let process = self.process_of(host);
                 self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(process));
@@ -270,9 +270,8 @@ impl World {
     }
 
     /// The last index that is durable in a copy, if the copy exists.
-    fn synced_index(&mut self, dir: DirId, log: LogId, copy: Option<Generation>) -> Option<Index> {
-        let copy = self.disks.get_mut(dir).files(log).copy(copy?)?;
-        Some(copy.synced_at().index)
+    fn synced_index(&self, dir: DirId, log: LogId, copy: Option<Generation>) -> Option<Index> {
+        Some(self.disks.get(dir).volume.synced_at((log, copy?))?.index)
     }
 
     /// Checks that a shard's log is compacted only up to entries that are durable in the live copy,
@@ -335,6 +334,7 @@ impl World {
         if self.hosts[process.host].disk_failed {
             return Ok(());
         }
+        self.store_oldest_batch(dir)?;
         let batch = self.disks.get(dir).pending.front();
         let switches_copy = batch.is_some_and(|batch| batch.ops.iter().any(records_live_copy));
         let appends = self.disks.get(dir).appends;
@@ -381,7 +381,7 @@ impl World {
         log: LogId,
         read: LogRead,
     ) -> CheckResult {
-        let result = self.disks.get(dir).read(log, read);
+        let result = self.read_entries(dir, log, read)?;
         self.counts.add(Count::LogReads);
         self.fingerprint.word(0x600 + process.host as u64);
         self.deliver(process.host, Input::LogRead { log, id: read.id, result }, false)

@@ -70,9 +70,7 @@ impl Probes {
         if record.operation == Operation::CreateTable(APPENDS) {
             let table_exists = match reply {
                 Reply::Done { .. } => true,
-                Reply::Failed(RequestError::Sql(error)) => {
-                    error.message.ends_with("already exists")
-                }
+                Reply::Failed(RequestError::Sql(error)) => error.message.contains("already exists"),
                 _ => false,
             };
             if table_exists {

@@ -13,10 +13,11 @@ use super::failover::client_address;
 use super::{Host, NEVER, ObservedRaftState, PendingCrash, ProcessId, SimEvent, World};
 use crate::checks::ReportedConfig;
 use crate::counts::Count;
-use crate::disk::{DirId, Directory, ShadowLog};
+use crate::disk::{DirId, ShadowLog};
 use crate::network::{MS, PORT, address};
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::{Action, AddressKnowledge, CrashPoint, ScheduledAction, SwapStep};
+use crate::storage::Ending;
 use crate::trace::{trace_event, trace_host};
 use crate::view::TraceEvent;
 
@@ -42,9 +43,7 @@ impl World {
             self.hosts[host].plan.name = Some(format!("m{}", self.disks.iter().count()));
         }
         let node = NodeId(self.rng.node.bits128());
-        let dir = self.disks.add(Directory::new(Recovered::fresh(node)));
-        self.hosts[host].dir = Some(dir);
-        dir
+        self.add_directory(host, Recovered::fresh(node), None)
     }
 
     /// Starts a host, unless it has been started since `boot`, has stopped permanently, or has a
@@ -85,7 +84,7 @@ impl World {
         }
         let seed = self.rng.node.seed();
         let config = self.node_config(host);
-        let mut recovered = self.disks.get_mut(dir).recovered(config.limits.window, self.now);
+        let mut recovered = self.recover_state(dir, config.limits.window)?;
         if self.plan.disks.lies
             && let Some(log) = recovered.logs.get_mut(&LogId::CONFIGURATION)
         {
@@ -246,24 +245,22 @@ impl World {
             "host {host} crashes, {survive} of {outstanding} pending writes survive, power loss \
              {power_loss}"
         );
-        self.end_process(host, survive, power_loss);
+        self.end_process(host, survive, if power_loss { Ending::PowerLoss } else { Ending::Kill });
         if let Some(down) = down {
             self.schedule_start(host, down);
         }
         Ok(())
     }
 
-    fn end_process(&mut self, host: usize, survive: usize, power_loss: bool) {
-        let process = self.process_of(host);
+    fn end_process(&mut self, host: usize, survive: usize, ending: Ending) {
+        let (process, power_loss) = (self.process_of(host), ending == Ending::PowerLoss);
         for (link, side) in self.network.links.of_process(process) {
             self.clients.forget_link(link.id(side));
             self.network.close(&mut self.queue, self.now, link, side, power_loss);
         }
         if let Some(dir) = self.hosts[host].dir {
-            self.disks.get_mut(dir).crash(survive);
-            self.checks.record_durable_logs(self.disks.get(dir));
+            self.end_storage((host, dir), survive, ending);
         }
-        self.crash_engines(host, power_loss);
         self.close_client_connections(host, power_loss);
         let host_state = &mut self.hosts[host];
         host_state.node = None;
@@ -285,7 +282,7 @@ impl World {
         // The real runtime completes pending writes before the process exits.
         let outstanding = self.disks.get(dir).outstanding();
         let failed = self.hosts[host].disk_failed;
-        self.end_process(host, if failed { 0 } else { outstanding }, false);
+        self.end_process(host, if failed { 0 } else { outstanding }, Ending::Exit);
         match reason {
             StopReason::Left | StopReason::LeftUnacknowledged | StopReason::Removed => {
                 self.counts.add(Count::Leaves);
@@ -322,13 +319,12 @@ impl World {
                 let new = match importer_id {
                     Some(former_node) => {
                         self.counts.add(Count::DissolutionsForImport);
-                        self.hosts[host].former_dirs.insert(former_node, dir);
+
                         new.importing_from(former_node)
                     }
                     None => new,
                 };
-                let new = Directory::new(new);
-                self.hosts[host].dir = Some(self.disks.add(new));
+                self.add_directory(host, new, Some(dir));
                 self.hosts[host].merge_targets = addresses;
                 self.start_in(host, 1, 50);
             }
@@ -339,7 +335,7 @@ impl World {
                 // As in the server, the new node keeps even a generated name.
                 let mut new = Recovered::fresh(NodeId(self.rng.node.bits128()));
                 new.identity.name.clone_from(&self.disks.get(dir).durable.identity.name);
-                self.hosts[host].dir = Some(self.disks.add(Directory::new(new)));
+                self.add_directory(host, new, Some(dir));
                 self.hosts[host].merge_targets = addresses;
                 self.start_in(host, 1, 50);
             }

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::Engine as _;
 use quorate_core::raft::Membership;
 use quorate_core::sql::Position;
 use quorate_core::{
@@ -71,10 +70,9 @@ impl World {
         self.queue.push(restart_at, SimEvent::Start { host, boot });
         let live = state.logs.iter().filter_map(|(log, state)| Some((*log, state.copy?)));
         let live: Vec<(LogId, Generation)> = live.collect();
-        let files = &self.disks.get(dir).copy_files;
-        let position_of = |(log, generation): (LogId, Generation)| {
-            let files = files.get(&log).filter(|files| files.is_intact(generation))?;
-            Some((log, files.store.generations.get(&generation)?.position()))
+        let volume = &self.disks.get(dir).volume;
+        let position_of = |copy: (LogId, Generation)| {
+            Some((copy.0, volume.position(copy).filter(|_| volume.is_intact(copy))?))
         };
         let copies: BTreeMap<LogId, Position> = live.into_iter().filter_map(position_of).collect();
         let Ok(Recovery { ops, configuration, .. }) = recover_unsafe(state, &copies, into) else {
@@ -101,10 +99,10 @@ impl World {
             self.checks
                 .record_recovery(from, Ledger::recovered(configuration, index, term, survivor));
         }
-        let copy_files = self.disks.get(dir).copy_files.clone();
+        let mut volume = self.disks.get(dir).volume.clone();
+        volume.log_store().map_or(Ok(()), |store| store.append(&ops))?;
         self.disks.get_mut(dir).retire();
-        let mut directory = Directory::new(state);
-        directory.copy_files = copy_files;
+        let directory = Directory::on(volume, state);
         for (log, shadow) in &directory.durable_shards {
             // The survivor's copy may be ahead of its log, in which case the copy determines the
             // content.

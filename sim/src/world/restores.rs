@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, SqlLimits, Work};
+use quorate_core::engine::{Engine, Fault, SqlLimits, Work};
 use quorate_core::sql::{Position, Statement, Value};
 use quorate_core::{Command, Index, LogId};
 
@@ -41,14 +40,20 @@ impl World {
         Ok(true)
     }
 
-    /// Serializes the committed content of a node's copy, if the copy is intact.
+    /// Exports the committed content of a node's copy, if the copy is intact.
     fn open_content(&mut self, host: usize, dir: DirId, log: LogId) -> Option<Vec<u8>> {
         let open = self.hosts[host].engines.get(&log)?.open;
         let open = open.or_else(|| self.hosts[host].node.as_ref()?.backup_source(log))?;
-        let files = self.disks.get_mut(dir).files(log);
-        let is_intact = files.is_intact(open);
+        let has_damage = self.has_damaged_values();
+        let volume = &mut self.disks.get_mut(dir).volume;
+        if !volume.is_intact((log, open)) {
+            return None;
+        }
         // The checks could not tell a restored damaged value from an injected one.
-        files.copy(open).filter(|_| is_intact).map(|copy| damage::without(copy).to_file())
+        match volume.in_memory((log, open)).filter(|_| has_damage) {
+            Some(copy) => Some(damage::without(copy).to_file()),
+            None => volume.export((log, open)).ok(),
+        }
     }
 
     fn back_up_shard(&mut self, host: usize, database: &str, shard: &str) -> CheckResult {
@@ -64,7 +69,7 @@ impl World {
         );
         self.counts.add(Count::Backups);
         if let (Some(copy), Some(ledger)) =
-            (MemoryEngine::from_file(&file), self.checks.shard(cluster, log))
+            (self.plan.tier.read_file(&file), self.checks.shard(cluster, log))
         {
             ledger.content.check_copy(&format!("the backup of host {host}"), &copy.hash())?;
         }
@@ -85,24 +90,28 @@ impl World {
         let found = self.shard_at(host, &database, shard).zip(self.hosts[host].dir);
         let Some((target, dir)) = found else { return Ok(()) };
         let number = self.clients.next();
-        let copy = match content {
-            RestoreSource::Garbage => None,
-            RestoreSource::Empty => Some(MemoryEngine::default()),
+        let tier = self.plan.tier;
+        let marked = |file| tier.edit_file(file, &mut |copy| add_marker_row(copy, number));
+        let file = match content {
+            RestoreSource::Garbage => Ok(b"rubbish".to_vec()),
+            RestoreSource::Empty => marked(None),
             RestoreSource::Backup(ago) => {
                 let Some(file) = self.backups.iter().rev().nth(ago) else { return Ok(()) };
-                MemoryEngine::from_file(file)
+                marked(Some(file))
             }
         };
-        let copy = copy.map(|copy| with_marker_row(copy, number));
-        let file = copy.as_ref().map_or_else(|| b"rubbish".to_vec(), |copy| copy.to_file());
+        let file =
+            file.map_err(|fault| Violation::new("backup-not-restorable", fault.to_string()))?;
         // The server refuses an upload that would reach into the log reserve.
         if self.measure(host).is_some_and(|space| space.spare() < file.len() as u64) {
             return Ok(());
         }
-        if let Some(copy) = &copy {
-            self.checks.record_upload(target, number, copy);
+        if let Some(copy) = tier.read_file(&file) {
+            self.checks.record_upload(target, number, &copy);
         }
-        self.disks.get_mut(dir).files(target.1).store.uploads.insert(number, file);
+        if !self.disks.get_mut(dir).volume.upload(target.1, number, file) {
+            return Ok(());
+        }
         self.counts.add(Count::ContentRestores);
         let (shard, timeout) = (Some(shard.to_owned()), RESTORE_TIMEOUT);
         let command = (Command::Restore { database, shard, upload: number, timeout }, timeout);
@@ -112,7 +121,7 @@ impl World {
 }
 
 /// Adds a row that no other file has, so that the checks can identify the file by its hash.
-fn with_marker_row(mut copy: MemoryEngine, number: u64) -> MemoryEngine {
+fn add_marker_row(copy: &mut dyn Engine, number: u64) -> Result<(), Fault> {
     let table = Statement::new(format!("CREATE TABLE {MARKER_TABLE} (k INTEGER PRIMARY KEY, v)"));
     let args = [i64::try_from(number).unwrap_or(i64::MAX), 1].map(Value::Integer);
     let row = Statement::with(format!("INSERT INTO {MARKER_TABLE} (k, v) VALUES (?, ?)"), args);
@@ -121,10 +130,9 @@ fn with_marker_row(mut copy: MemoryEngine, number: u64) -> MemoryEngine {
         let at = copy.position();
         let next = Position { index: Index(at.index.0 + 1), term: at.term };
         // If the table exists from an earlier restore, there is nothing to commit.
-        let result = copy.execute(&batch, &SqlLimits::default());
-        let _empty = result.and_then(|_| copy.commit(next, &[]));
+        if !copy.execute(&batch, &SqlLimits::default())?.effects.is_empty() {
+            copy.commit(next, &[])?;
+        }
     }
-    let synced = copy.sync();
-    assert!(synced.is_ok(), "syncing an in-memory copy cannot fail");
-    copy
+    Ok(())
 }

@@ -69,7 +69,8 @@ impl World {
 
     /// Measures a host's disk, if it is finite.
     pub(super) fn measure(&mut self, host: usize) -> Option<DiskSpace> {
-        let (total_bytes, directory) = (self.disk_bytes()?, self.disks.get(self.hosts[host].dir?));
+        let (total_bytes, dir) = (self.disk_bytes()?, self.hosts[host].dir?);
+        let directory = self.disks.get(dir);
         let (mut entry_bytes, mut needed_entry_bytes) = (0, 0);
         let planned = DiskSpace { free_bytes: 0, total_bytes: self.planned_disk_bytes()? };
         let control_entry_bytes = planned.reserve() / CONTROL_ENTRIES_PER_RESERVE;
@@ -86,12 +87,15 @@ impl World {
                 needed_entry_bytes += if entry.index > synced { bytes } else { 0 };
             }
         }
-        let files: u64 = directory.copy_files.values().map(|files| files.store.disk_bytes()).sum();
+        let files = directory.volume.copy_bytes();
         let shards = directory.durable_shards.len() as u64;
         let reserve = DiskSpace { free_bytes: 0, total_bytes }.reserve();
         let space = &mut self.hosts[host].space;
         space.store_bytes += entry_bytes.saturating_sub(space.entry_bytes);
         space.entry_bytes = entry_bytes;
+        if let Some(store) = self.disks.get_mut(dir).volume.log_store() {
+            space.store_bytes = store.measure(total_bytes, space.foreign_bytes);
+        }
         let others = space.foreign_bytes + files;
         // Two reserves, a margin for the largest write, and what each log keeps for a follower.
         if others + needed_entry_bytes + (3 + shards) * reserve > total_bytes {
@@ -99,6 +103,11 @@ impl World {
         }
         let free_bytes = total_bytes.saturating_sub(others + space.store_bytes);
         Some(DiskSpace { free_bytes, total_bytes })
+    }
+
+    /// Measures a host's finite disk, unless it has files, which run out of space by themselves.
+    fn measure_imitation(&mut self, host: usize) -> Option<DiskSpace> {
+        if self.plan.tier.has_files() { None } else { self.measure(host) }
     }
 
     /// Tells a node about its disk, if that is finite and has changed.
@@ -160,12 +169,20 @@ impl World {
     }
 
     /// Starts to carry out [`quorate_core::Output::ReclaimSpace`].
-    pub(super) fn start_reclaiming(&mut self, host: usize) {
+    pub(super) fn start_reclaiming(&mut self, host: usize, spare_bytes: u64) {
         let delay = self.hosts[host].disk_busy_until.saturating_sub(self.now) + MS;
-        self.schedule_in(delay, SimEvent::SpaceReclaimed(self.process_of(host)));
+        self.schedule_in(delay, SimEvent::SpaceReclaimed(self.process_of(host), spare_bytes));
     }
 
-    pub(super) fn finish_reclaiming(&mut self, process: ProcessId) -> CheckResult {
+    pub(super) fn finish_reclaiming(
+        &mut self,
+        process: ProcessId,
+        spare_bytes: u64,
+    ) -> CheckResult {
+        let volume = self.hosts[process.host].dir.map(|dir| &mut self.disks.get_mut(dir).volume);
+        if let Some(store) = volume.and_then(|volume| volume.log_store()) {
+            store.reclaim(spare_bytes);
+        }
         self.measure(process.host);
         let state = &mut self.hosts[process.host].space;
         (state.store_bytes, state.full_at_start) = (state.entry_bytes, None);
@@ -182,7 +199,7 @@ impl World {
     ) -> Option<Fault> {
         let EngineCallKind::Apply(entries, _) = kind else { return None };
         let bytes: u64 = entries.iter().map(|entry| 2 * entry.effects.len() as u64).sum();
-        let space = self.measure(host).filter(|_| bytes > 0)?;
+        let space = self.measure_imitation(host).filter(|_| bytes > 0)?;
         (space.free_bytes < bytes + space.reserve() / 2).then(no_space)
     }
 
@@ -195,12 +212,14 @@ impl World {
         log: LogId,
         executed: ExecuteResult,
     ) -> Result<ExecuteResult, Fault> {
-        let space = executed.footprint.and_then(|_| self.measure(host));
+        let space = executed.footprint.and_then(|_| self.measure_imitation(host));
         if space.is_none_or(|space| space.free_bytes >= space.reserve() / 2) {
             return Ok(executed);
         }
         let open = self.open_generation(host, log);
-        if let Some(copy) = open.and_then(|open| self.disks.get_mut(dir).files(log).copy(open)) {
+        if let Some(copy) =
+            open.and_then(|open| self.disks.get_mut(dir).volume.in_memory((log, open)))
+        {
             copy.rollback()?;
         }
         let error = SqlError::disk_full("not enough disk space for the transaction".to_owned());
@@ -223,15 +242,14 @@ impl World {
                 | CopyCall::FinishStage { .. }
                 | CopyCall::InstallStaged { .. }
         );
-        let space = creates_file.then(|| self.measure(host)).flatten()?;
+        let space = creates_file.then(|| self.measure_imitation(host)).flatten()?;
         // The new file is assumed to be as large as the largest copy of the shard.
         let (log, written) = match call {
             CopyCall::Import { origin, .. } => (origin.log, 0),
             CopyCall::Write { len, .. } => (log, u64::from(*len)),
             _ => (log, 0),
         };
-        let files = self.disks.iter().filter_map(|(_, directory)| directory.copy_files.get(&log));
-        let copies = files.flat_map(|files| files.store.generations.values());
+        let copies = self.disks.iter().flat_map(|(_, directory)| directory.copies(log));
         let bytes = copies.map(|copy| copy.disk_bytes() - copy.wal_bytes()).max();
         (space.spare() <= written.max(bytes.unwrap_or_default())).then(no_space)
     }

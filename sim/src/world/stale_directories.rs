@@ -130,7 +130,7 @@ fn remembers_newer(state: &Recovered, node: NodeId, old: &Recovered) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::CopyFiles;
+
     use crate::hash::Fingerprint;
     use crate::plan::Plan;
     use crate::trace::Trace;
@@ -155,8 +155,7 @@ mod tests {
     }
 
     fn back_up(world: &World, dir: DirId) -> DirectoryBackup {
-        let Directory { durable, appends, .. } = world.disks.get(dir);
-        DirectoryBackup { state: durable.clone(), copies: CopyFiles::default(), appends: *appends }
+        world.disks.get(dir).to_backup()
     }
 
     #[test]

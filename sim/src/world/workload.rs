@@ -7,6 +7,7 @@ use crate::checks::ShardKey;
 use crate::checks::workloads::{APPENDS, BANK, COUNTERS, GENERATED, LOCKS, Operation, REGISTERS};
 use crate::plan::ClientWorkload;
 use crate::random::SimRng;
+use crate::storage::Context;
 
 /// The number of bank accounts.
 pub(super) const ACCOUNTS: i64 = 4;
@@ -121,7 +122,12 @@ impl World {
         client_index: usize,
         (cluster, log): ShardKey,
     ) -> SqlOperation {
-        let rng = &mut self.rng.client;
+        let (now, rng, counts) = (self.now, &mut self.rng.client, &mut self.counts);
+        if let Some(sql) =
+            self.plan.tier.draw_sql(&mut Context { now, has_faults: true, rng, counts })
+        {
+            return (Operation::TierSql, sql);
+        }
         let client = &self.clients.all[client_index].plan;
         let workload = client.workload;
         let increments =

@@ -154,11 +154,10 @@ impl World {
         let number = failover.next();
         let operation = OPERATION_ID_BIT | number;
         if let (None, Some(first)) = (read_level, statements.first_mut()) {
-            // Add a unique, unused argument so that each write can be recognized on the wire. The
-            // engine ignores it.
-            first.args.push(Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)));
+            // Each write must be recognizable on the wire.
+            self.plan.tier.tag(first, Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)));
         }
-        self.fatal.mark(true, &mut statements);
+        self.fatal.mark(self.plan.tier, true, &mut statements);
         let ticket = TicketId(failover.next());
         let timeout_ms = failover.rng.pick(&failover.apps[app_index].plan.timeouts_ms);
         let timeout_ms = if is_final_write { FINAL_WRITE_TIMEOUT_MS } else { timeout_ms };

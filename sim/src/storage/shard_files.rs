@@ -1,16 +1,18 @@
-//! The simulated database files of the shard copies in a data directory.
+//! The files of one shard in the memory tier.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use quorate_core::Generation;
 use quorate_core::engine::Engine as _;
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::transfer::memory::MemoryFiles;
 use quorate_core::transfer::{CopyCall, CopyResult};
-use quorate_core::{Generation, LogId};
+
+use crate::random::SimRng;
 
 /// All files of one shard.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ShardFiles {
+pub(super) struct ShardFiles {
     /// The file contents: durable, in the page cache, and in open transactions.
     pub store: MemoryFiles,
     /// Corrupt generations. Opening or reading one fails.
@@ -25,7 +27,7 @@ pub(crate) struct ShardFiles {
 
 impl ShardFiles {
     /// Executes a file operation. Operations that install a file also sync the directory.
-    pub(crate) fn execute(&mut self, call: CopyCall) -> Option<CopyResult> {
+    pub(super) fn execute(&mut self, call: CopyCall) -> Option<CopyResult> {
         let archives = matches!(call, CopyCall::Cleanup { .. });
         let syncs_directory = matches!(
             call,
@@ -44,17 +46,17 @@ impl ShardFiles {
     }
 
     /// The number of files archived since the directory was last synced.
-    pub(crate) fn unsynced(&self) -> usize {
+    pub(super) fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 
     /// Syncs the directory, which makes all archive renames durable.
-    pub(crate) fn sync_directory(&mut self) {
+    pub(super) fn sync_directory(&mut self) {
         self.unsynced.clear();
     }
 
     /// Simulates a crash in which only the first `kept` unsynced archive renames survive.
-    pub(crate) fn undo_renames_after(&mut self, kept: usize) {
+    pub(super) fn undo_renames_after(&mut self, kept: usize) {
         while self.unsynced.len() > kept
             && let Some(generation) = self.unsynced.pop()
             && let Some((_, copy)) = self.store.backups.pop()
@@ -65,25 +67,33 @@ impl ShardFiles {
     }
 
     /// The file of a generation, if it exists.
-    pub(crate) fn copy(&mut self, generation: Generation) -> Option<&mut MemoryEngine> {
+    pub(super) fn copy(&mut self, generation: Generation) -> Option<&mut MemoryEngine> {
         self.store.generations.get_mut(&generation)
     }
 
     /// Whether a generation's file exists and is neither corrupt nor misplaced.
-    pub(crate) fn is_intact(&self, generation: Generation) -> bool {
+    pub(super) fn is_intact(&self, generation: Generation) -> bool {
         let is_faulty = self.corrupt.contains(&generation) || self.misplaced.contains(&generation);
         self.store.generations.contains_key(&generation) && !is_faulty
     }
 
+    /// Whether an engine call on this generation fails a checksum.
+    pub(super) fn meets_bad_page(&self, generation: Option<Generation>, rng: &mut SimRng) -> bool {
+        generation.is_some_and(|generation| {
+            self.corrupt.contains(&generation)
+                && (!self.partly_readable.contains(&generation) || rng.one_in(16))
+        })
+    }
+
     /// Clears the injected faults of a generation that is being rewritten.
-    pub(crate) fn clear_faults(&mut self, generation: Generation) {
+    pub(super) fn clear_faults(&mut self, generation: Generation) {
         self.corrupt.remove(&generation);
         self.partly_readable.remove(&generation);
         self.misplaced.remove(&generation);
     }
 
     /// Replaces a generation's file with a copy of another shard.
-    pub(crate) fn misplace(&mut self, generation: Generation, mut other: MemoryEngine) {
+    pub(super) fn misplace(&mut self, generation: Generation, mut other: MemoryEngine) {
         other.kill();
         let synced = other.sync();
         debug_assert!(synced.is_ok(), "syncing an idle in-memory copy cannot fail");
@@ -93,9 +103,6 @@ impl ShardFiles {
         self.misplaced.insert(generation);
     }
 }
-
-/// The files of all shards in a directory, by log.
-pub(crate) type CopyFiles = BTreeMap<LogId, ShardFiles>;
 
 #[cfg(test)]
 mod tests {
