@@ -4,6 +4,7 @@
     sim/mutation/score.py DIRECTORY                     # every mutant that names no test
     sim/mutation/score.py DIRECTORY vote-forgotten      # only the named mutants
     sim/mutation/score.py DIRECTORY --tests             # every mutant that names a test
+    sim/mutation/score.py DIRECTORY --storage           # the mutants in storage.toml, on real files
     sim/mutation/score.py DIRECTORY --check             # only check that each one compiles
     sim/mutation/score.py DIRECTORY --sample 140        # mutants that cargo-mutants generates
 
@@ -62,7 +63,7 @@ MODEL_STATES = 6_000_000
 TESTED = ["quorate-raft", "quorate-cluster", "quorate-sql", "quorate-core", "quorate-sim"]
 
 # The fault profile for the mutants of a file. All others use "swarm".
-PROFILES = {"transactions.toml": "transaction"}
+PROFILES = {"transactions.toml": "transaction", "storage.toml": "disk"}
 
 # The body of a function that spans several lines, as rustfmt lays it out.
 FUNCTION = re.compile(
@@ -98,6 +99,7 @@ class Mutant:
     profile: str = "swarm"
     survives: str | None = None
     test: str | None = None
+    needs_storage: bool = False
 
 
 def handwritten_mutants():
@@ -107,6 +109,7 @@ def handwritten_mutants():
         for name, entry in tomllib.loads(path.read_text()).items():
             mutant = mutants.setdefault(name, Mutant())
             mutant.profile = PROFILES.get(path.name, mutant.profile)
+            mutant.needs_storage |= path.name == "storage.toml"
             for key in entry.keys() & {"world", "survives", "test"}:
                 setattr(mutant, key, entry[key])
             for edit in entry.get("edits", [entry]):
@@ -230,7 +233,7 @@ def cargo(directory, mutant, command):
 def build(arguments, mutant):
     """Builds or checks the tools with `mutant`. Returns the compiler's output if that fails."""
     command = ["check"] if arguments.check else ["build", "--release"]
-    command += ["--package=quorate-sim"]
+    command += [f"--package={arguments.simulator}"]
     command += ["--package=quorate-model"] if mutant.world and not arguments.check else []
     result = cargo(arguments.directory, mutant, command)
     return result.stderr if result.returncode != 0 else None
@@ -267,7 +270,7 @@ def run_control(simulator, profile, seed):
 
 def simulate(arguments, name, profile, simulator):
     """Returns whether `simulator` detects the mutant within its budget, and the details."""
-    control = arguments.directory / "shared/quorate-sim"
+    control = arguments.directory / "shared" / arguments.simulator
 
     def try_seed(seed):
         unrelated, names, seconds = run_control(control, profile, seed)
@@ -337,10 +340,12 @@ def parse_arguments():
     parser.add_argument("names", nargs="*", help="mutants to try (default: all)")
     parser.add_argument("--check", action="store_true", help="only run `cargo check` for each")
     parser.add_argument("--tests", action="store_true", help="run the test that each one names")
+    parser.add_argument("--storage", action="store_true", help="run quorate-sim-storage")
     parser.add_argument("--seconds", type=float, default=120, help="CPU budget (default: 120)")
     parser.add_argument("--first-seed", type=int, default=0, help="where to start (default: 0)")
     parser.add_argument("--sample", type=int, help="generated mutants to draw, viable or not")
     arguments = parser.parse_intermixed_args()
+    arguments.simulator = "quorate-sim-storage" if arguments.storage else "quorate-sim"
     if arguments.directory.is_relative_to(ROOT):
         parser.error("the directory must be outside the repository")
     return arguments
@@ -351,7 +356,8 @@ def main():
     mutants = generated_mutants(arguments.sample) if arguments.sample else handwritten_mutants()
     if unknown := [name for name in arguments.names if name not in mutants]:
         sys.exit(f"unknown mutant '{unknown[0]}'; expected one of: {', '.join(mutants)}")
-    usual = [name for name, it in mutants.items() if bool(it.test) == arguments.tests]
+    wanted = arguments.tests, arguments.storage
+    usual = [name for name, it in mutants.items() if (bool(it.test), it.needs_storage) == wanted]
     mutants = {name: mutants[name] for name in arguments.names or usual}
     if arguments.tests:
         sys.exit(0 if verify_tests(arguments.directory, mutants) else 1)
@@ -361,7 +367,7 @@ def main():
     latest, shared = arguments.directory / "target/release", arguments.directory / "shared"
     if not arguments.check:
         shared.mkdir(exist_ok=True)
-        for binary in filter(Path.exists, [latest / "quorate-sim", latest / "quorate-model"]):
+        for binary in filter(Path.exists, [latest / arguments.simulator, latest / "quorate-model"]):
             shutil.copy(binary, shared)
 
     detected, is_broken = {}, False
@@ -376,7 +382,7 @@ def main():
         if arguments.check:
             results = [(True, "compiles")]
         else:
-            results = [simulate(arguments, name, mutant.profile, tools / "quorate-sim")]
+            results = [simulate(arguments, name, mutant.profile, tools / arguments.simulator)]
             if mutant.world:
                 results.append(check_model(name, tools / "quorate-model", mutant.world))
         is_noted = mutant.survives and not arguments.check
