@@ -13,7 +13,7 @@ use rusqlite::config::DbConfig;
 use super::open::{self, ConnectionRole};
 use super::pins::WalPin;
 use crate::sqlite::checksum::{self, damage::DamageWatch};
-use crate::sqlite::errors::fault;
+use crate::sqlite::errors::{fault, fault_path};
 use crate::sqlite::ffi::checksum_vfs;
 
 /// Checks the b-trees and the free list, and compares indexes with their tables. `conn` must not
@@ -33,7 +33,7 @@ fn run_check(conn: &Connection, pragma: &str) -> Result<(), Fault> {
         return Ok(());
     }
     let report = String::from_utf8_lossy(&report).replace('\n', " ");
-    let path = conn.path().unwrap_or_default();
+    let path = fault_path(Path::new(conn.path().unwrap_or_default()));
     Err(Fault::Corrupt(format!("{path} fails its integrity check: {report}")))
 }
 

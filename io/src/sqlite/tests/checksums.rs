@@ -430,3 +430,16 @@ fn background_scrub_mostly_sleeps_and_gives_the_same_hash() {
     assert!(on_cpu * 8 < started.elapsed(), "{on_cpu:?} of {:?}", started.elapsed());
     assert_eq!(hash, copies.owner.content_hash());
 }
+
+#[test]
+fn failed_integrity_check_does_not_name_the_data_directory() {
+    let (dir, closed) = closed(&[&MONEY]);
+    let path = dir.path().join("shards/copy.sqlite");
+    fs::create_dir(dir.path().join("shards")).unwrap();
+    fs::rename(closed, &path).unwrap();
+    let orphan = "CREATE TABLE t(a); PRAGMA writable_schema = ON;
+        DELETE FROM sqlite_schema WHERE name = 't'";
+    open_sealing(&path).execute_batch(orphan).unwrap();
+    let Err(Fault::Corrupt(text)) = scrub(&path) else { panic!("a page is never used") };
+    assert!(text.starts_with("shards/copy.sqlite fails its integrity check"), "{text}");
+}
