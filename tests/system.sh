@@ -39,9 +39,9 @@ run() {
         tee -a "$output"
 }
 if [ $# -gt 0 ]; then
-    run --test real --test simulator --test view -- "$@"
+    run --test real --test simulator --test storage --test view -- "$@"
 else
     # Kubernetes and moto use enough CPU to cause elections in other tests' clusters.
     run --test real -- discovery::
-    run --test real --test simulator --test view -- --skip discovery::
+    run --test real --test simulator --test storage --test view -- --skip discovery::
 fi
