@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_core::configuration::ExecutionMode;
 use quorate_core::engine::Work;
-use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Statements};
+use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Rows, Statements};
 use quorate_core::{Command, CommandId, LinkId, LogId};
 
 use super::fresh_reads::FreshRead;
@@ -80,6 +80,9 @@ pub(crate) struct DirectClients {
     forwarded: BTreeMap<(LinkId, u64), (IssuedRequest, u32)>,
     /// The fragments of the message that is being sent, by the sender's link id.
     pub(super) fragments: BTreeMap<LinkId, Vec<u8>>,
+    /// The results of writes that reported affected rows but had no effects, such as SQLite's
+    /// full-text commands, each with the position at which it ran.
+    pub(super) without_effects: Vec<(LogId, Position, Vec<Rows>)>,
     pub(super) snapshots: SnapshotReads,
     pub(super) intrusions: Intrusions,
     /// Sessions and their exactly-once operations.
@@ -502,7 +505,9 @@ impl World {
         };
         // A write that changed no rows only reports the copy's position, which is committed but
         // need not meet the write quorum.
-        if !rows.is_empty() && rows.iter().all(|rows| rows.affected == 0) {
+        if !rows.is_empty() && rows.iter().all(|rows| rows.affected == 0)
+            || self.clients.without_effects.iter().any(|it| (it.0, it.1, &it.2) == (log, *at, rows))
+        {
             return None;
         }
         let node = self.node(host)?;

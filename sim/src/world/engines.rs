@@ -277,6 +277,15 @@ impl World {
             }
             _ => {}
         }
+        if let EngineResponse::Executed(executed) = &answer
+            && executed.effects.is_empty()
+            && self.plan.tier.has_files()
+            && let Some(at) = position(self)
+        {
+            let results = executed.outcomes.iter().filter_map(|it| it.result.as_ref().ok());
+            let results = results.filter(|rows| rows.iter().any(|rows| rows.affected > 0));
+            self.clients.without_effects.extend(results.map(|rows| (log, at, rows.clone())));
+        }
         self.track_open_transaction(host, log, &answer);
         Ok(Some(answer))
     }
