@@ -147,6 +147,16 @@ const PATCHES: &[(&str, &str)] = &[
          }
         ",
     ),
+    // An error in reading the statistics is ignored when the schema is loaded. If it has rolled back the
+    // open transaction, the following statements would each run in a transaction of their own.
+    // Test: `failed_read_of_the_statistics_does_not_end_a_transaction_silently`.
+    (
+        "sqlite3AnalysisLoad(db, iDb);",
+        "u8 wasAutoCommit = db->autoCommit;
+         int rcStatistics = sqlite3AnalysisLoad(db, iDb);
+         if( db->autoCommit!=wasAutoCommit ) rc = rcStatistics ? rcStatistics : SQLITE_IOERR;
+         if( 0 ) ",
+    ),
     // `database_list`, as a pragma or as a table, would tell clients the server's paths.
     // Test: `database_list_names_no_file`.
     ("sqlite3BtreeGetFilename(db->aDb[i].pBt));", "1 ? \"\" : "),

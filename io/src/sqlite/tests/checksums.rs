@@ -105,6 +105,25 @@ fn damaged_page_is_a_fault_whatever_sqlite_makes_of_it() {
 }
 
 #[test]
+fn failed_read_of_the_statistics_does_not_end_a_transaction_silently() {
+    let (_dir, path) = closed(&[&MONEY, &["ANALYZE"]]);
+    let connect = || {
+        let access = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
+        crate::sqlite::files::open::connect_with_checksums(&path, access).unwrap()
+    };
+    let root = "SELECT rootpage FROM sqlite_schema WHERE name = 'sqlite_stat1'";
+    let page: u32 = connect().query_row(root, [], |row| row.get(0)).unwrap();
+    edit(&path, |bytes| bytes[page as usize * PAGE - PAGE / 2] ^= 1);
+
+    let conn = connect();
+    conn.execute_batch("BEGIN").unwrap();
+    let error = conn.execute_batch("DELETE FROM money").unwrap_err();
+    assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::SystemIoFailure), "{error}");
+    let count = connect().query_row("SELECT count(*) FROM money", [], |row| row.get(0));
+    assert_eq!(count, Ok(1));
+}
+
+#[test]
 fn damaged_page_is_a_fault_and_not_a_conflict_when_applying() {
     let mut copies = Copies::with(&MONEY);
     copies.follower.release_idle_resources().unwrap();
