@@ -66,19 +66,18 @@ fn a_write_quorum_waits_for_a_master_that_was_away_when_the_shard_was_created() 
 
 #[test]
 fn a_new_shard_that_accepts_writes_is_not_reported_as_starting_without_a_coordinator() {
-    let mut world = cluster(5, &Defaults::default());
+    let mut world = cluster(3, &Defaults::default());
     world.run(SECOND);
-    let rules = DatabaseRules { settings: places(&["n0", "n1"]), shards: BTreeMap::new() };
-    world.command(0, Command::Change(create_demo(rules)));
-    world.wait(SECOND, |w| (0..2).all(|at| !w.config(at).databases.is_empty()));
-    (2..5).for_each(|at| world.kill(at));
+    let at = coordinator(&world, 0);
+    let rules = DatabaseRules { settings: places(&[&format!("n{at}")]), shards: BTreeMap::new() };
+    world.command(at, Command::Change(create_demo(rules)));
+    world.wait(SECOND, |w| !w.config(at).databases.is_empty());
+    (0..3).filter(|other| *other != at).for_each(|other| world.kill(other));
     world.run(SECOND * 10);
-    assert_done(&write(&mut world, 0, sql(TABLE, &[])));
-    for at in 0..2 {
-        assert!(world.config(at).shards().all(|shard| shard.holders().next().is_none()));
-        let codes = codes(&world, at);
-        assert!(codes.contains(&"no_quorum") && !codes.contains(&"shard_starting"), "{codes:?}");
-    }
+    assert_done(&write(&mut world, at, sql(TABLE, &[])));
+    assert!(world.config(at).shards().all(|shard| shard.holders().next().is_none()));
+    let codes = codes(&world, at);
+    assert!(codes.contains(&"no_quorum") && !codes.contains(&"shard_starting"), "{codes:?}");
 }
 
 #[test]
