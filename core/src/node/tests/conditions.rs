@@ -66,18 +66,22 @@ fn a_write_quorum_waits_for_a_master_that_was_away_when_the_shard_was_created() 
 
 #[test]
 fn a_new_shard_that_accepts_writes_is_not_reported_as_starting_without_a_coordinator() {
-    let mut world = cluster(3, &Defaults::default());
+    let mut world = cluster(7, &Defaults::default());
     world.run(SECOND);
-    let at = coordinator(&world, 0);
-    let rules = DatabaseRules { settings: places(&[&format!("n{at}")]), shards: BTreeMap::new() };
-    world.command(at, Command::Change(create_demo(rules)));
-    world.wait(SECOND, |w| !w.config(at).databases.is_empty());
-    (0..3).filter(|other| *other != at).for_each(|other| world.kill(other));
+    // A voter that never receives the log keeps the shard new.
+    world.kill(6);
+    create_demo_with_table(&mut world, 0, &places(&["n4", "n5", "n6"]));
+    world.partition(&[0, 1, 2, 3], &[4, 5]);
+    let has_no_holder = |w: &World| w.config(0).shards().all(|it| it.holders().next().is_none());
+    world.wait(SECOND * 30, has_no_holder);
+    (1..4).for_each(|at| world.kill(at));
+    world.run(SECOND * 5);
+    world.heal();
     world.run(SECOND * 10);
-    assert_done(&write(&mut world, at, sql(TABLE, &[])));
-    assert!(world.config(at).shards().all(|shard| shard.holders().next().is_none()));
-    let codes = codes(&world, at);
+    assert!(has_no_holder(&world));
+    let codes = codes(&world, 0);
     assert!(codes.contains(&"no_quorum") && !codes.contains(&"shard_starting"), "{codes:?}");
+    assert_done(&write(&mut world, 0, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[])));
 }
 
 #[test]
