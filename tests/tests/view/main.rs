@@ -115,8 +115,8 @@ fn failed_run_opens_at_the_violation() {
 /// Frame times are printed but not asserted, because they depend on the machine.
 #[test]
 fn page_with_200_000_events_is_usable() {
-    // Runs this long are rare. Seed 1334 is one, unless plan generation changes.
-    let seed = seed(1_334, |output| event_count(output) > 200_000 && !output.contains("FAILED"));
+    // Runs this long are rare. Seed 1465 is one, unless plan generation changes.
+    let seed = seed(1_465, |output| event_count(output) > 200_000 && !output.contains("FAILED"));
     let run = render("large", &["--seed", &seed]);
     let size = fs::metadata(&run.page).expect("the page exists").len();
     let per_event = size / event_count(&run.output) as u64;
