@@ -1,4 +1,4 @@
-//! What must hold once the faults have ended.
+//! The requirements that apply after the last fault.
 //!
 //! A run that stayed within its fault budget must end [healthy], without exception. In any
 //! other run, the servers must [name their outages](outages). Both checks see only the disks, the
@@ -39,7 +39,7 @@ impl RunningServer<'_> {
 /// The running servers, grouped by the credentials with which they can connect to each other.
 pub(crate) type Groups<'a> = BTreeMap<Credentials, Vec<RunningServer<'a>>>;
 
-/// What can be seen of a run from outside its nodes.
+/// The state of a run that is observable outside its nodes.
 #[derive(Debug)]
 pub(crate) struct Observation<'a> {
     pub groups: Groups<'a>,

@@ -1,4 +1,4 @@
-//! What is left to require of a run that has exceeded its fault budget: every server says what does
+//! The requirements for a run that has exceeded its fault budget: every server says what does
 //! not work, reports no outage where there is none, and gives no harmful advice.
 
 use quorate_core::configuration::ShardRef;

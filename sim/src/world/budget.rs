@@ -35,11 +35,11 @@ pub(super) enum Loss {
     Value(LogId),
 }
 
-/// What a server can contribute to a log.
+/// The integrity of a server's replica of a log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Integrity {
     Lost,
-    /// It may be chosen as a voter or tie-breaker, because nobody need know of its damage.
+    /// It may be chosen as a voter or tie-breaker, because its damage may be undetected.
     Damaged,
     Intact,
 }

@@ -1,4 +1,4 @@
-//! What an operator does after the faults, in a run that is within its budget.
+//! The operator's actions after the faults, in a run that is within its budget.
 //!
 //! Operators can ask for a shard that accepts no writes, and can create databases on both sides of a
 //! partition. No server may overrule them, so they take those decisions back. They go by the

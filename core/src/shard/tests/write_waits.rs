@@ -1,4 +1,4 @@
-//! What an owner reports about writes that do not finish. See also [`super::stall_detector`].
+//! The conditions that an owner reports for stalled writes. See also [`super::stall_detector`].
 
 use std::time::Duration;
 
