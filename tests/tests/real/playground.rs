@@ -77,7 +77,10 @@ fn scripted_faults_cause_no_failed_or_lost_write() {
 #[test]
 fn writes_rejected_without_quorum_set_the_exit_code_and_nothing_is_lost() {
     let lab = Lab::loopback();
-    let script = "wait 0.5; kill 1; kill 2; wait 3; start 1; start 2; wait 6; quit";
+    // Both stop before either dies. A write that moved from one to the other in between would have seen
+    // two crashes, and would not be retried.
+    let script =
+        "wait 0.5; freeze 1; freeze 2; kill 1; kill 2; wait 3; start 1; start 2; wait 6; quit";
     let (code, output, errors) = lab.run_with(1, &["playground", "--script", script], &[], "");
     let summary = output.lines().last().expect("a summary");
     assert_eq!(
