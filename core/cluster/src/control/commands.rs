@@ -3,8 +3,8 @@
 use super::config_log::{dry_run, encode_command, propose};
 use super::coordinator::{is_membership_settled, mark_away, planned_change};
 use super::request_checks::{
-    is_authorized, reject_below_expected, reject_join_during_merge, reject_last_copy,
-    reject_name_in_use, reject_quorum_loss, reject_too_large,
+    awaits_new_server, is_authorized, reject_below_expected, reject_join_during_merge,
+    reject_last_copy, reject_name_in_use, reject_quorum_loss, reject_too_large,
 };
 use super::requests::{PendingReply, Purpose, Step, Waiter, deduplication_key};
 use crate::api::{Command, CommandError};
@@ -280,6 +280,11 @@ impl Cluster {
             .or_else(|| reject_too_large(&encoded))
             .or_else(|| reject_quorum_loss(cx, command, after.as_ref()?, is_leaving))
             .map_or(Ok(()), Err)?;
+        if after.is_some_and(|after| awaits_new_server(cx, command, &after)) {
+            // The sender repeats a request that has certainly had no effect.
+            self.respond(waiter, CoordinatorResponse::NotCoordinator { coordinator: None });
+            return Ok(());
+        }
         if !self.requests.may_await_entry(view!(self)) {
             self.respond(waiter, CoordinatorResponse::Unknown);
             return Ok(());

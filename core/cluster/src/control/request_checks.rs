@@ -5,10 +5,11 @@
 
 use bytes::Bytes;
 
+use super::config_log::unapplied_commands;
 use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Role};
 use crate::context::View;
 use crate::ids::{Index, NodeId};
-use crate::raft;
+use crate::raft::{self, Raft};
 use crate::wire::CoordinatorRequest;
 
 /// Rejects a command that does not fit in a log entry. Imported databases can have very many rules.
@@ -80,13 +81,31 @@ pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Optio
     if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !config.databases.is_empty() {
         return None;
     }
-    // A voter has acknowledged the log, which a node does only after its membership is durable.
-    let has_durable_membership = |id: &NodeId| {
-        raft.membership().is_voter(*id) || raft.matched(*id).is_some_and(|m| m > Index::ZERO)
-    };
-    let present = config.servers.keys().filter(|id| has_durable_membership(id)).count();
+    let present = config.servers.keys().filter(|id| knows_its_membership(raft, **id)).count();
     let (expected, present) = (config.defaults.expect, u32::try_from(present).unwrap_or(u32::MAX));
     (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
+}
+
+/// Whether the command has to wait, because it would start a log with a voter that has not learned of
+/// its admission. Such a node may form another cluster and give up its id, and the log could then lack
+/// a quorum for good. The wait ends when the node responds or is recorded as away.
+pub(crate) fn awaits_new_server(cx: &View, command: &ConfigCommand, after: &Configuration) -> bool {
+    let Some(raft) = cx.raft.filter(|_| command.is_operator_command()) else { return false };
+    let firsts = after.shards().filter_map(|shard| Some(&shard.shard.bootstrap.as_ref()?.first));
+    let before = cx.cluster_config.map(|config| config.version);
+    let mut voters = firsts
+        .filter(|first| Some(first.version) > before)
+        .flat_map(|first| &first.incoming.voters)
+        .peekable();
+    let is_join = |command| matches!(command, Some(ConfigCommand::Join { .. }));
+    voters.peek().is_some()
+        && (voters.any(|node| !knows_its_membership(raft, *node))
+            || unapplied_commands(cx).any(is_join))
+}
+
+/// Whether a server has acknowledged the log, which it does only after its membership is durable.
+fn knows_its_membership(raft: &Raft, node: NodeId) -> bool {
+    raft.membership().is_voter(node) || raft.matched(node).is_some_and(|it| it > Index::ZERO)
 }
 
 /// Rejects removing or demoting a reachable master unless the remaining masters form a quorum. Half

@@ -158,6 +158,23 @@ fn server_unaware_of_its_admission_does_not_count_for_expect() {
 }
 
 #[test]
+fn server_unaware_of_its_admission_is_no_initial_voter() {
+    let mut world = cluster(2, &Defaults::default());
+    let late = world.add("n2", Defaults::default());
+    world.start(late);
+    let id = world.id(late);
+    let is_listed = |w: &World| w.node(0).configuration().unwrap().servers.contains_key(&id);
+    world.wait(SECOND * 5, is_listed);
+    world.partition(&[0, 1], &[late]);
+    assert_eq!(world.node(late).cluster(), None);
+    world.run(SECOND * 2);
+    let reply = world.call(0, SECOND * 10, create("demo"));
+    assert!(matches!(reply, CommandReply::Done { .. }), "{reply:?}");
+    let shard = world.node(0).configuration().unwrap().shard("demo", MAIN).unwrap().shard;
+    assert!(!shard.bootstrap.as_ref().unwrap().first.is_voter(id), "{shard:?}");
+}
+
+#[test]
 fn offer_is_withdrawn_only_once_on_a_slow_disk() {
     reaches!(OfferWithdrawn);
     let (mut world, _) = partitioned_clusters(&[1, 1]);
