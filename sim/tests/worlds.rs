@@ -273,13 +273,7 @@ fn catch_up_with_little_space(seed: u64) {
 /// The driver must measure the disk after it has applied entries, before it reports them as applied.
 #[test]
 fn follower_counts_the_space_of_entries_that_it_has_just_applied() {
-    (1..5).for_each(catch_up_with_little_space);
-}
-
-#[test]
-#[ignore = "fails: see the open defects in BUGS.md"]
-fn follower_foresees_the_space_of_entries_that_it_applies_at_once() {
-    [0, 5].into_iter().for_each(catch_up_with_little_space);
+    (0..6).for_each(catch_up_with_little_space);
 }
 
 #[test]

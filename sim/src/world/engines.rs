@@ -190,13 +190,18 @@ impl World {
     }
 
     /// Draws a fault for a call.
-    fn draw_fault(&mut self, host: usize, kind: &EngineCallKind) -> Option<InjectedFault> {
+    fn draw_fault(
+        &mut self,
+        host: usize,
+        log: LogId,
+        kind: &EngineCallKind,
+    ) -> Option<InjectedFault> {
         let writes = !matches!(kind, EngineCallKind::Rollback | EngineCallKind::Query(..));
         if self.hosts[host].disk_full && writes {
             self.counts.add(Count::EngineFaults);
             return Some(Fault::Full("no space left on device".to_owned()).into());
         }
-        if let Some(fault) = self.engine_space_fault(host, kind) {
+        if let Some(fault) = self.engine_space_fault((host, log), kind) {
             return Some(fault.into());
         }
         if !self.draw_io_failure() {
@@ -236,7 +241,7 @@ impl World {
         {
             self.checks.record_scrub(copy);
         }
-        let (fault, open) = (self.draw_fault(host, kind), self.open_generation(host, log));
+        let (fault, open) = (self.draw_fault(host, log, kind), self.open_generation(host, log));
         let answer =
             self.with_volume(dir, |it, context| it.call_engine((log, open), call, fault, context))?;
         let answer = match answer {

@@ -29,6 +29,9 @@ const AMPLE_BYTES: u64 = 1 << 40;
 /// than this on a real disk of 64 MiB.
 const CONTROL_ENTRIES_PER_RESERVE: u64 = 1_000;
 
+/// The most that a byte of effects adds to a copy in memory and its WAL.
+const GROWTH_PER_EFFECT_BYTE_MAX: u64 = 32;
+
 /// The state of a host's finite disk.
 #[derive(Debug, Default)]
 pub(crate) struct HostSpace {
@@ -194,13 +197,21 @@ impl World {
     /// The fault of an engine call that would write into the second half of the log reserve.
     pub(super) fn engine_space_fault(
         &mut self,
-        host: usize,
+        (host, log): (usize, LogId),
         kind: &EngineCallKind,
     ) -> Option<Fault> {
         let EngineCallKind::Apply(entries, _) = kind else { return None };
-        let bytes: u64 = entries.iter().map(|entry| 2 * entry.effects.len() as u64).sum();
+        let bytes: u64 = entries.iter().map(|entry| entry.effects.len() as u64).sum();
         let space = self.measure_imitation(host).filter(|_| bytes > 0)?;
-        (space.free_bytes < bytes + space.reserve() / 2).then(no_space)
+        let room = space.free_bytes.saturating_sub(space.reserve() / 2);
+        if room >= bytes * GROWTH_PER_EFFECT_BYTE_MAX {
+            return None;
+        }
+        let open = (log, self.open_generation(host, log)?);
+        let copy = self.disks.get(self.hosts[host].dir?).volume.content(open)?;
+        let mut trial = copy.clone();
+        trial.apply(entries, &[]).ok()?;
+        (trial.disk_bytes() > copy.disk_bytes() + room).then(no_space)
     }
 
     /// Rolls back and fails an executed batch whose pages reach into the second half of the log

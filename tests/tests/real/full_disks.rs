@@ -149,6 +149,36 @@ fn server_without_room_hands_over_its_shard_and_catches_up_later() {
     await_verified(&nodes[other], "demo");
 }
 
+/// The entry takes a few bytes for each row, and its commit a page.
+#[test]
+fn follower_keeps_its_log_reserve_when_a_small_entry_changes_many_pages() {
+    let lab = Lab::loopback();
+    let disks = small_disks(&lab, 3);
+    let mut nodes = with_database(&lab, 3);
+    write(&nodes[0], "CREATE TABLE wide (id INTEGER PRIMARY KEY, flag INTEGER, padding BLOB)");
+    let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000)";
+    write(&nodes[0], &format!("{rows} INSERT INTO wide SELECT i, 2, zeroblob(3000) FROM n"));
+    await_copies_online(&nodes);
+    await_verified(&nodes[0], "demo");
+    let owner = eventually("the shard has an owner", SETTLE_TIMEOUT, || owner(&nodes[0], &nodes));
+    let short = (owner + 1) % 3;
+    // Leaves the follower nothing to reclaim, and less room than the pages need.
+    disks[short].fill_except(2 << 20);
+    eventually("the log and the WAL are reclaimed", SETTLE_TIMEOUT, || {
+        match disks[short].space() {
+            (free, _) if free > 10 << 20 => Ok(()),
+            space => Err(format!("{space:?}")),
+        }
+    });
+    disks[short].fill_except(11 << 19);
+    write(&nodes[owner], "UPDATE wide SET flag = 3");
+    await_status(&nodes[short], "not enough disk space for the transaction", true);
+    assert!(nodes.iter_mut().all(Node::is_running));
+    disks[short].free();
+    await_copies_online(&nodes);
+    await_verified(&nodes[owner], "demo");
+}
+
 #[test]
 fn full_disks_admit_deletes_with_the_change_feed_on() {
     let lab = Lab::loopback();

@@ -2,7 +2,7 @@
 //!
 //! The memory limit does not cover sorts and temporary tables that spill to disk. The default VFS
 //! is therefore wrapped: writes to delete-on-close files are counted, and fail with `SQLITE_FULL`
-//! when disk space runs low. So do writes to the WAL by a transaction that outgrows the page cache.
+//! when disk space runs low. So do writes that would let a WAL crowd out the node's logs.
 
 use std::cell::Cell;
 use std::ffi::{CString, c_int, c_void};
@@ -25,18 +25,22 @@ type Open = unsafe extern "C" fn(
 type Write =
     unsafe extern "C" fn(*mut ffi::sqlite3_file, *const c_void, c_int, ffi::sqlite3_int64) -> c_int;
 
-/// A kind of file whose writes are counted.
+/// A kind of write that is counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum FileKind {
+pub(crate) enum WriteKind {
+    /// To a temporary file.
     Temporary,
-    Wal,
+    /// To a WAL, by a transaction that outgrows the page cache.
+    Spill,
+    /// To the end of a WAL, by a commit.
+    Commit,
 }
 
 /// The original VFS entry point, and the disk space check.
 struct InnerVfs {
     open: Open,
     /// Returns the reason if there is not enough disk space.
-    space_shortage: fn(FileKind) -> Option<String>,
+    space_shortage: fn(WriteKind) -> Option<String>,
 }
 
 /// The original write method and the wrapped method table. All files of a kind share one table.
@@ -68,7 +72,7 @@ pub(crate) fn set_directory(dir: CString) {
 /// # Errors
 /// The VFS wrapper cannot be installed.
 pub(crate) fn limit_writes(
-    space_shortage: fn(FileKind) -> Option<String>,
+    space_shortage: fn(WriteKind) -> Option<String>,
 ) -> Result<(), &'static str> {
     memory::install()?;
     let message = "cannot install the SQLite VFS wrapper";
@@ -139,8 +143,22 @@ unsafe extern "C" fn write_counted<const WAL: bool>(
     offset: ffi::sqlite3_int64,
 ) -> c_int {
     let Some(methods) = METHODS[usize::from(WAL)].get() else { return ffi::SQLITE_IOERR_WRITE };
-    let kind = if WAL { FileKind::Wal } else { FileKind::Temporary };
-    if memory::is_limited() && !has_disk_space(kind, usize::try_from(count).unwrap_or(0)) {
+    let kind = match (WAL, memory::is_limited()) {
+        (false, false) => None,
+        (false, true) => Some(WriteKind::Temporary),
+        (true, true) => Some(WriteKind::Spill),
+        (true, false) => Some(WriteKind::Commit),
+    };
+    let overwrites = || {
+        let mut size = 0;
+        // SAFETY: the file is open, and this is one of its own methods.
+        let rc = methods.counted.xFileSize.map(|size_of| unsafe { size_of(file, &raw mut size) });
+        rc == Some(ffi::SQLITE_OK) && offset + i64::from(count) <= size
+    };
+    if let Some(kind) = kind
+        && !has_disk_space(kind, usize::try_from(count).unwrap_or(0))
+        && !(kind == WriteKind::Commit && overwrites())
+    {
         return ffi::SQLITE_FULL;
     }
     // SAFETY: forwards SQLite's arguments to the file's original method.
@@ -148,7 +166,7 @@ unsafe extern "C" fn write_counted<const WAL: bool>(
 }
 
 /// Counts `bytes` as written, and returns false if there is not enough disk space.
-fn has_disk_space(kind: FileKind, bytes: usize) -> bool {
+fn has_disk_space(kind: WriteKind, bytes: usize) -> bool {
     let written = WRITTEN.get() + bytes;
     if written < CHECK_INTERVAL_BYTES {
         WRITTEN.set(written);

@@ -67,15 +67,21 @@ pub(crate) fn data_disk() -> Option<DiskSpace> {
     DIRECTORIES.get()?.1.disk_space()
 }
 
-/// Returns a reason if further writes to such a file would use the space reserved for the node's
-/// logs.
-fn space_shortage(kind: temp::FileKind) -> Option<String> {
-    if kind == temp::FileKind::Wal {
-        return data_space_shortage(1);
+/// Returns a reason if further writes of this kind would use the space reserved for the node's logs.
+/// A commit may use half of it, because its entry is in the log already.
+fn space_shortage(kind: temp::WriteKind) -> Option<String> {
+    match kind {
+        temp::WriteKind::Spill => data_space_shortage(1),
+        temp::WriteKind::Commit => {
+            data_disk().filter(|space| space.free_bytes < space.reserve() / 2)?;
+            Some(format!("not enough disk space for the transaction: {ADVICE}"))
+        }
+        temp::WriteKind::Temporary => {
+            let (dir, files) = DIRECTORIES.get()?;
+            data_disk().filter(|space| space.spare() == 0 && files.shares_disk_with_logs(dir))?;
+            Some(format!("not enough disk space for the statement's temporary files: {ADVICE}"))
+        }
     }
-    let (dir, files) = DIRECTORIES.get()?;
-    data_disk().filter(|space| space.spare() == 0 && files.shares_disk_with_logs(dir))?;
-    Some(format!("not enough disk space for the statement's temporary files: {ADVICE}"))
 }
 
 fn is_usable(dir: &Path) -> bool {
