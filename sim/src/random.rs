@@ -52,6 +52,8 @@ pub(crate) enum RngStream {
     Feed = 62,
     /// The plan of the dense profile.
     Dense = 63,
+    /// The plan of the repair profile.
+    Repair = 64,
 }
 
 /// A seeded random number generator that keeps a hash of all its draws.

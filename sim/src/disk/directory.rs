@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::raft::{Entry, LogRead, Payload, UnreadableEntry};
+use quorate_core::shard::StageId;
 use quorate_core::{
     Incarnation, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term, Window,
 };
@@ -73,6 +74,8 @@ pub(crate) struct Directory {
     lost_records: BTreeMap<LogId, Index>,
     /// When a restart first found that records are lost. The node abstains from then on.
     pub damaged_since: Option<u64>,
+    /// The staged files that the node has deleted because their term had passed.
+    pub swept_stages: BTreeSet<(LogId, StageId)>,
     /// The final state of the logs of dropped shards, kept to validate earlier acknowledgements.
     dropped: BTreeMap<LogId, ShadowLog>,
     /// Batches that are submitted but not yet durable, oldest first.
@@ -123,6 +126,7 @@ impl Directory {
             lost: BTreeMap::new(),
             lost_records: BTreeMap::new(),
             damaged_since: None,
+            swept_stages: BTreeSet::new(),
             dropped: BTreeMap::new(),
             pending: VecDeque::new(),
             votes,
@@ -388,6 +392,7 @@ impl Directory {
         self.volume = copy.volume;
         self.appends = copy.appends;
         self.witnessed.clear();
+        self.swept_stages.clear();
         self.pending.clear();
         self.lost.clear();
         self.set_corruption(copy.corruption);

@@ -1,7 +1,8 @@
 //! Dense plans: three servers, one busy shard, and a brief fault several times a second.
 //!
 //! Little of such a run goes to discovery, idle servers or waiting for a fault to end, so it checks
-//! many more writes per CPU second than one that draws from all faults.
+//! many more writes per CPU second than one that draws from all faults. A *repair* plan has fewer
+//! writes, and instead replaces or damages copies and logs about once a second.
 
 use std::time::Duration;
 
@@ -9,7 +10,9 @@ use quorate_core::configuration::{DatabaseRules, MAIN};
 use quorate_core::shard::ShardLimits;
 
 use super::schedule::ActionGenerator;
-use super::{Action, ClientPlan, ClientWorkload, CrashPoint, DatabasePlan, Plan, databases};
+use super::{
+    Action, ClientPlan, ClientWorkload, CrashPoint, DatabasePlan, FeedPlan, Plan, databases,
+};
 use crate::network::{MS, address};
 use crate::random::{RngStream, SimRng};
 
@@ -55,6 +58,35 @@ impl Plan {
         plan.network.give_up_ms = 1_000;
         plan.excess_ppm = 0;
         plan.brief_fault_every_ms = 70;
+        plan
+    }
+
+    /// Generates the repair plan for `seed`.
+    pub(super) fn repair(seed: u64) -> Self {
+        let mut rng = SimRng::new(seed, RngStream::Repair);
+        let mut plan = Self::dense(seed);
+        plan.brief_fault_every_ms = rng.pick(&[200, 1_000]);
+        plan.excess_ppm = rng.pick(&[0, 0, 500_000]);
+        let Some(databases) = &mut plan.databases else { return plan };
+        databases.clients.drain(..5);
+        databases.clients.iter_mut().for_each(|client| client.every_ms = 150);
+        (databases.call_min_us, databases.call_max_us) = rng.pick(&[(20, 200), (500, 50_000)]);
+        databases.feed = rng.one_in(2).then(|| FeedPlan::draw(&mut rng, databases.clients.len()));
+        match rng.below(3) {
+            0 => databases.restore_every_ms = rng.pick(&[100, 400]),
+            1 => {
+                databases.limits.scrub_interval = Duration::from_secs(rng.pick(&[2, 8]));
+                databases.fault_weights = DatabasePlan::FAULTS.map(|kind| match kind {
+                    "bad-value" => 8,
+                    kind => u32::from(matches!(kind, "bad-page" | "rot")),
+                });
+                (databases.fault_every_ms, databases.sync_every_ms) = (1_500, 1_000);
+            }
+            _ => {
+                databases.databases = vec![databases::rules(&mut rng, &plan.hosts)];
+                plan.log_corruption_every_ms = 2_000;
+            }
+        }
         plan
     }
 }

@@ -11,7 +11,7 @@ use super::case::disable_random_fault;
 use super::{AppWorkload, DatabasePlan, FailoverPlan, FaultPlan, OperatorPlan, Plan};
 use crate::random::{RngStream, SimRng};
 
-/// The category of faults in a run.  Except in a dense run, the rest of the seed's plan is unchanged.
+/// The category of faults in a run. Except in a dense or repair run, the rest of the seed's plan is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
@@ -29,14 +29,16 @@ pub enum Profile {
     Transaction,
     /// Three servers and one busy shard, with several brief faults per second.
     Dense,
-    /// Every third seed is dense, and each other enables a random subset of all faults.
+    /// Three servers whose copies and logs are restored, fetched or damaged about once a second.
+    Repair,
+    /// Of six seeds, two are dense, one repairs, and three enable a random subset of all faults.
     #[default]
     Swarm,
 }
 
 impl Profile {
     /// All profiles with their names.
-    pub const ALL: [(Self, &'static str); 8] = [
+    pub const ALL: [(Self, &'static str); 9] = [
         (Self::Crash, "crash"),
         (Self::Partition, "partition"),
         (Self::Disk, "disk"),
@@ -44,6 +46,7 @@ impl Profile {
         (Self::Client, "client"),
         (Self::Transaction, "transaction"),
         (Self::Dense, "dense"),
+        (Self::Repair, "repair"),
         (Self::Swarm, "swarm"),
     ];
 
@@ -51,8 +54,10 @@ impl Profile {
     pub fn plan(self, seed: u64) -> Plan {
         let mut plan = Plan::from_seed(seed);
         let faults = match self {
-            Self::Swarm if !seed.is_multiple_of(3) => return plan,
+            Self::Swarm if matches!(seed % 6, 1 | 2 | 5) => return plan,
+            Self::Swarm if seed % 6 == 4 => return Plan::repair(seed),
             Self::Swarm | Self::Dense => return Plan::dense(seed),
+            Self::Repair => return Plan::repair(seed),
             Self::Crash => "pause long-pause crash crash-at-write crash-many",
             Self::Partition => {
                 "partition one-way isolate datagrams-only streams-only slow-links reset"
@@ -113,7 +118,7 @@ impl Profile {
         let disabled: &[&str] = match self {
             Self::Partition => &["disk-hiccups", "sudden-deaths", "engine-faults"],
             Self::Client | Self::Transaction => &["sudden-deaths", "engine-faults"],
-            Self::Swarm | Self::Dense | Self::Crash | Self::Churn | Self::Disk => {
+            Self::Swarm | Self::Dense | Self::Repair | Self::Crash | Self::Churn | Self::Disk => {
                 &["loss", "doubles", "reordering", "mangling", "replays", "client-faults"]
             }
         };

@@ -155,9 +155,13 @@ impl World {
                 ));
             }
             FeedError::Request(_) => return Ok(()),
-            // Not every operator's database has a feed.
+            // The owner begins a feed some time after its configuration or a restore.
             FeedError::Off => {
-                consumer.settled_at = self.now;
+                let listed =
+                    consumer.shard.and_then(|(id, log)| self.checks.config(id)?.shard_of(log));
+                if listed.is_none_or(|shard| shard.database.settings.change_feed.is_none()) {
+                    consumer.settled_at = self.now;
+                }
                 return Ok(());
             }
             FeedError::Pruned => may_prune,

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use quorate_core::engine::Fault;
 use quorate_core::shard::{CopyIdentity, StageId};
 
-use quorate_core::transfer::{CopyCall, CopyResult};
+use quorate_core::transfer::{CopyCall, CopyResult, StageSelector};
 use quorate_core::{Input, LogId};
 
 use super::{ProcessId, SimEvent, World};
@@ -64,6 +64,7 @@ impl World {
             self.queue.push(self.now + wait, SimEvent::Files { process, log });
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
+        self.check_sweep((host, dir), log, &call)?;
         let fault = self.draw_file_fault(host, log, &call);
         let finishes = matches!(call, CopyCall::Finish { .. });
         let staged = match &call {
@@ -146,6 +147,38 @@ impl World {
             Some(Fault::Io("input/output error".to_owned()))
         } else {
             None
+        }
+    }
+
+    /// Reports `needed-stage-deleted` if a node installs a staged file that it has deleted as outdated.
+    fn check_sweep(
+        &mut self,
+        (host, dir): (usize, DirId),
+        log: LogId,
+        call: &CopyCall,
+    ) -> CheckResult {
+        let directory = self.disks.get_mut(dir);
+        match call {
+            CopyCall::Unstage(selector @ StageSelector::Before(_)) => {
+                let cluster = directory.written_log.cluster;
+                let ledger = cluster.and_then(|cluster| self.checks.shard(cluster, log));
+                let stages = ledger.into_iter().flat_map(|ledger| ledger.stages.keys().copied());
+                let swept = stages.filter(|it| {
+                    selector.covers(*it) && directory.volume.staged(log, *it).is_some()
+                });
+                directory.swept_stages.extend(swept.map(|stage| (log, stage)));
+                Ok(())
+            }
+            CopyCall::InstallStaged { stage, .. } => ensure(
+                !directory.swept_stages.contains(&(log, *stage)),
+                "needed-stage-deleted",
+                || {
+                    format!(
+                        "host {host} needs the staged file {stage} of {log:?}, which it deleted"
+                    )
+                },
+            ),
+            _ => Ok(()),
         }
     }
 
