@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::config_log::unapplied_commands;
 use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Role};
 use crate::context::View;
-use crate::ids::{Index, NodeId};
+use crate::ids::{Index, LogId, NodeId};
 use crate::raft::{self, Raft};
 use crate::wire::CoordinatorRequest;
 
@@ -78,7 +78,8 @@ pub(crate) fn reject_last_copy(cx: &View, command: &ConfigCommand) -> Option<Rej
 /// node that never learned of its admission could join another cluster and be counted there too.
 pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let (raft, config) = (cx.raft?, cx.cluster_config?);
-    if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !config.databases.is_empty() {
+    let is_first = config.last_log == LogId::CONFIGURATION;
+    if !is_first || !matches!(command, ConfigCommand::CreateDatabase { .. }) {
         return None;
     }
     let present = config.servers.keys().filter(|id| knows_its_membership(raft, **id)).count();

@@ -18,3 +18,13 @@ fn expect_rejects_the_first_database_until_enough_servers_joined() {
     world.run(SECOND);
     assert!(matches!(world[0].replies.get(&id), Some(CommandReply::Done { .. })));
 }
+
+#[test]
+fn expect_does_not_apply_again_after_the_only_database_is_dropped() {
+    let mut world = cluster(3, &Defaults { expect: 3, ..Defaults::default() });
+    let drop = Command::Change(ConfigCommand::DropDatabase { name: "demo".to_owned() });
+    let remove = Command::RemoveServer { server: "n2".to_owned() };
+    for command in [create("demo"), drop, remove, create("demo")] {
+        assert_matches!(world.call(0, SECOND * 5, command), CommandReply::Done { .. });
+    }
+}
