@@ -238,8 +238,11 @@ impl MergeState {
             }
         }
         let absorbed = |cluster: &ClusterId| config.absorbed.contains_key(cluster);
-        // Forget offers whose entry was rejected or lost, so that they are made again.
-        let pending = |o: &AbsorbOffer| o.withdrawal.is_none() && now.since(o.last_seen) < limit;
+        // Forget offers whose entry was rejected or lost, so that they are made again. One that was
+        // refused is not made again at once.
+        let pending = |o: &AbsorbOffer| {
+            now < o.next || o.withdrawal.is_none() && now.since(o.last_seen) < limit
+        };
         self.offers.retain(|c, offer| absorbed(c) || pending(offer));
     }
 
