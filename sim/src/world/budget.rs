@@ -69,8 +69,17 @@ impl World {
             let credentials = self.hosts[other].plan.credentials;
             self.hosts[other].is_up() && credentials == self.hosts[host].plan.credentials
         };
-        let is_expected = self.plan.defaults.expect > 0
-            && self.checks.ledgers().iter().filter_map(|it| it.config()).all(|it| !it.expect_met);
+        let configs = || self.checks.ledgers().iter().filter_map(|it| it.config());
+        let remaining = self
+            .plan
+            .starting()
+            .filter(|it| remains(&it.index) && it.credentials == self.hosts[host].plan.credentials);
+        let remaining = remaining.count() as u64;
+        // The first database needs that many members, however many there have been before.
+        let is_expected = self.plan.defaults.expect > 0 && configs().all(|it| !it.expect_met)
+            || remaining < self.plan.defaults.expect.into()
+                && configs()
+                    .any(|it| it.dissolved_into.is_none() && it.last_log == LogId::CONFIGURATION);
         let is_dispensable = (0..self.hosts.len()).filter(remains).any(is_peer)
             && self.plan.apps().iter().all(|app| app.seeds.iter().any(remains))
             && !is_expected
