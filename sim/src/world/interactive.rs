@@ -236,10 +236,13 @@ impl Transfers {
         }
     }
 
-    /// Reports `step-ran-twice` if an earlier request has completed the same step.
+    /// Reports `step-ran-twice` if an earlier request has completed the same step. A read
+    /// from a snapshot may be repeated.
     pub(super) fn check_step_runs_once(&mut self, op: &Op, reply: &Reply) -> CheckResult {
         let &Op::Step(id, count) = op else { return Ok(()) };
-        let is_first = !reply.completes_step() || self.completed_steps.insert((id, count));
+        let is_first = id.holder().is_some()
+            || !reply.completes_step()
+            || self.completed_steps.insert((id, count));
         ensure(is_first, "step-ran-twice", || format!("{op:?} ran again: {reply:?}"))
     }
 }
