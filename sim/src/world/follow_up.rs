@@ -14,12 +14,23 @@ use quorate_core::{Command, DatabaseId, NodeId};
 
 use super::World;
 use crate::checks::quorum::copies_needed;
+use crate::disk::DirId;
+use crate::network::MS;
 use crate::outcome::CheckResult;
 use crate::plan::Credentials;
 
 impl World {
     /// Sends the next command for each group of hosts that needs one.
     pub(super) fn follow_up(&mut self) -> CheckResult {
+        for host in 0..self.hosts.len() {
+            if let Some(dir) = self.hosts[host].dir.filter(|dir| self.has_nothing_to_import(*dir)) {
+                // Its refusal asks for a restart with `--new-identity`.
+                self.kill(host, false, None)?;
+                self.disks.get_mut(dir).retire();
+                self.new_directory(host);
+                self.schedule_start(host, MS);
+            }
+        }
         let groups = BTreeSet::from_iter(self.hosts.iter().map(|host| host.plan.credentials));
         for group in groups {
             let Some((config, command)) = self.next_command(group) else { continue };
@@ -31,6 +42,22 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Whether a node waits to import databases, all of which an operator has dropped in the meantime.
+    fn has_nothing_to_import(&self, dir: DirId) -> bool {
+        let identity = &self.disks.get(dir).durable.identity;
+        let is_waiting = identity.imports_from.is_some() && identity.cluster.is_none();
+        let source = identity.dissolved_from.last().filter(|_| is_waiting);
+        let Some(source) = source.and_then(|it| self.checks.config(*it)) else { return false };
+        let target = source.dissolved_into.as_ref().and_then(|it| self.checks.config(it.into));
+        let was_dropped = |name: &String| {
+            let drop = ConfigCommand::DropDatabase { name: name.clone() };
+            self.issued.iter().any(|it| matches!(&it.command, Command::Change(it) if *it == drop))
+        };
+        target.is_some_and(|it| !it.absorbed.contains_key(&source.cluster))
+            && !source.databases.is_empty()
+            && source.databases.keys().all(was_dropped)
     }
 
     fn next_command(&self, group: Credentials) -> Option<(&Configuration, Command)> {
