@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::io::Write as _;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -215,7 +216,12 @@ impl Trace {
         let stamp = |text| format!("{:>7}.{:06} {text}", now / 1_000_000, now % 1_000_000);
         match &mut self.lines {
             Lines::Off => {}
-            Lines::Print { .. } => println!("{}", stamp(text)),
+            Lines::Print { .. } => {
+                // The reader has seen enough, as with `head`.
+                if writeln!(std::io::stdout(), "{}", stamp(text)).is_err() {
+                    std::process::exit(0);
+                }
+            }
             Lines::Keep { lines, max } => {
                 if lines.len() >= *max {
                     lines.pop_front();
