@@ -71,7 +71,9 @@ impl Checks {
                 .written(log)
                 .and_then(ShadowLog::membership)
                 .is_some_and(|it| it.is_voter(node));
-            let is_needed = committed.is_some_and(|it| !is_quorum(it, &|other| other != node));
+            // Other voters may have left too.
+            let stays = |other| other != node && shard.config.servers.contains_key(&other);
+            let is_needed = committed.is_some_and(|it| it.is_voter(node) && !is_quorum(it, &stays));
             ensure(
                 !(votes && is_needed) || directory.abstains() || shard.shard.copies.is_empty(),
                 "needed-voter-left",

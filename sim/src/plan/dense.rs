@@ -2,19 +2,21 @@
 //!
 //! Little of such a run goes to discovery, idle servers or waiting for a fault to end, so it checks
 //! many more writes per CPU second than one that draws from all faults. A *repair* plan has fewer
-//! writes, and instead replaces or damages copies and logs about once a second.
+//! writes, and instead replaces or damages copies and logs, stops servers, or interrupts the transactions of
+//! failover clients, about once a second.
 
 use std::time::Duration;
 
-use quorate_core::configuration::{DatabaseRules, MAIN};
+use quorate_core::configuration::{DatabaseRules, MAIN, PlacementRule};
 use quorate_core::shard::ShardLimits;
 
 use super::schedule::ActionGenerator;
 use super::{
-    Action, ClientPlan, ClientWorkload, CrashPoint, DatabasePlan, FeedPlan, Plan, databases,
+    Action, AppWorkload, ClientPlan, ClientWorkload, CrashPoint, DatabasePlan, FailoverPlan,
+    FeedPlan, OperatorPlan, Plan, databases,
 };
 use crate::network::{MS, address};
-use crate::random::{RngStream, SimRng};
+use crate::random::{MILLION, RngStream, SimRng};
 
 impl Plan {
     /// Generates the dense plan for `seed`.
@@ -72,7 +74,7 @@ impl Plan {
         databases.clients.iter_mut().for_each(|client| client.every_ms = 150);
         (databases.call_min_us, databases.call_max_us) = rng.pick(&[(20, 200), (500, 50_000)]);
         databases.feed = rng.one_in(2).then(|| FeedPlan::draw(&mut rng, databases.clients.len()));
-        match rng.below(3) {
+        match rng.below(5) {
             0 => databases.restore_every_ms = rng.pick(&[100, 400]),
             1 => {
                 databases.limits.scrub_interval = Duration::from_secs(rng.pick(&[2, 8]));
@@ -82,9 +84,24 @@ impl Plan {
                 });
                 (databases.fault_every_ms, databases.sync_every_ms) = (1_500, 1_000);
             }
+            2 => {
+                // A shard with fewer copies than the cluster has servers can depend on a damaged one.
+                let names = plan.hosts.iter().filter_map(|host| host.name.clone());
+                let placed = names.take(rng.pick(&[1, 1, 2, 3])).map(PlacementRule::Server);
+                databases.databases[0].settings.placements = placed.collect();
+                (plan.log_corruption_every_ms, plan.excess_ppm) =
+                    (2_000, rng.pick(&[0, MILLION, MILLION]));
+            }
+            3 => {
+                let weights = OperatorPlan::KINDS.map(|kind| u32::from(kind == "stop"));
+                plan.workload = OperatorPlan { every_ms: 1_500, weights };
+            }
             _ => {
-                databases.databases = vec![databases::rules(&mut rng, &plan.hosts)];
-                plan.log_corruption_every_ms = 2_000;
+                let mut failover = FailoverPlan::draw(&mut rng, databases, &plan.hosts);
+                failover.apps.iter_mut().for_each(|app| app.workload = AppWorkload::Bank);
+                // Both enable the faults that are aimed at open transactions.
+                (failover.fault_every_ms, plan.trigger_every_ms) = (5_000, 5_000);
+                plan.failover = Some(failover);
             }
         }
         plan

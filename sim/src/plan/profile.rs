@@ -29,7 +29,7 @@ pub enum Profile {
     Transaction,
     /// Three servers and one busy shard, with several brief faults per second.
     Dense,
-    /// Three servers whose copies and logs are restored, fetched or damaged about once a second.
+    /// Three servers that must repair a copy, a log or a transaction about once a second.
     Repair,
     /// Of six seeds, two are dense, one repairs, and three enable a random subset of all faults.
     #[default]

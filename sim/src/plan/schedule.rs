@@ -39,6 +39,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     generator.repeat_weighted(*every_ms, weights, |this, kind| {
         this.operator_request(OperatorPlan::KINDS[kind])
     });
+    generator.simultaneous_stops();
     if let Some(databases) = &plan.databases {
         generator.reseed(0xdb, RngStream::Databases).databases(databases);
         generator.isolated_hosts(databases);
@@ -313,6 +314,12 @@ impl<'a> ActionGenerator<'a> {
             };
             let host = home.filter(|_| this.rng.one_in(2)).unwrap_or_else(|| this.host());
             this.push(at, request.sent_to(host, number));
+            if this.plan.brief_fault_every_ms > 0 && source.is_some() && shard == SHARDS[0] {
+                // The next owner may have to commit the entry.
+                let (at, lasts) =
+                    (at + this.rng.below(15 * MS), this.rng.pick(&[MS, MS, 700 * MS]));
+                this.isolate_leader(at.min(this.plan.faults_until - 1), lasts);
+            }
         });
     }
 

@@ -7,7 +7,9 @@ use quorate_core::configuration::MAIN;
 use quorate_core::marks::Mark;
 
 use super::schedule::ActionGenerator;
-use super::{Action, DatabaseRequest, FatalRequest, ScheduledAction, TriggeredAction};
+use super::{
+    Action, DatabaseRequest, FatalRequest, OperatorRequest, ScheduledAction, TriggeredAction,
+};
 use crate::network::MS;
 
 /// The kinds of cluster-level operator requests that a trigger can send.
@@ -47,6 +49,23 @@ impl ActionGenerator<'_> {
             let (host, at) = (self.host(), at + self.rng.below(200 * MS));
             if self.plan.excess_ppm > 0 && self.rng.one_in(2) && at < self.plan.faults_until {
                 self.push(at, DatabaseRequest::Sync(MAIN, true, true).sent_to(host, 0));
+            }
+        }
+    }
+
+    /// Follows a third of the requests to stop with the same for other hosts, as when a cluster is
+    /// shut down.
+    pub(super) fn simultaneous_stops(&mut self) {
+        let is_stop = |it: &&ScheduledAction| {
+            matches!(it.action, Action::Request { order: OperatorRequest::Stop, .. })
+        };
+        let generated = self.actions.iter().skip(self.plan.script.len());
+        for at in Vec::from_iter(generated.filter(is_stop).map(|it| it.at)) {
+            let hosts =
+                if self.rng.one_in(3) { self.random_hosts() | self.random_hosts() } else { 0 };
+            for host in (0..self.hosts).filter(|host| hosts >> host & 1 == 1) {
+                let at = (at + self.rng.below(10 * MS)).min(self.plan.faults_until - 1);
+                self.push(at, Action::Request { host, order: OperatorRequest::Stop });
             }
         }
     }

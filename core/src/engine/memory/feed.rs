@@ -127,7 +127,9 @@ impl MemoryEngine {
             return FeedWriter::new(rows, now_ms, room, changed).follow(order, self.at);
         }
         let Some(definition) = Definition::read(&mut rows)? else { return Ok(Vec::new()) };
-        let mut recorder = Recorder::<Vec<u8>>::with_group_bytes(RECORD_BYTES);
+        // A consumer may resume between the records of a transaction, or within one.
+        let records = if self.at.index.0.is_multiple_of(2) { 1 } else { 4 };
+        let mut recorder = Recorder::<Vec<u8>>::with_group_bytes(records * RECORD_BYTES);
         recorder.reset(definition.bytes_max(room));
         let mut known = BTreeMap::new();
         for change in rows.changes.iter() {

@@ -103,17 +103,20 @@ impl World {
         }
     }
 
-    /// Resets a client's connections or, in runs with targeted crashes, kills the shard's owner.
+    /// Resets a client's connections or, in runs with targeted crashes, kills the shard's owner or the
+    /// client's server.
     pub(super) fn interrupt_transaction(&mut self, app: usize, shard: ShardId) -> CheckResult {
         let owner = self.running().find_map(|(host, node)| {
             let is_owner = node.shard(shard.log).is_some_and(|local| local.is_owner());
             (is_owner && node.cluster() == Some(shard.cluster)).then_some(host)
         });
-        let owner = owner.filter(|_| self.plan.trigger_every_ms > 0);
+        let server =
+            self.failover.as_ref().and_then(|it| self.host_of(it.apps[app].current_server?));
         let Some(failover) = self.failover.as_mut().filter(|_| self.fault_free.is_none()) else {
             return Ok(());
         };
-        if let Some(host) = owner.filter(|_| failover.rng.one_in(4)) {
+        let victim = failover.rng.pick(&[owner, server]).filter(|_| self.plan.trigger_every_ms > 0);
+        if let Some(host) = victim.filter(|_| failover.rng.one_in(4)) {
             let down = 1 + failover.rng.long_tailed(500 * MS);
             return self.kill(host, false, Some(down));
         }

@@ -32,8 +32,8 @@ use crate::world::workload::{
     append, draw_transfer, generate, random, read_balances, write_balances,
 };
 
-/// The number of times that a read-only transaction reads the two accounts.
-const AUDIT_READS: u8 = 3;
+/// The number of times that a read-only transaction reads one of the two accounts.
+const AUDIT_READS: u8 = 4;
 
 /// The step of a transfer that was requested last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -240,7 +240,9 @@ impl World {
                 (Stage::Rollback, call::end(false))
             }
             (Stage::Audit(left), Ok(_)) => {
-                (Stage::Audit(left - 1), read_balances(transfer.accounts))
+                // A read-only transaction takes one statement at a time.
+                let read = read_balances(transfer.accounts).swap_remove(usize::from(left % 2));
+                (Stage::Audit(left - 1), vec![read])
             }
             (Stage::Audit(_), Err(_)) => return Ok(()),
             (Stage::Begin, Ok(_)) => (Stage::Read, read_balances(transfer.accounts)),
