@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use quorate_core::configuration::Registration::{Dynamic, Static};
 use quorate_core::configuration::{DatabaseRules, MAIN, PlacementRule};
 use quorate_core::shard::ShardLimits;
 
@@ -95,6 +96,7 @@ impl Plan {
             3 => {
                 let weights = OperatorPlan::KINDS.map(|kind| u32::from(kind == "stop"));
                 plan.workload = OperatorPlan { every_ms: 1_500, weights };
+                plan.defaults.new_node_strategy = rng.pick(&[Static, Dynamic, Dynamic]);
             }
             _ => {
                 let mut failover = FailoverPlan::draw(&mut rng, databases, &plan.hosts);

@@ -53,16 +53,16 @@ impl ActionGenerator<'_> {
         }
     }
 
-    /// Follows a third of the requests to stop with the same for other hosts, as when a cluster is
-    /// shut down.
+    /// Follows a request to stop with the same for other hosts, as when a cluster is shut down: always
+    /// in a plan with brief faults, and otherwise one in three.
     pub(super) fn simultaneous_stops(&mut self) {
         let is_stop = |it: &&ScheduledAction| {
             matches!(it.action, Action::Request { order: OperatorRequest::Stop, .. })
         };
         let generated = self.actions.iter().skip(self.plan.script.len());
         for at in Vec::from_iter(generated.filter(is_stop).map(|it| it.at)) {
-            let hosts =
-                if self.rng.one_in(3) { self.random_hosts() | self.random_hosts() } else { 0 };
+            let is_followed = self.plan.brief_fault_every_ms > 0 || self.rng.one_in(3);
+            let hosts = if is_followed { self.random_hosts() | self.random_hosts() } else { 0 };
             for host in (0..self.hosts).filter(|host| hosts >> host & 1 == 1) {
                 let at = (at + self.rng.below(10 * MS)).min(self.plan.faults_until - 1);
                 self.push(at, Action::Request { host, order: OperatorRequest::Stop });
