@@ -214,6 +214,8 @@ counts! {
     ClientTransactionsDone = "client-transactions-done",
     /// An interactive transaction of a failover client was lost.
     ClientTransactionsLost = "client-transactions-lost",
+    /// A read-only transaction of a failover client could not continue on another snapshot.
+    ClientSnapshotsLost = "client-snapshots-lost",
     /// An application submitted a request to its failover client.
     ClientRequests = "client-requests",
     /// A failover client's request succeeded.

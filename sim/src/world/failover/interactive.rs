@@ -14,7 +14,7 @@ use quorate_core::Index;
 use quorate_core::client::{Input, TicketId};
 use quorate_core::connection::{Connection, ConnectionError};
 use quorate_core::sql::{
-    Op, Position, Reply, RequestError, Response, Rows, ShardId, Statement, Statements,
+    Loss, Op, Position, Reply, RequestError, Response, Rows, ShardId, Statement, Statements,
     TransactionId,
 };
 
@@ -182,8 +182,11 @@ impl World {
                     pending.before.get(&(transaction.shard.cluster, transaction.shard.log));
                 transfer.transcript = Transcript::new(before.copied().unwrap_or_default());
             }
-            Reply::Failed(RequestError::TransactionLost { .. }) => {
-                self.counts.add(Count::ClientTransactionsLost);
+            Reply::Failed(RequestError::TransactionLost { ref reason }) => {
+                self.counts.add(match (transfer.stage, reason) {
+                    (Stage::Audit(_), Loss::Aborted(_)) => Count::ClientSnapshotsLost,
+                    _ => Count::ClientTransactionsLost,
+                });
             }
             Reply::Failed(RequestError::OutOfOrder) if transfer.stage != Stage::RepeatedCommit => {
                 let detail = format!("client {app_index} has seen every response: {transfer:?}");
