@@ -98,6 +98,14 @@ impl World {
             return Some((config, Command::Change(change)));
         }
         let running = BTreeSet::from_iter(directories.iter().map(|directory| directory.node));
+        // An importer does not replace a server of its name, as a node without databases would.
+        let importers = configs.iter().filter(|it| !it.databases.is_empty());
+        let mut holders = importers
+            .flat_map(|it| it.servers.values())
+            .filter_map(|server| main.by_name(&server.name));
+        if let Some((node, _)) = holders.find(|(node, _)| !running.contains(node)) {
+            return Some((main, Command::RemoveServer { server: node.to_string() }));
+        }
         if !running.iter().all(|node| main.servers.contains_key(node)) {
             return None;
         }
