@@ -15,7 +15,7 @@ pub enum Rejection {
     /// Another server has this name.
     #[error(
         "the name '{name}' is taken by the server at {holder}; choose another with --name, or \
-         wait until that server has stopped and is recorded as away"
+         stop that server: once it is recorded as away, a node without databases replaces it"
     )]
     DuplicateName {
         /// The name.
