@@ -270,9 +270,9 @@ fn catch_up_with_little_space(seed: u64) {
     assert!(report.marks["entries-declined"] > 0, "seed {seed}");
 }
 
-/// The driver must measure the disk after it has applied entries, before it reports them as applied.
+/// The entries that it has not written yet must fit into what its WAL leaves.
 #[test]
-fn follower_counts_the_space_of_entries_that_it_has_just_applied() {
+fn follower_that_catches_up_leaves_room_for_its_log() {
     (0..6).for_each(catch_up_with_little_space);
 }
 

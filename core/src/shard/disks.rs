@@ -91,11 +91,21 @@ impl DiskSpace {
             false => space.free_bytes.saturating_sub(space.reserve() / 2),
         };
         let (mut needed, last) = (backlog, raft.last_index());
+        // The WAL can take everything but half of the log reserve before these entries are written.
+        let (mut unwritten, unwritten_max) = match disk.level {
+            SpaceLevel::Ample => (0, u64::MAX),
+            _ => (self.unwritten_bytes, space.reserve() / 4),
+        };
         let fitting = entries.iter().take_while(|entry| {
             let is_stored = entry.index <= last && raft.term_at(entry.index) == Some(entry.term);
             let cost = if is_stored { 0 } else { cost(entry) };
+            if cost == 0 {
+                return true;
+            }
+            let is_first = unwritten == 0;
             needed += cost;
-            cost == 0 || needed <= room
+            unwritten += size_of_entry(entry) as u64;
+            needed <= room && (is_first || unwritten <= unwritten_max)
         });
         let fitting = fitting.count();
         sometimes!(fitting < entries.len(), EntriesDeclined);
