@@ -214,7 +214,7 @@ counts! {
     ClientTransactionsDone = "client-transactions-done",
     /// An interactive transaction of a failover client was lost.
     ClientTransactionsLost = "client-transactions-lost",
-    /// A read-only transaction of a failover client could not continue on another snapshot.
+    /// A read-only transaction of a failover client lost its snapshot for good.
     ClientSnapshotsLost = "client-snapshots-lost",
     /// An application submitted a request to its failover client.
     ClientRequests = "client-requests",
