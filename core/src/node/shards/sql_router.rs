@@ -681,6 +681,10 @@ fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, Reque
         return Err(match op {
             // Its client resends it, so an earlier attempt may have reached that database.
             Op::Commit(_, _, None, true) => RequestError::Unconfirmed(reason.to_owned()),
+            // That cluster may have committed it for another client, and still has the data.
+            Op::Commit(id, ..) if id.shard.cluster != target.cluster => {
+                RequestError::Unconfirmed(reason.to_owned())
+            }
             _ => aborted(reason),
         });
     }

@@ -270,3 +270,12 @@ fn node_with_a_full_request_table_admits_one_request_per_shard() {
     assert_done(&world.commit(other, txn, None));
     assert_done(&await_reply(&mut world, other, first));
 }
+
+#[test]
+fn commit_that_reaches_another_cluster_has_an_unknown_outcome() {
+    let mut world = demo(1).0;
+    let mut foreign = world.begin(0, Immediate);
+    foreign.shard.cluster.0 ^= 1;
+    assert_lost(&world.run_step(0, foreign, insert(1)), "another cluster");
+    assert_matches!(world.commit(0, foreign, None), Reply::Failed(RequestError::Unconfirmed(_)));
+}
