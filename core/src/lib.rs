@@ -90,8 +90,8 @@ pub use protocol::Protocol;
 pub use raft::Limits;
 pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{
-    CopyTrust, HardState, Identity, Recovered, RecoveredLog, Standing, StorageOp, UnloadedEntries,
-    Window,
+    CopyTrust, HardState, Identity, PendingImport, Recovered, RecoveredLog, Standing, StorageOp,
+    UnloadedEntries, Window,
 };
 pub use time::{Time, WallTime};
 pub use versions::{MIGRATION_ADVICE, SqliteVersion};

@@ -39,12 +39,8 @@ fn samples() -> Vec<Packet> {
     let body = Body::Append { prev_index, prev_term, entries, commit: Index(5) };
     let message = Message { term: Term(2), body };
     let name = "n2".to_owned();
-    let request = CoordinatorRequest::Join {
-        name,
-        addresses,
-        dissolved_from: Vec::new(),
-        imports_from: None,
-    };
+    let request =
+        CoordinatorRequest::Join { name, addresses, dissolved_from: Vec::new(), import: None };
     vec![
         Packet::Cluster(ClusterPacket::Hello(hello)),
         Packet::Cluster(ClusterPacket::Welcome { incarnation: Incarnation::new(1, 2) }),

@@ -71,7 +71,7 @@ impl LocalIdentity {
         assert!(self.incarnation_durable, "entered a cluster before the incarnation was durable");
         self.identity.cluster = Some(cluster);
         self.identity.name = Some(name);
-        self.identity.imports_from = None;
+        self.identity.import = None;
     }
 
     /// The write that makes the current identity durable.

@@ -25,11 +25,20 @@ pub struct Identity {
     /// The clusters that this machine has left through a committed `Dissolve`, oldest first. Reported
     /// when it joins the next one, which can then tell their stragglers.
     pub dissolved_from: Vec<ClusterId>,
-    /// The machine's node ID in the last of them, if it has databases to import and has not
-    /// yet joined the cluster that reserved their names.
-    pub imports_from: Option<NodeId>,
+    /// The import of the last one's databases, until the node has joined the cluster that reserved
+    /// their names.
+    pub import: Option<PendingImport>,
     /// The latest incarnations, oldest first; at most [`Identity::INCARNATIONS_MAX`].
     pub incarnations: Vec<Incarnation>,
+}
+
+/// The databases that a machine brings along from its dissolved cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct PendingImport {
+    /// The machine's node ID in that cluster.
+    pub former_node: NodeId,
+    /// The cluster that it dissolved into. Others may hold outdated reservations for fewer databases.
+    pub into: ClusterId,
 }
 
 impl Identity {
@@ -44,7 +53,7 @@ impl Identity {
             name: None,
             cluster: None,
             dissolved_from: Vec::new(),
-            imports_from: None,
+            import: None,
             incarnations: Vec::new(),
         }
     }
@@ -338,10 +347,10 @@ impl Recovered {
         recovered
     }
 
-    /// Marks the databases of the former node `former_node` for import.
+    /// Marks the databases of `former_node`, if any, for an import into the cluster `into`.
     #[must_use]
-    pub fn importing_from(mut self, former_node: NodeId) -> Self {
-        self.identity.imports_from = Some(former_node);
+    pub fn importing_from(mut self, former_node: Option<NodeId>, into: ClusterId) -> Self {
+        self.identity.import = former_node.map(|former_node| PendingImport { former_node, into });
         self
     }
 

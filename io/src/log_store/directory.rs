@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use quorate_core::{ClusterId, Identity, NodeId, Recovered, StorageOp, Window};
+use quorate_core::{ClusterId, Identity, NodeId, PendingImport, Recovered, StorageOp, Window};
 
 use super::error::{FORMAT_VERSION, StoreError, check_format};
 use super::finding::CorruptionFinding;
@@ -53,8 +53,8 @@ pub struct Predecessor {
     pub name: String,
     /// The clusters that the machine has left through a committed dissolution, oldest first.
     pub dissolved_clusters: Vec<ClusterId>,
-    /// Whether the new node imports the previous node's databases into its new cluster.
-    pub imports_databases: bool,
+    /// The cluster into which the new node imports the previous node's databases, if it has any.
+    pub imports_into: Option<ClusterId>,
 }
 
 /// The contents of a stopped node's data directory.
@@ -291,8 +291,9 @@ pub(super) fn open_log(
                 let mut identity = Identity::new(NodeId(node));
                 if let Some(predecessor) = read_predecessor(&*fs, dir)? {
                     identity.dissolved_from = predecessor.dissolved_clusters;
-                    identity.imports_from =
-                        predecessor.imports_databases.then_some(predecessor.node_id);
+                    let former_node = predecessor.node_id;
+                    identity.import =
+                        predecessor.imports_into.map(|into| PendingImport { former_node, into });
                     identity.name = Some(predecessor.name);
                 }
                 (SegmentedLog::create(Arc::clone(&fs), &log_dir, identity, options)?, Vec::new())
@@ -348,11 +349,8 @@ impl Predecessor {
     fn to_text(&self) -> String {
         let from =
             Vec::from_iter(self.dissolved_clusters.iter().map(ClusterId::to_string)).join(" ");
-        let imports_databases = if self.imports_databases { "brings" } else { "-" };
-        format!(
-            "quorate 1\nwas {}\nfrom {from}\n{imports_databases}\nname {}\n",
-            self.node_id, self.name
-        )
+        let import = self.imports_into.map_or("-".to_owned(), |into| format!("into {into}"));
+        format!("quorate 1\nwas {}\nfrom {from}\n{import}\nname {}\n", self.node_id, self.name)
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -365,9 +363,12 @@ impl Predecessor {
         let from = line()?.strip_prefix("from ")?;
         let dissolved_clusters =
             from.split_whitespace().map(ClusterId::parse).collect::<Option<_>>()?;
-        let imports_databases = line()? == "brings";
+        let imports_into = match line()? {
+            "-" => None,
+            import => Some(ClusterId::parse(import.strip_prefix("into ")?)?),
+        };
         let name = line()?.strip_prefix("name ")?.to_owned();
-        Some(Self { node_id, name, dissolved_clusters, imports_databases })
+        Some(Self { node_id, name, dissolved_clusters, imports_into })
     }
 }
 

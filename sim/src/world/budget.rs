@@ -114,7 +114,7 @@ impl World {
             BTreeSet::from_iter(self.directories().filter_map(|it| it.written_log.cluster));
         let is_importing = |config: &Configuration| {
             !config.reservations.is_empty()
-                || self.directories().any(|it| it.durable.identity.imports_from.is_some())
+                || self.directories().any(|it| it.durable.identity.import.is_some())
         };
         let config = clusters.first().and_then(|cluster| self.checks.config(*cluster));
         let Some(config) = config.filter(|it| clusters.len() == 1 && !is_importing(it)) else {

@@ -47,7 +47,7 @@ impl World {
     /// Whether a node waits to import databases, all of which an operator has dropped in the meantime.
     fn has_nothing_to_import(&self, dir: DirId) -> bool {
         let identity = &self.disks.get(dir).durable.identity;
-        let is_waiting = identity.imports_from.is_some() && identity.cluster.is_none();
+        let is_waiting = identity.import.is_some() && identity.cluster.is_none();
         let source = identity.dissolved_from.last().filter(|_| is_waiting);
         let Some(source) = source.and_then(|it| self.checks.config(*it)) else { return false };
         let target = source.dissolved_into.as_ref().and_then(|it| self.checks.config(it.into));

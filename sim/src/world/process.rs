@@ -197,7 +197,7 @@ impl World {
             defaults: self.plan.defaults.clone(),
             timings: self.plan.timings.clone(),
             limits: Limits { window: self.window(), ..self.plan.limits },
-            import_target: None,
+
             join: self.join_options(host),
             cluster_limits: self.plan.cluster_limits,
         };
@@ -307,7 +307,7 @@ impl World {
             StopReason::StaleDisk(cause) => {
                 return self.on_stale_stop(host, dir, &cause.to_string());
             }
-            StopReason::Dissolved { from, addresses, dissolved, importer_id, archived, .. } => {
+            StopReason::Dissolved { from, into, addresses, dissolved, importer_id, archived } => {
                 if !dissolved.is_empty() {
                     self.checks.check_dissolve(self.disks.get(dir), from)?;
                     self.check_archives((host, dir), from, &archived)?;
@@ -315,15 +315,11 @@ impl World {
                 self.counts.add(Count::Dissolutions);
                 self.disks.get_mut(dir).retire();
                 let node = NodeId(self.rng.node.bits128());
-                let new = Recovered::after_dissolve(node, dissolved);
-                let new = match importer_id {
-                    Some(former_node) => {
-                        self.counts.add(Count::DissolutionsForImport);
-
-                        new.importing_from(former_node)
-                    }
-                    None => new,
-                };
+                let new =
+                    Recovered::after_dissolve(node, dissolved).importing_from(importer_id, into);
+                if importer_id.is_some() {
+                    self.counts.add(Count::DissolutionsForImport);
+                }
                 self.add_directory(host, new, Some(dir));
                 self.hosts[host].merge_targets = addresses;
                 self.start_in(host, 1, 50);

@@ -40,10 +40,6 @@ pub struct ClusterOptions {
     pub timings: Timings,
     /// Raft limits on replication and log retention.
     pub limits: Limits,
-    /// The cluster into which this node imports its databases after its former cluster dissolved
-    /// ([`StopReason::Dissolved`](super::StopReason::Dissolved)). Another cluster may hold an
-    /// outdated reservation for fewer databases and must not be joined. `None` allows any cluster.
-    pub import_target: Option<ClusterId>,
     /// Options for joining a cluster.
     pub join: JoinOptions,
     /// Limits on links, dials and requests to the coordinator.
@@ -68,7 +64,7 @@ impl ClusterOptions {
             defaults: Defaults::default(),
             timings: Timings::default(),
             limits: Limits::default(),
-            import_target: None,
+
             join: JoinOptions::default(),
             cluster_limits: ClusterLimits::default(),
         }

@@ -107,6 +107,12 @@ impl Configuration {
         config
     }
 
+    /// Whether this is `cluster`, or has taken its place through a merge or a recovery.
+    pub(crate) fn continues(&self, cluster: ClusterId) -> bool {
+        self.cluster == cluster
+            || matches!(self.absorbed.get(&cluster), Some(Absorption::Done | Absorption::Abandoned))
+    }
+
     /// The numbers of reserved databases and shards.
     pub(super) fn reserved_counts(&self) -> (usize, usize) {
         let all = self.reservations.values();

@@ -426,8 +426,9 @@ pub enum Rejection {
     },
     /// This cluster has no reservation for the joining server's databases.
     #[error(
-        "this cluster has no import reservation for the databases of cluster {cluster}; to join \
-         without them, restart with --new-identity (their files stay under backup/clusters)"
+        "this cluster has no import reservation for the databases of cluster {cluster}; the node \
+         waits for the one that has. To join without them, restart \
+         with --new-identity (their files stay under backup/clusters)"
     )]
     NotReserved {
         /// The cluster that has dissolved.

@@ -200,13 +200,13 @@ impl Cluster {
         let leaver = matches!(request, CoordinatorRequest::Leave).then_some(from);
         let gives_way = matches!(request, CoordinatorRequest::Yield { .. });
         let command = match request {
-            CoordinatorRequest::Join {
-                name,
-                addresses,
-                dissolved_from,
-                imports_from: importer_id,
-            } => {
-                let node = from;
+            CoordinatorRequest::Join { name, addresses, dissolved_from, import } => {
+                if let Some((import, source)) = import.zip(dissolved_from.last())
+                    && !config.continues(import.into)
+                {
+                    return Err(Rejection::NotReserved { cluster: *source });
+                }
+                let (node, importer_id) = (from, import.map(|it| it.former_node));
                 let incarnation = self.links.hello(from).map(|hello| hello.incarnation);
                 ConfigCommand::Join {
                     node,

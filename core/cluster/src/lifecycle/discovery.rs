@@ -181,7 +181,7 @@ impl Discovery {
         if cx.config.join.role == Some(Role::Replica) {
             return false; // The first server of a cluster is necessarily a master.
         }
-        if cx.identity.imports_from.is_some() {
+        if cx.identity.import.is_some() {
             return false; // A node with databases to import must join the cluster that reserved them.
         }
         let peers = cx.links.peers();

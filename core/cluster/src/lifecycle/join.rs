@@ -243,7 +243,7 @@ impl JoinState {
             name: view!(cx).name(),
             addresses: cx.config.addresses,
             dissolved_from: cx.identity.dissolved_from.clone(),
-            imports_from: cx.identity.imports_from,
+            import: cx.identity.import,
         };
         self.in_flight = Some((id, link, now));
         self.last_cluster = Some(cluster);
@@ -377,9 +377,5 @@ pub(crate) fn confirm_return(cx: &View) -> Option<Action> {
 }
 
 fn wants_to_join(cx: &View, cluster: Option<ClusterId>) -> bool {
-    let target = cx.config.import_target.filter(|_| cx.identity.imports_from.is_some());
-    match cx.identity.cluster.or(target) {
-        Some(only) => cluster == Some(only),
-        None => cluster.is_some(),
-    }
+    cluster.is_some() && cx.identity.cluster.is_none_or(|own| cluster == Some(own))
 }

@@ -304,8 +304,8 @@ pub enum CoordinatorRequest {
         addresses: Addresses,
         /// The clusters that the sender has left through a committed `Dissolve`, oldest first.
         dissolved_from: Vec<ClusterId>,
-        /// The sender's node ID in the last of them, if it has databases to import.
-        imports_from: Option<NodeId>,
+        /// The import of the last one's databases, if it had any.
+        import: Option<crate::storage::PendingImport>,
     },
     /// Asks to reserve database names for an import from the sender's single-server cluster.
     ReserveImport {

@@ -469,10 +469,8 @@ pub(super) fn restart_dissolved(world: &mut World) {
             continue;
         };
         let id = NodeId(world.id(number).0 + 77 + (u128::try_from(number).unwrap() << 16));
-        let fresh = Recovered::after_dissolve(id, dissolved);
-        let fresh = importer_id.map_or(fresh.clone(), |old_id| fresh.importing_from(old_id));
+        let fresh = Recovered::after_dissolve(id, dissolved).importing_from(importer_id, into);
         world[number].archive_directory(fresh);
-        world[number].config.import_target = importer_id.map(|_| into);
         world.start(number);
     }
 }

@@ -58,7 +58,7 @@ fn previous_node(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeI
         node_id,
         name: "solo".to_owned(),
         dissolved_clusters: vec![ClusterId(6), ClusterId(7)],
-        imports_databases: true,
+        imports_into: Some(ClusterId(8)),
     };
     let (node, archive) = data.new_identity_after(&predecessor).unwrap();
     assert!(archive.is_some());

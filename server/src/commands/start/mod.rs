@@ -209,10 +209,8 @@ async fn run_identities(
     shut_down_on_signals(&app, Arc::clone(file))?;
     tokio::spawn(leave_when_drained(app.clone()));
     let mut servers = JoinSet::new();
-    let mut import_into = None;
     let reason = loop {
         let mut setup = config.setup(http, client);
-        setup.node.import_target = import_into;
         let on_loopback = client.filter(|addr| addr.ip().is_loopback());
         setup.node.local_access =
             Some(LocalAccess { client: on_loopback, admin_token: token.hash() });
@@ -261,10 +259,9 @@ async fn run_identities(
             node_id: id,
             name: name.clone(),
             dissolved_clusters: dissolved,
-            imports_databases: importer_id.is_some(),
+            imports_into: importer_id.map(|_| into),
         };
         dir = switch_identity(dir, &predecessor, into)?;
-        import_into = importer_id.map(|_| into);
         config.prepare_rejoin(name, addresses);
     };
     info!(%reason, "node stopped");
@@ -312,7 +309,7 @@ fn report_archives(data: &Path, app: &App) {
 fn replace_damaged_node(dir: &DataDir, node_id: NodeId, name: &str) -> Result<(), Failure> {
     let name = name.to_owned();
     let predecessor =
-        Predecessor { node_id, name, dissolved_clusters: Vec::new(), imports_databases: false };
+        Predecessor { node_id, name, dissolved_clusters: Vec::new(), imports_into: None };
     let (id, aside) = dir
         .new_identity_after(&predecessor)
         .map_err(|error| Failure::Storage(error.to_string()))?;
@@ -334,7 +331,7 @@ fn switch_identity(
     let (id, aside) =
         dir.new_identity_after(predecessor).map_err(|error| Failure::Storage(error.to_string()))?;
     let aside = aside.map(|a| a.display().to_string()).unwrap_or_default();
-    if predecessor.imports_databases {
+    if predecessor.imports_into.is_some() {
         warn!(
             %into, %id, aside,
             "single-server cluster dissolved into another cluster of its group; joining it as a \

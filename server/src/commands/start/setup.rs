@@ -86,7 +86,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         defaults: settings.defaults.clone(),
         timings: settings.timings.clone(),
         limits: quorate_core::Limits::default(),
-        import_target: None,
+
         join: args.membership.join_options(),
         cluster_limits: ClusterLimits::default(),
     };
