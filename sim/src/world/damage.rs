@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::sql::Reply;
 use quorate_core::{CopyTrust, Generation, LogId, Node, NodeId, Standing};
 
@@ -15,10 +16,25 @@ use crate::outcome::{CheckResult, ensure};
 use crate::storage::Damage;
 use crate::trace::trace_host;
 
-/// The fetched copies with a damaged value that a comparison has confirmed: each one's shard, and
-/// the members of its log at that time. Such a copy has a vote of its own from then on.
+/// What comparisons have seen of damaged values.
 #[derive(Debug, Default)]
-pub(super) struct ConfirmedDamage(Vec<(ShardKey, BTreeSet<NodeId>)>);
+pub(super) struct ComparedDamage {
+    /// The fetched copies with a damaged value that a comparison has confirmed: each one's shard, and
+    /// the members of its log at that time. Such a copy has a vote of its own from then on.
+    confirmed: Vec<(ShardKey, BTreeSet<NodeId>)>,
+    /// The copies that had a damaged value when they were last hashed. A write may replace the value
+    /// before the verdict arrives.
+    hashed: BTreeSet<(DirId, LogId)>,
+}
+
+impl ComparedDamage {
+    pub(super) fn record_hash(&mut self, id: (DirId, LogId), copy: &MemoryEngine) {
+        match damage::affects(copy) {
+            true => self.hashed.insert(id),
+            false => self.hashed.remove(&id),
+        };
+    }
+}
 
 impl World {
     /// Damages a copy. Without a `row`, one page fails its
@@ -138,7 +154,7 @@ impl World {
         {
             let members = directory.written(log).and_then(|log| log.membership());
             let members = members.map(|it| it.members()).unwrap_or_default();
-            self.confirmed_damage.0.push(((cluster, log), members.into_iter().collect()));
+            self.compared_damage.confirmed.push(((cluster, log), members.into_iter().collect()));
         }
         if is_new {
             self.exceed_budget("a copy fetched from one with a damaged value");
@@ -147,8 +163,8 @@ impl World {
     }
 
     /// Checks a node that gives up its copy because of its content. Reports `intact-copy-replaced`
-    /// unless the copy fails a checksum, has a damaged value and two others to contradict it, or was
-    /// absent when two damaged copies confirmed each other.
+    /// unless the copy fails a checksum, was compared with a damaged value and has two others to
+    /// contradict it, or was absent when two damaged copies confirmed each other.
     fn check_outvoted(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
         let directory = self.disks.get(dir);
         let (Some(own), Some(true), Some(cluster)) = (
@@ -158,10 +174,11 @@ impl World {
         ) else {
             return Ok(());
         };
-        let is_outvoted = if damage::affects(own) {
+        let was_damaged = self.compared_damage.hashed.contains(&(dir, log));
+        let is_outvoted = if was_damaged || damage::affects(own) {
             self.disks.iter().filter(|(_, other)| other.volume.has_held(log)).count() > 2
         } else {
-            self.confirmed_damage.0.iter().any(|(shard, members)| {
+            self.compared_damage.confirmed.iter().any(|(shard, members)| {
                 *shard == (cluster, log) && !members.contains(&directory.node)
             })
         };

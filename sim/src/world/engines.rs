@@ -240,6 +240,7 @@ impl World {
                 .and_then(|open| self.disks.get(dir).volume.content((log, open)))
         {
             self.checks.record_scrub(copy);
+            self.compared_damage.record_hash((dir, log), copy);
         }
         let (fault, open) = (self.draw_fault(host, log, kind), self.open_generation(host, log));
         let answer =

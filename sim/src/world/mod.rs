@@ -131,7 +131,7 @@ pub(crate) struct World {
     budget_exceeded_by: Option<&'static str>,
     /// Whether a lasting fault has been injected.
     has_lost_or_damaged: bool,
-    confirmed_damage: damage::ConfirmedDamage,
+    compared_damage: damage::ComparedDamage,
     /// Set once the fault-free phase has begun.
     fault_free: Option<FaultFreePhase>,
     queue: Queue<SimEvent>,
@@ -203,7 +203,7 @@ impl World {
             refusals: refusals::Refusals::default(),
             budget_exceeded_by: plan.misconfiguration(),
             has_lost_or_damaged: false,
-            confirmed_damage: damage::ConfirmedDamage::default(),
+            compared_damage: damage::ComparedDamage::default(),
             fault_free: None,
             queue,
             fingerprint,
