@@ -8,7 +8,7 @@ use quorate_core::node::ArchivedShard;
 use quorate_core::{ClusterId, Command, Index};
 
 use super::World;
-use crate::checks::ShardContent;
+use crate::checks::{ShardContent, damage};
 use crate::counts::Count;
 use crate::disk::DirId;
 use crate::outcome::{CheckResult, Violation};
@@ -45,7 +45,8 @@ impl World {
             if let Some(ledger) = self.checks.shard(from, log)
                 && volume.is_intact(copy)
                 && (volume.synced_at(copy) != Some(ledger.content.position())
-                    || volume.content(copy).map(|it| it.hash()) != Some(ledger.content.last.hash()))
+                    || volume.content(copy).map(damage::intact_hash)
+                        != Some(ledger.content.last.hash()))
             {
                 return Err(violation("archive-lacks-committed-writes"));
             }
