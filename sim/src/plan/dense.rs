@@ -19,9 +19,27 @@ use super::{
 use crate::network::{MS, address};
 use crate::random::{MILLION, RngStream, SimRng};
 
+/// The mean interval between the brief faults of a plan with eight clients.
+const BRIEF_FAULT_EVERY_MS: u64 = 70;
+
 impl Plan {
-    /// Generates the dense plan for `seed`.
+    /// Generates the dense plan for `seed`. Three of four have so many clients that writes share their
+    /// batches and syncs.
     pub(super) fn dense(seed: u64) -> Self {
+        let mut plan = Self::one_busy_shard(seed);
+        let Some(databases) = plan.databases.as_mut().filter(|_| seed % 4 != 1) else {
+            return plan;
+        };
+        let appenders = databases.clients[..6].to_vec();
+        databases.clients.extend(appenders.into_iter().cycle().take(40));
+        databases.clients.iter_mut().for_each(|client| client.every_ms = 20);
+        (databases.call_min_us, databases.call_max_us) = (100, 1_000);
+        (plan.disks.sync_min_us, plan.disks.sync_max_us) = (400, 4_000);
+        (plan.faults_until, plan.brief_fault_every_ms) = (10_000 * MS, 22);
+        plan
+    }
+
+    fn one_busy_shard(seed: u64) -> Self {
         use ClientWorkload::{Appends, Bank, Registers};
         let mut rng = SimRng::new(seed, RngStream::Dense);
         let mut plan = Self::fault_free(seed, 3, 20_000);
@@ -60,14 +78,14 @@ impl Plan {
             Some(if rng.one_in(3) { databases.with_sessions(&mut rng) } else { databases });
         plan.network.give_up_ms = 1_000;
         plan.excess_ppm = 0;
-        plan.brief_fault_every_ms = 70;
+        plan.brief_fault_every_ms = BRIEF_FAULT_EVERY_MS;
         plan
     }
 
     /// Generates the repair plan for `seed`.
     pub(super) fn repair(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Repair);
-        let mut plan = Self::dense(seed);
+        let mut plan = Self::one_busy_shard(seed);
         plan.brief_fault_every_ms = rng.pick(&[200, 1_000]);
         plan.excess_ppm = rng.pick(&[0, 0, 500_000]);
         let Some(databases) = &mut plan.databases else { return plan };
@@ -115,7 +133,9 @@ impl ActionGenerator<'_> {
     pub(super) fn brief_faults(&mut self) {
         self.repeat_from(2_500 * MS, self.plan.brief_fault_every_ms, |this, at| {
             // Few outlast an election timeout, because no write is acknowledged in the meantime.
-            let lasts_max = if this.rng.one_in(16) { 700 } else { 60 };
+            // More frequent faults are shorter for the same reason.
+            let interval = this.plan.brief_fault_every_ms.min(BRIEF_FAULT_EVERY_MS);
+            let lasts_max = if this.rng.one_in(1_120 / interval) { 700 } else { interval * 6 / 7 };
             let (host, lasts) = (this.host(), this.rng.between(1, lasts_max) * MS);
             let (power, down) = (this.rng.one_in(3), lasts / 4);
             let action = match this.rng.below(32) {
