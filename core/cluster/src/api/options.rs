@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::configuration::{Addresses, Defaults, Registration, Role};
-use crate::ids::ClusterId;
 use crate::local_peers::LocalAccess;
 use crate::peers::seeds::SeedSource;
 use crate::raft::Limits;
