@@ -59,12 +59,12 @@ pub(super) fn tally(ballots: &BTreeMap<NodeId, Ballot>) -> BTreeMap<NodeId, Verd
             group.lineages.insert(lineage);
         }
     }
-    // A lineage whose copies differ supports each of their choices. If that gives several a
-    // majority, the number of copies decides.
+    // A lineage whose copies differ supports each of their choices, so several may have a majority.
+    // The number of copies cannot decide then: most of them may descend from a damaged one.
     let mut leading: Vec<&Group> =
         groups.iter().filter(|group| group.lineages.len() * 2 > lineages.len()).collect();
     if leading.len() > 1 {
-        leading.retain(|group| group.copies * 2 > voters);
+        leading.clear();
     }
     // An entry that the majority rejects is committed, so it can be neither skipped nor forced.
     let winner = leading.pop().filter(|group| matches!(group.choice, Choice::Applied(_)));
@@ -157,8 +157,16 @@ mod tests {
             ("a b a1", "MOM"),
             ("? a a1", "UUU"),
             ("a a0 a0", "MMM"),
-            ("b a0 a0", "OMM"),
             ("a b0", "DD"),
+        ]);
+    }
+
+    #[test]
+    fn copies_of_one_lineage_do_not_outvote_each_other() {
+        assert_verdicts(&[
+            ("b a0 a0", "DDD"),
+            ("a a0 b0", "DDD"),
+            ("a a0 a0 b0 b0 b0 b0", "DDDDDDD"),
         ]);
     }
 
