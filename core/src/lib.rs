@@ -78,7 +78,7 @@ pub use quorate_raft::{self as raft, marks};
 use quorate_raft::{history, ids, protocol, storage, time};
 pub use quorate_sql::{self as sql, client, connection, spool};
 
-pub use history::{LogConflict, PeerRecord, WriteMark};
+pub use history::{History, LogConflict, PeerRecord, WriteMark};
 pub use ids::{
     ClusterId, ClusterSecret, CommandId, ConfigVersion, DatabaseId, Generation, Incarnation, Index,
     LinkId, LogId, NodeId, PersistId, Term,

@@ -10,17 +10,17 @@
 //!    use.
 //! 2. `a` alone is not a quorum of any log in `r`.
 //! 3. Every other directory that may still take part in the cluster durably records an incarnation
-//!    of `a` that `r` does not know, or has received a keepalive that `a` sent after an append that
-//!    `r` lacks. The simulator counts those appends itself, whatever the nodes report or store. This
-//!    includes servers that have been down all along, because they could form a quorum of an old
-//!    membership with `r`.
+//!    of `a` that `r` does not know, with one of the writes that `r` lacks, if there are any. Or it has
+//!    received a keepalive that `a` sent after an append that `r` lacks. The simulator counts those
+//!    appends itself, whatever the nodes report or store. This includes servers that have been down
+//!    all along, because they could form a quorum of an old membership with `r`.
 //! 4. The same remains true for every other stale directory that may still start, so that two of
 //!    them cannot vouch for each other.
 //!
 //! Every peer then rejects `r` with `StaleDisk`, which is equivalent to losing `a` permanently and
 //! is always safe. If `r` was started beside its original, the original must continue.
 
-use quorate_core::{LogId, NodeId, Recovered};
+use quorate_core::{History, LogId, NodeId, Recovered};
 
 use super::World;
 use crate::checks::quorum::is_quorum;
@@ -106,6 +106,9 @@ impl World {
         if is_sole_quorum(LogId::CONFIGURATION) || shards.copied().any(is_sole_quorum) {
             return false;
         }
+        let lacks_writes = self.disks.iter().any(|(_, other)| {
+            other.durable.identity.node == node && other.durable.write_count > old.write_count
+        });
         self.disks.iter().all(|(other, directory)| {
             let takes_part =
                 directory.retired.is_none() || self.is_startable_stale(other, directory);
@@ -117,14 +120,19 @@ impl World {
                 && other != dir
                 && state.identity.cluster == Some(cluster)
                 && state.identity.node != node;
-            !concerned || remembers_newer(state, node, old) || witnessed > Some(&appends)
+            !concerned || remembers_newer(state, old, lacks_writes) || witnessed > Some(&appends)
         })
     }
 }
 
-fn remembers_newer(state: &Recovered, node: NodeId, old: &Recovered) -> bool {
-    let known = state.peers.get(&node).and_then(|record| record.incarnation);
-    known.is_some_and(|known| !old.identity.knows_incarnation(known))
+/// Whether `state` records an incarnation that `old` does not know. If `old` `lacks_writes`, it must
+/// record one of those too, because a node accepts any directory that has all the writes it knows of.
+fn remembers_newer(state: &Recovered, old: &Recovered, lacks_writes: bool) -> bool {
+    let history = History { incarnations: &old.identity.incarnations, writes: old.write_count };
+    state.peers.get(&old.identity.node).is_some_and(|record| {
+        record.incarnation.is_some_and(|known| !old.identity.knows_incarnation(known))
+            && (!lacks_writes || record.marks.iter().any(|mark| !history.contains(*mark)))
+    })
 }
 
 #[cfg(test)]
