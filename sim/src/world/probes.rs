@@ -114,21 +114,17 @@ impl World {
         Ok(unfinished.collect())
     }
 
-    /// The time that a probe which has failed needs in order to reach the followers. With tiny
+    /// The time that a write gets after a failure, in order to reach the followers. With tiny
     /// chunks and appends, that is a round trip for every few bytes.
-    fn retry_time(&self, probe: &Probe) -> Duration {
+    pub(super) fn retry_time(&self, has_failed: bool) -> Duration {
         /// The size of an insert together with the upkeep of a change feed.
         const BYTES: usize = 320;
-        let has_failed = matches!(self.probes.all.get(probe), Some(ProbeState::Failed(_)));
-        let entries = self
-            .plan
-            .databases
-            .as_ref()
-            .filter(|_| has_failed)
-            .map_or(0, |plan| BYTES / plan.limits.run_chunk_bytes);
-        Duration::from_nanos(
-            self.replication_time(entries as u64, self.plan.limits.uncommitted_max),
-        )
+        let Some(plan) = self.plan.databases.as_ref().filter(|_| has_failed) else {
+            return Duration::ZERO;
+        };
+        let entries = BYTES / plan.limits.run_chunk_bytes;
+        let available = self.plan.limits.uncommitted_max.min(plan.limits.run_chunks_in_flight_max);
+        Duration::from_nanos(self.replication_time(entries as u64, available))
     }
 
     fn send_probe(&mut self, host: usize, cluster: ClusterId, log: LogId) -> CheckResult {
@@ -148,7 +144,9 @@ impl World {
             Some(None) => append(self.clients.unique()),
         };
         let transaction = Statements::new(statements);
-        let timeout = Duration::from_secs(3).max(self.retry_time(&(host, cluster, log)));
+        let has_failed =
+            matches!(self.probes.all.get(&(host, cluster, log)), Some(ProbeState::Failed(_)));
+        let timeout = Duration::from_secs(3).max(self.retry_time(has_failed));
         let request = Request { database, shard, op: Op::Write, transaction, timeout };
         let id = self.clients.peek_next();
         self.probes.all.insert((host, cluster, log), ProbeState::Pending(id));

@@ -35,7 +35,7 @@ pub(super) const OPERATION_ID_BIT: u64 = 1 << 63;
 /// In the fault-free phase, each application retries a final write at this base interval until it
 /// succeeds.
 const FINAL_WRITE_INTERVAL: u64 = 300 * MS;
-/// The timeout of the final write.
+/// The timeout of the final write, unless [`World::retry_time`] is longer.
 const FINAL_WRITE_TIMEOUT_MS: u64 = 4_000;
 
 /// An application request that has not been answered yet.
@@ -144,6 +144,9 @@ impl World {
                 return self.begin_app_transfer(app_index);
             }
         }
+        let has_failed =
+            self.failover.as_ref().is_some_and(|it| it.apps[app_index].consecutive_failures > 0);
+        let retry_ms = u64::try_from(self.retry_time(has_failed).as_millis()).unwrap_or(u64::MAX);
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let read_level = failover.rng.pick(&failover.apps[app_index].plan.read_levels);
         let (op, mut statements) = failover.next_operation(app_index, is_final_write, read_level);
@@ -160,7 +163,8 @@ impl World {
         self.fatal.mark(self.plan.tier, true, &mut statements);
         let ticket = TicketId(failover.next());
         let timeout_ms = failover.rng.pick(&failover.apps[app_index].plan.timeouts_ms);
-        let timeout_ms = if is_final_write { FINAL_WRITE_TIMEOUT_MS } else { timeout_ms };
+        let timeout_ms =
+            if is_final_write { FINAL_WRITE_TIMEOUT_MS.max(retry_ms) } else { timeout_ms };
         let register_op = match &op {
             Operation::Set(key, value) => Some((*key, RegisterOp::Set(*value))),
             Operation::Swap { key, old, new } => Some((*key, RegisterOp::Swap(*old, *new))),
