@@ -171,8 +171,17 @@ fn follower_keeps_its_log_reserve_when_a_small_entry_changes_many_pages() {
         }
     });
     disks[short].fill_except(11 << 19);
-    write(&nodes[owner], "UPDATE wide SET flag = 3");
-    await_status(&nodes[short], "not enough disk space for the transaction", true);
+    let least_free = std::thread::scope(|scope| {
+        let update = scope.spawn(|| {
+            write(&nodes[owner], "UPDATE wide SET flag = 3");
+            nodes[short].await_log("no disk space left for the database", SETTLE_TIMEOUT);
+        });
+        // The WAL is truncated as soon as the commit has failed.
+        let samples =
+            std::iter::from_fn(|| (!update.is_finished()).then(|| disks[short].space().0));
+        samples.min()
+    });
+    assert!(least_free > Some(512 << 10), "{least_free:?} bytes were left");
     assert!(nodes.iter_mut().all(Node::is_running));
     disks[short].free();
     await_copies_online(&nodes);
