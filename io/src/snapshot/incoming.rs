@@ -252,7 +252,8 @@ impl IncomingFile {
         // generation.
         remove_dir(&target)?;
         rename(&dir, &target)?;
-        sync(&files.shard(log))
+        // The transfer may also have created the shard's directory and the one above it.
+        files.shard(log).ancestors().take(3).try_for_each(sync)
     }
 
     /// Syncs the file, checks that it is a valid copy, and keeps it as `stage`.
