@@ -16,7 +16,7 @@ use crate::outcome::{CheckResult, ensure};
 use crate::storage::Damage;
 use crate::trace::trace_host;
 
-/// What comparisons have seen of damaged values.
+/// The copies that had a damaged value during a comparison.
 #[derive(Debug, Default)]
 pub(super) struct ComparedDamage {
     /// The fetched copies with a damaged value that a comparison has confirmed: each one's shard, and
