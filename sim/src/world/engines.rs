@@ -167,9 +167,8 @@ impl World {
         if let EngineResponse::Executed(executed) = &answer {
             self.note_rejected_writes(host, log, &executed.outcomes);
         }
-        let ran_out = |outcome: &Outcome| outcome.error().is_some_and(SqlError::is_disk_full);
-        if matches!(&answer, EngineResponse::Executed(executed)
-            if executed.footprint.is_some() || executed.outcomes.iter().any(ran_out))
+        if matches!(&answer, EngineResponse::Executed(executed) if executed.footprint.is_some())
+            || has_run_out_of_space(&answer)
             || matches!(answer, EngineResponse::Applied)
         {
             self.report_space_before_reply(host, log)?;
@@ -243,8 +242,12 @@ impl World {
             self.compared_damage.record_hash((dir, log), copy);
         }
         let (fault, open) = (self.draw_fault(host, log, kind), self.open_generation(host, log));
+        let is_full = matches!(fault, Some(InjectedFault { fault: Fault::Full(_), .. }));
         let answer =
             self.with_volume(dir, |it, context| it.call_engine((log, open), call, fault, context))?;
+        if is_full && answer.as_ref().is_some_and(has_run_out_of_space) {
+            self.hosts[host].space.on_injected_shortage(self.now);
+        }
         let answer = match answer {
             Some(EngineResponse::Executed(executed)) => {
                 let executed = self.refuse_without_room((host, dir), log, executed);
@@ -480,4 +483,10 @@ impl World {
             }
         }
     }
+}
+
+/// Whether a statement of the call failed for lack of disk space.
+fn has_run_out_of_space(answer: &EngineResponse) -> bool {
+    let ran_out = |outcome: &Outcome| outcome.error().is_some_and(SqlError::is_disk_full);
+    matches!(answer, EngineResponse::Executed(executed) if executed.outcomes.iter().any(ran_out))
 }

@@ -47,6 +47,8 @@ pub(crate) struct HostSpace {
     last_tight: Option<u64>,
     /// When the process first found the disk full, if it started so and has not reclaimed space yet.
     full_at_start: Option<u64>,
+    /// When an injected fault last made a write of a statement fail with `ENOSPC`.
+    last_injected: Option<u64>,
     /// The log whose engine reply directly follows the measurement that is being delivered.
     reply_follows: Option<LogId>,
 }
@@ -55,6 +57,11 @@ impl HostSpace {
     /// Whether the engine of `log` has a reply that waits for the delivery of a measurement.
     pub(super) fn delays_reply(&self, log: LogId) -> bool {
         self.reply_follows == Some(log)
+    }
+
+    /// Records that a statement met an injected lack of space, which no measurement shows.
+    pub(super) fn on_injected_shortage(&mut self, now: u64) {
+        self.last_injected = Some(now);
     }
 }
 
@@ -288,7 +295,9 @@ impl World {
         self.counts.add(Count::RequestsWithoutSpace);
         // A session repeats the answer to an earlier attempt.
         let is_new = matches!(request.op, Some(Op::Write | Op::Commit(_, _, None, _)));
-        let is_justified = (0..self.hosts.len()).any(|host| self.was_tight(host, request.at));
+        let was_injected = |host: usize| self.hosts[host].space.last_injected >= Some(request.at);
+        let is_justified = (0..self.hosts.len())
+            .any(|host| was_injected(host) || self.was_tight(host, request.at));
         ensure(!is_new || is_justified, "refused-despite-room", || {
             format!("{reply:?}, but only retention fills the disks")
         })
