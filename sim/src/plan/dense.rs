@@ -35,7 +35,7 @@ impl Plan {
         databases.clients.iter_mut().for_each(|client| client.every_ms = 20);
         (databases.call_min_us, databases.call_max_us) = (100, 1_000);
         (plan.disks.sync_min_us, plan.disks.sync_max_us) = (400, 4_000);
-        (plan.faults_until, plan.brief_fault_every_ms) = (10_000 * MS, 22);
+        (plan.faults_until, plan.brief_fault_every_ms) = (10_000 * MS, 24);
         plan
     }
 
