@@ -253,7 +253,7 @@ impl IncomingFile {
         remove_dir(&target)?;
         rename(&dir, &target)?;
         // The transfer may also have created the shard's directory and the one above it.
-        files.shard(log).ancestors().take(3).try_for_each(sync)
+        files.sync_shard_path(log)
     }
 
     /// Syncs the file, checks that it is a valid copy, and keeps it as `stage`.

@@ -236,7 +236,15 @@ fn rename(from: &Path, to: &Path) -> Result<(), Fault> {
     std::fs::rename(from, to).map_err(|error| io_fault(from, &error))
 }
 
+#[cfg(test)]
+thread_local! {
+    /// The paths that this thread has synced. Only a power loss would show a missing sync otherwise.
+    static SYNCED: std::cell::RefCell<Vec<PathBuf>> = const { std::cell::RefCell::new(Vec::new()) };
+}
+
 /// Syncs a file or directory.
 fn sync(path: &Path) -> Result<(), Fault> {
+    #[cfg(test)]
+    SYNCED.with_borrow_mut(|synced| synced.push(path.to_owned()));
     File::open(path).and_then(|file| file.sync_all()).map_err(|error| io_fault(path, &error))
 }

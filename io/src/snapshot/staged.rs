@@ -170,7 +170,7 @@ impl CopyFiles {
         } else {
             rename(&dir, &to)?
         }
-        sync(&self.shard(log))
+        self.sync_shard_path(log)
     }
 
     /// Writes the position and metadata records into a staged file, and durably installs it as

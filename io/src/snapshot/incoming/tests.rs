@@ -1,4 +1,4 @@
-//! Failed syncs and lost writes of a file that is being received.
+//! Syncs and lost writes of a file that is being received.
 
 use bytes::Bytes;
 use quorate_core::{Index, Term};
@@ -24,8 +24,8 @@ fn content() -> Vec<u8> {
     std::fs::read(files.upload(LOG, 9)).unwrap()
 }
 
-/// A fully received file whose background sync has failed.
-fn unsynced(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> IncomingFile {
+/// A fully received file.
+fn received(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> IncomingFile {
     let (mut incoming, known) = begin(files, stage, content);
     assert!(known.is_empty(), "no partial file is left to resume");
     for (number, part) in (0_u64..).zip(content.chunks(4096)) {
@@ -33,6 +33,12 @@ fn unsynced(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> Incomi
         let len = u32::try_from(part.len()).unwrap();
         incoming.write(number * 4096, len, hash, &ChunkData::Plain(data)).unwrap();
     }
+    incoming
+}
+
+/// A fully received file whose background sync has failed.
+fn unsynced(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> IncomingFile {
+    let mut incoming = received(files, stage, content);
     // Syncing `/dev/null` always fails.
     let dev_null = File::open("/dev/null").unwrap();
     incoming.flusher = Flusher::new(&dev_null, &incoming.dir).unwrap();
@@ -45,6 +51,26 @@ fn begin(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> Resumed {
     match stage {
         Some(stage) => IncomingFile::begin_stage(files, LOG, stage, layout).unwrap(),
         None => IncomingFile::begin(files, LOG, layout).unwrap(),
+    }
+}
+
+#[test]
+fn first_file_of_a_shard_is_durable_with_the_directories_above_it() {
+    let content = content();
+    let bytes = content.len() as u64;
+    for stage in [Some(STAGE), None] {
+        let dir = TempDir::new().unwrap();
+        let files = CopyFiles::new(dir.path());
+        let incoming = received(&files, stage, &content);
+        let at = SqliteEngine::open(&incoming.path).unwrap().position();
+        match stage {
+            Some(stage) => incoming.finish_stage(bytes, stage).unwrap(),
+            None => incoming.finish(bytes, at, Generation(2)).unwrap(),
+        }
+        let synced = crate::snapshot::SYNCED.take();
+        for created_in in [files.shard(LOG), files.shards(), dir.path().to_owned()] {
+            assert!(synced.contains(&created_in), "{stage:?}: {created_in:?} is not in {synced:?}");
+        }
     }
 }
 
