@@ -211,8 +211,8 @@ pub(crate) fn planned_shard_change(
     plan_shard(shard, raft.membership(), &health)
 }
 
-/// Whether membership planning may rely on `node`: it responds, is not recorded as away, and is
-/// not shutting down.
+/// Whether membership planning may rely on `node`: it is connected, responds, is not recorded as
+/// away, and is not shutting down.
 fn is_available_member(
     cx: &View,
     requests: &Requests,
@@ -221,8 +221,12 @@ fn is_available_member(
     node: NodeId,
 ) -> bool {
     let listed = config.servers.get(&node);
+    // A server counts as active for a while after it has stopped. Only the tie-breaker gets that
+    // time to reconnect, so that a reset connection does not move its role.
+    let is_tie_breaker = raft.membership().incoming.tie_breaker == Some(node);
     node == cx.id()
         || raft.is_active(cx.now, node)
+            && (is_tie_breaker || cx.links.usable(node).is_some())
             && listed.is_none_or(|s| s.status == ServerStatus::Online)
             && !requests.peer_is_leaving(cx, node)
 }

@@ -141,6 +141,27 @@ fn graceful_stop_of_a_static_tie_breaker_leaves_a_quorum() {
 }
 
 #[test]
+fn tie_breaker_does_not_move_to_a_server_that_has_just_stopped() {
+    let mut world = cluster(4, &Defaults::default());
+    let leader = coordinator(&world, 0);
+    let [first, second, other] = [1, 2, 3].map(|offset| (leader + offset) % 4);
+    let servers = vec![format!("n{first}"), format!("n{second}")];
+    world.command(
+        leader,
+        Command::Change(crate::configuration::ConfigCommand::SetTieBreakers(servers)),
+    );
+    let tie_breaker = |w: &World| w.config_log(leader).membership().incoming.tie_breaker;
+    world.wait(SECOND * 3, |w| tie_breaker(w) == Some(w.id(first)));
+    world.run(SECOND);
+
+    world.kill(second);
+    world.stop(first);
+    assert_eq!(world.await_stop(SECOND * 3, first), StopReason::Left);
+    assert!([leader, other].iter().any(|at| tie_breaker(&world) == Some(world.id(*at))));
+    world.wait(SECOND * 10, |w| status_of(w, leader, second) == Some(ServerStatus::Away));
+}
+
+#[test]
 fn two_stopping_servers_do_not_pass_leadership_back_and_forth() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);
