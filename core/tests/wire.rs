@@ -109,6 +109,7 @@ fn config() -> Configuration {
         addresses: Addresses { node: address(), client: None, http: None },
         incarnation: Incarnation::new(1, 2),
         defaults: Box::default(),
+        dissolved_from: Vec::new(),
     };
     let mut config = None;
     configuration::apply(&mut config, &bootstrap).expect("the bootstrap command is valid");

@@ -76,6 +76,7 @@ pub(crate) fn bootstrapped() -> Configuration {
         addresses: Addresses { node, client: None, http: None },
         incarnation: Incarnation::new(1, 1),
         defaults: Box::default(),
+        dissolved_from: Vec::new(),
     };
     apply(&mut config, &bootstrap).unwrap();
     config.unwrap()

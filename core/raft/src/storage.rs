@@ -23,7 +23,7 @@ pub struct Identity {
     /// The node's cluster. A node that has one never bootstraps another.
     pub cluster: Option<ClusterId>,
     /// The clusters that this machine has left through a committed `Dissolve`, oldest first. Reported
-    /// when it joins the next one, which can then tell their stragglers.
+    /// when it joins or bootstraps the next one, which can then tell their stragglers.
     pub dissolved_from: Vec<ClusterId>,
     /// The import of the last one's databases, until the node has joined the cluster that reserved
     /// their names.

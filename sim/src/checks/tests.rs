@@ -68,6 +68,7 @@ fn bootstrap_command() -> ConfigCommand {
         addresses: addresses(),
         incarnation: quorate_core::Incarnation::new(1, 1),
         defaults: Box::default(),
+        dissolved_from: Vec::new(),
     }
 }
 

@@ -60,6 +60,8 @@ pub enum ConfigCommand {
         incarnation: Incarnation,
         /// The cluster-wide defaults, from the first server's database configuration file.
         defaults: Box<Defaults>,
+        /// The clusters that the first server has left through a committed dissolution.
+        dissolved_from: Vec<ClusterId>,
     },
     /// Adds a server, or updates the name and addresses of an existing one.
     Join {

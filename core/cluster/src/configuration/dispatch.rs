@@ -24,6 +24,7 @@ pub fn apply(
         addresses,
         incarnation,
         defaults,
+        dissolved_from,
     } = command
     {
         if state.is_some() {
@@ -31,7 +32,11 @@ pub fn apply(
         }
         check_server_name(name)?;
         let first_server = (*node, name.as_str(), *addresses, *incarnation);
-        *state = Some(initial_config((*cluster, *secret), group, first_server, defaults));
+        let mut config = initial_config((*cluster, *secret), group, first_server, defaults);
+        for dissolved in dissolved_from {
+            merge::mark_absorbed(&mut config, *dissolved)?;
+        }
+        *state = Some(config);
         return Ok(Applied::Changed);
     }
     let Some(config) = state.as_mut() else { return Err(Rejection::InvalidBootstrapState) };

@@ -234,6 +234,7 @@ impl Discovery {
             addresses: cx.config.addresses,
             incarnation: cx.identity.incarnation(),
             defaults: Box::new(cx.config.defaults.clone()),
+            dissolved_from: cx.identity.dissolved_from.clone(),
         };
         let data = encode_command(&command);
         let (hard_state, entries) = Raft::bootstrap_log(cx.id(), data, ConfigVersion(1));

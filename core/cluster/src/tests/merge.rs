@@ -49,6 +49,27 @@ fn straggler_follows_although_its_successor_has_dissolved_too() {
 }
 
 #[test]
+fn straggler_follows_a_server_that_bootstrapped_after_the_dissolution() {
+    let (mut world, mut groups) = partitioned_clusters(&[3, 3]);
+    // The smaller id survives the merge.
+    groups.sort_by_key(|group| std::cmp::Reverse(cluster_id(&world, group[0])));
+    let (dissolving, straggler) = (&groups[0][..2], groups[0][2]);
+    world.kill(straggler);
+    world.heal();
+    world.wait(SECOND * 20, |w| dissolving.iter().all(|at| w[*at].stopped.is_some()));
+    groups[1].iter().for_each(|at| world.kill(*at));
+    // With no cluster to join, the first server to restart bootstraps one.
+    let second = world[dissolving[1]].stopped.take();
+    assert_matches!(second, Some(StopReason::Dissolved { .. }));
+    restart_dissolved(&mut world);
+    world.converge(SECOND * 20, &dissolving[..1]);
+
+    world.start(straggler);
+    run_merging(&mut world, 40);
+    assert!(world.has_converged(&[dissolving[0], straggler]), "{world:?}");
+}
+
+#[test]
 fn straggler_follows_even_if_the_cluster_is_otherwise_idle() {
     reaches!(StragglerFollows);
     for victim in [2, 5] {

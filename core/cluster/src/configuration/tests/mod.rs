@@ -56,6 +56,7 @@ fn bootstrapped(count: u128, defaults: Defaults) -> Configuration {
         addresses: addresses(1),
         incarnation: crate::ids::Incarnation::new(1, 1),
         defaults: Box::new(defaults),
+        dissolved_from: Vec::new(),
     };
     apply(&mut config, &bootstrap).unwrap();
     for number in 2..=count {
