@@ -254,17 +254,18 @@ fn writes_succeed_while_a_quorum_has_room() {
 }
 
 /// A follower returns to a nearly full disk, and has missed three seconds of small inserts.
-fn catch_up_with_little_space(seed: u64) {
+fn catch_up_with_little_space(seed: u64, leaves: u64, adjust: impl FnOnce(&mut Plan)) {
     let (host, second) = (2, 1_000_000_000);
     let mut plan = Plan::fault_free(seed, 3, 8_000).with_database();
     plan.script = vec![
         at(3_000, Action::Crash { hosts: 1 << host, power: false, down: 3 * second }),
-        at(5_900, Action::TakeSpace { host, leaves: 48, lasts: 2 * second }),
+        at(5_900, Action::TakeSpace { host, leaves, lasts: 2 * second }),
     ];
     let databases = plan.databases.as_mut().expect("a database");
     databases.disk_bytes = Some(48_000);
     databases.clients.retain(|client| client.workload == ClientWorkload::Appends);
     databases.clients[0].every_ms = 10;
+    adjust(&mut plan);
     let (report, _) = run_plan(plan, Options::default());
     assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
     assert!(report.marks["entries-declined"] > 0, "seed {seed}");
@@ -273,7 +274,19 @@ fn catch_up_with_little_space(seed: u64) {
 /// The entries that it has not written yet must fit into what its WAL leaves.
 #[test]
 fn follower_that_catches_up_leaves_room_for_its_log() {
-    (0..6).for_each(catch_up_with_little_space);
+    (0..6).for_each(|seed| catch_up_with_little_space(seed, 48, |_| {}));
+}
+
+/// With a fast engine and a slow log, the WAL grows between the measurements that follow log writes.
+#[test]
+fn follower_that_catches_up_counts_the_entries_that_it_has_applied() {
+    for seed in 0..3 {
+        catch_up_with_little_space(seed, 64, |plan| {
+            (plan.disks.sync_min_us, plan.disks.sync_max_us) = (2_000, 8_000);
+            let databases = plan.databases.as_mut().expect("a database");
+            (databases.call_min_us, databases.call_max_us) = (20, 200);
+        });
+    }
 }
 
 #[test]

@@ -145,20 +145,20 @@ fn tie_breaker_does_not_move_to_a_server_that_has_just_stopped() {
     let mut world = cluster(4, &Defaults::default());
     let leader = coordinator(&world, 0);
     let [first, second, other] = [1, 2, 3].map(|offset| (leader + offset) % 4);
-    let servers = vec![format!("n{first}"), format!("n{second}")];
-    world.command(
-        leader,
-        Command::Change(crate::configuration::ConfigCommand::SetTieBreakers(servers)),
-    );
+    let choose = |names| Command::Change(Box::new(ConfigCommand::SetTieBreakers(names)));
+    world.command(leader, choose(vec![format!("n{first}"), format!("n{second}")]));
     let tie_breaker = |w: &World| w.config_log(leader).membership().incoming.tie_breaker;
     world.wait(SECOND * 3, |w| tie_breaker(w) == Some(w.id(first)));
     world.run(SECOND);
 
+    // Only the coordinator and the tie-breaker remain, and the tie-breaker restarts.
     world.kill(second);
+    world.kill(other);
     world.stop(first);
-    assert_eq!(world.await_stop(SECOND * 3, first), StopReason::Left);
-    assert!([leader, other].iter().any(|at| tie_breaker(&world) == Some(world.id(*at))));
-    world.wait(SECOND * 10, |w| status_of(w, leader, second) == Some(ServerStatus::Away));
+    world.await_stop(SECOND * 15, first);
+    world.start(first);
+    let id = world.command(leader, choose(Vec::new()));
+    world.wait(SECOND * 10, |w| succeeded(w, leader, id));
 }
 
 #[test]

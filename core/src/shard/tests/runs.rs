@@ -226,9 +226,9 @@ fn short_owner_writes_while_it_cannot_hand_over_to_one_with_more_room() {
     world.write_ok(owner, insert(1));
 }
 
-#[test]
-fn follower_counts_the_overhead_of_small_entries_against_its_space() {
-    const SPARE: usize = 1_000;
+/// The space that a lagging follower gives to entries if it has `spare` bytes, and its node is writing
+/// `unwritten` bytes of entries.
+fn space_taken_by_follower(spare: usize, unwritten: u64) -> usize {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let short = world.other_than(owner);
     world.isolate(short);
@@ -236,11 +236,12 @@ fn follower_counts_the_overhead_of_small_entries_against_its_space() {
     let disks = [A, B, C].map(|node| {
         let mut space = DiskSpace { free_bytes: 1 << 20, total_bytes: 1 << 20 };
         if node == short {
-            space.free_bytes = space.reserve() + SPARE as u64;
+            space.free_bytes = space.reserve() + spare as u64;
         }
         (node, Disk { server: "a".into(), space, level: SpaceLevel::Ample, answered: 1 })
     });
     world.with(short, |shard, _| shard.set_disks(&Arc::new(disks.into())));
+    world.with(short, |shard, _| shard.set_unwritten_bytes(unwritten));
     let before = world.host(short).disk.entries.len();
     world.cut.clear();
     world.run_but(2000, &[short]);
@@ -249,8 +250,19 @@ fn follower_counts_the_overhead_of_small_entries_against_its_space() {
         let Payload::Data(data) = &entry.payload else { panic!("{entry:?}") };
         size_of_entry(entry) + data.len()
     });
-    let taken: usize = taken.sum();
-    assert!((SPARE / 2..=SPARE).contains(&taken), "{taken} bytes");
+    taken.sum()
+}
+
+#[test]
+fn follower_counts_the_overhead_of_small_entries_against_its_space() {
+    let taken = space_taken_by_follower(1_000, 0);
+    assert!((500..=1_000).contains(&taken), "{taken} bytes");
+}
+
+#[test]
+fn follower_leaves_space_for_the_unwritten_entries_of_other_shards() {
+    // They will take their size in the log, and again in a WAL.
+    assert_eq!(space_taken_by_follower(1_000, 500), 0);
 }
 
 #[test]
