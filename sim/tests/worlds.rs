@@ -253,8 +253,9 @@ fn writes_succeed_while_a_quorum_has_room() {
     }
 }
 
-/// A follower returns to a nearly full disk, and has missed three seconds of small inserts.
-fn catch_up_with_little_space(seed: u64, leaves: u64, adjust: impl FnOnce(&mut Plan)) {
+/// A follower returns to a disk with `leaves` sixteenths of the log reserve, and has missed three
+/// seconds of small inserts. Returns whether it declines any entries.
+fn catch_up_with_little_space(seed: u64, leaves: u64, adjust: impl FnOnce(&mut Plan)) -> bool {
     let (host, second) = (2, 1_000_000_000);
     let mut plan = Plan::fault_free(seed, 3, 8_000).with_database();
     plan.script = vec![
@@ -268,13 +269,13 @@ fn catch_up_with_little_space(seed: u64, leaves: u64, adjust: impl FnOnce(&mut P
     adjust(&mut plan);
     let (report, _) = run_plan(plan, Options::default());
     assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
-    assert!(report.marks["entries-declined"] > 0, "seed {seed}");
+    report.marks["entries-declined"] > 0
 }
 
 /// The entries that it has not written yet must fit into what its WAL leaves.
 #[test]
 fn follower_that_catches_up_leaves_room_for_its_log() {
-    (0..6).for_each(|seed| catch_up_with_little_space(seed, 48, |_| {}));
+    (0..6).for_each(|seed| assert!(catch_up_with_little_space(seed, 48, |_| {}), "seed {seed}"));
 }
 
 /// With a fast engine and a slow log, the WAL grows between the measurements that follow log writes.
