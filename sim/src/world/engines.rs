@@ -238,8 +238,10 @@ impl World {
                 .open_generation(host, log)
                 .and_then(|open| self.disks.get(dir).volume.content((log, open)))
         {
-            self.checks.record_scrub(copy);
-            self.compared_damage.record_hash((dir, log), copy);
+            // The hash omits an open batch, which may have overwritten the damaged value.
+            let committed = copy.with_position(copy.hash().at, &[]);
+            self.checks.record_scrub(&committed);
+            self.compared_damage.record_hash((dir, log), &committed);
         }
         let (fault, open) = (self.draw_fault(host, log, kind), self.open_generation(host, log));
         let is_full = matches!(fault, Some(InjectedFault { fault: Fault::Full(_), .. }));
