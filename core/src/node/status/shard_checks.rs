@@ -126,24 +126,33 @@ impl ShardCheck<'_> {
             && self.report(node).is_none_or(|report| report.state == CopyState::Healthy)
     }
 
+    /// Whether a reachable voter has a working copy, and no coordinator to record it as `ONLINE`.
+    fn has_unrecorded_copy(&self) -> bool {
+        let raft = self.node.replica_of(self.shard);
+        let is_working = |it: CopyReport| it.state == CopyState::Healthy && it.applied > Index(0);
+        !self.has_coordinator()
+            && self.shard.shard.copies.iter().any(|(node, status)| {
+                *status != CopyStatus::Offline
+                    && self.reachable.contains(node)
+                    && raft.is_none_or(|raft| raft.membership().is_voter(*node))
+                    && self.report(*node).is_some_and(is_working)
+            })
+    }
+
     fn unserved(&self) -> Option<Cause> {
         let all_down = self.shard.holders().all(|node| !self.reachable.contains(&node));
-        (all_down && self.shard.holders().next().is_some())
+        (all_down && self.shard.holders().next().is_some() && !self.has_unrecorded_copy())
             .then(|| Cause::ShardUnserved { servers: self.names(self.shard.holders()) })
     }
 
     fn no_usable_copy(&self) -> Option<Cause> {
-        if self.shard.holders().any(|n| self.reachable.contains(&n) && self.has_usable_copy(n)) {
+        if self.shard.holders().any(|n| self.reachable.contains(&n) && self.has_usable_copy(n))
+            || self.has_unrecorded_copy()
+        {
             return None;
         }
         if self.shard.shard.bootstrap.is_some() && self.shard.holders().next().is_none() {
-            // Without a coordinator, copies that have started cannot be recorded as `ONLINE`.
-            let has_started = |node: &NodeId| {
-                let report = self.report(*node).filter(|_| self.reachable.contains(node));
-                report.is_some_and(|it| it.state == CopyState::Healthy && it.applied > Index(0))
-            };
-            let serves = !self.has_coordinator() && self.shard.shard.copies.keys().any(has_started);
-            return (!serves).then_some(Cause::ShardStarting);
+            return Some(Cause::ShardStarting);
         }
         let placed = self.shard.shard.copies.keys().copied();
         let unreachable = self.names(placed.filter(|node| !self.reachable.contains(node)));

@@ -85,6 +85,26 @@ fn a_new_shard_that_accepts_writes_is_not_reported_as_starting_without_a_coordin
 }
 
 #[test]
+fn a_shard_that_accepts_writes_is_not_reported_as_unserved_without_a_coordinator() {
+    let mut world = cluster(7, &Defaults::default());
+    world.run(SECOND);
+    create_demo_with_table(&mut world, 0, &places(&["n4", "n5", "n6"]));
+    world.run(SECOND * 2);
+    world.partition(&[0, 1, 2, 3, 6], &[4, 5]);
+    let holders = |w: &World| Vec::from_iter(w.config(0).shards().flat_map(|it| it.holders()));
+    world.wait(SECOND * 30, |w| holders(w) == [w.id(6)]);
+    [1, 2, 3, 6].into_iter().for_each(|at| world.kill(at));
+    world.run(SECOND * 5);
+    world.heal();
+    world.run(SECOND * 10);
+    assert_eq!(holders(&world), [world.id(6)]);
+    let codes = codes(&world, 0);
+    assert!(codes.contains(&"no_quorum"), "{codes:?}");
+    assert!(!codes.iter().any(|code| code.starts_with("shard_")), "{codes:?}");
+    assert_done(&write(&mut world, 0, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[])));
+}
+
+#[test]
 fn a_follower_that_is_cut_off_from_the_owner_does_not_hold_back_the_others() {
     let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
     world.partition(&[0], &[2]);
