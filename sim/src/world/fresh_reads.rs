@@ -16,7 +16,7 @@ use super::outputs::DeferredCheck;
 use super::workload::statement;
 use crate::checks::ShardKey;
 use crate::checks::quorum::copies_needed;
-use crate::checks::workloads::{APPENDS, Operation};
+use crate::checks::workloads::{APPENDS, Operation, ShardProgress};
 use crate::counts::Count;
 use crate::outcome::CheckResult;
 
@@ -65,13 +65,16 @@ impl World {
         let config = self.node(host)?.configuration()?;
         let shard = config.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN))?;
         let (cluster, log) = (config.cluster, shard.shard.log);
-        let acknowledged = self.checks.shard_progress(cluster, log).acknowledged;
-        let term = self.checks.shard(cluster, log)?.committed_term(acknowledged)?;
+        let ShardProgress { acknowledged, committed } = self.checks.shard_progress(cluster, log);
+        // A successor also acknowledges the entries that it has inherited.
+        let term = self.checks.shard(cluster, log)?.committed_term(committed)?;
         let may_lead_earlier_term = |node: &Node| {
             let raft = node.shard(log).map(|shard| shard.log());
             node.cluster() == Some(cluster)
                 && raft.is_some_and(|raft| {
-                    raft.term() < term && raft.leader().is_none_or(|leader| leader == node.id())
+                    raft.term() < term
+                        && raft.commit() < acknowledged
+                        && raft.leader().is_none_or(|leader| leader == node.id())
                 })
         };
         let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
