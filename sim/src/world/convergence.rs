@@ -99,7 +99,7 @@ impl World {
         // The delay after a failed audit doubles, so it can be as long as the faults have lasted.
         let is_lossy = self.plan.backup.is_some_and(|plan| plan.is_lossy());
         let audit_backoff = if is_lossy { self.plan.faults_until } else { 0 };
-        total_ms * MS + self.catch_up_time() + audit_backoff
+        total_ms * MS + self.catch_up_time() + self.transfer_time() + audit_backoff
     }
 
     /// The time that a new replica needs for the longest log, committed or not, given the run's
@@ -118,18 +118,34 @@ impl World {
         2 * self.replication_time(longest, u64::MAX)
     }
 
+    /// The time that all other hosts need to download the copies of the fullest one in turn. It
+    /// matters only if the run has tiny chunks and a small window.
+    fn transfer_time(&self) -> u64 {
+        let Some(limits) = self.plan.databases.as_ref().map(|it| &it.limits) else { return 0 };
+        let directories = self.hosts.iter().filter_map(|host| host.dir);
+        let bytes = directories.map(|dir| self.disks.get(dir).volume.copy_bytes()).max();
+        let bytes_per_round = u64::from(limits.chunk_bytes) * limits.transfer_window_max as u64;
+        let rounds = bytes.unwrap_or_default() / bytes_per_round;
+        rounds * (self.hosts.len() as u64 - 1) * self.round_trip_time()
+    }
+
     /// The longest time in nanoseconds that a follower needs for this many entries, if the leader
     /// has at most `available` of them to send at a time.
     pub(super) fn replication_time(&self, entries: u64, available: u64) -> u64 {
-        let (limits, network) = (&self.plan.limits, &self.network.plan);
+        let limits = &self.plan.limits;
         // An entry has a few hundred bytes.
         let entries_per_append = limits.append_count_max.min(limits.append_bytes_max / 300).max(1);
         let entries_per_round = entries_per_append * limits.in_flight_max;
         let rounds = entries / u64::try_from(entries_per_round).unwrap_or(1).clamp(1, available);
-        let round_us = 2 * network.latency_max_us()
+        rounds * self.round_trip_time()
+    }
+
+    /// The longest time in nanoseconds for a message, a sync and the reply.
+    fn round_trip_time(&self) -> u64 {
+        let round_us = 2 * self.network.plan.latency_max_us()
             + self.plan.disks.sync_max_us
             + 2 * self.plan.clocks.lateness_us;
-        rounds * round_us * (MS / 1_000)
+        round_us * (MS / 1_000)
     }
 
     /// Asks every running node for its status.
