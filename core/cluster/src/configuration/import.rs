@@ -40,6 +40,12 @@ use crate::ids::{ClusterId, Incarnation, LogId, NodeId};
 use crate::protocol::Protocol;
 
 impl Configuration {
+    /// The reservation that keeps this cluster from merging into another, if there is one.
+    pub(crate) fn pending_import(&self) -> Option<Rejection> {
+        let (cluster, reserved) = self.reservations.iter().next()?;
+        Some(Rejection::ImportPending { server: reserved.name.clone(), cluster: *cluster })
+    }
+
     /// Describes this cluster's databases for an import, with their current ids as the new ids.
     #[must_use]
     pub fn databases_for_import(&self) -> Vec<ImportedDatabase> {

@@ -487,9 +487,8 @@ fn import_obstacle(
     if !is_sole_member(cx, replicas, config) {
         return Some(Rejection::NotAlone);
     }
-    if let Some((cluster, reserved)) = config.reservations.iter().next() {
-        let (server, cluster) = (reserved.name.clone(), *cluster);
-        return Some(Rejection::ImportPending { server, cluster });
+    if let Some(pending) = config.pending_import() {
+        return Some(pending);
     }
     let (addresses, databases) = (Vec::new(), config.databases_for_import());
     let command = ConfigCommand::DissolveImporting { into, addresses, databases };

@@ -32,7 +32,7 @@ impl Splits {
                 .filter(|_| other.databases > 0);
             let conflict = conflict.or_else(|| contradicts_dissolution(cx, other));
             let split = conflict.is_some() || survives(view!(cx), other).is_none();
-            split.then_some((other.cluster, conflict))
+            split.then(|| (other.cluster, conflict.or_else(|| awaited_import(view!(cx)))))
         });
         let split: BTreeMap<ClusterId, Option<Rejection>> = match &cx.cluster_config {
             Some(config) if config.database_count_with_reserved() > 0 => split.collect(),
@@ -47,6 +47,11 @@ impl Splits {
         }
         self.split_with = split;
     }
+}
+
+/// The pending import, if only its reservation makes this cluster count as having databases.
+fn awaited_import(cx: &View) -> Option<Rejection> {
+    cx.cluster_config.filter(|config| config.databases.is_empty())?.pending_import()
 }
 
 /// Detects that one of the two clusters is still running although the other has recorded it as

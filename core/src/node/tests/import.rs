@@ -529,6 +529,27 @@ fn importer_joins_its_last_target_and_not_an_outdated_reservation() {
 }
 
 #[test]
+fn split_that_only_a_reservation_causes_names_the_import() {
+    let (mut world, _) = partitioned_clusters(&[3, 1, 2]);
+    // `SOLO` reserves a name in the first cluster, and is never heard from again.
+    for (at, name) in [(0, "demo"), (SOLO, "solo"), (4, "other")] {
+        fill(&mut world, at, name, 0..5);
+    }
+    reconnect(&mut world, &[SOLO], &[0, 1, 2]);
+    world.wait(SECOND * 10, |w| reserved(w, 0, "solo"));
+    world.kill(SOLO);
+    assert_dropped(&mut world, 0, "demo");
+    world.heal();
+    let names_import = |event: &Event| {
+        let Event::Cluster(ClusterEvent::Split { conflict, .. }) = event else { return false };
+        matches!(conflict, Some(Rejection::ImportPending { .. }))
+    };
+    world.wait(SECOND * 10, |w| w[0].events.iter().any(names_import));
+    assert_dropped(&mut world, 0, "solo");
+    world.await_stop(SECOND * 10, 0);
+}
+
+#[test]
 fn reservation_is_released_when_the_source_dissolves_empty() {
     let mut world = with_reservation();
     (0..3).for_each(|at| world.cut(at, SOLO));

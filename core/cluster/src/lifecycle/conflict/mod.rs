@@ -421,8 +421,8 @@ fn check_compatible(config: &Configuration, remote: &ClusterSummary) -> Result<(
         servers.find(|(id, name, _)| is_online(name) && !config.servers.contains_key(id));
     let rejection = if let Some((_, name, holder)) = duplicate {
         Rejection::DuplicateName { name: name.clone(), holder: *holder }
-    } else if let Some((cluster, reserved)) = config.reservations.iter().next() {
-        Rejection::ImportPending { server: reserved.name.clone(), cluster: *cluster }
+    } else if let Some(pending) = config.pending_import() {
+        pending
     } else if config.servers.len() + remote.servers.len() > max {
         Rejection::ClusterFull { max }
     } else {
