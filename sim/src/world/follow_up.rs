@@ -10,7 +10,7 @@ use quorate_core::configuration::{
     AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, Registration,
     ServerStatus, Settings, ShardRef,
 };
-use quorate_core::{Command, DatabaseId, NodeId};
+use quorate_core::{ClusterId, Command, DatabaseId, NodeId};
 
 use super::World;
 use crate::checks::quorum::copies_needed;
@@ -75,6 +75,18 @@ impl World {
         let mut unused = configs.iter().chain([&main]).filter(|_| self.plan.databases.is_none());
         if let Some(next) = unused.find_map(|it| Some((*it, drop(it.databases.keys().next()?)))) {
             return Some(next);
+        }
+        // The target of an import never learns that its source has dissolved into a third cluster.
+        for config in configs.iter().chain([&main]).filter(|_| !configs.is_empty()) {
+            let has_gone_elsewhere = |source: &ClusterId| {
+                let dissolved =
+                    self.checks.config(*source).and_then(|it| it.dissolved_into.as_ref());
+                dissolved.is_some_and(|it| it.into != config.cluster)
+            };
+            let outdated = config.reservations.iter().filter(|(it, _)| has_gone_elsewhere(it));
+            if let Some(reserved) = outdated.flat_map(|(_, it)| &it.databases).next() {
+                return Some((config, drop(&reserved.name)));
+            }
         }
         for other in &configs {
             // Only a single server can bring its databases along, and only under unused names.
