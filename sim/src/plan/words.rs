@@ -82,6 +82,9 @@ impl Words<'_> {
                     (true, false) => "multicast",
                     (false, _) => "connections",
                 };
+                // A single host is never cut off from itself.
+                let to =
+                    if from.is_power_of_two() && to != !0 && to != from { to & !from } else { to };
                 let (from, to, lasts) = (self.hosts(from), self.hosts(to), duration(lasts));
                 let back = if both { ", and back," } else { "" };
                 format!("a partition blocks {traffic} from {from} to {to}{back} for {lasts}")

@@ -189,6 +189,19 @@ impl Narrator {
         }
     }
 
+    /// Observes `recover --unsafe` on a host.
+    pub(crate) fn on_unsafe_recovery(&mut self, host: usize) {
+        let name = self.writer.name(Lane::Host(host));
+        let text = format!("an operator runs `recover --unsafe` on {name} to restore the quorum");
+        self.writer.tell(Topic::Operator, vec![Lane::Host(host)], text);
+    }
+
+    /// Observes the fault with which the run leaves its budget.
+    pub(crate) fn on_budget_exceeded(&mut self, cause: &str) {
+        let text = format!("the fault budget is exceeded by {cause}, so an outage may last");
+        self.writer.tell(Topic::Fault, Vec::new(), text);
+    }
+
     /// Observes a scheduled fault or operator request.
     pub(crate) fn on_action(&mut self, action: &Action) {
         let hosts = action.hosts();

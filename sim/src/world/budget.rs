@@ -96,6 +96,7 @@ impl World {
             self.budget_exceeded_by = Some(cause);
             let event = TraceEvent::InLane(Lane::World, EventKind::Process);
             trace_event!(self, event, "the fault budget is exceeded by {cause}");
+            self.trace.narrate(self.now, |narrator| narrator.on_budget_exceeded(cause));
         }
     }
 

@@ -84,6 +84,7 @@ impl World {
             Process,
             "host {host} runs an unsafe recovery: {from:?} is replaced by {into:?}"
         );
+        self.trace.narrate(self.now, |narrator| narrator.on_unsafe_recovery(host));
         self.counts.add(Count::Recoveries);
         let mut state = state.clone();
         let ends: BTreeMap<LogId, (Index, Term)> = self.disks.get(dir).shard_ends();
