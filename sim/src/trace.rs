@@ -217,9 +217,9 @@ impl Trace {
         match &mut self.lines {
             Lines::Off => {}
             Lines::Print { .. } => {
-                // The reader has seen enough, as with `head`.
+                // The run goes on, so that it removes its files. Printing its result reports the error.
                 if writeln!(std::io::stdout(), "{}", stamp(text)).is_err() {
-                    std::process::exit(0);
+                    self.lines = Lines::Off;
                 }
             }
             Lines::Keep { lines, max } => {

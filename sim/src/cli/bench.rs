@@ -42,12 +42,12 @@ impl Bench {
             let (report, _) = run_plan(plan, Options::default());
             let micros = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
             if let Some(violation) = &report.violation {
-                println!("fault-free run failed: {violation}");
+                say!("fault-free run failed: {violation}");
                 return ExitCode::FAILURE;
             }
             let pace = report.simulated_ms * 1_000 / micros;
             let events = report.events * 1_000_000 / micros;
-            println!(
+            say!(
                 "{} nodes: {} simulated seconds in {} ms: {pace} simulated seconds and {events} \
                  events per second, {} transactions",
                 self.nodes,
@@ -57,7 +57,7 @@ impl Bench {
             );
             best = best.max(pace);
         }
-        println!("best: {best} simulated seconds per second");
+        say!("best: {best} simulated seconds per second");
         ExitCode::SUCCESS
     }
 }

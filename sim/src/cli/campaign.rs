@@ -155,10 +155,10 @@ impl Campaign {
         if let Some(path) = &self.summary {
             summary.save(path)?;
         }
-        print!("{}", summary.to_text(elapsed));
+        super::print(format_args!("{}", summary.to_text(elapsed)));
         let uncovered = summary.uncovered(RUNS_TO_COVER_COUNTS, RUNS_TO_COVER_MARKS);
         if !uncovered.is_empty() {
-            println!("FAILED: coverage gap, these events never occurred: {}", uncovered.join(", "));
+            say!("FAILED: coverage gap, these events never occurred: {}", uncovered.join(", "));
             return Ok(ExitCode::FAILURE);
         }
         let Some(failure) = summary.failures.first() else { return Ok(ExitCode::SUCCESS) };
@@ -167,7 +167,7 @@ impl Campaign {
             Profile::Swarm => String::new(),
             other => format!(" --profile {other}"),
         };
-        println!("replay: quorate-sim run --seed {}{profile}{twice} --verbose", failure.seed);
+        say!("replay: quorate-sim run --seed {}{profile}{twice} --verbose", failure.seed);
         Ok(ExitCode::FAILURE)
     }
 }

@@ -25,7 +25,8 @@ pub(super) struct Explore {
     /// Fault profile of those seeds.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
-    /// Number of branches of each run that reaches a new pair of coverage marks.
+    /// Number of branches of each run that reaches a new pair of coverage marks. A branch is such a
+    /// run too, so the first seeds can lead to a hundred runs each.
     #[arg(long, default_value_t = 4)]
     branches: u64,
     /// Write the first failing run to this case file.
@@ -76,17 +77,16 @@ impl Explore {
                     due.push((case.branch(at, mix(report.hash, branches)), at + 1));
                 }
             }
+            let (marks, pairs) = (coverage.runs.len(), coverage.pairs.len());
+            say!("after seed {seed}: {branches} branches, {marks} marks, {pairs} pairs of marks");
         }
-        let (seeds, marks, pairs) =
-            (self.seeds.clone().count(), coverage.runs.len(), coverage.pairs.len());
-        println!("{seeds} seeds and {branches} branches reached {marks} marks and {pairs} pairs");
         Ok(ExitCode::SUCCESS)
     }
 
     fn report_failure(&self, case: &Case, report: &Report) -> Result<ExitCode, String> {
-        println!("{}", super::single::line(report));
+        say!("{}", super::single::line(report));
         super::shrink::write(&self.out, &(case.to_json() + "\n"))?;
-        println!("replay: quorate-sim run --case {} --verbose", self.out.display());
+        say!("replay: quorate-sim run --case {} --verbose", self.out.display());
         Ok(ExitCode::FAILURE)
     }
 }

@@ -1,5 +1,13 @@
 //! The command-line interface of `quorate-sim`.
 
+/// Like `println!`, but exits instead of panicking if the output fails.
+#[macro_export]
+macro_rules! say {
+    ($($text:tt)*) => {
+        $crate::cli::print(format_args!("{}\n", format_args!($($text)*)))
+    };
+}
+
 mod bench;
 mod campaign;
 mod explore;
@@ -7,6 +15,7 @@ mod shrink;
 mod single;
 mod summary;
 
+use std::io::{ErrorKind, Write as _};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -28,7 +37,7 @@ const EXAMPLES: &str = "Examples:
   quorate-sim run --seed 7 --html seed-7.html
   quorate-sim campaign --seeds 0..2000 --twice
   quorate-sim campaign --seeds 0..2000 --profile partition
-  quorate-sim explore --seeds 0..2000
+  quorate-sim explore --seeds 0..20
   quorate-sim shrink --seed 7 --out case.json
   quorate-sim run --case case.json --verbose
   quorate-sim campaign --seeds 0..1000000 --shard 2/8 --summary shard-2.json
@@ -48,6 +57,19 @@ enum Command {
     Shrink(shrink::Shrink),
     /// Measure simulated seconds and events per second on a run without faults.
     Bench(bench::Bench),
+}
+
+/// Writes to standard output. Exits with status 0 if the reader has left, as `head` does, and with
+/// status 2 after any other error.
+pub fn print(text: std::fmt::Arguments<'_>) {
+    match std::io::stdout().write_fmt(text) {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) => {
+            eprintln!("cannot write the output: {error}");
+            std::process::exit(2);
+        }
+    }
 }
 
 /// Parses the command line and runs the subcommand.

@@ -85,7 +85,7 @@ impl Schedule {
         let text = Case::of(self.seed, self.profile).to_json() + "\n";
         match &self.out {
             Some(path) => write(path, &text)?,
-            None => print!("{text}"),
+            None => super::print(format_args!("{text}")),
         }
         Ok(())
     }
@@ -122,28 +122,28 @@ impl Shrink {
             eprintln!("after {runs} runs: {}", describe(case));
         })?;
         let (case, violation) = (&shrunk.case, &shrunk.violation);
-        println!("{violation}");
-        println!("{} are left after {} runs", describe(case), shrunk.runs);
+        say!("{violation}");
+        say!("{} are left after {} runs", describe(case), shrunk.runs);
         if shrunk.stopped {
-            println!(
+            say!(
                 "time limit of {} s reached; a smaller case may exist (raise --seconds)",
                 self.seconds
             );
         }
         for (name, value) in &case.small_limits {
-            println!("  {name} is {value}");
+            say!("  {name} is {value}");
         }
         let mut sorted: Vec<&ScheduledAction> = case.schedule.iter().collect();
         sorted.sort_by_key(|scheduled| scheduled.at);
         let hosts = case.plan().hosts;
         for ScheduledAction { at, action } in sorted {
-            println!("  at {} ms: {}", at / 1_000_000, Words(&hosts).action(action));
+            say!("  at {} ms: {}", at / 1_000_000, Words(&hosts).action(action));
         }
         if let Some(path) = &self.out {
             write(path, &(case.to_json() + "\n"))?;
-            println!("replay: quorate-sim run --case {} --verbose", path.display());
+            say!("replay: quorate-sim run --case {} --verbose", path.display());
         }
-        println!("\n{}", as_test(case, violation));
+        say!("\n{}", as_test(case, violation));
         Ok(())
     }
 }

@@ -43,21 +43,22 @@ impl Run {
             None => self.selector.case()?.plan(),
         };
         if self.verbose > 0 {
-            print!("{plan}");
+            super::print(format_args!("{plan}"));
         }
         let report = if self.twice { run_plan_twice(plan) } else { self.run_once(plan)? };
         if self.scenario.is_some() && report.is_clean() {
-            println!(
+            say!(
                 "no invariant was violated in {} events, hash {:016x}",
-                report.events, report.hash
+                report.events,
+                report.hash
             );
         } else {
-            println!("{}", line(&report));
+            say!("{}", line(&report));
         }
         if self.verbose > 0 {
             let (counts, marks) = (report.counts.iter(), report.marks.iter());
             for (name, count) in counts.chain(marks).filter(|(_, count)| **count > 0) {
-                println!("  {name} {count}");
+                say!("  {name} {count}");
             }
         }
         Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -76,18 +77,18 @@ impl Run {
         let story = trace.take_story();
         if let Some(scenario) = self.scenario {
             let chapters = scenario.script().chapters;
-            println!("{}.\n{}", scenario.summary(), story.in_chapters(&chapters));
+            say!("{}.\n{}", scenario.summary(), story.in_chapters(&chapters));
         }
         let (lines, recording) = trace.into_parts();
         if !report.is_clean() {
-            lines.iter().for_each(|line| println!("{line}"));
+            lines.iter().for_each(|line| say!("{line}"));
         }
         if let (Some((file, plan)), Some(recording)) = (html, recording) {
             let page =
                 page((&plan, self.scenario), &report, (&recording, &story), &self.replay_command());
             std::fs::write(file, page)
                 .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
-            println!("timeline written to {}", file.display());
+            say!("timeline written to {}", file.display());
         }
         Ok(report)
     }
@@ -113,12 +114,15 @@ pub fn line(report: &Report) -> String {
             format!("{head}\nFAILED at {} ms: {violation}", report.violated_at / 1_000_000)
         }
         (None, Some(ms)) if report.is_healthy => {
-            format!("{head}, healthy {ms} ms after the last fault")
+            let excess = report.budget_exceeded_by.as_ref();
+            let excess =
+                excess.map(|cause| format!(", although {cause} exceeded the fault budget"));
+            format!("{head}, healthy {ms} ms after the last fault{}", excess.unwrap_or_default())
         }
         (None, Some(_)) => {
             let cause = report.budget_exceeded_by.as_deref().unwrap_or_default();
             format!(
-                "{head}, beyond the fault budget because of {cause}; the servers name the outage"
+                "{head}, beyond the fault budget because of {cause}; the servers report what is out of service"
             )
         }
         (None, None) => head,

@@ -161,9 +161,12 @@ impl Summary {
         );
         let _infallible = writeln!(
             text,
-            "{} runs had a database and stayed within the fault budget; others exceeded it by {:?}",
-            self.within_budget, self.beyond_budget
+            "{} runs had a database and stayed within the fault budget",
+            self.within_budget
         );
+        for (cause, runs) in &self.beyond_budget {
+            let _infallible = writeln!(text, "  {runs} exceeded it by {cause}");
+        }
         let list = |(name, count): (&String, &u64)| format!("{name} {count}");
         let counts: Vec<String> = self.counts.iter().map(list).collect();
         let _infallible = writeln!(text, "{}", counts.join(", "));

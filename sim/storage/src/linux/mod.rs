@@ -19,8 +19,9 @@ use std::sync::Mutex;
 use clap::{Args, Parser};
 use quorate_sim::cli::{parse_seeds, result_line};
 use quorate_sim::plan::{Case, Profile};
+use quorate_sim::storage::Tier as _;
 use quorate_sim::trace::Trace;
-use quorate_sim::{Options, Report, Violation, run_plan};
+use quorate_sim::{Options, Report, Violation, run_plan, say};
 
 use self::tier::FileTier;
 
@@ -101,6 +102,9 @@ impl Run {
         };
         let mut plan = case.plan();
         plan.tier = &FileTier;
+        if self.case.is_some() && !case.schedule.iter().all(|due| FileTier.supports(&due.action)) {
+            eprintln!("skipping the case's damaged values, which only quorate-sim can inject");
+        }
         let trace = if self.verbose { Trace::print(false) } else { Trace::default() };
         let simulation = os::Simulation::start(plan.seed)
             .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
@@ -108,8 +112,8 @@ impl Run {
         drop(simulation);
         report.counts.extend(counts::take());
         match self.json {
-            true => println!("{}", serde_json::to_string(&report).map_err(|it| it.to_string())?),
-            false => println!("{}", result_line(&report)),
+            true => say!("{}", serde_json::to_string(&report).map_err(|it| it.to_string())?),
+            false => say!("{}", result_line(&report)),
         }
         Ok(report.is_clean())
     }
@@ -129,7 +133,7 @@ impl Campaign {
                     while let Some(seed) = next_seed() {
                         let report = self.run_seed(seed);
                         if !report.is_clean() {
-                            println!("{}", result_line(&report));
+                            say!("{}", result_line(&report));
                         }
                         lock().1.push(report);
                     }
@@ -175,9 +179,9 @@ impl Campaign {
             *totals.entry(name).or_default() += count;
         }
         let events: u64 = reports.iter().map(|report| report.events).sum();
-        println!("{} runs of seeds {:?}, {events} events", reports.len(), self.seeds);
+        say!("{} runs of seeds {:?}, {events} events", reports.len(), self.seeds);
         let totals = totals.iter().filter(|(_, count)| **count > 0);
-        println!("{}", Vec::from_iter(totals.map(|(name, n)| format!("{name} {n}"))).join(", "));
+        say!("{}", Vec::from_iter(totals.map(|(name, n)| format!("{name} {n}"))).join(", "));
         let mut failures = BTreeMap::<&str, Vec<u64>>::new();
         for (violation, seed) in
             reports.iter().filter_map(|it| Some((it.violation.as_ref()?, it.seed)))
@@ -185,10 +189,10 @@ impl Campaign {
             failures.entry(&violation.invariant).or_default().push(seed);
         }
         for (invariant, seeds) in &failures {
-            println!("FAILED {invariant}: {} seeds, {seeds:?}", seeds.len());
+            say!("FAILED {invariant}: {} seeds, {seeds:?}", seeds.len());
         }
         let Some(seed) = failures.values().flatten().min() else { return true };
-        println!("replay: quorate-sim-storage run --seed {seed} --profile {} -v", self.profile);
+        say!("replay: quorate-sim-storage run --seed {seed} --profile {} -v", self.profile);
         false
     }
 }
