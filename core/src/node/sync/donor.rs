@@ -230,7 +230,7 @@ impl Exports {
     }
 }
 
-fn refuse_copy(cx: &mut Context, log: LogId, to: (NodeId, u64), reason: CopyRefusal) {
+pub(super) fn refuse_copy(cx: &mut Context, log: LogId, to: (NodeId, u64), reason: CopyRefusal) {
     let (node, transfer) = to;
     cx.send_copy_message(log, node, CopyMessage::Refused { transfer, reason });
 }

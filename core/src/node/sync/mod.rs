@@ -28,7 +28,7 @@ use super::shards::registry::ShardRegistry;
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
 use crate::time::Time;
-use crate::transfer::{CopyMessage, CopyReport, CopyState};
+use crate::transfer::{CopyMessage, CopyRefusal, CopyReport, CopyState};
 
 /// The interval between `RetainLog` messages, which keep peers from compacting their logs for five
 /// intervals and tell the donor that its file is still needed.
@@ -114,6 +114,10 @@ impl Copies {
         let Copies { receiver, exports, .. } = self;
         let is_donor = receiver.is_receiving_from(log, from);
         if !is_donor && !cx.is_server(from) && !cx.shards.votes_in(log, from) {
+            // This node's configuration may be behind or lost. Silence would cost the peer a timeout.
+            if let CopyMessage::Request { transfer, .. } = message {
+                donor::refuse_copy(cx, log, (from, transfer), CopyRefusal::NoCopy);
+            }
             return;
         }
         match message {

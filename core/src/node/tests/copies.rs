@@ -56,6 +56,29 @@ fn missing_copy_is_fetched_and_then_comes_online() {
 }
 
 #[test]
+fn donor_that_has_lost_its_configuration_refuses_at_once() {
+    let mut world = cluster(3, &Defaults::default());
+    fill(&mut world, 0, "demo", 0..20);
+    let log = log(&world, 0, "demo");
+    let owner = (0..3).find(|at| world.leads(*at, log)).unwrap();
+    let (donor, receiver) = ((owner + 1) % 3, (owner + 2) % 3);
+    // Its own database keeps the donor from rejoining with an empty directory.
+    let settings = places(&[&format!("n{donor}")]);
+    fill_with(&mut world, donor, "solo", DatabaseRules { settings, shards: BTreeMap::new() }, 0..1);
+    world.run(SECOND * 2);
+    world.kill(donor);
+    for stored in world[donor].disk.logs.values_mut() {
+        *stored = crate::RecoveredLog { damaged: true, ..Default::default() };
+    }
+    world.start(donor);
+    world.run(SECOND / 2);
+
+    world.command(receiver, force_resync());
+    world.wait(SECOND * 3, |w| !transfer_counts(w, receiver).2.is_empty());
+    assert_eq!(transfer_counts(&world, receiver).1, 1, "the first donor has refused");
+}
+
+#[test]
 fn incomplete_copy_is_not_recorded_as_online() {
     let (mut world, log) = with_rows(400, 2);
     world.start_without_files(2);
