@@ -217,7 +217,7 @@ impl Trace {
         match &mut self.lines {
             Lines::Off => {}
             Lines::Print { .. } => {
-                // The run goes on, so that it removes its files. Printing its result reports the error.
+                // Finish the run so that its files are removed. The final output reports the error.
                 if writeln!(std::io::stdout(), "{}", stamp(text)).is_err() {
                     self.lines = Lines::Off;
                 }
