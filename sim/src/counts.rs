@@ -216,6 +216,8 @@ counts! {
     ClientTransactionsLost = "client-transactions-lost",
     /// A read-only transaction of a failover client lost its snapshot for good.
     ClientSnapshotsLost = "client-snapshots-lost",
+    /// A request was judged under permanent faults.
+    RequestsJudged = "requests-judged",
     /// An application submitted a request to its failover client.
     ClientRequests = "client-requests",
     /// A failover client's request succeeded.

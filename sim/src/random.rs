@@ -54,6 +54,8 @@ pub(crate) enum RngStream {
     Dense = 63,
     /// The plan of the repair profile.
     Repair = 64,
+    /// The plan of the liveness profile.
+    Liveness = 65,
 }
 
 /// A seeded random number generator that keeps a hash of all its draws.

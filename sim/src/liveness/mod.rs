@@ -1,4 +1,4 @@
-//! The requirements that apply after the last fault.
+//! The requirements that apply after the last fault, and the [service] under permanent ones.
 //!
 //! A run that stayed within its fault budget must end [healthy], without exception. In any
 //! other run, the servers must [name their outages](outages). Both checks see only the disks, the
@@ -7,6 +7,7 @@
 pub(crate) mod electability;
 pub(crate) mod healthy;
 pub(crate) mod outages;
+pub(crate) mod service;
 
 use std::collections::BTreeMap;
 
@@ -57,6 +58,7 @@ mod tests {
             include_str!("electability.rs"),
             include_str!("healthy.rs"),
             include_str!("outages.rs"),
+            include_str!("service.rs"),
         ];
         let imports = sources
             .iter()

@@ -202,11 +202,12 @@ impl Network {
             return;
         }
         let (from_host, to_host) = (entry.ends[side].host, entry.ends[to].host);
-        let waits = !entry.stalled[to].is_empty();
+        let (ends, bytes) = ((from_host, to_host), packet.bytes.len());
+        let waits = !entry.stalled[to].is_empty() || self.bottlenecks.drops(ends, bytes, now);
         if waits || !self.partitions.stream_open(from_host, to_host) {
             return self.stall(queue, now, link, to, packet);
         }
-        let mut at = now + self.delay(from_host, to_host);
+        let mut at = self.bottlenecks.pass(ends, bytes, now) + self.delay(from_host, to_host);
         if !self.fault_free && self.rng.chance(self.plan.retransmit_ppm) {
             at += self.rng.between(200 * MS, 1_000 * MS);
         }
@@ -271,7 +272,9 @@ impl Network {
         }
         let (from, to) = (entry.ends[1 - side].host, entry.ends[side].host);
         let waited = now - entry.stalled_since[side];
-        if self.partitions.stream_open(from, to) {
+        let is_dropped =
+            |packet: &StreamPacket| self.bottlenecks.drops((from, to), packet.bytes.len(), now);
+        if self.partitions.stream_open(from, to) && !entry.stalled[side].iter().any(is_dropped) {
             let waiting = std::mem::take(&mut entry.stalled[side]);
             let at = now + self.delay(from, to);
             for packet in waiting {

@@ -1,6 +1,7 @@
 //! The simulated network: datagrams that may be lost, duplicated, delayed or corrupted, and streams
 //! that deliver in order or break.
 
+mod bottlenecks;
 mod datagrams;
 mod links;
 mod partitions;
@@ -59,6 +60,8 @@ pub(crate) struct Network {
     base_delay: [[u32; HOSTS_MAX]; HOSTS_MAX],
     /// The extra delay of each host while its links are slow, in nanoseconds.
     pub slow: [u64; HOSTS_MAX],
+    /// The limits on bandwidth and packet size.
+    pub bottlenecks: bottlenecks::Bottlenecks,
     /// A sample of earlier datagrams, kept for replay.
     replay_buffer: Vec<Bytes>,
     /// Whether the fault-free phase has begun, in which no more faults are injected.
@@ -85,6 +88,7 @@ impl Network {
             rng,
             base_delay,
             slow,
+            bottlenecks: Default::default(),
             replay_buffer: Vec::new(),
             fault_free: false,
         }

@@ -236,6 +236,11 @@ pub enum Action {
     Jump { host: usize, ahead: u64 },
     /// Adds the delay `extra` to all links of a host, in each direction.
     SlowLinks { host: usize, extra: u64, lasts: u64 },
+    /// Limits the bandwidth of all streams of a host together, in each direction.
+    NarrowLinks { host: usize, bytes_per_second: u64, lasts: u64 },
+    /// Drops the packets of more than `bytes_max` bytes that a host sends or receives, as a wrong MTU
+    /// does. Each one blocks its stream.
+    DropLargePackets { host: usize, bytes_max: usize, outbound: bool, inbound: bool, lasts: u64 },
     /// Resets each stream of a host with a probability of one in `one_in`.
     Reset { host: usize, one_in: u64 },
     /// Makes a host's engines run out of disk space.
@@ -336,6 +341,8 @@ impl Action {
             | Self::Drift { host, .. }
             | Self::Jump { host, .. }
             | Self::SlowLinks { host, .. }
+            | Self::NarrowLinks { host, .. }
+            | Self::DropLargePackets { host, .. }
             | Self::Reset { host, .. }
             | Self::FillDisk { host, .. }
             | Self::TakeSpace { host, .. }

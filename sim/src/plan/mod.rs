@@ -12,6 +12,7 @@ mod failover;
 mod feed;
 mod hosts;
 mod knobs;
+mod liveness;
 mod merges;
 mod partition_shapes;
 mod profile;
@@ -32,6 +33,7 @@ pub use failover::{AppPlan, AppWorkload, FailoverPlan};
 pub use feed::FeedPlan;
 pub use hosts::{AddressKnowledge, Credentials, HostPlan};
 pub use knobs::SmallLimits;
+pub use liveness::LivenessPlan;
 pub use merges::MergePlan;
 pub use profile::Profile;
 pub(crate) use scenario::{Chapter, Scenario};
@@ -230,6 +232,8 @@ pub struct Plan {
     pub merges: MergePlan,
     /// Continuous backup, if it is enabled.
     pub backup: Option<BackupPlan>,
+    /// The faults that stay while the service is judged, if any.
+    pub liveness: Option<LivenessPlan>,
     /// Actions that tests add to the generated schedule.
     pub script: Vec<ScheduledAction>,
     /// The indexes of direct clients that send no requests.
@@ -353,6 +357,7 @@ impl Plan {
             failover,
             merges,
             backup: BackupPlan::draw(seed, hosts.len()),
+            liveness: None,
             script: Vec::new(),
             idle_clients: BTreeSet::new(),
             schedule: None,
@@ -596,6 +601,9 @@ impl fmt::Display for Plan {
         match &self.databases {
             Some(databases) => writeln!(f, "  {databases:?}")?,
             None => writeln!(f, "  no databases")?,
+        }
+        if let Some(liveness) = &self.liveness {
+            writeln!(f, "  {liveness:?}")?;
         }
         if let Some(backup) = &self.backup {
             writeln!(f, "  {backup:?}")?;

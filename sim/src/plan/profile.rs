@@ -11,7 +11,8 @@ use super::case::disable_random_fault;
 use super::{AppWorkload, DatabasePlan, FailoverPlan, FaultPlan, OperatorPlan, Plan};
 use crate::random::{RngStream, SimRng};
 
-/// The category of faults in a run. Except in a dense or repair run, the rest of the seed's plan is unchanged.
+/// The category of faults in a run. Except in a dense, repair or liveness run, the
+/// rest of the seed's plan is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
@@ -31,6 +32,8 @@ pub enum Profile {
     Dense,
     /// Three servers that must repair a copy, a log or a transaction about once a second.
     Repair,
+    /// A majority heals, and the other servers stay slow, paused or cut off while clients are judged.
+    Liveness,
     /// Of six seeds, two are dense, one repairs, and three enable a random subset of all faults.
     #[default]
     Swarm,
@@ -38,7 +41,7 @@ pub enum Profile {
 
 impl Profile {
     /// All profiles with their names.
-    pub const ALL: [(Self, &'static str); 9] = [
+    pub const ALL: [(Self, &'static str); 10] = [
         (Self::Crash, "crash"),
         (Self::Partition, "partition"),
         (Self::Disk, "disk"),
@@ -47,6 +50,7 @@ impl Profile {
         (Self::Transaction, "transaction"),
         (Self::Dense, "dense"),
         (Self::Repair, "repair"),
+        (Self::Liveness, "liveness"),
         (Self::Swarm, "swarm"),
     ];
 
@@ -58,6 +62,7 @@ impl Profile {
             Self::Swarm if seed % 6 == 4 => return Plan::repair(seed),
             Self::Swarm | Self::Dense => return Plan::dense(seed),
             Self::Repair => return Plan::repair(seed),
+            Self::Liveness => return Plan::liveness(seed),
             Self::Crash => "pause long-pause crash crash-at-write crash-many",
             Self::Partition => {
                 "partition one-way isolate datagrams-only streams-only slow-links reset"
@@ -118,7 +123,13 @@ impl Profile {
         let disabled: &[&str] = match self {
             Self::Partition => &["disk-hiccups", "sudden-deaths", "engine-faults"],
             Self::Client | Self::Transaction => &["sudden-deaths", "engine-faults"],
-            Self::Swarm | Self::Dense | Self::Repair | Self::Crash | Self::Churn | Self::Disk => {
+            Self::Swarm
+            | Self::Dense
+            | Self::Repair
+            | Self::Liveness
+            | Self::Crash
+            | Self::Churn
+            | Self::Disk => {
                 &["loss", "doubles", "reordering", "mangling", "replays", "client-faults"]
             }
         };

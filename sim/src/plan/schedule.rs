@@ -57,6 +57,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     generator.reseed(0x01dd, RngStream::Faults).directory_snapshots();
     generator.reseed(0x5bac, RngStream::Space).space_takers();
     generator.reseed(1, RngStream::Merges).merges();
+    generator.reseed(1, RngStream::Liveness).permanent_faults();
     generator.actions
 }
 

@@ -129,6 +129,14 @@ impl Words<'_> {
             }
             Action::SlowDisk { extra, lasts, .. } => slow("disk syncs", &name, extra, lasts),
             Action::SlowLinks { extra, lasts, .. } => slow("messages", &name, extra, lasts),
+            Action::NarrowLinks { bytes_per_second, lasts, .. } => format!(
+                "the links of {name} carry {bytes_per_second} bytes per second for {}",
+                duration(lasts)
+            ),
+            Action::DropLargePackets { bytes_max, lasts, .. } => format!(
+                "the links of {name} drop packets of more than {bytes_max} bytes for {}",
+                duration(lasts)
+            ),
             Action::SlowEngines { extra, lasts, .. } => slow("engine calls", &name, extra, lasts),
             Action::Drift { ppm, .. } => {
                 let direction = if ppm < 0 { "slow" } else { "fast" };

@@ -354,6 +354,24 @@ impl Recording {
                 let label = format_args!("slow links +{} ms", extra / 1_000_000);
                 self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
+            Action::NarrowLinks { host, lasts, .. } => {
+                self.add_fault_span(
+                    Lane::Host(*host),
+                    now,
+                    *lasts,
+                    format_args!("narrow links"),
+                    None,
+                );
+            }
+            Action::DropLargePackets { host, lasts, .. } => {
+                self.add_fault_span(
+                    Lane::Host(*host),
+                    now,
+                    *lasts,
+                    format_args!("wrong MTU"),
+                    None,
+                );
+            }
             Action::SlowEngines { host, extra, lasts } => {
                 let label = format_args!("slow engines +{} ms", extra / 1_000_000);
                 self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);

@@ -211,6 +211,10 @@ impl World {
             && self.hosts[preferred].is_up()
             && !self.rng.client.one_in(20);
         let host = if stays { preferred } else { self.rng.client.index(hosts) };
+        // A client leaves the servers whose faults stay, as a load balancer would make it.
+        let liveness = self.plan.liveness.filter(|liveness| self.now >= liveness.healed_at);
+        let heals = |host: &usize| liveness.is_none_or(|liveness| liveness.heals(*host));
+        let host = (host..hosts).chain(0..host).find(heals).unwrap_or(host);
         self.clients.all[client_index].host = host;
         let shard = Some(plan.shard).filter(|shard| *shard != "main" || self.rng.client.one_in(2));
         let name = format!("db{}", plan.database);
@@ -398,6 +402,9 @@ impl World {
         self.check_reply_time(&request, reply)?;
         self.check_space_refusal(&request, reply)?;
         self.check_refusal(&request, reply)?;
+        if request.client.is_some() && request.op.is_some() {
+            self.judge_service(Some(host), request.at, reply);
+        }
         let log = request.record.log;
         let transfers = &self.clients.transactions;
         let ack_kind = request.op.as_ref().map_or(AckKind::Write, |op| transfers.ack_kind(op));
@@ -442,6 +449,13 @@ impl World {
         }
         self.update_client(client_index, &request.record, reply);
         Ok(())
+    }
+
+    /// Records a reply for the check of a liveness run.
+    pub(super) fn judge_service(&mut self, host: Option<usize>, at: u64, reply: &Reply) {
+        if self.service.as_mut().is_some_and(|it| it.record_reply(host, (at, self.now), reply)) {
+            self.counts.add(Count::RequestsJudged);
+        }
     }
 
     pub(super) fn count_reply(&mut self, reply: &Reply) {

@@ -293,6 +293,9 @@ impl World {
         if state.is_leader && (!seen.is_leader || state.term > seen.term) {
             self.checks.check_election(&self.disks, directory, view, state.term)?;
             self.counts.add(Count::ShardElections);
+            if let Some(service) = &mut self.service {
+                service.record_election(log, host, self.now);
+            }
             trace_host!(
                 self,
                 host,

@@ -119,6 +119,13 @@ impl World {
                 self.network.slow[host] = extra;
                 self.schedule_in(lasts, SimEvent::LinksRecovered(host));
             }
+            Action::NarrowLinks { host, bytes_per_second, lasts } => {
+                self.network.bottlenecks.narrow(host, bytes_per_second, self.now + lasts);
+            }
+            Action::DropLargePackets { host, bytes_max, outbound, inbound, lasts } => {
+                let until = self.now + lasts;
+                self.network.bottlenecks.limit_size(host, [outbound, inbound], bytes_max, until);
+            }
             Action::Reset { host, one_in } => {
                 let process = self.process_of(host);
                 for (link, _) in self.network.links.of_process(process) {

@@ -66,6 +66,7 @@ use crate::clock::Clock;
 use crate::counts::{Count, Counts};
 use crate::disk::Disks;
 use crate::hash::Fingerprint;
+use crate::liveness::service::Service;
 use crate::network::{HOSTS_MAX, Network};
 use crate::outcome::{CheckResult, Report, Violation, ensure};
 use crate::plan::{Plan, ScheduledAction, schedule};
@@ -127,6 +128,8 @@ pub(crate) struct World {
     /// The probe writes of the fault-free phase.
     probes: Probes,
     refusals: refusals::Refusals,
+    /// Set in a liveness run.
+    service: Option<Service>,
     /// The first fault that exceeded the budget.
     budget_exceeded_by: Option<&'static str>,
     /// Whether a lasting fault has been injected.
@@ -201,6 +204,7 @@ impl World {
             fatal: fatal_requests::FatalRequests::default(),
             probes: Probes::default(),
             refusals: refusals::Refusals::default(),
+            service: plan.liveness.map(|liveness| Service::new(liveness, plan.faults_until)),
             budget_exceeded_by: plan.misconfiguration(),
             has_lost_or_damaged: false,
             compared_damage: damage::ComparedDamage::default(),
@@ -396,6 +400,7 @@ impl World {
         self.checks.check_all_replies()?;
         self.check_client_histories()?;
         self.check_backups()?;
+        self.service.as_ref().map_or(Ok(()), Service::check)?;
         self.check_converged()
     }
 

@@ -258,6 +258,7 @@ impl World {
             || hosts.clone().any(|one| {
                 self.hosts[one].paused
                     || network.slow[one] > 0
+                    || network.bottlenecks.affects(one, self.now)
                     || hosts.clone().any(|other| !network.can_connect(one, other))
             })
     }

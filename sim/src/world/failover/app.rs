@@ -47,6 +47,8 @@ pub(super) struct AppRequest {
     pub(super) counter: Option<i64>,
     pub(super) statements: Vec<Statement>,
     pub(super) op: Operation,
+    /// When it was made.
+    pub(super) at: u64,
     /// The deadline on the client's clock.
     pub(super) deadline: Time,
     /// The progress of each shard when the request was made.
@@ -186,6 +188,7 @@ impl World {
             counter,
             statements,
             op,
+            at: now,
             deadline,
             before,
             bound,
@@ -276,6 +279,7 @@ impl World {
             // The database may have been recreated or reconfigured without linearizable reads.
             (*consistency, pending.history_entry) = (Consistency::AsConfigured, None);
         }
+        self.judge_service(None, pending.at, answer);
         self.record_register_outcome(&pending, shard, answer);
         self.check_app_response(app_index, &pending, shard, answer)?;
         self.update_app(app_index, &pending, answer);

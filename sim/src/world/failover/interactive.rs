@@ -145,6 +145,7 @@ impl World {
             counter: None,
             statements: statements.into_statements(),
             op,
+            at: self.now,
             deadline: app.clock.local(now) + timeout,
             before,
             bound: app.guarantees.bound(),

@@ -1,0 +1,82 @@
+//! The service that clients get while the permanent faults of a liveness plan last.
+
+use std::collections::BTreeMap;
+
+use quorate_core::LogId;
+use quorate_core::sql::{Reply, SqlErrorKind};
+
+use crate::network::MS;
+use crate::outcome::{CheckResult, ensure};
+use crate::plan::LivenessPlan;
+
+/// The percentage of the judged requests that must succeed.
+const SUCCESS_PERCENT: usize = 99;
+
+/// The requests and the changes of owner in the judged period. Times are in nanoseconds.
+#[derive(Debug)]
+pub(crate) struct Service {
+    plan: LivenessPlan,
+    /// When the permanent faults end.
+    until: u64,
+    succeeded: usize,
+    failures: Vec<String>,
+    /// The host that last led each shard, and the number of counted changes.
+    owners: BTreeMap<LogId, (usize, u32)>,
+}
+
+impl Service {
+    pub(crate) fn new(plan: LivenessPlan, until: u64) -> Self {
+        Self { plan, until, succeeded: 0, failures: Vec::new(), owners: BTreeMap::new() }
+    }
+
+    /// Records the reply to a request that was made `at` a time, through the node on a host or
+    /// through a failover client. Returns whether it is judged.
+    pub(crate) fn record_reply(
+        &mut self,
+        host: Option<usize>,
+        (at, now): (u64, u64),
+        reply: &Reply,
+    ) -> bool {
+        if at < self.plan.judged_from
+            || at >= self.until
+            || host.is_some_and(|host| !self.plan.heals(host))
+        {
+            return false;
+        }
+        // Several clients may try to create the same table.
+        let error = reply.error().filter(|it| it.sql_kind() != Some(SqlErrorKind::Statement));
+        if error.is_none() && now - at <= self.plan.latency_max {
+            self.succeeded += 1;
+        } else {
+            let (at, took) = (at / MS, (now - at) / MS);
+            self.failures.push(format!("at {at} ms through {host:?}: {error:?} after {took} ms"));
+        }
+        true
+    }
+
+    /// Records that `host` has been elected to lead a shard.
+    pub(crate) fn record_election(&mut self, log: LogId, host: usize, now: u64) {
+        let (owner, changes) = self.owners.entry(log).or_insert((host, 0));
+        let has_changed = std::mem::replace(owner, host) != host;
+        *changes += u32::from(has_changed && (self.plan.settled_at..self.until).contains(&now));
+    }
+
+    /// Reports `service-degraded` if too many requests have failed or were late, and
+    /// `owner-unsettled` if a shard has moved too often.
+    pub(crate) fn check(&self) -> CheckResult {
+        let total = self.succeeded + self.failures.len();
+        ensure(
+            total > 0 && self.succeeded * 100 >= total * SUCCESS_PERCENT,
+            "service-degraded",
+            || {
+                let examples = &self.failures[..self.failures.len().min(3)];
+                format!("{} of {total} requests succeeded in time; {examples:?}", self.succeeded)
+            },
+        )?;
+        self.owners.iter().try_for_each(|(log, (_, changes))| {
+            ensure(*changes <= self.plan.owner_changes_max, "owner-unsettled", || {
+                format!("{log:?} changed its owner {changes} times")
+            })
+        })
+    }
+}
