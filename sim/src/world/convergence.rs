@@ -99,7 +99,9 @@ impl World {
         // The delay after a failed audit doubles, so it can be as long as the faults have lasted.
         let is_lossy = self.plan.backup.is_some_and(|plan| plan.is_lossy());
         let audit_backoff = if is_lossy { self.plan.faults_until } else { 0 };
-        total_ms * MS + self.catch_up_time() + self.transfer_time() + audit_backoff
+        // A probation doubles with each relapse, so it can be as long as the faults have lasted.
+        let probation = self.plan.faults_until;
+        total_ms * MS + probation + self.catch_up_time() + self.transfer_time() + audit_backoff
     }
 
     /// The time that a new replica needs for the longest log, committed or not, given the run's
