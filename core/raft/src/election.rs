@@ -212,6 +212,16 @@ impl Raft {
                 && self.vote.is_none_or(|vote| vote == from));
         let granted =
             can_vote && !self.has_lease(now) && self.log.is_up_to_date(last_index, last_term);
+        // On slow links, campaigns overlap and would split the vote. Only once, since the other node
+        // may be unable to win.
+        let is_rival =
+            matches!(&self.role_state, RoleState::PreCandidate { votes, .. } if votes.is_empty());
+        let has_priority = (last_term, last_index, self.settings.node)
+            > (self.log.last_term(), self.log.last_index(), from);
+        if granted && is_rival && has_priority && self.pace > 1 && self.yielded_in < self.term {
+            self.yielded_in = self.term;
+            self.reset_role();
+        }
         self.send(from, Body::PreVoteReply { next, granted }, DurabilityBarrier::HardState);
     }
 
@@ -325,7 +335,7 @@ impl Raft {
     /// A [`TransferError`] if the transfer cannot start. Nothing changes.
     pub fn transfer(&mut self, now: Time, to: NodeId) -> Result<(), TransferError> {
         let is_voter = self.log.membership().incoming.voters.contains(&to);
-        let deadline = now + self.settings.election_max;
+        let deadline = now + self.settings.election_max * self.pace;
         let RoleState::Leader(leading) = &mut self.role_state else {
             return Err(TransferError::NotLeader);
         };

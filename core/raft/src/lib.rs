@@ -283,6 +283,11 @@ pub struct Raft {
     election_deadline: Time,
     abstains: bool,
     campaigns: u64,
+    /// See [`Raft::set_pace`].
+    pace: u32,
+    /// The last term in which this node gave way to another pre-candidate.
+    yielded_in: Term,
+
     outbox: Outbox,
     /// The number of logs on this node that share the memory budget for entries.
     local_log_count: usize,
@@ -339,6 +344,8 @@ impl Raft {
             election_deadline: now,
             abstains: damaged,
             campaigns: 0,
+            pace: 1,
+            yielded_in: Term::default(),
             local_log_count: 1,
             committed_conflict: None,
         };
@@ -516,11 +523,11 @@ impl Raft {
     }
 
     /// The next batch of storage operations to persist. Batches must complete in order.
-    pub fn take_batch(&mut self, now: Time) -> Option<(Ticket, Vec<StorageOp>)> {
+    pub fn take_batch(&mut self) -> Option<(Ticket, Vec<StorageOp>)> {
         if self.outbox.has_ops() {
             self.write_commit();
         }
-        self.outbox.take_batch(now, self.term, self.log.last_index())
+        self.outbox.take_batch(self.term, self.log.last_index())
     }
 
     /// Persists the commit index even if there is nothing else to write, for callers that need it
@@ -678,6 +685,12 @@ impl Raft {
             progress.probe();
             self.send_entries(now, peer, true);
         }
+    }
+
+    /// Stretches the timeouts of elections and transfers by `factor`, for links whose round trips
+    /// are too long for them. A running timeout keeps its length.
+    pub fn set_pace(&mut self, factor: u32) {
+        self.pace = factor.max(1);
     }
 
     /// Reports that this process was paused, so that missed messages say nothing about its peers. A
@@ -899,7 +912,11 @@ impl Raft {
     /// Like [`Raft::is_active`], but for check-quorum: a member counts as active for a while after
     /// an election or a pause, even without a response.
     fn counts_as_active(&self, now: Time, member: NodeId) -> bool {
-        let is_recent = |p: &Progress| now.since(p.last_active) <= self.settings.election_max;
+        let is_recent = |p: &Progress| {
+            // The first reply takes a round trip, whereas later ones follow each other.
+            let pace = if p.has_responded { 1 } else { self.election_pace().min(2) };
+            now.since(p.last_active) <= self.settings.election_max * pace
+        };
         self.is_leader()
             && (member == self.settings.node || self.progress_of(member).is_some_and(is_recent))
     }
@@ -931,11 +948,6 @@ impl Raft {
         self.leader_state()?.progress.get(&member)
     }
 
-    fn is_quorum_alone(&self) -> bool {
-        let me = self.settings.node;
-        Quorum::of(self.log.membership()).is_met(|node| node == me)
-    }
-
     /// Whether the nodes that satisfy `agrees` form a quorum of the current membership.
     fn quorum_met(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         self.quorum().is_met(agrees)
@@ -954,7 +966,15 @@ impl Raft {
 
     fn reset_election(&mut self, now: Time) {
         let spread = self.settings.election_max.saturating_sub(self.settings.election_min);
-        self.election_deadline = now + self.settings.election_min + self.random(spread);
+        let timeout = self.settings.election_min + self.random(spread);
+        self.election_deadline = now + timeout * self.election_pace();
+    }
+
+    /// The factor by which election timeouts are stretched. It doubles, up to four, with each term that
+    /// has ended without a commit, so that a cluster in which everything is slow still settles.
+    fn election_pace(&self) -> u32 {
+        let committed = self.log.term_at(self.commit).unwrap_or_default();
+        self.pace.max(1 << self.term.0.saturating_sub(committed.0 + 1).min(2))
     }
 
     fn send(&mut self, to: NodeId, body: Body, barrier: DurabilityBarrier) {

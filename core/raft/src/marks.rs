@@ -42,8 +42,12 @@ marks! {
     MembershipTruncated = "membership-truncated",
     /// A leader steps down because it has lost its quorum.
     LeaderWithoutQuorum = "leader-without-a-quorum",
-    /// A leader transfers leadership because its own disk is slow.
-    SlowLeader = "leader-with-a-slow-disk",
+    /// The coordinator proposes to record a server as impaired.
+    ServerImpaired = "server-impaired",
+    /// A server is found slow again soon after its probation.
+    ServerRelapsed = "server-relapsed",
+    /// An impaired coordinator transfers its role.
+    CoordinatorImpaired = "coordinator-impaired",
     /// A leadership transfer times out.
     TransferTimedOut = "transfer-timed-out",
     /// A leader commits a membership in which it is not a voter.
@@ -96,7 +100,11 @@ marks! {
     OpenBatchRolledBack = "open-batch-rolled-back",
     /// An owner loses leadership while its engine executes a batch, which is then not appended.
     DeposedWhileRunning = "deposed-while-running",
-    /// An owner's engine is unresponsive for longer than the transaction time limit.
+    /// A request reaches its server through a third one.
+    RequestRelayed = "request-relayed",
+    /// A forwarded write is sent again in another session of its node, or in none.
+    WriteLeftSession = "write-left-session",
+    /// A write times out in an engine that has stopped working.
     EngineStalled = "engine-stalled",
     /// A copy commits a transaction that it has applied from a run of chunks.
     RunApplied = "run-applied",

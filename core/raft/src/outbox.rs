@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use super::types::{Body, Index, Message, NodeId, Term};
 use crate::storage::StorageOp;
-use crate::time::Time;
 
 /// The state that must be durable before a message is sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,7 +32,6 @@ pub struct Ticket {
 struct PendingBatch {
     ticket: Ticket,
     last: Index,
-    since: Time,
 }
 
 #[cfg_attr(feature = "model", derive(Clone))]
@@ -163,7 +161,7 @@ impl Outbox {
 
     pub(super) fn take_batch(
         &mut self,
-        now: Time,
+
         term: Term,
         last: Index,
     ) -> Option<(Ticket, Vec<StorageOp>)> {
@@ -172,7 +170,7 @@ impl Outbox {
         }
         let ticket = Ticket { sequence: self.next_batch, term };
         self.next_batch += 1;
-        self.pending_batches.push_back(PendingBatch { ticket, last, since: now });
+        self.pending_batches.push_back(PendingBatch { ticket, last });
         Some((ticket, std::mem::take(&mut self.ops)))
     }
 
@@ -195,11 +193,6 @@ impl Outbox {
     /// The number of batches being persisted.
     pub(super) fn in_flight(&self) -> usize {
         self.pending_batches.len()
-    }
-
-    /// When the oldest batch in flight was issued.
-    pub(super) fn waiting_since(&self) -> Option<Time> {
-        self.pending_batches.front().map(|batch| batch.since)
     }
 
     /// The held messages, each with its recipient and the batch that it waits for.

@@ -278,8 +278,6 @@ impl Raft {
     }
 
     pub(super) fn tick_leader(&mut self, now: Time) {
-        let is_overdue = |since| now.since(since) >= self.settings.election_max;
-        let overdue = self.outbox.waiting_since().is_some_and(is_overdue);
         let beat = self.next_heartbeat(now);
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         if now >= leading.heartbeat {
@@ -296,28 +294,13 @@ impl Raft {
             return;
         }
         leading.check_quorum = beat;
-        let transferring = leading.transfer.is_some();
+
         if !self.quorum_met(|node| self.counts_as_active(now, node)) {
             sometimes!(LeaderWithoutQuorum);
             self.step_down(now);
-        } else if overdue && !transferring && !self.is_quorum_alone() && self.has_faster_voter(now)
-        {
-            // The leader's own disk is the bottleneck, so another leader would do better.
-            sometimes!(SlowLeader);
-            self.transfer_or_step_down(now);
         } else {
             self.continue_change(now);
         }
-    }
-
-    /// Whether another voter has persisted more than the leader. If all disks are slow,
-    /// transferring leadership would only prevent progress.
-    fn has_faster_voter(&self, now: Time) -> bool {
-        // If all entries are durable, another write is overdue, and any voter with the whole log
-        // counts as ahead.
-        let durable = self.durable_index.min(self.log.last_index().previous());
-        let best = self.best_successor(now, |_| true).and_then(|voter| self.matched(voter));
-        best.is_some_and(|matched| matched > durable)
     }
 
     /// The next heartbeat time. Shard logs align theirs, so that a node sends one packet per peer

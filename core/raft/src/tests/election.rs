@@ -342,3 +342,33 @@ fn lost_link_triggers_a_campaign_but_the_lease_protects_the_leader() {
     net.run(150);
     assert!(net.leader().is_some());
 }
+
+#[test]
+fn election_timeout_grows_with_each_term_that_commits_nothing() {
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    let timeout_ms = |net: &Net| net.raft(B).election_deadline.since(net.now).as_millis();
+    let first = net.raft(B).term().0 + 1;
+    for (term, factor) in (first..).zip([1, 2, 4, 4]) {
+        net.advance_clock(1000);
+        net.inject(C, B, vote(term, 100, true));
+        let range = u128::from(ELECTION_MIN_MS) * factor..=u128::from(ELECTION_MAX_MS) * factor;
+        assert!(range.contains(&timeout_ms(&net)), "term {term}: {} ms", timeout_ms(&net));
+    }
+}
+
+#[test]
+fn on_slow_links_a_pre_candidate_gives_way_to_a_rival_once() {
+    for (pace, first_role) in [(1, Role::PreCandidate), (2, Role::Follower)] {
+        let mut net = Net::with_leader(&[A, B, C], &[]);
+        net.run(1000);
+        net.isolate(A);
+        net.with(C, |raft, _| raft.set_pace(pace));
+        for role in [first_role, Role::PreCandidate] {
+            net.campaign(B);
+            net.timeout(C);
+            net.deliver_all(B, C);
+            assert_eq!(net.raft(C).role(), role);
+            net.lose_everything();
+        }
+    }
+}

@@ -230,14 +230,13 @@ impl Net {
     }
 
     fn drain(&mut self, node: NodeId, before: Option<show::Before>) {
-        let now = self.now;
         let mut lines = Vec::new();
         let host = self.hosts.get_mut(&node).expect("the node exists");
         let raft = host.raft.as_mut().expect("the node is running");
         if let Some(before) = &before {
             before.changes(raft, &mut lines);
         }
-        let batch = raft.take_batch(now);
+        let batch = raft.take_batch();
         if let (Some((ticket, ops)), Some(_)) = (&batch, &before) {
             lines.push(show::batch(node, *ticket, ops));
         }

@@ -63,54 +63,6 @@ fn timeout_now_is_accepted_only_from_the_current_leader() {
 }
 
 #[test]
-fn leader_with_a_slow_disk_transfers_leadership() {
-    reaches!(SlowLeader);
-    let mut net = Net::with_leader(&[A, B, C], &[]);
-    let term = net.raft(A).term();
-    net.propose(A, "x").unwrap();
-    net.run_stalling(3 * ELECTION_MAX_MS, &[A]);
-    let leader = net.leader().expect("another node leads");
-    assert_ne!(leader, A);
-    let new_term = net.raft(leader).term();
-    assert_eq!(new_term, term.next(), "expected a transfer, not a contested election");
-    assert_eq!(net.texts(leader), ["x"]);
-    // A disk that is merely busy does not trigger a transfer.
-    let mut net = Net::with_leader(&[A, B, C], &[]);
-    for _ in 0..20 {
-        net.propose(A, "x").unwrap();
-        net.run_stalling(ELECTION_MIN_MS, &[A]);
-        net.run_until_idle();
-    }
-    assert_eq!((net.leader(), net.raft(A).term()), (Some(A), term));
-}
-
-#[test]
-fn slow_leader_stays_if_no_disk_is_faster() {
-    let mut net = Net::with_leader(&[A, B, C], &[]);
-    let term = net.raft(A).term();
-    net.propose(A, "x").unwrap();
-    for _ in 0..30 {
-        net.run_stalling(HEARTBEAT_MS, &[A, B, C]);
-        assert!(net.raft(A).is_leader() && !net.raft(A).is_transferring());
-    }
-    assert_eq!(net.raft(A).term(), term);
-    assert!(net.propose(A, "y").is_ok());
-    // Once another disk is ahead, the leader transfers.
-    net.run_stalling(3 * ELECTION_MAX_MS, &[A]);
-    assert_ne!(net.leader(), Some(A));
-}
-
-#[test]
-fn tie_breaker_of_two_keeps_leadership_despite_a_slow_disk() {
-    let mut net = Net::with_leader(&[A, B], &[]);
-    net.propose(A, "x").unwrap();
-    net.run_stalling(3 * ELECTION_MAX_MS, &[A]);
-    assert!(net.raft(A).is_leader());
-    net.run_until_idle();
-    assert_eq!(net.texts(B), ["x"]);
-}
-
-#[test]
 fn best_successor_is_active_and_most_up_to_date() {
     let mut net = Net::with_leader(&[A, B, C, D], &[E]);
     assert_eq!(net.raft(A).best_successor(net.now, |_| true), Some(B), "the lowest ID wins a tie");
