@@ -18,6 +18,7 @@ pub fn from_config(config: &Configuration, owners: &BTreeMap<LogId, (NodeId, Ter
             address: server.addresses.client,
             data_centers: config.data_centers_of(&server.name),
             is_online: server.status == ServerStatus::Online,
+            is_impaired: server.impairment.is_some(),
         }
     };
     let mut servers: Vec<LayoutServer> = config.servers.keys().copied().map(server).collect();
@@ -36,5 +37,11 @@ pub fn from_config(config: &Configuration, owners: &BTreeMap<LogId, (NodeId, Ter
         }
     };
     let shards = config.shards().map(shard).collect();
-    Layout { cluster: Some(config.cluster), version: config.version, servers, shards }
+    Layout {
+        cluster: Some(config.cluster),
+        version: config.version,
+        servers,
+        shards,
+        is_sender_impaired: false,
+    }
 }

@@ -72,7 +72,7 @@ pub mod wire;
 
 pub use quorate_cluster::{
     CommandError as ClusterError, Counters, DialError, Event as ClusterEvent,
-    Input as ClusterInput, NoQuorum, State, StopReason, Timings, Transition, configuration,
+    Input as ClusterInput, NoQuorum, State, StopReason, Timings, Transition, Usage, configuration,
 };
 pub use quorate_raft::{self as raft, marks};
 use quorate_raft::{history, ids, protocol, storage, time};

@@ -32,6 +32,7 @@ fn samples() -> Vec<Packet> {
         term: Term(2),
         committed: None,
         addresses,
+        your_impairment: (ConfigVersion(3), None),
     };
     let payload = Payload::Data(vec![7; 300].into());
     let entry = |index| Entry { index: Index(index), term: Term(2), payload: payload.clone() };
@@ -141,7 +142,15 @@ fn other_samples() -> Vec<Packet> {
             messages: vec![(log, message(Body::TimeoutNow))],
             writes: 1,
         }),
-        Packet::Sql { id, log, transaction, op: Op::Write, timeout_ms: 5, caller: None },
+        Packet::Sql {
+            id,
+            log,
+            transaction,
+            op: Op::Write,
+            timeout_ms: 5,
+            caller: None,
+            may_relay: true,
+        },
         Packet::Cancel(quorate_core::activity::ActivityId::Transaction(log, id)),
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
         Packet::Copies { cluster, copies: vec![] },

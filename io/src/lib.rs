@@ -14,6 +14,7 @@ pub mod config;
 #[cfg(feature = "node")]
 pub mod discovery;
 pub mod log_store;
+pub mod memory;
 pub mod metrics;
 pub mod net;
 #[cfg(feature = "node")]

@@ -51,17 +51,19 @@ pub(crate) struct RequestSizeArgs {
         value_parser = clap::value_parser!(u16).range(1..=480))]
     max_request_size: u16,
     /// Memory for all SQL requests in progress, in megabytes; further ones get a retryable error
+    /// [default: 256, or a sixteenth of the available memory if that is less]
     #[arg(long, env = "QUORATE_REQUEST_MEMORY", value_name = "MB",
-        default_value_t = MemoryBudget::DEFAULT_MEGABYTES,
-        value_parser = clap::value_parser!(u16).range(1..))]
-    request_memory: u16,
+          value_parser = clap::value_parser!(u16).range(1..))]
+    request_memory: Option<u16>,
 }
 
 impl RequestSizeArgs {
     /// Sets the limits for this process. Call before [`budget`] and before serving requests.
     pub(crate) fn apply(&self) {
         BYTES_MAX.store(usize::from(self.max_request_size) * 1_000_000, Ordering::Relaxed);
-        let bytes = usize::from(self.request_memory).saturating_mul(1_000_000);
+        let bytes_in = |megabytes: u16| usize::from(megabytes).saturating_mul(1_000_000);
+        let default = || quorate_io::memory::fit(bytes_in(MemoryBudget::DEFAULT_MEGABYTES));
+        let bytes = self.request_memory.map_or_else(default, bytes_in);
         BUDGET.get_or_init(|| MemoryBudget::new(bytes));
     }
 }

@@ -21,6 +21,7 @@ pub(crate) fn layout(count: u128, away: u128, owner: u128, copies: &[CopyStatus]
         address: None,
         data_centers: Vec::new(),
         is_online: number != away,
+        is_impaired: false,
     };
     let shard = LayoutShard {
         database: "demo".to_owned(),
@@ -33,7 +34,13 @@ pub(crate) fn layout(count: u128, away: u128, owner: u128, copies: &[CopyStatus]
         copies: (1..).map(NodeId).zip(copies.iter().copied()).collect(),
     };
     let servers = (1..=count).map(server).collect();
-    Layout { cluster: Some(ClusterId(1)), version: ConfigVersion(7), servers, shards: vec![shard] }
+    Layout {
+        cluster: Some(ClusterId(1)),
+        version: ConfigVersion(7),
+        servers,
+        shards: vec![shard],
+        is_sender_impaired: false,
+    }
 }
 
 /// The HTTP state of a node that is not running, and the inbox through which a test acts as it.

@@ -42,6 +42,7 @@ impl World {
             };
             let inputs = match output {
                 Output::Persist { id, .. } => vec![(port, Input::Persisted { id })],
+                Output::ProbeStorage => vec![(port, Input::StorageProbed)],
                 Output::Datagram(bytes) => {
                     let input = Input::Datagram { from: ([127, 0, 0, 1], port).into(), bytes };
                     let others = self.nodes.keys().filter(|other| **other != port);

@@ -97,6 +97,7 @@ impl Cluster {
             self.review_links(host);
             self.detector.send_keepalives(context!(self));
             self.close_timed_out_links(host);
+            self.review_health(host);
             self.duplicates.close_old(context!(self));
             let actions = self.lifecycle.on_keepalive(lifecycle_context!(self, host));
             self.carry_out(host, actions);
@@ -119,6 +120,18 @@ impl Cluster {
         self.carry_out(host, action);
         let action = self.lifecycle.request_join(lifecycle_context!(self, host));
         self.carry_out(host, action);
+    }
+
+    fn review_health(&mut self, host: &mut dyn Host) {
+        self.health.end_interval(context!(self), self.persist.waiting_since(), host.stall());
+        self.links.detours = self.health.detours(view!(self));
+        let is_impaired = self.should_be_avoided();
+        self.out.extend(self.reported.update_impairment(is_impaired).map(Output::Event));
+        let pace = self.election_pace();
+        self.raft.iter_mut().for_each(|raft| raft.set_pace(pace));
+        if self.health.has_fitness_changed(view!(self)) {
+            host.notify(self, Notice::FitnessChanged);
+        }
     }
 
     /// Applies the configuration log and runs the tasks that depend on it.
@@ -180,7 +193,7 @@ impl Cluster {
         // The next entry may be far off. Until then, a restart would undo the last change, such as
         // the revocation of a token.
         raft.write_commit();
-        let (ticket, ops) = raft.take_batch(now)?;
+        let (ticket, ops) = raft.take_batch()?;
         Some(LogBatch { log, ticket, ops })
     }
 

@@ -16,6 +16,7 @@ use crate::configuration::Configuration;
 use crate::context::{View, context, view};
 use crate::control::coordinator::CoordinatorState;
 use crate::control::requests::Requests;
+use crate::health::Health;
 use crate::history::LOST_WRITES_GAP;
 use crate::host::{Host, Notice};
 use crate::identity::LocalIdentity;
@@ -67,6 +68,7 @@ pub struct Cluster {
     pub(crate) links: Links,
     pub(crate) dialer: Dialer,
     pub(crate) detector: FailureDetector,
+    pub(crate) health: Health,
     pub(crate) witness: Witness,
     pub(crate) duplicates: DuplicateLinks,
     pub(crate) local_peers: LocalPeers,
@@ -118,6 +120,7 @@ impl Cluster {
             links: Links::default(),
             dialer: Dialer::default(),
             detector: FailureDetector::default(),
+            health: Health::default(),
             witness: Witness::new(records),
             duplicates: DuplicateLinks::default(),
             local_peers,
@@ -227,8 +230,11 @@ impl Cluster {
     /// Processes `input` as part of one that [`Cluster::begin_input`] has begun.
     pub fn process(&mut self, host: &mut dyn Host, input: Input) {
         // These inputs usually affect only the host. Their handlers set the flag when needed.
-        use Input::{Datagram, Packet, Persisted, Timer};
-        if !matches!(input, Timer | Datagram { .. } | Packet { .. } | Persisted { .. }) {
+        use Input::{Datagram, Packet, Persisted, StorageProbed, Timer, Usage};
+        if !matches!(
+            input,
+            Timer | Datagram { .. } | Packet { .. } | Persisted { .. } | StorageProbed | Usage(_)
+        ) {
             self.schedule.mark_dirty();
         }
         match input {
@@ -249,6 +255,8 @@ impl Cluster {
             Input::PeerRefused { from } => self.dialer.on_peer_refused(context!(self), from),
             Input::Packet { link, bytes } => self.on_bytes(host, link, &bytes),
             Input::Persisted { id } => self.on_persisted(host, id),
+            Input::StorageProbed => self.health.gauges().on_storage_probed(self.now),
+            Input::Usage(usage) => self.health.gauges().on_usage(self.now, usage),
             Input::StorageFailed { reason } => self.stop(host, StopReason::StorageFailed(reason)),
             Input::AddressesChanged { addresses } => self.on_addresses_changed(addresses),
             Input::Seeds { addrs, sources, join_targets } => {
@@ -268,6 +276,7 @@ impl Cluster {
     }
 
     fn on_bytes(&mut self, host: &mut dyn Host, link: LinkId, bytes: &[u8]) {
+        self.health.gauges().on_received(bytes.len());
         if self.duplicates.contains(link) {
             let writes = self.persist.synced();
             if let Some(reason) = self.duplicates.on_packet(context!(self), writes, link, bytes) {
@@ -322,7 +331,11 @@ impl Cluster {
         // Routine packets are most of the traffic. They change nothing that the coordinator must
         // react to before its next timer.
         let routine = match &packet {
-            Packet::Alive { .. } | Packet::Witnessed { .. } | Packet::Logs { .. } => true,
+            Packet::Alive { .. }
+            | Packet::Probe { .. }
+            | Packet::Echo
+            | Packet::Witnessed { .. }
+            | Packet::Logs { .. } => true,
             Packet::Raft { .. } => {
                 self.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(peer))
             }
@@ -363,6 +376,14 @@ impl Cluster {
                 }
             }
             Packet::Alive { heard } => self.detector.record_report(peer, &heard, self.now),
+            Packet::Probe { report, padding } => {
+                self.health.on_probe(context!(self), (link, peer), report, !padding.is_empty())
+            }
+            Packet::Echo => {
+                if self.health.on_echo(self.now, link, peer) {
+                    self.links.detours = self.health.detours(view!(self));
+                }
+            }
             Packet::Request { id, request } => self.on_peer_request(host, link, peer, id, request),
             Packet::Response { id, response } => self.on_response(host, link, peer, id, response),
         }
@@ -371,6 +392,9 @@ impl Cluster {
     fn on_peer_info(&mut self, host: &mut dyn Host, link: LinkId, peer: NodeId, info: &PeerInfo) {
         if let Some(link_state) = self.links.all.get_mut(&link) {
             link_state.info = Some(info.clone());
+        }
+        if info.cluster == self.identity.cluster {
+            self.health.on_told((info.version, info.your_impairment));
         }
         if info.leaving {
             host.notify(self, Notice::ServerLeaving);
@@ -389,6 +413,9 @@ impl Cluster {
     }
 
     fn on_persisted(&mut self, host: &mut dyn Host, id: PersistId) {
+        if let Some(issued) = self.persist.waiting_since() {
+            self.health.gauges().on_log_write(self.now, issued);
+        }
         let (tickets, actions) = self.persist.complete(id);
         // A batch begins with the configuration log, if it has writes of that.
         let is_own = |(log, _): &(LogId, _)| *log == LogId::CONFIGURATION;
@@ -429,12 +456,17 @@ impl Cluster {
         let now = self.now;
         let late = self.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
         if late <= self.config.timings.pause {
+            // Every timer is a little late.
+            if late > self.config.timings.heartbeat / 4 {
+                self.health.gauges().on_late_timer(late);
+            }
             return;
         }
         self.schedule.mark_dirty();
         let ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
         self.out.push_back(Output::Event(Event::Paused { ms }));
         self.detector.discount_pause(now, late);
+        self.health.discount_pause(now, late);
         self.coordinator.discount_pause(now, late);
         for link in self.links.all.values_mut() {
             link.last_heard = now;

@@ -13,7 +13,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
 use crate::api::{ClusterOptions, CommandReply, Counters, Event, Output};
-use crate::configuration::{Configuration, ServerStatus, ShardRef};
+use crate::configuration::{Configuration, Impairment, ServerStatus, ShardRef};
 use crate::identity::LocalIdentity;
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::lifecycle::state::State;
@@ -106,6 +106,11 @@ impl<'a> View<'a> {
         self.latest_config().is_some_and(|config| config.servers.contains_key(&node))
     }
 
+    /// The impairment of `node` in the applied configuration.
+    pub fn impairment(&self, node: NodeId) -> Option<Impairment> {
+        self.cluster_config?.servers.get(&node)?.impairment
+    }
+
     /// Whether the latest known configuration has dropped the shard with this log.
     pub fn is_dropped(&self, log: LogId) -> bool {
         self.latest_config().is_some_and(|config| {
@@ -178,6 +183,7 @@ impl<'a> View<'a> {
             term: raft.map(|r| r.term()).unwrap_or_default(),
             committed,
             addresses: self.config.addresses,
+            your_impairment: Default::default(),
         }
     }
 }

@@ -39,6 +39,7 @@ mod context;
 mod control;
 #[cfg(test)]
 mod fixture;
+mod health;
 mod host;
 mod identity;
 mod lifecycle;
@@ -62,6 +63,7 @@ pub use cluster::Cluster;
 pub use context::View;
 pub use control::config_log::{decode_command, encode_command, unapplied_commands};
 pub use control::coordinator::membership_is_committed;
+pub use health::{Fitness, Stall, Usage};
 pub use host::{Host, Notice, Shared};
 pub use identity::LocalIdentity;
 pub use lifecycle::has_pending_dissolution;

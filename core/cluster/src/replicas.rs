@@ -1,5 +1,6 @@
 //! The lifecycle's view of the replicated logs that its node hosts.
 
+use crate::health::Stall;
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::raft::Raft;
 
@@ -55,6 +56,11 @@ pub trait Replicas {
     /// Whether the disk has room only for essential writes.
     fn is_disk_full(&self) -> bool {
         false
+    }
+
+    /// The longest stall of any replica's storage.
+    fn stall(&self) -> Stall {
+        Stall::default()
     }
 
     /// Starts to transfer the leadership of `log`.

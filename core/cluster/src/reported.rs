@@ -36,6 +36,7 @@ pub(crate) struct Reported {
     leaderless_since: Option<Time>,
     no_quorum: Option<NoQuorum>,
     is_config_current: bool,
+    is_impaired: bool,
     info_inputs: Option<InfoInputs>,
     intends_to_stop: bool,
 }
@@ -98,6 +99,12 @@ impl Reported {
         });
         (std::mem::replace(&mut self.is_config_current, is_current) != is_current)
             .then_some(Event::ConfigurationCurrent(is_current))
+    }
+
+    /// Returns an event if the verdict on this node has changed.
+    pub(super) fn update_impairment(&mut self, is_impaired: bool) -> Option<Event> {
+        (std::mem::replace(&mut self.is_impaired, is_impaired) != is_impaired)
+            .then_some(Event::Impaired(is_impaired))
     }
 
     /// Returns an event if the quorum was lost or restored, or the missing voters changed.

@@ -6,9 +6,10 @@ use std::net::SocketAddr;
 use crate::advice;
 use crate::api::{Counters, NoQuorum, Output, RecoveryAdvice};
 use crate::cluster::Cluster;
-use crate::configuration::{Rejection, ShardRef};
+use crate::configuration::{Impairment, Rejection, ShardRef};
 use crate::context::view;
 use crate::control::coordinator::{is_membership_settled, planned_shard_change};
+use crate::health::Fitness;
 use crate::history::LogConflict;
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
 use crate::lifecycle::bootstrap_blocker;
@@ -95,6 +96,7 @@ impl Cluster {
             databases: config.map_or(0, |c| count(c.database_count_with_reserved())),
             coordinator: cx.known_coordinator(),
             you_are_member: config.is_some_and(|c| c.servers.contains_key(&peer)),
+            your_impairment: cx.impairment(peer),
             you_were_removed: config.is_some_and(|c| c.expelled.contains_key(&peer)),
             released: self.logs_excluding(replicas, peer, peer_info),
             leaving: cx.state == State::Leaving,
@@ -132,6 +134,30 @@ impl Cluster {
     #[must_use]
     pub fn is_responsive(&self, node: NodeId) -> bool {
         self.detector.is_responsive(view!(self), node)
+    }
+
+    /// The committed verdict that `node` is unhealthy, if any.
+    #[must_use]
+    pub fn impairment(&self, node: NodeId) -> Option<Impairment> {
+        self.health.impairment(view!(self), node)
+    }
+
+    /// Whether this node is impaired, or gets no answer from any of its peers.
+    #[must_use]
+    pub fn should_be_avoided(&self) -> bool {
+        self.health.should_be_avoided(view!(self))
+    }
+
+    /// How suitable `node` is as a leader, as far as its health is concerned.
+    #[must_use]
+    pub fn fitness(&self, node: NodeId) -> Fitness {
+        self.health.fitness(view!(self), node)
+    }
+
+    /// The factor for [`Raft::set_pace`](crate::raft::Raft::set_pace) that suits this node's links.
+    #[must_use]
+    pub fn election_pace(&self) -> u32 {
+        self.health.election_pace(view!(self))
     }
 
     /// Whether `node` is shutting down.

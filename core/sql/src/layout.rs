@@ -19,6 +19,9 @@ pub struct Layout {
     pub servers: Vec<LayoutServer>,
     /// All shards, sorted by database and name.
     pub shards: Vec<LayoutShard>,
+    /// Whether the server that has sent this layout is impaired or cut off from its peers, which its
+    /// configuration may not show. Never set in a merged layout.
+    pub is_sender_impaired: bool,
 }
 
 /// A server in a [`Layout`].
@@ -34,6 +37,8 @@ pub struct LayoutServer {
     pub data_centers: Vec<String>,
     /// Whether the cluster configuration marks the server as online.
     pub is_online: bool,
+    /// Whether the cluster has found it unhealthy. Clients use another server if they can.
+    pub is_impaired: bool,
 }
 
 /// A shard in a [`Layout`].
@@ -62,7 +67,8 @@ impl Layout {
     ///
     /// The higher configuration version wins, and for each shard the owner with the higher term. A
     /// late message from a lagging server therefore cannot move the layout backwards.
-    pub fn merge(&mut self, received: Self) -> bool {
+    pub fn merge(&mut self, mut received: Self) -> bool {
+        received.is_sender_impaired = false;
         if received.cluster.is_none() {
             return false;
         }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_cluster::{Cluster, Host, LogBatch, Notice, Replica, Replicas, StopReason};
+use quorate_cluster::{Cluster, Host, LogBatch, Notice, Replica, Replicas, Stall, StopReason};
 
 use super::barrier::{Barriers, barrier_check};
 use super::context::{context, view};
@@ -126,6 +126,7 @@ impl ShardHost {
         use quorate_cluster::Output::*;
         self.out.push_back(match output {
             Persist { id, ops } => Output::Persist { id, ops },
+            ProbeStorage => Output::ProbeStorage,
             Datagram(bytes) => Output::Datagram { bytes },
             Dial(addr) => Output::Dial { addr },
             Close(link) => Output::Close { link },
@@ -180,6 +181,11 @@ impl Replicas for ShardHost {
         self.shards.space_level(self.id) == SpaceLevel::Exhausted
     }
 
+    fn stall(&self) -> Stall {
+        let stalls = self.shards.awake_shards().map(|(_, shard)| shard.copy().stall(self.now));
+        stalls.max_by_key(|stall| (stall.unexplained, stall.total)).unwrap_or_default()
+    }
+
     fn hand_over(&mut self, log: LogId, successor: NodeId) {
         if let Some(shard) = self.shards.touch(log) {
             shard.transfer_ownership(self.now, successor);
@@ -213,6 +219,7 @@ impl Host for ShardHost {
                 let own = self.inspector(cluster).own_conditions();
                 self.monitor.update(context!(self, cluster), own);
             }
+            Notice::FitnessChanged => self.refresh_all_policies(cluster),
             Notice::ConfigChanged { before, was_relayed } => {
                 // The shards follow a relayed configuration if there is one, and not `before`.
                 self.reconcile_shards(cluster, before.filter(|_| !was_relayed));

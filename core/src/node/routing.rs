@@ -110,10 +110,15 @@ impl ShardHost {
             Packet::Backups { message, .. } => {
                 self.backups.on_message(context!(self, cluster), (link, peer), message)
             }
-            Packet::Sql { id, log, op, transaction, timeout_ms, caller } => {
+            Packet::Sql { id, log, op, transaction, timeout_ms, caller, may_relay } => {
                 let work = Work::of(&op, transaction, caller);
                 let request = (log, op, work, Duration::from_millis(timeout_ms.into()));
-                self.sql.on_peer_sql(sql_context!(self, cluster), (link, peer, id), request);
+                self.sql.on_peer_sql(
+                    sql_context!(self, cluster),
+                    (link, peer, id),
+                    request,
+                    may_relay,
+                );
             }
             Packet::Cluster(_) | Packet::Fragment { .. } => unreachable!("handled before"),
             Packet::SqlProgress { id } => {

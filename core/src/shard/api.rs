@@ -49,6 +49,10 @@ pub struct ShardPolicy {
     pub asynchronous: bool,
     /// The preferred owner. The leader transfers leadership to it once it has caught up.
     pub preferred: Option<NodeId>,
+    /// Whether the cluster has found this server unhealthy.
+    pub is_impaired: bool,
+    /// See [`Raft::set_pace`](crate::raft::Raft::set_pace).
+    pub election_pace: u32,
     /// Whether this copy is `ONLINE` and may serve local reads.
     pub online: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a

@@ -78,6 +78,8 @@ impl Handover {
     /// The node that should lead now: the preferred owner, or any peer if this copy cannot be
     /// written.
     ///
+    /// An impaired owner tries again as soon as a transfer has failed, and starts no write in between.
+    ///
     /// The second case waits an extra grace period so that the fault is reported first. Until the
     /// configuration prefers another owner, the successor would transfer leadership straight back.
     pub(super) fn choose_successor(
@@ -100,7 +102,7 @@ impl Handover {
         } else if self.unwritable_since.is_none() {
             self.unwritable_since = Some(now);
         }
-        if self.is_backing_off(now) {
+        if self.is_backing_off(now) && !env.policy.is_impaired {
             return None;
         }
         let me = raft.node();

@@ -247,6 +247,7 @@ impl Shard {
         self.env.now = now;
         self.env.policy = policy;
         self.raft.set_local_log_count(self.env.policy.local_shard_count);
+        self.raft.set_pace(self.env.policy.election_pace);
         self.drive();
     }
 
@@ -549,8 +550,8 @@ impl Shard {
     }
 
     /// The next storage batch to persist.
-    pub fn take_batch(&mut self, now: Time) -> Option<(Ticket, Vec<StorageOp>)> {
-        let batch = self.raft.take_batch(now)?;
+    pub fn take_batch(&mut self) -> Option<(Ticket, Vec<StorageOp>)> {
+        let batch = self.raft.take_batch()?;
         self.copy.on_swap_issued(batch.0.sequence);
         Some(batch)
     }
@@ -659,6 +660,11 @@ impl Shard {
     #[must_use]
     pub fn is_owner(&self) -> bool {
         self.raft.is_established_leader() && !self.raft.is_transferring() && self.copy.is_open()
+    }
+
+    /// Whether this replica should lead, by its own policy.
+    pub(crate) fn is_preferred_owner(&self) -> bool {
+        self.env.policy.preferred == Some(self.raft.node())
     }
 
     /// Whether a leadership transfer would abort an interactive transaction or a long statement.
@@ -1160,7 +1166,7 @@ impl Shard {
     /// Lets each component make whatever progress it can.
     fn drive(&mut self) {
         self.with_copy(LocalCopy::open_if_due);
-        self.with_copy(LocalCopy::detect_engine_stall);
+        self.with_copy(LocalCopy::observe_engine);
         self.with_copy(LocalCopy::clear_stale_faults);
         self.handle_role_change();
         self.copy.observe_log(&self.raft);
@@ -1295,6 +1301,7 @@ impl Shard {
             self.next_expiry_check = Some(now + EXPIRY_INTERVAL);
             let is_locked = self.progress.is_write_locked(&self.env, &self.transactions);
             self.with_writer(|writer, cx| writer.expire(cx.env, is_locked));
+            self.with_writer(Writer::expire_stalled);
             self.with_reads(|reads, cx| reads.expire_reads(cx.env));
             self.with_copy(LocalCopy::expire_marks);
         }
@@ -1313,7 +1320,8 @@ impl Shard {
                     || self.transactions.has_active(transaction_context!(self))
             }
         };
-        self.handover.transfer(&mut self.raft, &self.env, successor, is_busy);
+        let is_stuck = self.env.policy.is_impaired && self.copy.is_stalled(self.env.now);
+        self.handover.transfer(&mut self.raft, &self.env, successor, is_busy && !is_stuck);
     }
 
     /// Fails waiting requests if this leader's copy is unusable and no peer could take over.
@@ -1323,9 +1331,6 @@ impl Shard {
         };
         self.with_writer(|writer, _| writer.fail_queued(&error));
         self.with_reads(|reads, _| reads.fail_waiting(&error));
-        if self.copy.is_stalled() {
-            self.with_writer(|writer, cx| writer.fail_executing(cx, &error));
-        }
     }
 
     /// Fails queued, executing and unconfirmed requests after a loss of leadership, so that clients

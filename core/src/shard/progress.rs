@@ -61,7 +61,7 @@ impl Progress {
 
     /// Probes the engine if that is due.
     pub(super) fn watch_progress(&mut self, cx: &mut ProgressContext) {
-        let has_calls = !cx.copy.pending_calls().is_empty() && cx.raft.is_leader();
+        let has_calls = !cx.copy.pending_calls().is_empty();
         let is_abandoned = cx.writer.is_running_abandoned_call(cx.copy, cx.transactions);
         let has_reads = cx.reads.running().next().is_some();
         let is_replicating = cx.writer.is_replicating();

@@ -25,7 +25,7 @@ impl PacketKind {
 
     fn of_cluster_packet(bytes: &[u8]) -> Self {
         match bytes.split_first() {
-            Some((0..=3 | 10 | 11 | 13 | 14, _)) => Self::Links,
+            Some((0..=3 | 10 | 11 | 13..=16, _)) => Self::Links,
             Some((4, rest)) => Self::of_raft_message(rest),
             Some((5, _)) => Self::Alive,
             Some((6 | 7 | 12, _)) => Self::Requests,
@@ -95,6 +95,8 @@ fn cluster_packet_kind(packet: &ClusterPacket) -> PacketKind {
         | PeerInfo(_)
         | LocalPeers(_)
         | Witnessed { .. }
+        | Probe { .. }
+        | Echo
         | Challenge
         | Conflict { .. } => PacketKind::Links,
         Raft { message, .. } => match &message.body {

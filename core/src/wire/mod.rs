@@ -64,6 +64,9 @@ pub enum Packet {
         timeout_ms: u32,
         /// See [`Work::caller`](crate::engine::Work::caller).
         caller: Option<Arc<Caller>>,
+        /// Whether the receiver is to pass the request on, once, because the sender cannot reach the
+        /// server that has to run it.
+        may_relay: bool,
     },
     /// A message of a snapshot transfer.
     Copy {

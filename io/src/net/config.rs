@@ -130,7 +130,7 @@ impl Default for NetLimits {
             penalty_max: Duration::from_secs(1),
             dials_max: 512,
             links_max: 1_024,
-            write_queue_bytes_max: 64 * 1024 * 1024,
+            write_queue_bytes_max: crate::memory::fit(64 * 1024 * 1024),
             write_stall_timeout: Duration::from_secs(1),
             flush_timeout: Duration::from_secs(2),
         }

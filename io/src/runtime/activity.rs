@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, Thread};
+use std::time::Instant;
 
 use crate::sqlite::StatementWatch;
 
@@ -23,17 +24,33 @@ pub(super) struct Worker {
     watch: Option<Arc<StatementWatch>>,
     /// The CPU time at the last check, in clock ticks.
     ticks: u64,
+    /// Until then, it may be waiting on purpose.
+    may_wait_until: Option<Instant>,
 }
 
 impl Worker {
     /// Describes the calling thread.
     pub(super) fn current(watch: Option<Arc<StatementWatch>>) -> Self {
-        Self { thread: thread::current(), stat_path: STAT_PATH.with(Clone::clone), watch, ticks: 0 }
+        Self {
+            thread: thread::current(),
+            stat_path: STAT_PATH.with(Clone::clone),
+            watch,
+            ticks: 0,
+            may_wait_until: None,
+        }
+    }
+
+    /// Describes the calling thread, which may wait for other threads until `deadline`.
+    pub(super) fn waiting_until(deadline: Instant) -> Self {
+        Self { may_wait_until: Some(deadline), ..Self::current(None) }
     }
 
     /// Whether the thread has used CPU time since the last call, or waits for its turn. Without
     /// procfs, whether it is running a statement that is within its time limit.
     pub(super) fn is_active(&mut self) -> bool {
+        if self.may_wait_until.is_some_and(|deadline| Instant::now() < deadline) {
+            return true;
+        }
         match self.stat_path.as_deref().and_then(cpu_ticks) {
             Some(ticks) => {
                 std::mem::replace(&mut self.ticks, ticks) != ticks

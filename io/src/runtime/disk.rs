@@ -1,15 +1,28 @@
-//! Measures the node's disk for the core, and reclaims space on it.
+//! Measures the node's disk for the core, and reclaims space on it. None of this runs on the event
+//! loop, which has to go on when the disk hangs.
 
+use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::Sender;
+use std::thread::Builder;
+use std::time::Duration;
 
-use quorate_core::Input;
 use quorate_core::space::DiskSpace;
+use quorate_core::{ClusterInput, Input};
 use tokio::sync::mpsc;
 
+use super::usage::ProcessMeter;
 use crate::log_store::Store;
 use crate::snapshot::CopyFiles;
 
+/// The time between periodic measurements of the free space.
+const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
+/// The usage is measured with every n-th of those.
+const ROUNDS_PER_USAGE: u32 = 4;
+/// A probe writes about as many pages as a small transaction does.
+const PROBE_PAGES: usize = 4;
 /// Between periodic measurements, a change is reported if it exceeds this fraction (1/n) of the
 /// spare bytes.
 const CHANGE_DIVISOR: u64 = 64;
@@ -44,12 +57,62 @@ impl DiskGauge {
     }
 }
 
+/// Two threads: one measures the free space and the process's usage periodically, and one probes the
+/// storage on request. They end with the node, and are never waited for.
+pub(super) struct DiskMonitor {
+    probes: Sender<()>,
+}
+
+impl DiskMonitor {
+    /// Starts the threads, which send their results to `inputs`.
+    pub(super) fn start(
+        gauge: Arc<DiskGauge>,
+        inputs: mpsc::UnboundedSender<Input>,
+    ) -> std::io::Result<Self> {
+        let (probes, requests) = std::sync::mpsc::channel();
+        let (dir, probed) = (gauge.files.shards(), inputs.clone());
+        let run_probes = move || {
+            for () in requests {
+                // Only the time matters. The engines report the errors of a broken disk.
+                let _ = probe(&dir);
+                _ = probed.send(ClusterInput::StorageProbed.into());
+            }
+        };
+        let measure = move || {
+            let mut meter = ProcessMeter::default();
+            for round in (0..ROUNDS_PER_USAGE).cycle().take_while(|_| !inputs.is_closed()) {
+                let usage = (round == 0).then(|| meter.measure()).flatten();
+                let usage = usage.map(|usage| ClusterInput::Usage(usage).into());
+                usage.into_iter().chain(gauge.measure()).for_each(|input| _ = inputs.send(input));
+                std::thread::sleep(MEASUREMENT_INTERVAL);
+            }
+        };
+        Builder::new().name("disk-probe".to_owned()).spawn(run_probes)?;
+        Builder::new().name("disk-monitor".to_owned()).spawn(measure)?;
+        Ok(Self { probes })
+    }
+
+    /// Carries out [`quorate_core::Output::ProbeStorage`].
+    pub(super) fn probe(&self) {
+        _ = self.probes.send(());
+    }
+}
+
+/// Writes, reads and syncs a file in `dir`. The file has no name, so that a crash leaves nothing.
+fn probe(dir: &Path) -> std::io::Result<()> {
+    let (mut file, mut page) = (tempfile::tempfile_in(dir)?, [0; 4096]);
+    (0..PROBE_PAGES).try_for_each(|_| file.write_all(&page))?;
+    file.rewind()?;
+    file.read_exact(&mut page)?;
+    file.sync_data()
+}
+
 /// Carries out [`quorate_core::Output::ReclaimSpace`], and sends the measurement that answers it.
 pub(super) fn reclaim(
     store: &Store,
     files: CopyFiles,
     spare_bytes: u64,
-    (runtime, results): (tokio::runtime::Handle, mpsc::UnboundedSender<DiskSpace>),
+    (runtime, results): (tokio::runtime::Handle, mpsc::UnboundedSender<Input>),
 ) {
     let for_store = files.clone();
     let bytes_max = move || for_store.disk_space().map_or(0, |space| space.free_bytes / 2);
@@ -59,7 +122,7 @@ pub(super) fn reclaim(
         // A disk that cannot be measured is assumed to have room.
         let unknown = DiskSpace { free_bytes: u64::MAX / 2, total_bytes: u64::MAX / 2 };
         // The receiver is gone if the node has stopped.
-        _ = results.send(files.disk_space().unwrap_or(unknown));
+        _ = results.send(Input::SpaceReclaimed(files.disk_space().unwrap_or(unknown)));
     };
     store.reclaim(bytes_max, move || drop(runtime.spawn_blocking(evict)));
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use quorate_core::ClusterEvent;
@@ -12,7 +12,7 @@ use quorate_core::ClusterInput;
 use quorate_core::configuration::Addresses;
 use quorate_core::engine::Work;
 use quorate_core::shard::{self, EngineResponse};
-use quorate_core::space::DiskSpace;
+
 use quorate_core::sql::{Outcome, Request, Response, SqlError};
 use quorate_core::{
     CommandId, CommandReply, Event, Generation, Input, LogId, Node, NodeId, Output, StopReason,
@@ -23,13 +23,13 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::direct_reads::DirectReads;
-use super::disk::{self, DiskGauge};
-use super::engines::{Dispatch, Engines, TaggedResponse};
+use super::disk::{self, DiskGauge, DiskMonitor};
+use super::engines::{Engines, TaggedResponse};
 use super::event_logger::EventLogger;
 use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError, Stopped};
 use super::log_reader::EntryReader;
 use super::pool::{Job, WorkerPool};
-use super::transfers::Transfers;
+use super::transfers::{Transfers, begin_upload};
 use super::usage::{CommitTimer, UsageProbe};
 use crate::backup::BackupWorker;
 use crate::log_store::{Completion, Store, StoreWaker};
@@ -39,7 +39,7 @@ use crate::spool::Spooler;
 
 /// The driver of a running node, shared by the threads that deliver inputs.
 pub(super) struct SharedDriver {
-    pub(super) disk: DiskGauge,
+    disk: Arc<DiskGauge>,
     pub(super) direct_reads: DirectReads,
     /// `None` before the node runs and after it has stopped.
     driver: Mutex<Option<Driver>>,
@@ -92,7 +92,7 @@ impl Drop for UnflushedLinks {
 }
 
 impl SharedDriver {
-    pub(super) fn new(disk: DiskGauge, direct_reads: DirectReads) -> Self {
+    pub(super) fn new(disk: Arc<DiskGauge>, direct_reads: DirectReads) -> Self {
         let (driver, threads, changed) = Default::default();
         Self { disk, direct_reads, driver, threads, changed }
     }
@@ -229,8 +229,9 @@ pub(super) struct Driver {
     pub(super) listening: (Option<SocketAddr>, Option<SocketAddr>),
     pub(super) engines: Engines,
     pub(super) spooler: Spooler,
-    pub(super) spool_reply_tx: mpsc::UnboundedSender<SpoolReply>,
-    pub(super) reclaimed_tx: mpsc::UnboundedSender<DiskSpace>,
+    /// For the results of blocking work, which the event loop delivers.
+    pub(super) results_tx: mpsc::UnboundedSender<Input>,
+    pub(super) disk_monitor: DiskMonitor,
     pub(super) entry_reader: EntryReader,
     pub(super) transfers: Transfers,
     pub(super) backup: Option<BackupWorker>,
@@ -251,9 +252,6 @@ pub(super) struct PendingSql {
     reply_tx: oneshot::Sender<Response>,
     on_progress: ProgressListener,
 }
-
-/// The reply to an [`Output::Spool`].
-pub(super) type SpoolReply = (shard::RequestId, quorate_core::sql::Reply);
 
 /// Monotonic time since the node started.
 #[derive(Clone, Copy, Debug)]
@@ -357,10 +355,11 @@ impl Driver {
                 }
             }
             NodeRequest::Upload { database, shard, reply_tx } => {
+                let (log, files) = (self.log_of(&database, &shard), CopyFiles::new(&self.data));
                 // If the caller is gone, dropping the file removes it.
-                _ = reply_tx.send(
-                    self.log_of(&database, &shard).and_then(|log| self.transfers.upload(log)),
-                );
+                let create =
+                    move || _ = reply_tx.send(log.and_then(|log| begin_upload(&files, log)));
+                self.runtime.spawn_blocking(create);
             }
             NodeRequest::Advertise(ip, http, client) => {
                 let mut node = self.transport.advertised_addr();
@@ -449,13 +448,7 @@ impl Driver {
                 Output::Engine { log, call } => {
                     self.commit_timer.on_call(log, &call.kind);
                     let opens = matches!(call.kind, shard::EngineCallKind::Open { .. });
-                    match self.engines.call(log, call) {
-                        Dispatch::Queued => {}
-                        Dispatch::Job(job) => wakeups.jobs.push(job),
-                        Dispatch::Response((log, epoch, answer)) => {
-                            self.inputs.push_back(Input::Engine { log, epoch, answer });
-                        }
-                    }
+                    wakeups.jobs.extend(self.engines.call(log, call));
                     let config = self.node.configuration().filter(|_| opens);
                     if let Some(shard) = config.and_then(|config| config.shard_of(log)) {
                         self.engines.name_copy(log, shard.database_name);
@@ -470,10 +463,11 @@ impl Driver {
                     }
                 }
                 Output::Spool { id, request, log, user } => {
-                    let (spooler, replies) =
-                        (self.spooler.for_shard(log), self.spool_reply_tx.clone());
+                    let (spooler, replies) = (self.spooler.for_shard(log), self.results_tx.clone());
                     // The receiver is gone if the node has stopped.
-                    let serve = move || _ = replies.send((id, spooler.serve(request, user)));
+                    let serve = move || {
+                        _ = replies.send(Input::Spool { id, reply: spooler.serve(request, user) })
+                    };
                     self.runtime.spawn_blocking(serve);
                 }
                 Output::Backup(call) => {
@@ -482,9 +476,10 @@ impl Driver {
                     }
                 }
                 Output::ReclaimSpace { spare_bytes } => {
-                    let reply_to = (self.runtime.clone(), self.reclaimed_tx.clone());
+                    let reply_to = (self.runtime.clone(), self.results_tx.clone());
                     disk::reclaim(&self.store, CopyFiles::new(&self.data), spare_bytes, reply_to);
                 }
+                Output::ProbeStorage => self.disk_monitor.probe(),
                 Output::CountTraffic => {
                     self.inputs.push_back(Input::Traffic { traffic: self.transport.traffic() });
                 }
@@ -515,11 +510,14 @@ impl Driver {
             Event::Cluster(ClusterEvent::ConfigurationCurrent(is_current)) => {
                 layout.publish(|layout| layout.is_current = is_current)
             }
+            Event::Cluster(ClusterEvent::Impaired(is_impaired)) => {
+                layout.publish(|layout| layout.is_impaired = is_impaired)
+            }
             Event::Cluster(ClusterEvent::Coordinator { node, term }) => layout.publish(|layout| {
                 layout.coordinator = node;
                 layout.term = term;
             }),
-            Event::Owner { log, node, term } => {
+            Event::Owner { log, node, term, .. } => {
                 crate::metrics::OWNER_ELECTIONS.inc();
                 owners.push((log, (node, term)));
             }

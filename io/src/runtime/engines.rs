@@ -115,22 +115,6 @@ impl EngineClosed {
     }
 }
 
-/// The result of [`Engines::call`].
-pub(super) enum Dispatch {
-    /// The call was queued behind others, or has no response.
-    Queued,
-    /// The caller must submit this job to [`Engines::pool`].
-    Job(Job),
-    /// The call was answered immediately.
-    Response(TaggedResponse),
-}
-
-impl From<Option<Job>> for Dispatch {
-    fn from(job: Option<Job>) -> Self {
-        job.map_or(Self::Queued, Self::Job)
-    }
-}
-
 impl Engines {
     /// Creates an empty set of engines for the data directory `dir`. `respond` is called on the
     /// thread that ran the call, and may make further calls.
@@ -156,8 +140,9 @@ impl Engines {
         self.shared.pool.clone()
     }
 
-    /// Passes a call to a copy's engine. Never blocks.
-    pub(super) fn call(&mut self, log: LogId, call: EngineCall) -> Dispatch {
+    /// Passes a call to a copy's engine. Never blocks. The caller must submit the job, if any, to
+    /// [`Engines::pool`].
+    pub(super) fn call(&mut self, log: LogId, call: EngineCall) -> Option<Job> {
         let (shared, files, spooler) = (&self.shared, &self.files, &self.spooler);
         let copy =
             self.copies.entry(log).or_insert_with(|| CopyEntry::new(log, shared, files, spooler));
@@ -175,7 +160,7 @@ impl Engines {
                 Query { epoch, path, id, transaction, time_ms, snapshot, private, queued_at };
             engine.serve_queries(engine.readers.enqueue(query))
         };
-        let job = match kind {
+        match kind {
             EngineCallKind::Query(id, transaction, time_ms) => {
                 query(id, (transaction, time_ms), None, None)
             }
@@ -196,13 +181,17 @@ impl Engines {
                 }) as Job)
             }
             EngineCallKind::Supervise(Supervision::Probe) => {
-                let writer = lock(&engine.worker).as_mut().is_some_and(Worker::is_active);
-                let queries = engine.readers.active_queries();
-                return Dispatch::Response((
-                    log,
-                    epoch,
-                    EngineResponse::Active { writer, queries },
-                ));
+                // A job, because it reads procfs.
+                let engine = Arc::clone(engine);
+                Some(Box::new(move || {
+                    let writer = lock(&engine.worker).as_mut().is_some_and(Worker::is_active);
+                    let queries = engine.readers.active_queries();
+                    (engine.shared.respond)((
+                        log,
+                        epoch,
+                        EngineResponse::Active { writer, queries },
+                    ));
+                }) as Job)
             }
             EngineCallKind::Supervise(Supervision::InterruptWriter) => {
                 lock(&engine.worker).iter().for_each(Worker::interrupt);
@@ -218,8 +207,7 @@ impl Engines {
                 }
                 engine.submit_write(WriterJob::Call(EngineCall { epoch, kind }))
             }
-        };
-        job.into()
+        }
     }
 
     /// The engine of a copy, for reads that do not pass through [`Engines::call`].

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_core::ClusterEvent;
 use quorate_core::configuration::{
-    Absorption, Configuration, Registration, Rejection, Role, Server, ServerStatus,
+    Absorption, Configuration, Impairment, Registration, Rejection, Role, Server, ServerStatus,
 };
 use quorate_core::shard::{CopyHash, Verdict};
 use quorate_core::space::{DiskSpace, SpaceLevel};
@@ -85,9 +85,18 @@ impl EventLogger {
                  `quorate start --new-identity`"
             ),
             Event::Copies(_)
-            | Event::Cluster(ClusterEvent::LocalPeers(_) | ClusterEvent::ConfigurationCurrent(_)) =>
-                {}
-            Event::Owner { log, node, term } => {
+            | Event::Cluster(
+                ClusterEvent::LocalPeers(_)
+                | ClusterEvent::ConfigurationCurrent(_)
+                | ClusterEvent::Impaired(_),
+            ) => {}
+            Event::Owner { log, term, takeover: Some((before, reason)), .. } => {
+                let shard = self.last_config.as_ref().and_then(|config| config.shard_of(*log));
+                let (database, shard) = shard.map(|it| (it.database_name, it.name)).unzip();
+                let (from, term) = (self.name(*before), term.0);
+                info!(database, shard, term, from, %reason, "this node has taken a shard over");
+            }
+            Event::Owner { log, node, term, takeover: None } => {
                 debug!(log = log.0, owner = self.name(*node), term = term.0, "shard owner changed")
             }
             Event::TransferStarted { database, shard, donor, reason } => info!(
@@ -274,6 +283,14 @@ fn log_server_changes(version: u64, before: &Server, after: &Server) {
         (ServerStatus::Away, ServerStatus::Online) => {
             info!(version, server, "server is back online")
         }
+        _ => {}
+    }
+    match after.impairment {
+        Some(Impairment { ailment, probation }) if before.impairment.is_none() => {
+            let probation_s = probation.as_secs();
+            warn!(version, server, reason = %ailment, probation_s, "server is UNHEALTHY");
+        }
+        None if before.impairment.is_some() => info!(version, server, "server is healthy again"),
         _ => {}
     }
     if before.name != after.name {

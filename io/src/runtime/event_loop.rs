@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_core::ClusterInput;
 use quorate_core::backup::BackupResult;
 use quorate_core::configuration::Configuration;
-use quorate_core::space::DiskSpace;
+
 use quorate_core::{Input, Node, NodeConfig, NodeId, StopReason, Time};
 use thiserror::Error;
 use tokio::sync::mpsc;
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::direct_reads::DirectReads;
-use super::disk::DiskGauge;
-use super::driver::{Clock, Driver, SharedDriver, SpoolReply, addresses};
+use super::disk::{DiskGauge, DiskMonitor};
+use super::driver::{Clock, Driver, SharedDriver, addresses};
 use super::engines::Engines;
 use super::event_logger::EventLogger;
 use super::handle::{Inbox, NodeRequest};
@@ -28,6 +28,7 @@ use super::usage::CommitTimer;
 use crate::backup::{BackupStore, BackupWorker};
 use crate::discovery::{self, SeedUpdate, Sources};
 use crate::log_store::{DataDir, Options, StoreError};
+use crate::memory;
 use crate::net::{NetConfig, NetEvent, StartError, Transport};
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
@@ -39,10 +40,8 @@ const NETWORK_EVENTS_MAX: usize = 256;
 const NETWORK_BATCH_BYTES: usize = 16 * 1024;
 /// How long shutdown waits for file operations on the copies to finish.
 const FILE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The minimum time between measurements of the free disk space.
-const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time between searches for idle copies.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configuration that a [`Runtime`] starts with.
 #[derive(Debug)]
@@ -120,7 +119,8 @@ impl Runtime {
             backup,
         } = setup;
         let direct_reads = DirectReads::new(dir.lock_file());
-        let shared = Arc::new(SharedDriver::new(DiskGauge::new(dir.path()), direct_reads));
+        let disk = Arc::new(DiskGauge::new(dir.path()));
+        let shared = Arc::new(SharedDriver::new(Arc::clone(&disk), direct_reads));
         let (for_store, for_engines) = (Arc::clone(&shared), Arc::clone(&shared));
         let complete = move |completion| for_store.on_persisted(completion);
         ensure_temp_dir(dir.path());
@@ -134,14 +134,16 @@ impl Runtime {
         let backup = backup.map(start_backup).transpose().map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
         CopyFiles::new(dir.path()).reserve_log_space();
-        let (store, recovered) = dir.open(Options::default(), complete)?;
+        let (store, recovered) = dir.open(log_options(&config), complete)?;
         let (entries_tx, entries) = mpsc::unbounded_channel();
         let entry_reader =
             EntryReader::start(store.reader(), entries_tx).map_err(RuntimeError::Thread)?;
         let id = recovered.identity.node;
         let spooler = Spooler::new(id, &data, result_bytes_max);
-        let (spool_reply_tx, spool_replies) = mpsc::unbounded_channel();
-        let (reclaimed_tx, reclaimed) = mpsc::unbounded_channel();
+        let (results_tx, results) = mpsc::unbounded_channel();
+        let inputs = VecDeque::from_iter(disk.measure());
+        let disk_monitor =
+            DiskMonitor::start(disk, results_tx.clone()).map_err(RuntimeError::Thread)?;
         let respond = move |response| for_engines.on_engine_response(response);
         let engines =
             Engines::new(&data, spooler.clone(), respond).map_err(RuntimeError::Thread)?;
@@ -170,13 +172,13 @@ impl Runtime {
             listening: (http, client),
             engines,
             spooler,
-            spool_reply_tx,
-            reclaimed_tx,
+            results_tx,
+            disk_monitor,
             entry_reader,
             transfers,
             backup,
             layout: None,
-            inputs: VecDeque::new(),
+            inputs,
             replies: BTreeMap::new(),
             sql_replies: BTreeMap::new(),
             last_command_id: 0,
@@ -188,13 +190,11 @@ impl Runtime {
             clock,
             network,
             seeds,
-            spool_replies,
+            results,
             entries,
             copy_responses,
             backup_results,
-            reclaimed,
-            next_disk_check: Time::ZERO,
-            next_idle_check: Time::ZERO,
+            next_check: Time::ZERO,
         };
         Ok(Self { driver, event_loop, resolver, spool_sweeper })
     }
@@ -274,19 +274,28 @@ impl Runtime {
     }
 }
 
+/// The defaults, with buffers that fit the memory of this process.
+fn log_options(config: &NodeConfig) -> Options {
+    let defaults = Options::default();
+    Options {
+        group_bytes_max: memory::fit(defaults.group_bytes_max),
+        carry_bytes_max: memory::fit(defaults.carry_bytes_max),
+        window: config.limits.window,
+        ..defaults
+    }
+}
+
 /// The event sources whose threads do not deliver inputs themselves.
 struct EventLoop {
     shared: Arc<SharedDriver>,
     clock: Clock,
     network: mpsc::Receiver<NetEvent>,
     seeds: mpsc::Receiver<SeedUpdate>,
-    spool_replies: mpsc::UnboundedReceiver<SpoolReply>,
+    results: mpsc::UnboundedReceiver<Input>,
     entries: mpsc::UnboundedReceiver<LogReadResponse>,
     copy_responses: mpsc::UnboundedReceiver<CopyResponse>,
     backup_results: mpsc::UnboundedReceiver<BackupResult>,
-    reclaimed: mpsc::UnboundedReceiver<DiskSpace>,
-    next_disk_check: Time,
-    next_idle_check: Time,
+    next_check: Time,
 }
 
 /// An event from one of the loop's sources.
@@ -328,15 +337,11 @@ impl EventLoop {
                 Some((log, answer)) = self.copy_responses.recv() => {
                     RuntimeEvent::Input(Input::Copy { log, answer })
                 }
-                Some((id, reply)) = self.spool_replies.recv() => {
-                    RuntimeEvent::Input(Input::Spool { id, reply })
-                }
+                Some(input) = self.results.recv() => RuntimeEvent::Input(input),
                 Some(result) = self.backup_results.recv() => {
                     RuntimeEvent::Input(Input::Backup(result))
                 }
-                Some(space) = self.reclaimed.recv() => {
-                    RuntimeEvent::Input(Input::SpaceReclaimed(space))
-                }
+
                 Some(SeedUpdate { addrs, sources, join_targets }) = self.seeds.recv() => {
                     RuntimeEvent::Input(Input::Cluster(ClusterInput::Seeds { addrs, sources, join_targets }))
                 }
@@ -372,7 +377,7 @@ impl EventLoop {
             }
         })?;
         self.shared.with(|driver| {
-            driver.timer = driver.node.next_timeout().unwrap_or(now + IDLE_CHECK_INTERVAL);
+            driver.timer = driver.node.next_timeout().unwrap_or(now + CHECK_INTERVAL);
             driver.timer
         })
     }
@@ -380,13 +385,9 @@ impl EventLoop {
     /// These checks need no timer, because heartbeats keep the loop running.
     fn run_periodic_checks(&mut self) {
         let now = self.clock.now();
-        if now >= self.next_disk_check {
-            self.next_disk_check = now + DISK_CHECK_INTERVAL;
-            let space = self.shared.disk.measure();
-            self.deliver(|_| space);
-        }
-        if now >= self.next_idle_check {
-            self.next_idle_check = now + IDLE_CHECK_INTERVAL;
+        if now >= self.next_check {
+            self.next_check = now + CHECK_INTERVAL;
+
             self.shared.suspend_idle_copies();
         }
     }

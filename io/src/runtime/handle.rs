@@ -34,6 +34,8 @@ pub struct Layout {
     pub configuration: Option<Arc<Configuration>>,
     /// Whether `configuration` keeps up with the cluster's.
     pub is_current: bool,
+    /// Whether this node is impaired or cut off, which `configuration` may not show.
+    pub is_impaired: bool,
     /// The current coordinator, if known.
     pub coordinator: Option<NodeId>,
     /// The coordinator's Raft term.

@@ -1,7 +1,8 @@
 //! Drives a [`quorate_core::Node`] with real sockets, disks and time.
 //!
 //! The runtime follows the core's contract: deliver one input, execute all outputs, then deliver
-//! the next input. It makes no cluster decisions itself.
+//! the next input. It makes no cluster decisions itself. No thread calls the file system while it
+//! holds the node, and the event loop never does, so that a hung disk delays no decision.
 //!
 //! The node is behind a lock. On the paths that SQL requests take, the thread that has an input
 //! delivers it, because waking another thread would cost more than the node's work. All other

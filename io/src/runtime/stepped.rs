@@ -7,12 +7,12 @@ use std::time::Instant;
 
 use quorate_core::engine::Work;
 use quorate_core::node::DirectRead;
-use quorate_core::shard::{EngineCall, EngineResponse};
+use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse};
 use quorate_core::sql::Response;
 use quorate_core::transfer::{CopyCall, CopyResult};
 use quorate_core::{LogId, NodeId};
 
-use super::engines::{Dispatch, Engines, TaggedResponse};
+use super::engines::{Engines, TaggedResponse};
 use super::transfers::{ExportSource, Receiver, ShardTransfers, open_export};
 use crate::snapshot::{CopyFiles, SnapshotSource};
 use crate::spool::{RESULT_BYTES_DEFAULT, Spooler};
@@ -55,7 +55,9 @@ impl SteppedCopies {
     /// Carries out [`quorate_core::Output::Engine`]. See [`Self::responses`].
     pub fn call_engine(&mut self, log: LogId, call: EngineCall) {
         // No call is ever running when another is made, so supervision has nothing to report.
-        if let Dispatch::Job(job) = self.engines.call(log, call) {
+        if !matches!(call.kind, EngineCallKind::Supervise(_))
+            && let Some(job) = self.engines.call(log, call)
+        {
             job();
         }
     }

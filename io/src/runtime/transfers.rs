@@ -151,15 +151,6 @@ impl Transfers {
         }
     }
 
-    /// Creates an empty file into which a local caller uploads a database for a shard.
-    pub(super) fn upload(&self, log: LogId) -> UploadResult {
-        let describe =
-            |error| format!("cannot read random bytes from the operating system: {error}");
-        let number = getrandom::u64().map_err(describe).map_err(Fault::Io);
-        let file = number.and_then(|number| UploadFile::begin(&self.files, log, number));
-        file.map_err(SnapshotError::Failed)
-    }
-
     fn export(&mut self, log: LogId, export: u64, source: ExportSource) {
         let (calls, queue) = mpsc::channel();
         let stop = Arc::new(AtomicBool::new(false));
@@ -201,6 +192,14 @@ impl Drop for Transfers {
     fn drop(&mut self) {
         self.shutdown();
     }
+}
+
+/// Creates an empty file into which a local caller uploads a database for a shard. Blocks.
+pub(super) fn begin_upload(files: &CopyFiles, log: LogId) -> UploadResult {
+    let describe = |error| format!("cannot read random bytes from the operating system: {error}");
+    let number = getrandom::u64().map_err(describe).map_err(Fault::Io);
+    let file = number.and_then(|number| UploadFile::begin(files, log, number));
+    file.map_err(SnapshotError::Failed)
 }
 
 /// Opens the data of an export. Fails if `should_continue` returns false meanwhile.

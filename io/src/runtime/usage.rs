@@ -1,9 +1,11 @@
-//! Measurements of this node's copies and their disk.
+//! Measurements of this node's process, its copies and their disk.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike as _;
 use quorate_core::shard::{EngineCallKind, EngineResponse, TransactionCounters};
 use quorate_core::{LogId, Node};
 
@@ -77,6 +79,42 @@ impl UsageProbe {
         });
         Usage { copies: copies.collect(), disk }
     }
+}
+
+/// Measures what this process has used.
+#[derive(Default)]
+pub(super) struct ProcessMeter {
+    /// At the last measurement: the bytes that the system has charged to disks, and those that the
+    /// process has passed to its calls.
+    last: (u64, Option<u64>),
+    disk_bytes: u64,
+}
+
+impl ProcessMeter {
+    /// `None` if the system does not tell. Reads procfs.
+    pub(super) fn measure(&mut self) -> Option<quorate_core::Usage> {
+        /// The unit of `ru_inblock` and `ru_oublock` on Linux.
+        const BLOCK_BYTES: u64 = 512;
+        let usage = getrusage(UsageWho::RUSAGE_SELF).ok()?;
+        let micros = (usage.user_time() + usage.system_time()).num_microseconds();
+        let charged = u64::try_from(usage.block_reads() + usage.block_writes()).ok()? * BLOCK_BYTES;
+        let passed = passed_bytes();
+        // Linux charges a whole folio for each small write, and calls also move cached data. So each
+        // count is an upper bound.
+        let (charged_before, passed_before) = std::mem::replace(&mut self.last, (charged, passed));
+        let passed =
+            passed.zip(passed_before).map_or(u64::MAX, |(now, before)| now.saturating_sub(before));
+        self.disk_bytes += charged.saturating_sub(charged_before).min(passed);
+        let processor = Duration::from_micros(micros.try_into().ok()?);
+        Some(quorate_core::Usage { processor, disk_bytes: self.disk_bytes })
+    }
+}
+
+/// The sum of `rchar` and `wchar`; see proc_pid_io(5).
+fn passed_bytes() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/self/io").ok()?;
+    let field = |name| text.lines().find_map(|line| line.strip_prefix(name))?.parse::<u64>().ok();
+    Some(field("rchar: ")? + field("wchar: ")?)
 }
 
 /// Measures commit latency: an owner commits in its engine as soon as Raft has committed the batch.

@@ -134,7 +134,9 @@ impl Writer {
             let ms = age.as_millis();
             warn!(?database, log, ms, wal_bytes, task, sql, "ended a reader that pinned the WAL");
         };
-        let enforced = panic_to_fault(|| engine.enforce_wal_limit(&mut on_end));
+        let on_pause = |deadline| *lock(&self.worker) = Some(Worker::waiting_until(deadline));
+        let enforced = panic_to_fault(|| engine.enforce_wal_limit(&on_pause, &mut on_end));
+        *lock(&self.worker) = None;
         enforced.err().map(|fault| self.fail(epoch, fault))
     }
 
@@ -191,6 +193,9 @@ impl Writer {
             && let Ok(Err(damage @ Fault::Corrupt(_))) = check.join()
         {
             return Err(damage);
+        }
+        if self.suspended_at.is_some() {
+            *lock(&self.worker) = Some(Worker::current(None));
         }
         self.resume()?;
         let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };

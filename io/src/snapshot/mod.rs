@@ -66,7 +66,8 @@ impl CopyFiles {
         Self { data: data.to_owned() }
     }
 
-    fn shards(&self) -> PathBuf {
+    /// The directory that holds all copies.
+    pub(crate) fn shards(&self) -> PathBuf {
         self.data.join("shards")
     }
 

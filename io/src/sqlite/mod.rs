@@ -328,6 +328,7 @@ impl SqliteEngine {
     /// A [`Fault`], as for [`Engine::sync`].
     pub(crate) fn enforce_wal_limit(
         &mut self,
+        on_pause: &dyn Fn(std::time::Instant),
         on_end: &mut dyn FnMut(EndedReader),
     ) -> Result<(), Fault> {
         if self.state != EngineState::Idle {
@@ -335,7 +336,7 @@ impl SqliteEngine {
         }
         let writers: [&Connection; 2] = [&self.executor.conn, &self.applier.conn];
         let written_pages = writers.into_iter().map(ffi::take_written_pages).sum();
-        let result = self.syncer.enforce_wal_limit(written_pages, on_end);
+        let result = self.syncer.enforce_wal_limit(written_pages, on_pause, on_end);
         self.fail_on_fault(result)
     }
 

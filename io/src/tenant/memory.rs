@@ -4,7 +4,7 @@
 //! allowance. Small statements and the application of the log therefore never fail for lack of it.
 
 use std::cell::Cell;
-use std::path::Path;
+
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -37,7 +37,8 @@ pub fn set_sql_memory_limit(bytes: u64) {
 #[must_use]
 pub fn sql_memory_limit() -> u64 {
     *LIMIT.get_or_init(|| {
-        available_memory().map_or(DEFAULT_LIMIT_MAX, |bytes| DEFAULT_LIMIT_MAX.min(bytes / 2))
+        crate::memory::available()
+            .map_or(DEFAULT_LIMIT_MAX, |bytes| DEFAULT_LIMIT_MAX.min(bytes / 2))
     })
 }
 
@@ -85,20 +86,4 @@ pub(super) fn end_call() {
     if excess > 0 {
         with_call(|call| add(&call.tenant().memory, -excess));
     }
-}
-
-/// The memory available to this process: the minimum of physical memory and the limits of its
-/// cgroup and that cgroup's ancestors. `None` if unknown.
-fn available_memory() -> Option<u64> {
-    let read = |path: &Path| std::fs::read_to_string(path).ok();
-    let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
-        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-        line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
-    });
-    let limit = |dir: &Path| read(&dir.join("memory.max"))?.trim().parse::<u64>().ok();
-    let group = read(Path::new("/proc/self/cgroup")).and_then(|text| {
-        let group = text.lines().find_map(|line| line.strip_prefix("0::/"))?.to_owned();
-        Path::new("/sys/fs/cgroup").join(group).ancestors().filter_map(limit).min()
-    });
-    machine.into_iter().chain(group).min()
 }

@@ -86,6 +86,7 @@ pub(super) fn spawn_publisher(handle: Handle, on_loopback: bool) -> LayoutReceiv
 fn layout(current: &runtime::Layout, on_loopback: bool) -> Option<Layout> {
     let mut layout =
         quorate_core::layout::from_config(current.configuration.as_ref()?, &current.owners);
+    layout.is_sender_impaired = current.is_impaired;
     if on_loopback {
         for server in &mut layout.servers {
             server.address = server.address.or(current.local_peers.client_address(server.node));

@@ -158,7 +158,7 @@ impl<'a> NodeStep<'a> {
 
     fn drain(&mut self, host: &mut Host, before: &Before) -> Result<(), Violation> {
         host.raft.flush(NOW);
-        if let Some((ticket, ops)) = host.raft.take_batch(NOW) {
+        if let Some((ticket, ops)) = host.raft.take_batch() {
             for op in &ops {
                 let StorageOp::Append { entries, .. } = op else { continue };
                 fail_on(check_memberships(host, entries))?;

@@ -232,7 +232,7 @@ mod tests {
         };
         let cluster = Some(ClusterId(1));
         let version = ConfigVersion(version);
-        Layout { cluster, version, servers: Vec::new(), shards: vec![shard] }
+        Layout { cluster, version, shards: vec![shard], ..Layout::default() }
     }
 
     #[test]

@@ -400,6 +400,7 @@ fn info(cluster: ClusterId) -> Packet {
         version: ConfigVersion(1),
         servers: 1,
         databases: 0,
+        your_impairment: None,
         coordinator: None,
         you_are_member: false,
         you_were_removed: false,

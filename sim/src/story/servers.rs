@@ -176,7 +176,9 @@ impl Narrator {
                 let text = format!("{name} is elected coordinator of {cluster} in term {term}");
                 writer.tell(Topic::Election, vec![leader], text);
             }
-            &Event::Owner { log, node: owner, term } if servers.is_new_term(cluster, log, term) => {
+            &Event::Owner { log, node: owner, term, .. }
+                if servers.is_new_term(cluster, log, term) =>
+            {
                 let (owner, shard) = (servers.lane(owner), servers.shard_name(cluster, log));
                 let (name, group) = (writer.name(owner), writer.group_of(owner));
                 let text = format!("{name} is elected owner of {shard}{group} in term {term}");

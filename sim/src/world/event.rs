@@ -82,6 +82,8 @@ pub(crate) enum SimEvent {
     EnginesRecovered(usize),
     /// A read of log entries from disk completes.
     LogRead { dir: DirId, process: ProcessId, log: LogId, read: LogRead },
+    /// A process's probe of its storage completes.
+    StorageProbed(ProcessId),
     /// The transport reports its traffic counters to a process.
     Traffic(ProcessId),
     /// The action at this index of the schedule is due.

@@ -310,6 +310,7 @@ impl World {
             | SimEvent::StoreReply { process, .. }
             | SimEvent::Task(process)
             | SimEvent::Traffic(process)
+            | SimEvent::StorageProbed(process)
             | SimEvent::SpaceReclaimed(process, _)
             | SimEvent::AddressAssigned(process)
             | SimEvent::ProviderRecovered(process)
@@ -353,6 +354,9 @@ impl World {
             SimEvent::SpaceReturned { host, bytes } => self.return_space(host, bytes),
             SimEvent::SpaceReclaimed(process, spare) => self.finish_reclaiming(process, spare)?,
             SimEvent::EnginesRecovered(host) => self.hosts[host].engine_delay = 0,
+            SimEvent::StorageProbed(process) => {
+                self.deliver(process.host, ClusterInput::StorageProbed.into(), false)?
+            }
             SimEvent::Traffic(process) => self.report_traffic(process)?,
             SimEvent::LogRead { dir, process, log, read } => {
                 self.complete_log_read(dir, process, log, read)?

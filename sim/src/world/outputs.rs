@@ -9,7 +9,7 @@ use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Serv
 use quorate_core::engine::SqlLimits;
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
 use quorate_core::shard::CopyHash;
-use quorate_core::sql::SessionId;
+use quorate_core::sql::{IdempotencyKey, Op, SessionId};
 use quorate_core::stats::Traffic;
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::ClusterPacket;
@@ -25,11 +25,11 @@ use super::clients::AckKind;
 use super::failover::is_failover_request;
 use super::owner_commands::{is_owner_command, restore_as_write};
 use super::{ProcessId, SimEvent, World};
-use crate::checks::ShardKey;
 use crate::checks::copies::OnlineGrant;
 use crate::checks::transactions::{Ending, Transcript};
 use crate::checks::workloads::RequestRecord;
 use crate::checks::{DIALS_MAX, PENDING_MAX, RequestKey, check_bound};
+use crate::checks::{OperationIntent, ShardKey};
 use crate::counts::Count;
 use crate::disk::{Batch, DirId, Directory, LogChange};
 use crate::network::{LinkRef, MS, Side, StreamPacket, host_at};
@@ -180,6 +180,10 @@ impl World {
                 self.call_store(host, call);
             }
             Output::ReclaimSpace { spare_bytes } => self.start_reclaiming(host, spare_bytes),
+            Output::ProbeStorage => {
+                let wait = self.draw_engine_latency(host) + self.hosts[host].disk_delay;
+                self.schedule_in(wait, SimEvent::StorageProbed(self.process_of(host)));
+            }
             Output::CountTraffic => {
                 let process = self.process_of(host);
                 self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(process));
@@ -505,7 +509,8 @@ impl World {
                 self.defer(DeferredCheck::ReportedConfig(config));
             }
             other => {
-                if matches!(other, Event::Owner { .. }) {
+                if matches!(other, Event::Owner { .. } | Event::Cluster(ClusterEvent::Impaired(_)))
+                {
                     self.mark_layout_stale(host);
                 }
                 if let Event::Copies(copies) = &other {
@@ -752,6 +757,22 @@ impl World {
         leads
     }
 
+    /// Records the key that a node has given to a plain write of one of its clients. The node's id
+    /// for the request names the operation, so that a write which runs in two sessions is detected.
+    fn record_send_by_node(&mut self, host: usize, id: u64, key: &IdempotencyKey) {
+        let process = self.process_of(host);
+        let mut pending = self.clients.requests.values();
+        if !self.checks.is_sent(key)
+            && pending.any(|it| {
+                (it.process, it.record.log, &it.op) == (process, key.log, &Some(Op::Write))
+            })
+        {
+            // Clients number their operations from zero.
+            let operation = 1 << 63 | (host as u64) << 56 | u64::from(process.boot) << 40 | id;
+            self.checks.record_send(key, OperationIntent { operation, counter: None });
+        }
+    }
+
     /// Tracks SQL requests forwarded to owners and their replies, and checks sync requests and
     /// `ONLINE` grants.
     fn track_forwarded_packet(
@@ -771,6 +792,9 @@ impl World {
             }
             Packet::Sql { id, log, op, .. } => {
                 self.clients.record_forward(link.id(side), *id, (*log, op.clone(), self.now));
+                if let Op::IdempotentWrite(key) = op {
+                    self.record_send_by_node(host, *id, key);
+                }
             }
             Packet::OwnerOutcome { outcome: wire::OwnerOutcome::Restored(log, at), .. } => {
                 self.defer(DeferredCheck::WriteQuorum(*log, AckKind::Write, restore_as_write(*at)));

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_core::configuration::Ailment;
 use quorate_core::node::{Blocked, Cause, Condition, NodeLimits, ShardName, Subject};
 use quorate_core::shard::ShardLimits;
 use quorate_core::sql::{Op, Outcome, Reply, RequestError, SqlErrorKind};
@@ -192,6 +193,10 @@ impl World {
                     || is_catching_up
             }
             Cause::DiskSlow { .. } => self.has_slow_disk(),
+            Cause::ServerUnhealthy { ailment: Ailment::Storage, .. } => {
+                self.has_slow_disk() || self.has_bad_engine()
+            }
+            Cause::ServerUnhealthy { .. } => self.has_bad_network(),
             Cause::WritesWaiting { .. } => true,
             // The node itself is out of service.
             Cause::NotMember { .. } | Cause::Removed { .. } | Cause::JoinRefused { .. } => true,

@@ -19,6 +19,8 @@ pub enum Event {
     /// the loss of the coordinator, until the node has caught up. Meanwhile, a user that it lacks may
     /// exist.
     ConfigurationCurrent(bool),
+    /// [`Cluster::should_be_avoided`](crate::Cluster::should_be_avoided) has changed.
+    Impaired(bool),
     /// The node's lifecycle state changed.
     State(State),
     /// The coordinator changed or was lost.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::configuration::{Addresses, ConfigCommand, OperatorChange};
+use crate::health::Usage;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId, PersistId};
 use crate::peers::seeds::SeedSource;
 use crate::wire::Content;
@@ -61,6 +62,10 @@ pub enum Input {
         /// The batch id.
         id: PersistId,
     },
+    /// An [`Output::ProbeStorage`](super::Output::ProbeStorage) has ended, with or without an error.
+    StorageProbed,
+    /// The resource usage of the process. Send it twice a second, or work counts as ill health.
+    Usage(Usage),
     /// Storage failed permanently, for example because the disk is full or an fsync failed. No
     /// further batch will complete.
     StorageFailed {

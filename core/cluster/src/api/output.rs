@@ -25,6 +25,9 @@ pub enum Output {
         /// The operations, to be applied in order.
         ops: Vec<StorageOp>,
     },
+    /// Write and sync a few pages beside the replicas, then send
+    /// [`Input::StorageProbed`](super::Input::StorageProbed). Only the time matters.
+    ProbeStorage,
     /// Send these bytes to the multicast group.
     Datagram(Bytes),
     /// Connect to this address, then send [`Input::LinkUp`](super::Input::LinkUp) or

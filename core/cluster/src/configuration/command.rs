@@ -12,7 +12,7 @@ use super::rejection::Rejection;
 use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 use super::restoration::{Restoration, RestorationStep};
 use super::rules::{DatabaseRules, ShardRules};
-use super::server::{Addresses, Registration, Role, Server, ServerStatus};
+use super::server::{Addresses, Impairment, Registration, Role, Server, ServerStatus};
 use super::signing::SigningChange;
 use super::user::UserChange;
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
@@ -293,6 +293,13 @@ pub enum ConfigCommand {
     Restoration(Restoration, RestorationStep),
     /// Sets [`Configuration::backup_recipients`].
     SetBackupRecipients(RecipientKeys, RecipientSource),
+    /// Records that a server is unhealthy, or that its probation is over.
+    SetImpairment {
+        /// The server.
+        node: NodeId,
+        /// The verdict.
+        impairment: Option<Impairment>,
+    },
 }
 
 impl ConfigCommand {

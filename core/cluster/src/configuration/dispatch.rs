@@ -87,6 +87,7 @@ fn initial_config(
         joined: version,
         incarnation: Some(incarnation),
         replaces: None,
+        impairment: None,
     };
     Configuration {
         cluster,
@@ -131,6 +132,9 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         ConfigCommand::SetRole { node, role } => servers::set_role(config, *node, *role),
         ConfigCommand::SetRegistration { node, registration } => {
             Ok(change(&mut server_mut(config, *node)?.registration, *registration))
+        }
+        ConfigCommand::SetImpairment { node, impairment } => {
+            Ok(change(&mut server_mut(config, *node)?.impairment, *impairment))
         }
         ConfigCommand::Absorb { cluster } => merge::absorb(config, *cluster),
         ConfigCommand::WithdrawAbsorb { cluster } => match config.absorbed.get(cluster) {

@@ -253,6 +253,7 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
             writes_before: u64::MAX,
         }),
         replaces: None,
+        impairment: None,
     }
 }
 

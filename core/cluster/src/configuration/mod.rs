@@ -56,7 +56,7 @@ pub use rejection::{Rejection, check_server_name};
 pub use reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 pub use restoration::{Credentials, Restoration, RestorationStep};
 pub use rules::{DatabaseRules, ShardRules};
-pub use server::{Addresses, Registration, Role, Server, ServerStatus};
+pub use server::{Addresses, Ailment, Impairment, Registration, Role, Server, ServerStatus};
 pub use signing::{PublicKey, SignedTokens, SigningChange};
 pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};
 pub use users::check_user_name;

@@ -148,7 +148,7 @@ impl<'a> ShardRef<'a> {
 
     /// The online masters with an `ONLINE` copy, in order of preference as leader. The static owner
     /// comes first, then the first placement if it is named, then the rest in a rotation that
-    /// differs per log.
+    /// differs per log. Impaired servers come last, except the static owner.
     ///
     /// The order is stable: when a server goes away only its own shards move, and it gets exactly
     /// those back. The rotation uses [`Configuration::owner_slots`], which keeps the slots of
@@ -169,9 +169,12 @@ impl<'a> ShardRef<'a> {
         let slots = &self.config.owner_slots;
         let rotated = rotation::order(self.shard.log.previous().0, slots.len());
         let rotated = rotated.into_iter().filter_map(|slot| slots.get(slot).copied());
-        let order: Vec<NodeId> =
+        let mut order: Vec<NodeId> =
             preferred.chain(rotated).filter(|id| eligible.remove(id)).collect();
         assert!(eligible.is_empty(), "every server must have an owner slot");
+        order.sort_by_key(|id| {
+            self.config.servers[id].impairment.is_some() && !self.is_static_owner(*id)
+        });
         order
     }
 
@@ -188,6 +191,12 @@ impl<'a> ShardRef<'a> {
     #[must_use]
     pub fn preferred_leader(self) -> Option<NodeId> {
         self.candidates().first().copied()
+    }
+
+    /// Whether `node` is the only server that may own the shard.
+    #[must_use]
+    pub fn is_static_owner(self, node: NodeId) -> bool {
+        self.shard.owner.is_some() && self.may_own(node)
     }
 
     /// Whether `node` would be the owner if it led the log, and not a caretaker.

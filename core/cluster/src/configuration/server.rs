@@ -1,6 +1,8 @@
 //! A server's entry in the cluster configuration.
 
+use std::fmt;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +38,37 @@ pub enum ServerStatus {
     Away,
 }
 
+/// The reason why a server is much slower than the others.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Ailment {
+    /// Its process is paused, or gets too little processor time.
+    Process,
+    /// It answers its peers late, or loses large packets.
+    Network,
+    /// Its disk is slow or hangs.
+    Storage,
+}
+
+impl fmt::Display for Ailment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Process => "its process is paused or starved of CPU",
+            Self::Network => "it answers its peers late or not at all",
+            Self::Storage => "its disk is slow or hangs",
+        })
+    }
+}
+
+/// The verdict that a server is unhealthy. It keeps its votes, but leads only if no other can.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Impairment {
+    /// The cause.
+    pub ailment: Ailment,
+    /// For how long the server must work well before the verdict is lifted.
+    pub probation: Duration,
+}
+
 /// The network addresses of a server.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Addresses {
@@ -58,6 +91,8 @@ pub struct Server {
     pub registration: Registration,
     /// Online or away.
     pub status: ServerStatus,
+    /// Set while the server is unhealthy or on probation. A restart clears it.
+    pub impairment: Option<Impairment>,
     /// The server's network addresses.
     pub addresses: Addresses,
     /// The configuration version in which the server joined.

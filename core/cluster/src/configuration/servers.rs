@@ -86,8 +86,17 @@ pub(super) fn join(
     let joined = config.version.next();
     let status = ServerStatus::Online;
     let name = name.to_owned();
-    let server =
-        Server { name, role, registration, status, addresses, joined, incarnation, replaces };
+    let server = Server {
+        name,
+        role,
+        registration,
+        status,
+        addresses,
+        joined,
+        incarnation,
+        replaces,
+        impairment: None,
+    };
     config.servers.insert(node, server);
     placement::add_server(config, node, replaces);
     if let Some((other, Some(old_id))) = from {
@@ -117,6 +126,9 @@ pub(super) fn set_status(
 
 fn record_incarnation(server: &mut Server, incarnation: Option<Incarnation>) -> Applied {
     let newer = newer(server.incarnation, incarnation);
+    if newer != server.incarnation {
+        server.impairment = None;
+    }
     change(&mut server.incarnation, newer)
 }
 

@@ -314,9 +314,10 @@ impl Cluster {
             self.transition(host, Transition::Confirmed);
         }
         for (node, server) in &config.servers {
-            let Self { coordinator, detector, requests, .. } = self;
-            if let Some(command) =
-                coordinator.reconcile_server(view!(self), detector, requests, (*node, server))
+            let Self { coordinator, detector, requests, health, .. } = self;
+            if let Some(command) = coordinator
+                .reconcile_server(view!(self), detector, requests, (*node, server))
+                .or_else(|| coordinator.reconcile_health(view!(self), health, (*node, server)))
                 && dry_run(view!(self), &command).is_ok()
                 && let Some((index, _)) =
                     propose(self.raft.as_mut(), &mut self.schedule, encode_command(&command))
@@ -339,6 +340,14 @@ impl Cluster {
             self.requests.release_leavers(context!(self));
         }
         self.lifecycle.coordinate(lifecycle_context!(self, host));
+        if let Some(successor) =
+            self.coordinator.choose_successor(view!(self), &self.health, &self.requests)
+            && let Some(raft) = &mut self.raft
+        {
+            // If this fails, the node remains the coordinator and tries again.
+            let _ = raft.transfer(self.now, successor);
+            self.schedule.mark_dirty();
+        }
     }
 }
 

@@ -12,8 +12,10 @@ use crate::configuration::{
     ServerStatus, ShardRef, plan, plan_shard,
 };
 use crate::context::{Context, View};
+use crate::health::{Fitness, Health};
 use crate::ids::{ConfigVersion, Index, NodeId, Term};
 use crate::lifecycle::state::State;
+use crate::marks::sometimes;
 use crate::peers::failure_detector::FailureDetector;
 use crate::raft::{MembershipChange, Raft};
 use crate::schedule::Schedule;
@@ -34,6 +36,8 @@ pub(crate) struct CoordinatorState {
     /// Renames that servers requested in their hello and that were rejected.
     rejected_renames: BTreeSet<(NodeId, String)>,
     next: Time,
+    /// The earliest time at which an impaired coordinator tries again to transfer its role.
+    next_transfer: Time,
     /// The commit index, membership index and configuration version at the last run.
     last_inputs: (Index, Index, ConfigVersion),
 }
@@ -119,6 +123,46 @@ impl CoordinatorState {
             true => Some(remove),
             false => online.then_some(mark_away(node)),
         }
+    }
+
+    /// Proposes the verdict on a server's health, if that has changed.
+    pub(super) fn reconcile_health(
+        &self,
+        cx: &View,
+        health: &Health,
+        (node, server): (NodeId, &Server),
+    ) -> Option<ConfigCommand> {
+        let is_open = server.status == ServerStatus::Online && !self.proposed.contains_key(&node);
+        let impairment =
+            is_open.then(|| health.verdict(cx, node)).filter(|it| *it != server.impairment)?;
+        sometimes!(impairment.is_some(), ServerImpaired);
+        Some(ConfigCommand::SetImpairment { node, impairment })
+    }
+
+    /// If this coordinator is impaired: a healthier voter to hand its role to.
+    pub(super) fn choose_successor(
+        &mut self,
+        cx: &View,
+        health: &Health,
+        requests: &Requests,
+    ) -> Option<NodeId> {
+        if cx.impairment(cx.id()).is_none() || cx.now < self.next_transfer {
+            return None;
+        }
+        let own = health.fitness(cx, cx.id());
+        let raft = cx.raft?;
+        let best_with = |fitness: Fitness| {
+            raft.best_successor(cx.now, |node| {
+                health.fitness(cx, node) == fitness && !requests.peer_is_leaving(cx, node)
+            })
+        };
+        let mut better =
+            [Fitness::Healthy, Fitness::OnProbation].into_iter().filter(|it| *it < own);
+        let successor = better.find_map(best_with)?;
+        sometimes!(CoordinatorImpaired);
+        // Nothing can be proposed during a transfer, so leave time between two.
+        self.next_transfer = cx.now + cx.config.timings.election_max * 2;
+        Some(successor)
     }
 
     /// Updates the entry of a connected server whose recorded status, name or address is outdated.

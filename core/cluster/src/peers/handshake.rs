@@ -135,13 +135,19 @@ impl Cluster {
         if !self.identity.incarnation_durable() {
             return; // A crash would lose this incarnation. The hello is sent once it is durable.
         }
-        let hello = Hello { writes: self.persist.synced(), ..view!(self).hello() };
+        let cx = view!(self);
+        let impairment = self.links.all.get(&link).and_then(|link| cx.impairment(link.peer));
+        let your_impairment = (cx.config_version(), impairment);
+        let hello = Hello { writes: self.persist.synced(), your_impairment, ..cx.hello() };
         self.send_packet(link, &Packet::Hello(hello));
     }
 
     pub(crate) fn on_hello(&mut self, host: &mut dyn Host, id: LinkId, hello: Hello) {
         let Some(link) = self.links.all.get_mut(&id) else { return };
         link.writes = link.writes.max(hello.writes);
+        if hello.committed.is_some_and(|it| Some(it.cluster) == self.identity.cluster) {
+            self.health.on_told(hello.your_impairment);
+        }
         link.hello = Some(hello);
         self.review_links(host);
     }

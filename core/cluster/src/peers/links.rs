@@ -4,7 +4,7 @@
 //! messages use only usable links, so a restored or cloned data directory is detected before it can
 //! vote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use crate::history::WriteMark;
@@ -79,6 +79,15 @@ impl Link {
     }
 }
 
+/// The servers whose links do not work, and the ways around them.
+#[derive(Default, Debug)]
+pub(crate) struct Detours {
+    /// The peers that have left a probe unanswered for too long.
+    pub overdue: BTreeSet<NodeId>,
+    /// For those, and for servers without a link: a peer that reaches them.
+    pub relays: BTreeMap<NodeId, NodeId>,
+}
+
 /// All open links.
 #[derive(Default, Debug)]
 pub struct Links {
@@ -87,6 +96,7 @@ pub struct Links {
     /// The newest usable link of each peer. Cached because every message needs it;
     /// [`Links::update_primary`] keeps it current.
     primary: BTreeMap<NodeId, LinkId>,
+    pub(crate) detours: Detours,
 }
 
 impl Links {
@@ -95,6 +105,17 @@ impl Links {
         let link = self.primary.get(&peer).copied();
         debug_assert_eq!(link, self.newest_usable(peer));
         link
+    }
+
+    /// Whether `peer` has a usable link, and answers probes.
+    pub fn is_answering(&self, peer: NodeId) -> bool {
+        self.primary.contains_key(&peer) && !self.detours.overdue.contains(&peer)
+    }
+
+    /// If `node` is not [answering](Self::is_answering): a peer that is, and that reaches it.
+    pub fn relay_to(&self, node: NodeId) -> Option<NodeId> {
+        let relay = self.detours.relays.get(&node).copied()?;
+        (!self.is_answering(node) && self.is_answering(relay)).then_some(relay)
     }
 
     fn newest_usable(&self, peer: NodeId) -> Option<LinkId> {

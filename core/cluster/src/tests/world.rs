@@ -232,6 +232,7 @@ impl World {
                 self[at].unsynced.push_back((due, ops));
                 self.post(due.since(self.now), at, Input::Persisted { id });
             }
+            Output::ProbeStorage => self.post(self[at].sync_latency, at, Input::StorageProbed),
             Output::Datagram(bytes) => {
                 let input = Input::Datagram { from: self.address_of(at), bytes };
                 for other in 0..self.machines.len() {

@@ -12,19 +12,21 @@ mod merge;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::configuration::{
-    Absorption, Addresses, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
-    Rejection,
+    Absorption, Addresses, ConfigCommand, Configuration, Impairment, ImportAttempt,
+    ImportReservation, Rejection,
 };
 use crate::history::{History, PeerRecord, WriteMark};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
 use crate::local_peers::LocalPeers;
 use crate::raft::{Body, Message, size_of_entry};
 
+pub use crate::health::{Delay, HealthReport, OwnDelays, PeerDelays};
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
 
 /// Maximum packet size, in bytes.
@@ -123,6 +125,15 @@ pub enum Packet {
         /// The index of the entry.
         index: Index,
     },
+    /// The sender's measurements, once per keepalive interval.
+    Probe {
+        /// The measurements.
+        report: HealthReport,
+        /// Makes the packet a full-sized one. Unless it is empty, a [`Packet::Echo`] is due.
+        padding: Bytes,
+    },
+    /// The answer to a [`Packet::Probe`].
+    Echo,
 }
 
 impl Packet {
@@ -131,6 +142,7 @@ impl Packet {
     pub fn is_within_bounds(&self) -> bool {
         match self {
             Self::Alive { heard } => heard.len() <= HEARD_MAX,
+            Self::Probe { report, .. } => report.peers.len() <= HEARD_MAX,
             Self::Logs { messages, .. } => messages.len() <= LOGS_MAX,
             Self::Witnessed { reports, .. } => {
                 reports.len() <= WITNESSED_MAX
@@ -184,6 +196,8 @@ pub struct Hello {
     pub committed: Option<Committed>,
     /// The sender's addresses.
     pub addresses: Addresses,
+    /// As [`PeerInfo::your_impairment`], for a link that carries nothing but this packet.
+    pub your_impairment: (ConfigVersion, Option<Impairment>),
 }
 
 impl Hello {
@@ -264,6 +278,8 @@ pub struct PeerInfo {
     pub coordinator: Option<(NodeId, SocketAddr)>,
     /// Whether the *receiver* is a server in that configuration.
     pub you_are_member: bool,
+    /// The receiver's impairment in that configuration, which may not reach it.
+    pub your_impairment: Option<Impairment>,
     /// Whether an operator removed the receiver from that configuration.
     pub you_were_removed: bool,
     /// If the receiver is no longer in the configuration: the logs that the sender leads whose

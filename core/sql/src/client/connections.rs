@@ -24,6 +24,8 @@ pub(super) struct Connection {
     /// The server failed its last request with an error that another server might not return.
     /// Carries over to a new connection to the same address.
     pub(super) degraded: bool,
+    /// The layout lists the server as impaired.
+    pub(super) is_listed_impaired: bool,
     /// With `RoundRobinRequest`, when the degraded server next gets a request as a probe.
     pub(super) next_probe: Time,
     /// Consecutive probes since the server became degraded.
@@ -36,6 +38,17 @@ pub(super) struct Connection {
     pub(super) copies: Vec<(LogId, NodeId, CopyReport)>,
     /// The server's latest layout. Kept because the server resends it only when it changes.
     pub(super) layout: Layout,
+}
+
+impl Connection {
+    /// Whether the connection is established, and nothing is known against its server.
+    pub(super) fn is_healthy(&self) -> bool {
+        self.node.is_some() && !self.degraded && !self.is_impaired()
+    }
+
+    pub(super) fn is_impaired(&self) -> bool {
+        self.is_listed_impaired || self.layout.is_sender_impaired
+    }
 }
 
 /// Dial state of one address.

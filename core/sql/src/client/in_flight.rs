@@ -76,14 +76,17 @@ impl Client {
     }
 
     /// Moves in-flight messages off a connection that is being retired. Writes, commits, rollbacks
-    /// and session requests are safe to send twice and are retried elsewhere. Reads and the other
-    /// steps of interactive transactions finish where they are.
+    /// and session requests are safe to send twice and are retried elsewhere. Steps of
+    /// interactive transactions finish where they are, as do reads unless the server is impaired.
     pub(super) fn hand_over(&mut self, connection: ConnectionId) {
         let requests = &self.requests.pending;
+        let is_impaired =
+            self.servers.connections.get(&connection).is_some_and(|it| it.is_impaired());
         let stays = |flight: &InFlightKind| match flight {
             InFlightKind::Request(ticket) => requests.get(ticket).is_some_and(|pending| {
                 let op = &pending.request.op;
-                op.is_read_only() || op.begins().is_some() || matches!(op, Op::Step(..))
+                matches!(op, Op::Step(..))
+                    || !is_impaired && (op.is_read_only() || op.begins().is_some())
             }),
             InFlightKind::Session(_) => false,
         };

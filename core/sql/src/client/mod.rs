@@ -54,6 +54,7 @@ pub use api::{
 };
 pub use limits::{ClientLimits, ServiceLimits};
 pub use serve::{DuplicateRequestId, Service, ServiceAction, TIMEOUT_MAX, greeting};
+pub use session::{Session, SessionKey};
 
 /// The sizes of a client's collections, all of which are bounded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

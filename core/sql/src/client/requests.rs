@@ -476,7 +476,11 @@ impl Client {
         };
         let token_at = op.consistency().and_then(Consistency::at_least);
         match (&op, &error) {
-            (_, RequestError::Interrupted(by)) => return self.request_lost(ticket, Some(*by)),
+            (_, RequestError::Interrupted(by)) => {
+                // The fault may be in this server's links, and not in the one that it names.
+                self.set_healthy(connection, false);
+                return self.request_lost(ticket, Some(*by));
+            }
             (_, RequestError::WouldRunOn(process)) => {
                 pending.suspects.set_executor(*process);
                 // The timer may be late, in which case the request is about to expire.

@@ -44,7 +44,7 @@ impl Client {
         let servers = &self.servers;
         let round_robin = self.config.strategy == Strategy::RoundRobinRequest;
         let is_healthy =
-            |id: &ConnectionId| servers.connections.get(id).is_some_and(|c| !c.degraded);
+            |id: &ConnectionId| servers.connections.get(id).is_some_and(Connection::is_healthy);
         if let Some(current) = servers.current.filter(is_healthy).filter(|_| !round_robin) {
             // Other connections may still be draining, and get no new requests.
             return Some(current);
@@ -53,7 +53,8 @@ impl Client {
         let mut open: Vec<ConnectionId> = servers.connections.iter().filter_map(ready).collect();
         let is_eligible = |id: &ConnectionId| {
             let connection = &servers.connections[id];
-            !connection.degraded || (round_robin && self.now >= connection.next_probe)
+            connection.is_healthy()
+                || round_robin && !connection.is_impaired() && self.now >= connection.next_probe
         };
         if open.iter().any(is_eligible) {
             open.retain(is_eligible);
@@ -119,7 +120,7 @@ impl Client {
 
     /// Whether an established connection is not degraded.
     fn has_healthy_connection(&self) -> bool {
-        self.servers.connections.values().any(|c| c.node.is_some() && !c.degraded)
+        self.servers.connections.values().any(Connection::is_healthy)
     }
 
     /// Records whether the server handled its last request. A degraded server stays current until a
@@ -165,6 +166,7 @@ impl Client {
             last_heard: now,
             next_ping: now + self.config.ping_interval,
             degraded: target.degraded,
+            is_listed_impaired: false,
             next_probe: now,
             probes: 0,
             last_chosen: 0,
@@ -207,11 +209,12 @@ impl Client {
             if self.servers.dial_count.saturating_sub(last_dial) > max_skips {
                 return (false, false, false, false, false, last_dial);
             }
-            let online =
-                self.layout.servers.iter().all(|s| s.address != Some(*address) || s.is_online);
+            let listed = self.layout.servers.iter().find(|s| s.address == Some(*address));
+            let online = listed.is_none_or(|server| server.is_online);
             // Degraded servers rank last, even after unreachable ones. Otherwise the client could
             // alternate between two of them forever.
-            let degraded = target(address).is_some_and(|t| t.degraded);
+            let degraded = target(address).is_some_and(|t| t.degraded)
+                || listed.is_some_and(|server| server.is_impaired);
             (true, degraded, !self.is_local(*address), !online, failures > 0, last_dial)
         };
         let best = addresses.iter().map(&rank).min()?;
@@ -246,11 +249,13 @@ impl Client {
     pub(super) fn on_welcome(&mut self, id: ConnectionId, server: ServerProcess) {
         let Some(connection) = self.servers.connections.get_mut(&id) else { return };
         (connection.node, connection.incarnation) = (Some(server.node), server.incarnation);
+        connection.is_listed_impaired =
+            self.layout.server(server.node).is_some_and(|it| it.is_impaired);
         (self.servers.ever_admitted, self.servers.refused_since, self.refused) = (true, None, None);
         let target = self.servers.targets.entry(connection.address).or_default();
         (target.failures, target.rejection) = (0, None);
         let is_healthy = |current: ConnectionId| {
-            self.servers.connections.get(&current).is_some_and(|c| !c.degraded)
+            self.servers.connections.get(&current).is_some_and(Connection::is_healthy)
         };
         let spare = self.config.strategy != Strategy::RoundRobinRequest
             && self.servers.current.is_some_and(|current| current != id && is_healthy(current));
@@ -303,7 +308,7 @@ impl Client {
     fn select_current(&mut self) {
         let all = &self.servers.connections;
         let previous = self.servers.current.filter(|current| all.contains_key(current));
-        let is_healthy = |id: &ConnectionId| all[id].node.is_some() && !all[id].degraded;
+        let is_healthy = |id: &ConnectionId| all[id].is_healthy();
         let open = || all.iter().find(|(_, c)| c.node.is_some()).map(|(id, _)| *id);
         let better = || all.keys().copied().find(is_healthy);
         let current = previous.filter(is_healthy).or_else(better).or(previous).or_else(open);
@@ -319,23 +324,27 @@ impl Client {
         self.close_spare_connections();
     }
 
-    /// Closes the connections other than the current one.
+    /// Closes the connections other than the current one, and moves requests off impaired servers.
     ///
     /// They stay open while the current server is degraded, or a slower but healthy server would
     /// never get the chance to replace it. A connection with reads or transaction steps in flight
     /// drains first: the client may have left that server because of a problem with a different
     /// shard.
     fn close_spare_connections(&mut self) {
-        let current = self.servers.current.filter(|id| !self.servers.connections[id].degraded);
-        if current.is_none() || self.config.strategy == Strategy::RoundRobinRequest {
+        let current = self.servers.current.filter(|id| self.servers.connections[id].is_healthy());
+        if current.is_none() {
             return;
         }
-        let others = self.servers.connections.keys().copied().filter(|id| Some(*id) != current);
+        let keeps_all = self.config.strategy == Strategy::RoundRobinRequest;
+        let is_spare = |(id, connection): (&ConnectionId, &Connection)| {
+            (Some(*id) != current && (connection.is_impaired() || !keeps_all)).then_some(*id)
+        };
+        let others = self.servers.connections.iter().filter_map(is_spare);
         let others: Vec<ConnectionId> = others.collect();
         for id in others {
             // Writes are deduplicated, so they can be resent on the current connection.
             self.hand_over(id);
-            if !self.has_in_flight(id) {
+            if !keeps_all && !self.has_in_flight(id) {
                 self.out.push_back(Output::Close(id));
                 self.servers.connections.remove(&id);
                 self.requests_lost(id, None);
@@ -369,6 +378,10 @@ impl Client {
     fn merge_layout(&mut self, layout: Layout) {
         let before = self.should_prune_seen().then(|| self.layout.clone());
         if self.layout.merge(layout) {
+            for connection in self.servers.connections.values_mut() {
+                let server = connection.node.and_then(|node| self.layout.server(node));
+                connection.is_listed_impaired = server.is_some_and(|server| server.is_impaired);
+            }
             self.prune_sessions();
             if let Some(before) = before {
                 self.prune_seen(&before);

@@ -14,16 +14,16 @@ use crate::{IdempotencyKey, SessionId, ShardId};
 const EVICTABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Identifies a session. Includes the shard, because session IDs are unique only within one.
-pub(super) type SessionKey = (ShardId, SessionId);
+pub type SessionKey = (ShardId, SessionId);
 
-/// The client's session with one shard.
+/// A sender's session with one shard: that of a client, or of a node that forwards writes.
 #[derive(Debug, Default)]
-pub(super) struct Session {
+pub struct Session {
     open: Option<SessionKey>,
     /// When a request last ran in the session. Servers expire idle sessions.
     last_used: Time,
     /// Whether a request to open the session is in flight.
-    pub(super) opening: bool,
+    pub opening: bool,
     /// Earliest time of the next attempt to open the session.
     pub(super) not_before: Time,
     /// Consecutive failed attempts to open the session.
@@ -34,12 +34,12 @@ pub(super) struct Session {
     /// Completed sequence numbers above `acknowledged`.
     completed: BTreeSet<u64>,
     /// Requests that wait for the session to open or for a free sequence number.
-    pub(super) waiting: VecDeque<TicketId>,
+    pub waiting: VecDeque<TicketId>,
 }
 
 impl Session {
     /// The session's key, if it is open.
-    pub(super) fn key(&self) -> Option<SessionKey> {
+    pub fn key(&self) -> Option<SessionKey> {
         self.open
     }
 
@@ -49,18 +49,14 @@ impl Session {
     }
 
     /// Whether all requests in the session have completed and none is waiting.
-    pub(super) fn is_drained(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.last_sequence == self.acknowledged && self.waiting.is_empty()
     }
 
     /// Whether the session is open and unlikely to have been evicted or to expire soon. Outstanding
     /// requests keep it alive. While it `has_transaction`, it is kept for longer, because that
     /// transaction cannot be replayed in another session.
-    pub(super) fn will_last(
-        &self,
-        now: Time,
-        has_transaction: impl Fn(SessionKey) -> bool,
-    ) -> bool {
+    pub fn will_last(&self, now: Time, has_transaction: impl Fn(SessionKey) -> bool) -> bool {
         let unused = now.since(self.last_used);
         self.open.is_some_and(|key| {
             self.last_sequence != self.acknowledged
@@ -70,14 +66,14 @@ impl Session {
     }
 
     /// Records that a request ran in `session`.
-    pub(super) fn touch(&mut self, session: SessionKey, now: Time) {
+    pub fn touch(&mut self, session: SessionKey, now: Time) {
         if self.open == Some(session) {
             self.last_used = now;
         }
     }
 
     /// Starts using a newly opened session.
-    pub(super) fn opened(&mut self, shard: ShardId, session: SessionId, now: Time) {
+    pub fn opened(&mut self, shard: ShardId, session: SessionId, now: Time) {
         (self.open, self.last_used) = (Some((shard, session)), now);
         (self.last_sequence, self.acknowledged) = (0, 0);
         self.completed.clear();
@@ -86,7 +82,7 @@ impl Session {
 
     /// Closes `session` if it is the current one. Returns whether it was, and no request had
     /// completed in it.
-    pub(super) fn expired(&mut self, session: SessionKey) -> bool {
+    pub fn expired(&mut self, session: SessionKey) -> bool {
         let was_open = self.open.take_if(|known| *known == session).is_some();
         was_open && self.acknowledged == 0 && self.completed.is_empty()
     }
@@ -97,7 +93,7 @@ impl Session {
     /// A commit (`is_commit`) ignores the limit, because the outstanding writes wait for its
     /// transaction and would deadlock. Servers cache four times the limit, which leaves enough
     /// headroom.
-    pub(super) fn next_sequence(
+    pub fn next_sequence(
         &mut self,
         is_commit: bool,
         limits: &ClientLimits,
@@ -120,7 +116,7 @@ impl Session {
     /// Dequeues the waiters that can proceed: one per free sequence number, or all if the session
     /// is closed and may be reopened now. Waking more would only requeue them; waking fewer could
     /// strand some.
-    pub(super) fn take_runnable(&mut self, now: Time, limits: &ClientLimits) -> Vec<TicketId> {
+    pub fn take_runnable(&mut self, now: Time, limits: &ClientLimits) -> Vec<TicketId> {
         let count = match self.open {
             Some(_) => self.free_slots(limits),
             None if self.opening || now < self.not_before => 0,
@@ -131,11 +127,7 @@ impl Session {
 
     /// Builds the idempotency key for a write. Returns `None` if `session` has been closed or
     /// replaced.
-    pub(super) fn idempotency_key(
-        &self,
-        session: SessionKey,
-        sequence: u64,
-    ) -> Option<IdempotencyKey> {
+    pub fn idempotency_key(&self, session: SessionKey, sequence: u64) -> Option<IdempotencyKey> {
         let (ShardId { cluster, log, .. }, session) =
             self.open.filter(|known| *known == session)?;
         let acknowledged = self.acknowledged;
@@ -143,7 +135,7 @@ impl Session {
     }
 
     /// Marks a sequence number as completed or abandoned. It will not be sent again.
-    pub(super) fn completed(&mut self, session: SessionKey, sequence: u64) {
+    pub fn completed(&mut self, session: SessionKey, sequence: u64) {
         if self.open.is_none_or(|known| known != session) || sequence <= self.acknowledged {
             return;
         }

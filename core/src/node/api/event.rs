@@ -2,6 +2,7 @@
 
 use crate::ClusterEvent;
 use crate::backup::Loss;
+use crate::configuration::Ailment;
 use crate::ids::{Index, LogId, NodeId, Term};
 use crate::shard::CopyHash;
 use crate::space::{DiskSpace, SpaceLevel};
@@ -27,6 +28,8 @@ pub enum Event {
         node: NodeId,
         /// The leader's term.
         term: Term,
+        /// If this node has taken the shard over: from which server, and why.
+        takeover: Option<(NodeId, TakeoverReason)>,
     },
     /// The copies known to be unusable or receiving a snapshot, by log and server. Emitted when the
     /// set changes, and every second while a transfer makes progress.
@@ -117,4 +120,22 @@ pub enum Event {
     },
     /// This node was started with other keys for the backup than the cluster has set.
     BackupRecipientsDiffer,
+}
+
+/// Why a shard has left its previous owner, as the new one sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum TakeoverReason {
+    #[error("the previous owner is shutting down")]
+    Shutdown,
+    #[error("the previous owner is unhealthy: {0}")]
+    Impaired(Ailment),
+    #[error("the previous owner stopped responding")]
+    Silent,
+    #[error("the previous owner is short of disk space")]
+    DiskSpace,
+    #[error("this server is the preferred owner")]
+    Preferred,
+    #[error("the previous owner handed it over, or lost its quorum")]
+    Resigned,
 }

@@ -8,7 +8,7 @@ mod output;
 mod status;
 
 pub use self::config::NodeConfig;
-pub use self::event::Event;
+pub use self::event::{Event, TakeoverReason};
 pub use self::input::{Command, Input};
 pub use self::limits::NodeLimits;
 pub use self::output::{CommandError, CommandReply, Output, SyncMethod};

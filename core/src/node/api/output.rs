@@ -225,6 +225,9 @@ pub enum Output {
         /// The space that matters more than archived copies.
         spare_bytes: u64,
     },
+    /// Write and sync a few pages beside the copies, then send
+    /// [`ClusterInput::StorageProbed`](crate::ClusterInput::StorageProbed). Only the time matters.
+    ProbeStorage,
     /// Read the traffic counters of all links, then always send
     /// [`Input::Traffic`](super::Input::Traffic).
     CountTraffic,

@@ -13,15 +13,16 @@ use super::policy::PolicyInputs;
 use super::sql_router::sql_context;
 use crate::configuration::{Configuration, ShardRef};
 use crate::engine::Fault;
-use crate::ids::{ClusterId, ConfigVersion, Generation, LinkId, LogId};
+use crate::ids::{ClusterId, ConfigVersion, Generation, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{context, push_packet, view};
 use crate::node::host::ShardHost;
 use crate::node::sync::restore;
-use crate::node::{Event, NodeLimits, Output, StopReason};
+use crate::node::{Event, NodeLimits, Output, StopReason, TakeoverReason};
 use crate::raft::{Body, Entry, Message};
 use crate::shard::Shard;
 use crate::storage::{HardState, RecoveredLog, StorageOp};
+use crate::time::Time;
 use crate::wire::{ClusterPacket, Packet};
 
 impl ShardHost {
@@ -291,6 +292,28 @@ impl ShardHost {
         });
     }
 
+    /// Why this node has taken a shard over from `before`.
+    fn takeover_reason(&self, cluster: &Cluster, log: LogId, before: NodeId) -> TakeoverReason {
+        let cx = cluster.view();
+        let is_heard = |at: &Time| cx.now.since(*at) < cx.config.timings.election_min;
+        match cluster.impairment(before) {
+            _ if cluster.is_leaving(before) => TakeoverReason::Shutdown,
+            Some(impairment) => TakeoverReason::Impaired(impairment.ailment),
+            None if !cx.is_connected(before)
+                || !cluster.last_heard().get(&before).is_some_and(is_heard) =>
+            {
+                TakeoverReason::Silent
+            }
+            None if self.shards.space_level(before) > self.shards.space_level(self.id) => {
+                TakeoverReason::DiskSpace
+            }
+            None if self.shards.shard(log).is_some_and(Shard::is_preferred_owner) => {
+                TakeoverReason::Preferred
+            }
+            None => TakeoverReason::Resigned,
+        }
+    }
+
     /// Emits the messages, engine calls and replies of the affected shards.
     pub(crate) fn drain_shards(&mut self, cluster: &mut Cluster) {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
@@ -340,9 +363,7 @@ impl ShardHost {
             if let Some(index) = shard.log().committed_conflict() {
                 stop_reason = Some(StopReason::CommittedEntryLost { log, index });
             }
-            if let Some((node, term)) = new_owner {
-                self.out.push_back(Output::Event(Event::Owner { log, node, term }));
-            }
+
             if let Some(index) = shard.take_unreadable() {
                 self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
             }
@@ -357,6 +378,12 @@ impl ShardHost {
             let short_of_space = shard.take_reclaim_request(self.space.next_request());
             let deadline = shard.next_timeout();
             self.shards.set_due(log, deadline);
+            if let Some(((node, term), before)) = new_owner {
+                let before = before.filter(|before| node == self.id && *before != node);
+                let takeover =
+                    before.map(|before| (before, self.takeover_reason(cluster, log, before)));
+                self.out.push_back(Output::Event(Event::Owner { log, node, term, takeover }));
+            }
             if let Some(servers) = short_of_space {
                 self.space.send_request(context!(self, cluster), &servers);
             }
@@ -369,7 +396,7 @@ impl ShardHost {
             for (id, response) in replies {
                 self.sql.on_shard_response(sql_context!(self, cluster), id, response);
             }
-            if let Some((owner, _)) = new_owner {
+            if let Some(((owner, _), _)) = new_owner {
                 self.sql.on_owner_changed(context!(self, cluster), log, owner);
             }
             if let Some(install) = install {

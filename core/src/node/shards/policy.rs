@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_cluster::Cluster;
+use quorate_cluster::{Cluster, Fitness};
 
 use super::registry::ShardRegistry;
 use crate::configuration::{CopyStatus, ExecutionMode, ShardRef};
@@ -43,7 +43,9 @@ impl PolicyInputs<'_> {
             write_quorum: shard.write_quorum(),
             away_masters: shard.away_masters().collect(),
             asynchronous: settings.execution_mode == ExecutionMode::Asynchronous,
-            preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
+            preferred: eligible.min_by_key(|node| self.rank(shard, *node)),
+            is_impaired: self.cluster.impairment(self.cx.id()).is_some(),
+            election_pace: self.cluster.election_pace(),
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.len(),
@@ -82,13 +84,15 @@ impl PolicyInputs<'_> {
         Some(StaticOwner { name, node })
     }
 
-    /// Ranks `node` as the owner of `shard`; the lowest level is preferred. A static owner keeps a
-    /// shard for as long as it can write at all, because no other server may insert.
-    fn ownership_level(&self, shard: ShardRef<'_>, node: NodeId) -> SpaceLevel {
-        let is_static_owner = shard.shard.owner.is_some() && shard.may_own(node);
-        match self.shards.space_level(node) {
-            SpaceLevel::Low | SpaceLevel::Full if is_static_owner => SpaceLevel::Ample,
-            level => level,
-        }
+    /// Ranks `node` as the owner of `shard`; the lowest is preferred. A slow server is better than a
+    /// full one. A static owner keeps a shard for as long as it can write at all, because no other
+    /// server may insert.
+    fn rank(&self, shard: ShardRef<'_>, node: NodeId) -> (SpaceLevel, Fitness, SpaceLevel) {
+        let level = self.shards.space_level(node);
+        let (level, fitness) = match shard.is_static_owner(node) {
+            true if level < SpaceLevel::Exhausted => (SpaceLevel::Ample, Fitness::Healthy),
+            _ => (level, self.cluster.fitness(node)),
+        };
+        (level.max(SpaceLevel::Low), fitness, level)
     }
 }

@@ -4,6 +4,8 @@
 mod activity;
 mod crashes;
 mod progress;
+mod sessions;
+mod targets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
@@ -14,6 +16,8 @@ use bytes::Bytes;
 use rand_core::Rng as _;
 
 use self::crashes::Suspicion;
+use self::sessions::{Protection, SessionName, Sessions};
+use self::targets::Route;
 use super::registry::ShardRegistry;
 use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
@@ -44,8 +48,10 @@ const LOCAL_READ_WAIT: Duration = Duration::from_secs(1);
 enum SqlRequester {
     /// A client of this node.
     Local { id: CommandId, shard: ShardId },
-    /// A peer that forwarded the request.
-    Peer { link: LinkId, id: u64 },
+    /// A peer that forwarded the request. See [`Packet::Sql`].
+    Peer { link: LinkId, id: u64, may_relay: bool },
+    /// This node, which opens a session for its clients.
+    Session(SessionName),
 }
 
 #[derive(Debug)]
@@ -63,6 +69,9 @@ struct PendingSql {
     owner_hint: Option<NodeId>,
     /// The servers whose copies have turned out to be unusable.
     unusable: BTreeSet<NodeId>,
+    /// Whether the last attempt went through a relay.
+    is_relayed: bool,
+    protection: Protection,
     /// Whether an earlier attempt of this exactly-once write had an unknown outcome.
     maybe_applied: bool,
     suspicion: Suspicion,
@@ -85,6 +94,7 @@ pub(crate) struct SqlRouter {
     pending: BTreeMap<RequestId, PendingSql>,
     /// Retry times and deadlines, in order.
     waiting: BTreeSet<(Time, RequestId)>,
+    sessions: Sessions,
     stopping: activity::Stopping,
 }
 
@@ -154,33 +164,39 @@ impl SqlRouter {
         }
     }
 
-    /// Handles a forwarded request, which is never forwarded again. Only servers of the cluster may
-    /// send one.
+    /// Handles a forwarded request. Only servers of the cluster may send one.
     pub(crate) fn on_peer_sql(
         &mut self,
         cx: &mut SqlContext,
         (link, peer, id): (LinkId, NodeId, u64),
         request: RoutedRequest,
+        may_relay: bool,
     ) {
+        let requester = SqlRequester::Peer { link, id, may_relay };
         // While this node shuts down, new transactions wait for the next owner.
         let is_too_late = cx.state == State::Leaving && request.1.begins().is_some();
         if !cx.is_server(peer) || is_too_late {
             let error = RequestError::NotOwner { owner: None };
-            return send_response(cx, SqlRequester::Peer { link, id }, error.into());
+            return self.respond(cx, requester, error.into());
         }
-        self.enqueue(cx, SqlRequester::Peer { link, id }, request);
+        self.enqueue(cx, requester, request);
     }
 
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
         let (log, op, mut transaction, timeout) = request;
         let bytes = op.bytes_with(&transaction);
         let Some(memory) = self.admit(cx, requester, log, (bytes, op.is_essential())) else {
-            return send_response(cx, requester, RequestError::Busy.into());
+            return self.respond(cx, requester, RequestError::Busy.into());
         };
         self.last_id += 1;
         let (id, deadline) = (RequestId(self.last_id), cx.now + timeout);
+        let is_own_write = op == Op::Write
+            && transaction.suspects.is_none()
+            && matches!(requester, SqlRequester::Local { .. });
         let pending = PendingSql {
             requester,
+            is_relayed: false,
+            protection: if is_own_write { Protection::Wanted } else { Protection::None },
             log,
             op,
             suspicion: Suspicion::take(cx.now, &mut transaction),
@@ -221,7 +237,7 @@ impl SqlRouter {
         let budget = &cx.node_config.request_memory;
         match requester {
             // A listener has admitted it, but this copy stays even if the client disconnects.
-            SqlRequester::Local { .. } => Some(budget.charge(bytes)),
+            SqlRequester::Local { .. } | SqlRequester::Session(_) => Some(budget.charge(bytes)),
             SqlRequester::Peer { .. } => {
                 let admitted = budget.admit(bytes, is_essential).ok();
                 let admitted = admitted.or_else(|| is_exempt().then(|| budget.charge(bytes)));
@@ -253,8 +269,19 @@ impl SqlRouter {
             Some((_, wait)) => cx.now + (pending.deadline.since(cx.now) / 2).min(wait),
             None => pending.deadline,
         };
+        if let Some(target) = pending.relay_target(cx) {
+            sometimes!(RequestRelayed);
+            return match (Route::direct(cx, target), op) {
+                (Some(route), _) => self.forward(cx, id, route, deadline),
+                (None, Op::Step(..) | Op::Rollback(_)) if op.holder().is_some() => {
+                    self.fail(cx, id, RequestError::lost(Failover::HolderUnreachable))
+                }
+                (None, _) => self.fail(cx, id, RequestError::NotOwner { owner: None }),
+            };
+        }
         let is_avoided = op.can_use_any_copy()
             && (pending.unusable.contains(&cx.id())
+                || pending.better_copy(cx).is_some()
                 || pending.owner_hint.is_some_and(|owner| cx.links.usable(owner).is_some()));
         let runs_here = || !is_avoided && can_run_locally(cx, log, op);
         if forwarded || op.holder().map_or_else(runs_here, |holder| holder == cx.id()) {
@@ -272,9 +299,12 @@ impl SqlRouter {
             }
             return;
         }
-        let target = op.holder().or_else(|| self.forward_target(cx, id));
-        match (target.and_then(|node| cx.links.usable(node)), op) {
-            (Some(link), _) => self.forward(cx, id, link, deadline),
+        match (pending.route(cx), op) {
+            (Some(route), _) => {
+                if self.protect(cx, id) {
+                    self.forward(cx, id, route, deadline);
+                }
+            }
             // No other server has the rows, so wait for a broken link to come back.
             (None, Op::Spool(_)) => self.retry_later(cx.now, id),
             (None, op) if op.holder().is_some() => {
@@ -310,8 +340,11 @@ impl SqlRouter {
         }
     }
 
-    fn forward(&mut self, cx: &mut Context, id: RequestId, link: LinkId, deadline: Time) {
-        let Some(pending) = self.pending.get(&id) else { return };
+    fn forward(&mut self, cx: &mut Context, id: RequestId, route: Route, deadline: Time) {
+        let Route { link, is_relayed } = route;
+        let Some(pending) = self.pending.get_mut(&id) else { return };
+        pending.is_relayed = is_relayed;
+        let pending = &self.pending[&id];
         // Forward one large request at a time, because a link's write queue is bounded.
         let is_large = |p: &PendingSql| p.op.bytes_with(&p.transaction) > PACKET_BYTES_MAX;
         let is_in_the_way = |(other, p): (&RequestId, &PendingSql)| {
@@ -323,13 +356,21 @@ impl SqlRouter {
         let (log, op) = (pending.log, pending.op.clone());
         let mut transaction = Statements::clone(&pending.transaction);
         let caller = pending.transaction.caller.clone();
-        transaction.suspects = pending.suspicion.forwarded();
+        transaction.suspects = pending.suspicion.forwarded(is_relayed);
         self.set_location(id, SqlLocation::Remote(link));
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
 
-        let packet = Packet::Sql { id: id.0, log, op, transaction, timeout_ms, caller };
+        let packet = Packet::Sql {
+            id: id.0,
+            log,
+            op,
+            transaction,
+            timeout_ms,
+            caller,
+            may_relay: is_relayed,
+        };
         if let Err(error) = send_sql(cx, link, &packet) {
             self.fail(cx, id, error);
         }
@@ -347,31 +388,15 @@ impl SqlRouter {
     }
 
     fn retry_later(&mut self, now: Time, id: RequestId) {
-        let at = now + RETRY_INTERVAL;
+        self.retry_at(now + RETRY_INTERVAL, id);
+    }
+
+    fn retry_at(&mut self, at: Time, id: RequestId) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.location = None;
             pending.next = at;
             self.waiting.insert((at, id));
         }
-    }
-
-    /// The server to forward to: the presumed owner, or any online copy for a read that allows it.
-    fn forward_target(&self, cx: &Context, id: RequestId) -> Option<NodeId> {
-        let pending = self.pending.get(&id)?;
-        let leader = cx.shards.leader(pending.log);
-        let owner = pending.owner_hint.or(leader).filter(|node| *node != cx.id());
-        let shard = cx.listed_shard(pending.log)?;
-        let connected = |node: &NodeId| *node != cx.id() && cx.links.usable(*node).is_some();
-        if pending.op.can_use_any_copy() {
-            let servers = shard.servers().map(|(node, _)| node);
-            let mut servers = servers.filter(|node| !pending.unusable.contains(node));
-            let any_copy = || servers.find(|node| is_online(shard, *node) && connected(node));
-            return pending.owner_hint.filter(connected).or_else(any_copy);
-        }
-        let candidate = || shard.candidates().into_iter().find(connected);
-        // A master with an unusable copy may still be the leader, and can report the problem.
-        let any_master = || shard.masters().map(|(node, _)| node).find(connected);
-        owner.filter(connected).or_else(candidate).or_else(any_master)
     }
 
     /// Fails a request that needs the owner once the shard's quorum has been unreachable for longer
@@ -419,13 +444,20 @@ impl SqlRouter {
     }
 
     fn on_response(&mut self, cx: &mut SqlContext, id: RequestId, response: Response) {
+        let is_wanted = |it: &PendingSql| it.termination.is_none() && cx.now < it.deadline;
+        if let Some(error) = response.reply.error()
+            && self.pending.get(&id).is_some_and(is_wanted)
+            && self.leave_session(cx, id, error)
+        {
+            return;
+        }
         let Some(pending) = self.pending.get_mut(&id) else { return };
         if let Some(termination) = pending.termination.take() {
             let has_not_run = |it: &RequestError| it.applied() == Applied::No && !it.is_final();
             let has_not_run = response.reply.error().is_some_and(has_not_run);
             return self.finish(cx, id, if has_not_run { (*termination).into() } else { response });
         }
-        let is_local = matches!(pending.requester, SqlRequester::Local { .. });
+        let is_local = !matches!(pending.requester, SqlRequester::Peer { .. });
         let can_retry = is_local && cx.now < pending.deadline;
         match (response.reply.error(), fallback(pending)) {
             (Some(RequestError::TimedOut), Some((stronger, _))) if can_retry => {
@@ -455,9 +487,25 @@ impl SqlRouter {
                 }
             }
             (Some(RequestError::OutcomeUnknown), _)
-                if can_retry && pending.op.idempotency_key().is_some() =>
+                if can_retry
+                    && (pending.op.idempotency_key().is_some()
+                        || pending.op == Op::OpenSession) =>
             {
                 self.repeat(cx.now, id);
+            }
+            // A relay has lost its link to the server that had the request.
+            (Some(&RequestError::Interrupted(process)), _) => {
+                self.on_attempt_lost(cx, id, Some(process))
+            }
+            // An owner without a majority is about to be replaced.
+            (Some(&RequestError::NoQuorum { needed, voters, .. }), _)
+                if can_retry
+                    && voters > 2
+                    && needed <= voters / 2 + 1
+                    && !availability::is_quorum_unreachable(cx, cx.shards, pending.log) =>
+            {
+                pending.owner_hint = None;
+                self.retry_later(cx.now, id);
             }
             (Some(RequestError::CopyUnusable(reason)), _) if is_local => {
                 self.try_another_copy(cx, id, reason.clone());
@@ -519,7 +567,28 @@ impl SqlRouter {
         let response = if unknown { RequestError::OutcomeUnknown.into() } else { response };
         self.waiting.remove(&(pending.deadline, id));
         self.waiting.remove(&(pending.next, id));
-        send_response(cx, pending.requester, response);
+        self.end_protection(cx, (id, &pending), &response.reply);
+        self.respond(cx, pending.requester, response);
+    }
+
+    fn respond(&mut self, cx: &mut Context, requester: SqlRequester, mut response: Response) {
+        match requester {
+            SqlRequester::Local { id, shard } => {
+                // Log and database ids are meaningless in another cluster.
+                response.shard = Some(shard).filter(|shard| serves_cluster(cx, shard.cluster));
+                cx.out.push_back(Output::SqlReply { id, response });
+            }
+            SqlRequester::Peer { link, id, .. } if cx.links.all.contains_key(&link) => {
+                let applied_at = response.reply.applied_at();
+                if send_sql(cx, link, &Packet::SqlReply { id, response }).is_err() {
+                    let done = |at| RequestError::AlreadyDone { at };
+                    let response = applied_at.map_or(RequestError::OutcomeUnknown, done).into();
+                    cx.send_packet(link, &Packet::SqlReply { id, response });
+                }
+            }
+            SqlRequester::Peer { .. } => discard(cx, &response),
+            SqlRequester::Session(name) => self.on_session_reply(cx, name, &response.reply),
+        }
     }
 
     /// Retries the requests that are due, and fails those past their deadline.
@@ -555,8 +624,12 @@ impl SqlRouter {
                 self.last_id += 1;
                 let (id, log, op) = (self.last_id, pending.log, Op::Rollback(transaction));
                 let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
-                let (transaction, caller) = (Statements::default(), None);
-                cx.send_packet(link, &Packet::Sql { id, log, op, transaction, timeout_ms, caller });
+                let (transaction, caller, may_relay) =
+                    (Statements::default(), None, pending.is_relayed);
+                cx.send_packet(
+                    link,
+                    &Packet::Sql { id, log, op, transaction, timeout_ms, caller, may_relay },
+                );
                 aborted("the server that runs the transaction did not respond in time")
             }
             (Some(_), op) if op.may_commit() => RequestError::OutcomeUnknown,
@@ -565,6 +638,7 @@ impl SqlRouter {
                 let reason = "the server that holds the result is unreachable";
                 RequestError::Unavailable(reason.to_owned())
             }
+            (None, _) if self.awaits_sequence(pending) => RequestError::Busy,
             (None, _) => availability::unavailability_error(cx, cx.shards, pending.log),
         };
         self.fail(cx, id, error);
@@ -599,7 +673,8 @@ impl SqlRouter {
             // The retry of such a step reports that its transaction is lost.
             let is_lost = matches!(op, Op::Step(transaction, _)
                 if cx.shards.shard(log).is_some_and(|shard| shard.is_term_over(transaction)));
-            let suspect = match self.pending.get(&id).and_then(|pending| pending.location) {
+            let direct = self.pending.get(&id).filter(|pending| !pending.is_relayed);
+            let suspect = match direct.and_then(|pending| pending.location) {
                 Some(SqlLocation::Remote(link)) => {
                     cx.links.all.get(&link).and_then(|it| it.suspect())
                 }
@@ -623,17 +698,22 @@ impl SqlRouter {
         link: LinkId,
         suspect: Option<ServerProcess>,
     ) {
-        for (id, op) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
-            if !self.on_unanswered(cx, id, suspect) {
-                continue;
-            }
-            if op.is_repeatable() {
-                self.repeat(cx.now, id);
-            } else if op.may_commit() {
-                self.fail(cx, id, RequestError::OutcomeUnknown);
-            } else {
-                self.fail(cx, id, RequestError::lost(Failover::OwnerDisconnected));
-            }
+        for (id, _) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
+            // A relay has only passed the request on.
+            let is_direct = self.pending.get(&id).is_some_and(|pending| !pending.is_relayed);
+            self.on_attempt_lost(cx, id, suspect.filter(|_| is_direct));
+        }
+    }
+
+    /// Retries or fails a request whose attempt will get no response.
+    fn on_attempt_lost(&mut self, cx: &mut Context, id: RequestId, suspect: Option<ServerProcess>) {
+        if !self.on_unanswered(cx, id, suspect) {
+            return;
+        }
+        match self.pending.get(&id).map(|pending| &pending.op) {
+            Some(op) if op.is_repeatable() => self.repeat(cx.now, id),
+            Some(op) if op.may_commit() => self.fail(cx, id, RequestError::OutcomeUnknown),
+            _ => self.fail(cx, id, RequestError::lost(Failover::OwnerDisconnected)),
         }
     }
 }
@@ -742,25 +822,6 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
     let (shard, id) = cx.shards.touch(log).zip(id).ok_or(missing)?;
     shard.begin_read_only(now, request, (id, number));
     Ok(())
-}
-
-fn send_response(cx: &mut Context, requester: SqlRequester, mut response: Response) {
-    match requester {
-        SqlRequester::Local { id, shard } => {
-            // Log and database ids are meaningless in another cluster.
-            response.shard = Some(shard).filter(|shard| serves_cluster(cx, shard.cluster));
-            cx.out.push_back(Output::SqlReply { id, response });
-        }
-        SqlRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
-            let applied_at = response.reply.applied_at();
-            if send_sql(cx, link, &Packet::SqlReply { id, response }).is_err() {
-                let done = |at| RequestError::AlreadyDone { at };
-                let response = applied_at.map_or(RequestError::OutcomeUnknown, done).into();
-                cx.send_packet(link, &Packet::SqlReply { id, response });
-            }
-        }
-        SqlRequester::Peer { .. } => discard(cx, &response),
-    }
 }
 
 /// Drops a local response that no one awaits. A transaction that it has begun would block all other
@@ -907,7 +968,7 @@ mod tests {
     use crate::node::tests::fixture::Fixture;
 
     #[test]
-    fn a_forwarded_write_has_an_unknown_outcome_when_its_link_closes() {
+    fn a_forwarded_write_without_a_session_has_an_unknown_outcome_when_its_link_closes() {
         let (mut node, mut sql) = (Fixture::new(), SqlRouter::default());
         let copies = &Copies::default();
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };

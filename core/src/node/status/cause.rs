@@ -8,7 +8,7 @@ use super::condition::Blocked::{Inserts, LinearizableReads, Readiness, Reads, Wr
 use super::condition::ConditionKind as Kind;
 use super::condition::Severity::{Critical, Info, Warning};
 use crate::backup::Loss;
-use crate::configuration::Rejection;
+use crate::configuration::{Ailment, Rejection};
 use crate::ids::ClusterId;
 use crate::node::{NoQuorum, RecoveryAdvice, State, StuckShard};
 use crate::shard::WriteWait;
@@ -86,6 +86,10 @@ causes! {
     /// Server: it is recorded as down. It `is_removable` if no log needs it for a quorum.
     ServerAway { is_removable: bool }
         => Kind::new(Warning, "server_away", "AWAY").unshared();
+    /// Server: it has been much slower than the others because of `ailment`, and must work well for
+    /// `probation_s` seconds. It keeps the shards of which it `is_static_owner`.
+    ServerUnhealthy { ailment: Ailment, probation_s: u64, is_static_owner: bool }
+        => Kind::new(Warning, "server_unhealthy", "UNHEALTHY").blocking(&[Readiness]).unshared();
     /// Server: a write to its log has not become durable within `seconds`.
     DiskSlow { seconds: u64 }
         => Kind::new(Warning, "disk_slow", "SLOW DISK");

@@ -70,6 +70,12 @@ impl Monitor {
         for condition in own.iter().filter(|condition| condition.kind().is_delayed) {
             self.since.entry(timer_key(condition)).or_insert((now, now)).1 = now;
         }
+        // A loss of the quorum does not end the outage of a shard.
+        for condition in own.iter().filter(|it| matches!(it.cause, Cause::ShardNoQuorum { .. })) {
+            self.since
+                .entry((NO_OWNER, condition.subject.clone()))
+                .and_modify(|(_, found)| *found = now);
+        }
         // A shard whose owners last only a moment is no better off than one that has none.
         self.since.retain(|(code, _), (_, found)| {
             *found == now || *code == NO_OWNER && now.since(*found) < delay
@@ -138,6 +144,14 @@ impl Inspector<'_> {
         let explained = all.iter().filter(|condition| condition.cause != Cause::CopyCatchingUp);
         let explained: BTreeSet<Subject> = explained.map(|c| c.subject.clone()).collect();
         all.retain(|c| c.cause != Cause::CopyCatchingUp || !explained.contains(&c.subject));
+        // The symptoms of an unhealthy server come and go.
+        let unhealthy = all.iter().filter(|c| matches!(c.cause, Cause::ServerUnhealthy { .. }));
+        let unhealthy: BTreeSet<Subject> = unhealthy.map(|c| c.subject.clone()).collect();
+        all.retain(|c| {
+            use Cause::{DiskSlow, FollowerBehind, ServerUnreachable};
+            !matches!(c.cause, DiskSlow { .. } | FollowerBehind { .. } | ServerUnreachable { .. })
+                || !unhealthy.contains(&c.subject)
+        });
         sort_by_urgency(&mut all);
         all
     }

@@ -13,6 +13,7 @@ use super::cause::Cause;
 use super::condition::{Blocked, Condition, ShardName, Subject};
 use super::inspector::Inspector;
 use crate::configuration::Rejection;
+use crate::ids::NodeId;
 use crate::node::{NoQuorum, State};
 
 /// The kind of traffic that a readiness check asks about.
@@ -99,6 +100,13 @@ impl Inspector<'_> {
         let (mut conditions, me) = (self.own_conditions(), self.server_name());
         let is_selected = |name: &str| database.is_none_or(|database| database == name);
         conditions.retain(|c| c.subject.shard().is_none_or(|name| is_selected(&name.database)));
+        // A slow server is better than none.
+        let is_alternative = |node: &NodeId| {
+            self.cluster.impairment(*node).is_none() && self.cluster.is_responsive(*node)
+        };
+        if !self.cluster_config.is_some_and(|config| config.servers.keys().any(is_alternative)) {
+            conditions.retain(|c| !matches!(c.cause, Cause::ServerUnhealthy { .. }));
+        }
         let holds_back = |condition: &&Condition| {
             let is_local = condition.subject == Subject::Cluster
                 || condition.subject.server() == Some(me.as_str());

@@ -7,7 +7,7 @@ use super::cause::Cause;
 use super::condition::{Condition, ShardName, Subject};
 use super::inspector::Inspector;
 use crate::backup::WrongClock;
-use crate::configuration::{Configuration, ServerStatus};
+use crate::configuration::{Configuration, Impairment, ServerStatus};
 use crate::ids::{LogId, NodeId};
 use crate::node::shards::backups::Backups;
 use crate::node::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState, State};
@@ -46,6 +46,7 @@ impl Inspector<'_> {
         }
         if let Some(config) = self.cluster_config {
             self.check_peers(config, found);
+            self.check_health(config, found);
             self.check_followers(config, found);
             for WrongClock { server, ahead_ms, is_outvoted } in self.backups.wrong_clocks(self) {
                 let cause =
@@ -215,6 +216,23 @@ impl Inspector<'_> {
                 (ServerStatus::Away, is_back) => {
                     Cause::ServerAway { is_removable: is_removable && !is_back }
                 }
+            };
+            found.push(Condition { subject: Subject::Server(server.name.clone()), cause });
+        }
+    }
+
+    fn check_health(&self, config: &Configuration, found: &mut Vec<Condition>) {
+        for (node, server) in
+            config.servers.iter().filter(|(_, it)| it.status == ServerStatus::Online)
+        {
+            let Some(Impairment { ailment, probation }) = self.cluster.impairment(*node) else {
+                continue;
+            };
+            let is_static_owner = config.shards().any(|shard| shard.is_static_owner(*node));
+            let cause = Cause::ServerUnhealthy {
+                ailment,
+                probation_s: probation.as_secs(),
+                is_static_owner,
             };
             found.push(Condition { subject: Subject::Server(server.name.clone()), cause });
         }

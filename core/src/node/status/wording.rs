@@ -2,6 +2,7 @@
 
 use super::cause::{Cause, MissingVoters};
 use super::condition::Subject;
+use crate::configuration::Ailment;
 use crate::node::{NoQuorum, State};
 use crate::shard::WriteWait;
 
@@ -138,6 +139,29 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 false => "Start it".to_owned(),
             },
         ),
+        Cause::ServerUnhealthy { ailment, probation_s, is_static_owner } => {
+            let (consequence, alternative) = match is_static_owner {
+                true => (
+                    "It keeps only the shards of which it is the static owner",
+                    ", or choose another owner with `quorate server set-owner`",
+                ),
+                false => ("The other servers take over its shards", ""),
+            };
+            let check = match ailment {
+                Ailment::Process => "CPU limit, memory and hypervisor",
+                Ailment::Network => "links (MTU, bandwidth, packet loss) and the pauses",
+                Ailment::Storage => "disk",
+            };
+            (
+                format!(
+                    "{subject} is much slower than the other servers: {ailment}. {consequence}"
+                ),
+                format!(
+                    "Check the {check} of {subject}{alternative}. It returns to service by itself \
+                     after {probation_s} s without trouble, or when it is restarted"
+                ),
+            )
+        }
         Cause::DiskSlow { seconds } => (
             format!("{subject} has been waiting for {seconds} s for a write to its log"),
             format!("Check the disk of {subject}, or stop that server if the others have a quorum"),

@@ -65,6 +65,7 @@ fn lock_holder_and_blocked_write_are_listed_and_cancelled_through_another_node()
     let (mut world, log, owner, other) = owner_and_follower();
     let ada = add_user(&mut world, "ada", UserRole::Admin);
     let bob = add_user(&mut world, "bob", UserRole::Writer);
+    assert_done(&write(&mut world, other, by(&bob, empty_write())));
     let holder = began(&try_begin(&mut world, other, &ada, TransactionMode::Exclusive));
     world.run_step(other, holder, by(&ada, insert(1)));
     let blocked = world.sql(other, "demo", Op::Write, by(&bob, insert(2)));

@@ -141,7 +141,7 @@ fn abstaining_node_reports_owners_with_the_correct_term() {
     let mut terms = BTreeMap::new();
     for machine in &world.machines {
         for event in &machine.events {
-            if let Event::Owner { log: id, node, term } = event
+            if let Event::Owner { log: id, node, term, .. } = event
                 && *id == log
             {
                 assert_eq!(*terms.entry(*term).or_insert(*node), *node, "{term:?}");

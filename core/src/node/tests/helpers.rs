@@ -247,7 +247,8 @@ pub(super) fn forward(
 ) -> LinkId {
     let link = world.link_between(to, from).expect("the nodes are connected");
     let transaction = (*transaction).clone();
-    let packet = Packet::Sql { id: 1, log, op, transaction, timeout_ms, caller: None };
+    let packet =
+        Packet::Sql { id: 1, log, op, transaction, timeout_ms, caller: None, may_relay: false };
     world.input(
         to,
         Input::Cluster(ClusterInput::Packet { link, bytes: encode_packet(&packet).into() }),
@@ -351,6 +352,11 @@ pub(super) fn online_count(world: &World, at: usize, database: &str) -> usize {
 
 pub(super) fn write(world: &mut World, at: usize, transaction: Work) -> Reply {
     world.query(at, "demo", Op::Write, transaction)
+}
+
+/// A write without effect. After it, a node that has forwarded it has a session.
+pub(super) fn empty_write() -> Work {
+    sql("UPDATE t SET v = v + ? WHERE k = ?", &[0, -1])
 }
 
 pub(super) fn select_all() -> Work {

@@ -212,6 +212,7 @@ fn power_failure_of_an_owner_that_has_sent_unsynced_entries_is_no_rollback() {
         world.wait(SECOND, |w| end(w, b) > end(w, a));
         world.run(SECOND / 20);
         world.crash(a, keep);
+        world[a].sync_latency = STEP;
         world.start(a);
         assert_unharmed(&mut world, 21);
     }

@@ -12,6 +12,9 @@ fn send_slow(
     op: Op,
     duration: Duration,
 ) -> CommandId {
+    if op == Op::Write {
+        assert_done(&write(world, at, empty_write()));
+    }
     let latency = std::mem::replace(&mut world.machines[owner].engine, duration);
     world.machines[owner].engine_is_working = true;
     let id = world.sql(at, "demo", op, insert(1));

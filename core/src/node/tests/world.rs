@@ -54,6 +54,10 @@ pub(super) struct Machine {
     failed: BTreeMap<LogId, u64>,
     /// How long a write takes to become durable.
     pub sync_latency: Duration,
+    /// A larger packet to or from this machine is lost, and so is the rest of its stream.
+    pub packet_bytes_max: usize,
+    /// The extra delay of the packets to or from this machine. It must not decrease.
+    pub link_latency: Duration,
     /// How long an engine call takes, other than a step in a workspace.
     pub engine: Duration,
     /// How long a step in a workspace takes.
@@ -106,6 +110,7 @@ enum WorldEvent {
     Copy(LogId, CopyCall),
     Copied(LogId, CopyResult),
     Traffic,
+    StorageProbed,
     SpaceReclaimed,
     Spool(crate::shard::RequestId),
     Backup(BackupCall),
@@ -121,6 +126,8 @@ pub(super) struct World {
     links: BTreeMap<LinkId, (usize, usize)>,
     /// The links of nodes that have stopped by themselves, whose last packets still arrive.
     flushed: BTreeMap<LinkId, (usize, usize)>,
+    /// The links on which a packet was too large, each with its sender.
+    stalled: BTreeSet<(LinkId, usize)>,
     next_link: u64,
     pub next_command: u64,
     /// The number of steps that each transaction has been sent.
@@ -142,7 +149,10 @@ pub(super) const STEP: Duration = Duration::from_millis(1);
 impl Machine {
     fn execute(&mut self, log: LogId, call: &EngineCall) -> Option<EngineResponse> {
         if let EngineCallKind::Supervise(_) = call.kind {
-            return Some(EngineResponse::Active { writer: true, queries: Vec::new() });
+            return Some(EngineResponse::Active {
+                writer: self.engine_is_working,
+                queries: Vec::new(),
+            });
         }
         let files = self.files.entry(log).or_default();
         let limits = SqlLimits::default();
@@ -317,6 +327,8 @@ impl World {
             open: BTreeMap::new(),
             failed: BTreeMap::new(),
             sync_latency: STEP,
+            packet_bytes_max: usize::MAX,
+            link_latency: Duration::ZERO,
             engine: STEP,
             disk_full: false,
             small_disk: None,
@@ -522,6 +534,7 @@ impl World {
             WorldEvent::SpaceReclaimed => {
                 Input::SpaceReclaimed(self.machines[due.to].disk_space().unwrap())
             }
+            WorldEvent::StorageProbed => Input::Cluster(ClusterInput::StorageProbed),
             WorldEvent::Traffic => {
                 let peers =
                     (0..self.machines.len()).filter(|n| self.link_between(due.to, *n).is_some());
@@ -657,7 +670,20 @@ impl World {
             Output::Packet { link, bytes } => {
                 self.packets += 1;
                 if let Some((a, b)) = self.links.get(&link).copied() {
-                    self.post(if a == number { b } else { a }, WorldEvent::Packet(link, bytes));
+                    if [a, b].iter().any(|end| bytes.len() > self.machines[*end].packet_bytes_max) {
+                        self.stalled.insert((link, number));
+                    }
+                    if !self.stalled.contains(&(link, number)) {
+                        let at = self.now
+                            + STEP
+                            + self.machines[a].link_latency
+                            + self.machines[b].link_latency;
+                        self.schedule(
+                            at,
+                            if a == number { b } else { a },
+                            WorldEvent::Packet(link, bytes),
+                        );
+                    }
                 }
             }
             Output::Reply { id, reply } => {
@@ -675,7 +701,7 @@ impl World {
                 call: EngineCall { epoch, kind: EngineCallKind::Supervise(kind) },
             } => {
                 self.machines[number].supervision.push(kind);
-                if kind == Supervision::Probe && self.machines[number].engine_is_working {
+                if kind == Supervision::Probe {
                     let kind = EngineCallKind::Supervise(kind);
                     self.post(number, WorldEvent::Engine(log, EngineCall { epoch, kind }));
                 }
@@ -713,6 +739,10 @@ impl World {
             }
             Output::Backup(call) => self.post(number, WorldEvent::Backup(call)),
             Output::ReclaimSpace { .. } => self.post(number, WorldEvent::SpaceReclaimed),
+            Output::ProbeStorage => {
+                let at = self.now + self.machines[number].sync_latency;
+                self.schedule(at, number, WorldEvent::StorageProbed);
+            }
             Output::CountTraffic => self.post(number, WorldEvent::Traffic),
             Output::Event(event) => self.machines[number].events.push(event),
             Output::Stop(reason) => {

@@ -34,8 +34,8 @@ pub(super) struct ApplyState {
     pub(super) last_response: Time,
     /// When a probe last found the writer working.
     pub(super) last_activity: Time,
-    /// The engine of this owner has not responded for too long.
-    pub(super) stalled: bool,
+    /// The last probe since then found it doing no work.
+    pub(super) is_blocked: bool,
     /// Set when an apply call is slow. Another server is a better owner until this index is
     /// applied.
     pub(super) slow_until: Option<Index>,

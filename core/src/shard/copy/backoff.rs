@@ -104,7 +104,7 @@ impl LocalCopy {
     /// idle copy would never recover, since it has no write that could succeed.
     pub(in crate::shard) fn clear_stale_faults(&mut self, cx: &mut CopyContext) {
         let failing = self.write_fault.is_some() || self.backoff.is_active();
-        if !failing || self.state != CopyState::Open || self.apply_state.stalled {
+        if !failing || self.state != CopyState::Open {
             return;
         }
         if cx.env.now.since(self.open_since) >= cx.env.limits.grace_period {

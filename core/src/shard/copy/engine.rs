@@ -98,11 +98,12 @@ impl LocalCopy {
             | EngineResponse::PrivateStepped(..)
             | EngineResponse::Hashed(..) => {}
             EngineResponse::Active { writer, .. } => {
-                if *writer && !self.apply_state.stalled {
+                self.apply_state.is_blocked = !writer;
+                if *writer {
                     self.apply_state.last_activity = env.now;
                 }
             }
-            _ => self.reset_stall_timer(env),
+            _ => self.reset_stall_timer(env.now),
         }
         true
     }

@@ -304,7 +304,7 @@ fn replica_without_log_state_ignores_vote_requests() {
     let body = Body::Vote { last_index, last_term: Term(3), transfer: false };
     shard.receive(now, A, Message { term: Term(4), body });
     shard.flush(now);
-    assert!(shard.take_batch(now).is_none() && shard.next_message().is_none());
+    assert!(shard.take_batch().is_none() && shard.next_message().is_none());
 }
 
 #[test]

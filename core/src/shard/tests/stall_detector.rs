@@ -5,25 +5,33 @@ use crate::marks::reaches;
 use crate::shard::*;
 
 #[test]
-fn stalled_owner_steps_down_until_its_engine_responds() {
-    reaches!(EngineStalled);
+fn stall_lasts_from_the_last_work_until_the_engine_responds() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
-    let stalled = world.write(owner, insert(1));
-    world.run_but(15_000, &[owner]);
-    let status = (world.owner(), world.shard(owner).blocked_reason());
-    assert_eq!(status, (Some(owner), None), "not considered stalled yet");
-    world.run_but(7000, &[owner]);
-    let next = world.owner().expect("a new owner");
-    assert_ne!(next, owner);
+    let stall_ms =
+        |world: &World| world.shard(owner).copy().stall(world.now).unexplained.as_millis();
+    let slow = world.write(owner, insert(1));
+    world.run_but(400, &[owner]);
+    assert_eq!(stall_ms(&world), 0, "no probe has found the engine blocked");
+    world.run_but(1600, &[owner]);
+    assert_eq!((stall_ms(&world), world.owner()), (2000, Some(owner)));
+    world.run(100);
+    assert_eq!(stall_ms(&world), 0);
+    world.assert_done(slow);
+}
+
+#[test]
+fn impaired_owner_hands_over_without_waiting_for_its_stalled_engine() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let (stalled, next) = (world.write(owner, insert(1)), world.other_than(owner));
+    world.run_but(1000, &[owner]);
+    world.update_policy(|policy| (policy.is_impaired, policy.preferred) = (true, Some(next)));
+    world.run_but(300, &[owner]);
+    assert_eq!(world.owner(), Some(next));
     let error = world.error(stalled);
     assert!(matches!(error, RequestError::NotOwner { .. }), "{error:?}");
     let id = world.write(next, insert(2));
-    world.run_but(1000, &[owner]);
-    world.assert_done(id);
-    let reason = world.shard(owner).blocked_reason().expect("the copy is blocked");
-    assert!(reason.contains("has not responded"), "{reason}");
     world.run(1000);
-    assert_eq!(world.shard(owner).blocked_reason(), None);
+    world.assert_done(id);
     assert_eq!(world.keys(owner), [2].into(), "the stalled write is rolled back");
 }
 
@@ -46,16 +54,15 @@ fn slow_apply_on_a_new_owner_is_not_a_fault() {
 }
 
 #[test]
-fn stalled_owner_without_a_successor_fails_waiting_requests() {
+fn writes_in_a_stalled_engine_time_out() {
     reaches!(EngineStalled);
     let (mut world, owner) = World::caught_up(&[A]);
     let running = world.write(owner, insert(1));
-    world.run_but(20_500, &[owner]);
+    world.run_but(500, &[owner]);
     let waiting = world.write(owner, insert(2));
-    world.run_but(1000, &[owner]);
+    world.run_but(6000, &[owner]);
     for id in [running, waiting] {
-        let error = world.error(id);
-        assert!(matches!(error, RequestError::Unavailable(_)), "{error:?}");
+        assert_eq!(world.error(id), RequestError::TimedOut);
     }
     world.run(1000);
     assert_eq!(world.keys(owner), [].into(), "the failed writes are not applied");

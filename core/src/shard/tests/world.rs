@@ -47,6 +47,8 @@ pub(super) struct Host {
     pub unreadable: Option<Index>,
     /// The epoch in which a call failed. Its remaining calls are dropped.
     failed_epoch: u64,
+    /// The epoch of an unanswered probe.
+    probe: Option<u64>,
     opened: bool,
     starts: u64,
 }
@@ -188,6 +190,7 @@ impl World {
         let host = self.hosts.get_mut(&node).expect("a host");
         host.shard = None;
         host.calls.clear();
+        host.probe = None;
         host.log_reads.clear();
         if power {
             host.engine.lose_power();
@@ -243,17 +246,18 @@ impl World {
     }
 
     fn drain(&mut self, node: NodeId) {
-        let now = self.now;
         let host = self.hosts.get_mut(&node).expect("a host");
         let Some(shard) = &mut host.shard else { return };
-        host.unwritten.extend(shard.take_batch(now));
+        host.unwritten.extend(shard.take_batch());
         while let Some((to, message)) = shard.next_message() {
             self.wires.entry((node, to)).or_default().push_back(message);
         }
         while let Some(call) = shard.next_call() {
-            // Supervision is tested with whole nodes. Here a stuck engine is never working.
-            if !matches!(call.kind, EngineCallKind::Supervise(_)) {
-                host.calls.push_back(call);
+            match call.kind {
+                EngineCallKind::Supervise(Supervision::Probe) => host.probe = Some(call.epoch),
+                // Interrupts are tested with whole nodes.
+                EngineCallKind::Supervise(_) => {}
+                _ => host.calls.push_back(call),
             }
         }
         host.log_reads.extend(std::iter::from_fn(|| shard.next_read()));
@@ -527,6 +531,12 @@ impl World {
                     progressed = true;
                 }
                 while !stuck.contains(node) && self.step_engine(*node) {
+                    progressed = true;
+                }
+                // A stuck engine is never working.
+                if let Some(epoch) = self.host(*node).probe.take() {
+                    let answer = EngineResponse::Active { writer: false, queries: Vec::new() };
+                    self.with(*node, |shard, now| shard.on_engine_response(now, epoch, answer));
                     progressed = true;
                 }
                 while self.complete_log_read(*node) {

@@ -92,6 +92,7 @@ impl Writer {
             && !self.defers_writes_for_space(cx)
             && !self.is_running_abandoned_call(cx.copy, cx.transactions)
             && !self.has_run(cx.copy)
+            && !cx.raft.is_backlogged()
             && cx.copy.accepts_call(cx.env);
         let complete =
             cx.raft.is_established_leader() && cx.copy.has_submitted(cx.raft.last_index());

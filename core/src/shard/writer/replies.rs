@@ -57,7 +57,11 @@ impl Writer {
 
     /// Answers unresolved batches whose entries have since been committed or overwritten.
     pub(in crate::shard) fn resolve_batches(&mut self, cx: &mut WriterContext) {
-        let applied = cx.copy.applied();
+        // A stalled copy may never apply the entry.
+        let applied = match cx.copy.is_stalled(cx.env.now) {
+            true => cx.raft.commit(),
+            false => cx.copy.applied(),
+        };
         while let Some(entry) = self.unresolved.first_entry() {
             let at = entry.get().at;
             let is_committed = cx.raft.commit() >= at.index;
@@ -214,6 +218,18 @@ impl Writer {
         self.unresolved.retain(|_, batch| !batch.results.is_empty());
         self.awaiting_quorum.retain(|_, awaiting| !awaiting.batch.results.is_empty());
         self.expire_outgoing_run(env);
+    }
+
+    /// Fails the executing writes once their deadlines have passed, if the engine has stopped working.
+    pub(in crate::shard) fn expire_stalled(&mut self, cx: &mut WriterContext) {
+        let (now, writes) = (cx.env.now, self.executing_writes());
+        if !writes.is_empty()
+            && cx.copy.is_stalled(now)
+            && writes.iter().all(|it| now >= it.deadline)
+        {
+            sometimes!(EngineStalled);
+            self.fail_executing(cx, &RequestError::TimedOut);
+        }
     }
 
     /// Removes the queued writes whose deadline has passed.

@@ -86,7 +86,7 @@ fn start(dir: &TempDir) -> (Engines, UnboundedReceiver<TaggedResponse>) {
 }
 
 fn send(engines: &mut Engines, call: EngineCall) {
-    if let Dispatch::Job(job) = engines.call(LOG, call) {
+    if let Some(job) = engines.call(LOG, call) {
         engines.pool().submit(job);
     }
 }

@@ -220,7 +220,8 @@ impl Syncer {
     }
 
     /// Truncates the WAL if it has exceeded its limit. Call while the writer has no open
-    /// transaction, with the number of pages that it has written since the last call.
+    /// transaction, with the number of pages that it has written since the last call. `on_pause` is
+    /// told the latest end of the wait for readers.
     ///
     /// Only the writer pauses. Once the WAL is fully checkpointed, new readers use the database
     /// file alone and are not in the way, so even overlapping readers cannot prevent this.
@@ -230,6 +231,7 @@ impl Syncer {
     pub(crate) fn enforce_wal_limit(
         &mut self,
         written_pages: u64,
+        on_pause: &dyn Fn(Instant),
         on_end: &mut dyn FnMut(EndedReader),
     ) -> Result<(), Fault> {
         let (start, bytes) = (Instant::now(), self.wal_bytes());
@@ -243,6 +245,7 @@ impl Syncer {
         if !is_exceeded || !self.has_space_to_checkpoint()? {
             return Ok(());
         }
+        on_pause(start + PAUSE_MAX);
         // An attempt also fails because of a reader that has just finished, so there are several.
         let mut attempts_without_readers = 0;
         while self.wal_bytes() > 0 && start.elapsed() < PAUSE_MAX && attempts_without_readers < 3 {

@@ -23,7 +23,7 @@ fn tasks_are_ended_at_the_limit_without_harming_the_copy() {
             let rewrite = transaction(&["UPDATE t SET a = randomblob(2000000)"]);
             owner.execute(&[rewrite], &SqlLimits::default()).unwrap();
             owner.commit(at(index), &[]).unwrap();
-            owner.enforce_wal_limit(&mut |reader| ended.push(reader.purpose)).unwrap();
+            owner.enforce_wal_limit(&|_| (), &mut |reader| ended.push(reader.purpose)).unwrap();
             assert!(wal_bytes() <= 256 << 20);
             if !ended.is_empty() {
                 break;

@@ -5,18 +5,18 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_core::NodeConfig;
 use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
 use quorate_core::node::{ClusterLimits, ClusterOptions};
 use quorate_core::shard::ShardLimits;
+use quorate_core::{Limits, NodeConfig};
 use quorate_io::backup::BackupStore;
 use quorate_io::config::{
     ConfigError, DatabaseConfig, Hazelcast, Level, Secret, Settings, Variables,
 };
 use quorate_io::discovery::Sources;
-use quorate_io::net;
 use quorate_io::net::{Credentials, MulticastConfig, NetConfig};
 use quorate_io::runtime::RuntimeConfig;
+use quorate_io::{memory, net};
 use tracing::{info, warn};
 
 use super::advertise::Advertise;
@@ -85,7 +85,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         multicast: settings.multicast.is_some(),
         defaults: settings.defaults.clone(),
         timings: settings.timings.clone(),
-        limits: quorate_core::Limits::default(),
+        limits: raft_limits(),
 
         join: args.membership.join_options(),
         cluster_limits: ClusterLimits::default(),
@@ -93,11 +93,11 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
     let node = NodeConfig {
         cluster,
         node_limits: quorate_core::node::NodeLimits::default(),
-        shards: Some(ShardLimits {
+        shards: Some(fit_to_memory(ShardLimits {
             copy_rate_max,
             transaction_bytes_max,
             ..args.timeouts.shard_limits()
-        }),
+        })),
         request_memory: crate::admission::budget().clone(),
         sqlite_version: quorate_io::sqlite::sqlite_version(),
         backup: backup_settings,
@@ -150,6 +150,20 @@ impl StartupConfig {
     pub(super) fn prepare_rejoin(&mut self, name: String, addresses: Vec<SocketAddr>) {
         self.node.name.get_or_insert(name);
         self.node.seeds = addresses;
+    }
+}
+
+fn raft_limits() -> Limits {
+    let mut limits = Limits::default();
+    limits.window.bytes_max = memory::fit(limits.window.bytes_max);
+    limits
+}
+
+fn fit_to_memory(limits: ShardLimits) -> ShardLimits {
+    ShardLimits {
+        all_sessions_bytes_max: memory::fit(limits.all_sessions_bytes_max),
+        all_journals_bytes_max: memory::fit(limits.all_journals_bytes_max),
+        ..limits
     }
 }
 

@@ -46,6 +46,8 @@ fn suspects_accumulate_over_attempts_and_replays() {
         expected.add(owner);
         assert_eq!(next_suspects(&mut world, is_own).as_ref(), Some(&expected), "{kind}");
 
+        // The client has left a server that may be the one with the broken link.
+        let own = world.server();
         let executor = process(NodeId(own.into()));
         world.set_behavior(own, Behavior::Fails(RequestError::WouldRunOn(executor)));
         world.deliver_to_server();

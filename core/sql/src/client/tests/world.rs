@@ -132,6 +132,7 @@ impl World {
         let mut client_config = ClientConfig::new((1..=servers).map(address).collect());
         config(&mut client_config);
         let layout = Layout {
+            is_sender_impaired: false,
             cluster: Some(ClusterId(1)),
             version: ConfigVersion(1),
             servers: (1..=servers).map(layout_server).collect(),
@@ -720,5 +721,6 @@ fn layout_server(number: u8) -> LayoutServer {
         address: Some(address(number)),
         data_centers: vec![if number % 2 == 1 { "odd" } else { "even" }.to_owned()],
         is_online: true,
+        is_impaired: false,
     }
 }

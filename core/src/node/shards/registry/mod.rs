@@ -16,6 +16,8 @@ use crate::space::{Disks, SpaceLevel};
 use crate::time::Time;
 
 type Leadership = (NodeId, Term);
+/// A new leadership, and the previous leader.
+type OwnerChange = (Leadership, Option<NodeId>);
 
 #[derive(Default, Debug)]
 pub(crate) struct ShardRegistry {
@@ -150,13 +152,17 @@ impl ShardRegistry {
         self.all.get_mut(&log).map(AsMut::as_mut)
     }
 
-    /// Returns the next shard whose outputs must be collected, and its new leader and term if they
-    /// have changed since the last time.
-    pub(super) fn next_touched(&mut self) -> Option<(LogId, &mut Shard, Option<Leadership>)> {
+    /// Returns the next shard whose outputs must be collected. If its leader or term has changed since
+    /// the last time, also returns those and the previous leader.
+    pub(super) fn next_touched(&mut self) -> Option<(LogId, &mut Shard, Option<OwnerChange>)> {
         let log = self.touched.pop_first()?;
         let shard = self.all.get_mut(&log).expect("a removed shard is not touched");
         let leadership = shard.log().leader().map(|leader| (leader, shard.log().term()));
-        Some((log, shard, leadership.filter(|now| self.owners.insert(log, *now) != leadership)))
+        let change = leadership.and_then(|now| {
+            let before = self.owners.insert(log, now);
+            (before != leadership).then_some((now, before.map(|(node, _)| node)))
+        });
+        Some((log, shard, change))
     }
 
     /// The last reported leader and term of each shard.
@@ -255,7 +261,7 @@ impl ShardRegistry {
         for log in &self.touched.0 {
             let Some(shard) = self.all.get_mut(log) else { continue };
             shard.flush(now);
-            if let Some((ticket, ops)) = shard.take_batch(now) {
+            if let Some((ticket, ops)) = shard.take_batch() {
                 batches.push(LogBatch { log: *log, ticket, ops });
             }
         }

@@ -36,9 +36,9 @@ impl Suspicion {
         Self { suspects, is_senders, since: now }
     }
 
-    /// The suspects for a peer to which the request is forwarded.
-    pub(super) fn forwarded(&self) -> Option<Suspects> {
-        Some(self.suspects.clone()).filter(|suspects| !suspects.is_empty())
+    /// The suspects for a peer to which the request is forwarded. A relay must not keep its own.
+    pub(super) fn forwarded(&self, is_relayed: bool) -> Option<Suspects> {
+        Some(self.suspects.clone()).filter(|suspects| is_relayed || !suspects.is_empty())
     }
 
     /// The answer to the sender if it has to name this process before `op` runs here.

@@ -37,7 +37,10 @@ impl SqlRouter {
 
     /// Cancels a request that arrived on `link`.
     pub(crate) fn on_peer_cancel(&self, cx: &mut Context, link: LinkId, id: u64) {
-        self.cancel(cx, |requester| requester == SqlRequester::Peer { link, id });
+        self.cancel(cx, |requester| match requester {
+            SqlRequester::Peer { link: theirs, id: number, .. } => (theirs, number) == (link, id),
+            _ => false,
+        });
     }
 
     /// Extends a request's deadline and informs its requester. Returns false if no requester awaits
@@ -51,7 +54,10 @@ impl SqlRouter {
         match pending.requester {
             SqlRequester::Local { id, .. } => cx.out.push_back(Output::SqlProgress { id }),
             SqlRequester::Peer { link, .. } if !cx.links.all.contains_key(&link) => return false,
-            SqlRequester::Peer { link, id } => cx.send_packet(link, &Packet::SqlProgress { id }),
+            SqlRequester::Peer { link, id, .. } => {
+                cx.send_packet(link, &Packet::SqlProgress { id })
+            }
+            SqlRequester::Session(_) => {}
         }
         pending.termination.is_none()
     }

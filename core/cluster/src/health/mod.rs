@@ -1,0 +1,281 @@
+//! The health of the servers: one measure of how long each keeps others waiting.
+//!
+//! Once per keepalive interval, a server measures its own [delays](gauges) and the round trips on
+//! its [links](round_trip), and sends them to its peers. Every node [scores](score) every server
+//! from those reports, so that a new coordinator continues where the last one stopped. The
+//! coordinator commits the verdict as an [`Impairment`].
+
+mod gauges;
+mod report;
+mod round_trip;
+mod score;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use self::gauges::Gauges;
+use self::round_trip::{OVERDUE, RoundTrips};
+use self::score::{Measure, Score};
+use crate::api::Output;
+use crate::configuration::{Ailment, Impairment};
+use crate::context::{Context, View};
+use crate::ids::{ConfigVersion, LinkId, NodeId};
+use crate::peers::links::Detours;
+use crate::time::Time;
+use crate::wire::{HEARD_MAX, Packet};
+
+pub use gauges::{Stall, Usage};
+pub use report::{Delay, HealthReport, OwnDelays, PeerDelays};
+
+/// The padding of a probe. With its headers, it exceeds an Ethernet frame.
+const PROBE_BYTES: usize = 1_500;
+/// The padding while either end is impaired by its network. A narrow link would otherwise look
+/// healthy as soon as the shards have moved.
+const BULK_PROBE_BYTES: usize = 16 * 1024;
+
+/// Slow links stretch the election timeouts by at most this factor.
+const PACE_MAX: u32 = 8;
+
+/// How suitable a server is as a leader. The best is first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Fitness {
+    /// Nothing is known against it.
+    Healthy,
+    /// It is impaired, but has not been slow lately.
+    OnProbation,
+    /// It has been slow lately, or has stopped answering.
+    Slow,
+    /// This node is impaired, and cannot wait for it to become reachable.
+    Unreachable,
+}
+
+/// The measurements of this node, the reports of its peers, and the scores of all servers.
+#[derive(Default, Debug)]
+pub(crate) struct Health {
+    gauges: Gauges,
+    round_trips: BTreeMap<NodeId, RoundTrips>,
+    /// The latest report of each node, including this one, and when it arrived.
+    reports: BTreeMap<NodeId, (Time, HealthReport)>,
+    scores: BTreeMap<NodeId, Score>,
+    /// This node's impairment in a peer's configuration, which it may be unable to receive.
+    told: (ConfigVersion, Option<Impairment>),
+    /// The fitness of each server and the election pace at the end of the last interval.
+    published: (BTreeMap<NodeId, Fitness>, u32),
+}
+
+impl Health {
+    pub(crate) fn gauges(&mut self) -> &mut Gauges {
+        &mut self.gauges
+    }
+
+    /// Keeps a pause of this process from counting as a delay of anything else.
+    pub(crate) fn discount_pause(&mut self, now: Time, pause: Duration) {
+        self.gauges.discount_pause(now, pause);
+        self.round_trips.values_mut().for_each(|it| it.discount_pause(now));
+    }
+
+    /// Ends an interval: takes the samples, sends them with the next probes, and updates the scores
+    /// that no report has. `log` is when the oldest pending write was issued.
+    pub(crate) fn end_interval(&mut self, cx: &mut Context, log: Option<Time>, engines: Stall) {
+        let (now, me, floor) = (cx.now, cx.id(), floor_ms(cx));
+        self.round_trips.retain(|node, _| cx.is_server(*node));
+        self.scores.retain(|node, _| cx.is_server(*node));
+        self.reports.retain(|_, (at, _)| now.since(*at) < interval(cx) * 5 / 2);
+        let Some(config) = cx.cluster_config else { return };
+
+        let own = self.gauges.sample(now, log, engines);
+        let (mut peers, mut probes) = (Vec::new(), Vec::new());
+        for node in config.servers.keys().copied().filter(|node| *node != me) {
+            let link = cx.links.usable(node).and_then(|id| Some((id, cx.links.all.get(&id)?)));
+            let round_trips = self.round_trips.entry(node).or_default();
+            if link.is_some_and(|(_, link)| round_trips.has_restarted(link)) {
+                self.scores.remove(&node);
+            }
+            let theirs = self.reports.get(&node).map(|(_, report)| report.own);
+            let is_busy = own.is_busy || theirs.is_some_and(|theirs| theirs.is_busy);
+            let round_trip = round_trips.sample(now, interval(cx), link, is_busy);
+            probes.extend(link.map(|(id, _)| (node, id, round_trips.begin_probe(now, id))));
+            let own = theirs.filter(|theirs| theirs.worst_ms >= floor);
+            if round_trip.is_some() || own.is_some() {
+                peers.push(PeerDelays { node, round_trip, own });
+            }
+        }
+        peers.truncate(HEARD_MAX);
+        let report = HealthReport { own, peers };
+        for (node, link, is_probe) in probes {
+            let is_narrow =
+                |node| self.impairment(cx, node).is_some_and(|it| it.ailment == Ailment::Network);
+            let bytes =
+                if is_narrow(node) || is_narrow(me) { BULK_PROBE_BYTES } else { PROBE_BYTES };
+            let padding = vec![0; if is_probe { bytes } else { 0 }].into();
+            cx.send_packet(link, &Packet::Probe { report: report.clone(), padding });
+        }
+        self.reports.insert(me, (now, report));
+
+        for node in config.servers.keys().copied() {
+            let has_reported = |(at, _): &(Time, _)| now.since(*at) <= interval(cx) * 5 / 4;
+            if node == me || !self.reports.get(&node).is_some_and(has_reported) {
+                self.update_score(cx, node);
+            }
+        }
+        // A slow server has to be compared with the others, even if those are idle.
+        let is_needed = self.impairment(cx, me).is_some()
+            || self.reports.values().any(|(_, report)| report.own.worst_ms >= floor);
+        if self.gauges.begin_probe(now, is_needed) {
+            cx.out.push_back(Output::ProbeStorage);
+        }
+    }
+
+    /// Handles a peer's report, and answers it if it is a probe.
+    pub(crate) fn on_probe(
+        &mut self,
+        cx: &mut Context,
+        (link, peer): (LinkId, NodeId),
+        report: HealthReport,
+        is_padded: bool,
+    ) {
+        if is_padded {
+            cx.send_packet(link, &Packet::Echo);
+        }
+        if cx.is_server(peer) {
+            self.reports.insert(peer, (cx.now, report));
+            self.update_score(cx, peer);
+        }
+    }
+
+    /// Handles the answer to a probe. Returns whether that was overdue.
+    pub(crate) fn on_echo(&mut self, now: Time, link: LinkId, peer: NodeId) -> bool {
+        self.round_trips.get_mut(&peer).is_some_and(|it| it.on_echo(now, link))
+    }
+
+    /// Records how a peer's configuration lists this node.
+    pub(crate) fn on_told(&mut self, told: (ConfigVersion, Option<Impairment>)) {
+        if told.0 > self.told.0 {
+            self.told = told;
+        }
+    }
+
+    /// The committed verdict on `node`.
+    pub(crate) fn impairment(&self, cx: &View, node: NodeId) -> Option<Impairment> {
+        match node == cx.id() && self.told.0 > cx.config_version() {
+            true => self.told.1,
+            false => cx.impairment(node),
+        }
+    }
+
+    /// Whether clients should prefer another server to this one: it is impaired, or it has several
+    /// peers and none answers, in which case no verdict may reach it.
+    pub(crate) fn should_be_avoided(&self, cx: &View) -> bool {
+        let is_cut_off =
+            self.round_trips.len() > 1 && self.round_trips.values().all(RoundTrips::is_overdue);
+        is_cut_off || self.impairment(cx, cx.id()).is_some()
+    }
+
+    /// The verdict that the configuration should have on `node`.
+    pub(crate) fn verdict(&self, cx: &View, node: NodeId) -> Option<Impairment> {
+        let current = cx.impairment(node);
+        let first_probation = cx.config.timings.max_no_heartbeat;
+        self.scores.get(&node).map_or(current, |it| it.verdict(cx.now, current, first_probation))
+    }
+
+    /// This node's opinion of `node`. It gives up work only after a committed verdict, but does not
+    /// wait for one before it stops passing work to another.
+    pub(crate) fn fitness(&self, cx: &View, node: NodeId) -> Fitness {
+        let (me, is_impaired) = (cx.id(), self.impairment(cx, node).is_some());
+        if node != me && self.impairment(cx, me).is_some() && !cx.links.is_answering(node) {
+            return Fitness::Unreachable;
+        }
+        let is_slow = self.scores.get(&node).is_some_and(Score::is_suspect);
+        match (is_slow, is_impaired) {
+            (true, _) if is_impaired || node != me => Fitness::Slow,
+            (_, true) => Fitness::OnProbation,
+            (_, false) => Fitness::Healthy,
+        }
+    }
+
+    /// The factor by which the minimum election timeout must grow to span two round trips on a typical
+    /// link of this node, as an election does.
+    pub(crate) fn election_pace(&self, cx: &View) -> u32 {
+        let typical = lower_median(self.round_trips.values().filter_map(RoundTrips::latest_ms));
+        let timeout = report::millis(cx.config.timings.election_min).max(1);
+        typical.unwrap_or(0).saturating_mul(2).div_ceil(timeout).min(PACE_MAX).next_power_of_two()
+    }
+
+    /// Whether any [`Self::fitness`] or the election pace has changed since the last call.
+    pub(crate) fn has_fitness_changed(&mut self, cx: &View) -> bool {
+        let all = servers(cx).map(|node| (node, self.fitness(cx, node)));
+        let unfit = all.filter(|(_, fitness)| *fitness != Fitness::Healthy).collect();
+        let current = (unfit, self.election_pace(cx));
+        std::mem::replace(&mut self.published, current) != self.published
+    }
+
+    /// The servers without a working link, and the peers through which they can be reached.
+    pub(crate) fn detours(&self, cx: &View) -> Detours {
+        let overdue = self.round_trips.iter().filter(|(_, it)| it.is_overdue());
+        let overdue: BTreeSet<NodeId> = overdue.map(|(node, _)| *node).collect();
+        let is_direct = |node: &NodeId| cx.links.usable(*node).is_some() && !overdue.contains(node);
+        let relay_to = |target: NodeId| {
+            let peers = self.reports.iter().filter(|(peer, _)| is_direct(peer));
+            let delays = peers.filter_map(|(peer, (_, report))| {
+                Some((report.peer(target)?.round_trip?.worst_ms, *peer))
+            });
+            let (_, relay) = delays.min().filter(|(ms, _)| *ms < report::millis(OVERDUE))?;
+            Some((target, relay))
+        };
+        let targets = servers(cx).filter(|node| *node != cx.id() && !is_direct(node));
+        let relays = targets.filter_map(relay_to).collect();
+        Detours { overdue, relays }
+    }
+
+    fn update_score(&mut self, cx: &View, node: NodeId) {
+        let measure = self.measure(cx, node);
+        let is_slow = measure.is_some_and(|measure| {
+            let others = servers(cx).filter(|other| *other != node);
+            let typical =
+                || lower_median(others.filter_map(|it| Some(self.measure(cx, it)?.worst_ms)));
+            measure.is_outlier(floor_ms(cx), typical)
+        });
+        let score = self.scores.entry(node).or_insert_with(|| Score::new(cx.now));
+        score.update((cx.now, interval(cx)), measure.map(|it| (it, is_slow)), cx.impairment(node));
+    }
+
+    /// The delays of `node` according to the recent reports, if any.
+    fn measure(&self, cx: &View, node: NodeId) -> Option<Measure> {
+        let report_of = |node: NodeId| self.reports.get(&node).map(|(_, report)| report);
+        let relayed = || self.reports.values().find_map(|(_, report)| report.peer(node)?.own);
+        let own = report_of(node).map(|report| report.own).or_else(relayed);
+        let round_trip = |from, to| report_of(from)?.peer(to)?.round_trip;
+        let links = servers(cx).filter_map(|other| {
+            [round_trip(node, other), round_trip(other, node)]
+                .into_iter()
+                .flatten()
+                .reduce(Delay::max)
+        });
+        // A slow link is slow at both ends, so only a server with mostly slow links is at fault.
+        let links: Vec<Delay> = links.collect();
+        let network = lower_median(links.iter().map(|link| link.ms))
+            .zip(lower_median(links.iter().map(|link| link.worst_ms)));
+        let network = network.map(|(ms, worst_ms)| Delay { ms, worst_ms });
+        (own.is_some() || network.is_some())
+            .then(|| Measure::new(own.unwrap_or_default(), network.unwrap_or_default()))
+    }
+}
+
+fn servers<'a>(cx: &View<'a>) -> impl Iterator<Item = NodeId> + use<'a> {
+    cx.cluster_config.into_iter().flat_map(|config| config.servers.keys().copied())
+}
+
+fn interval(cx: &View) -> Duration {
+    cx.config.timings.keepalive_interval()
+}
+
+/// A delay of less than a heartbeat interval is never ill health.
+fn floor_ms(cx: &View) -> u32 {
+    report::millis(cx.config.timings.heartbeat)
+}
+
+fn lower_median(values: impl Iterator<Item = u32>) -> Option<u32> {
+    let mut values: Vec<u32> = values.collect();
+    let middle = values.len().checked_sub(1)? / 2;
+    Some(*values.select_nth_unstable(middle).1)
+}

@@ -1,0 +1,111 @@
+//! Measures the round trip of a full-sized packet to one peer.
+//!
+//! Only the excess over the shortest round trip counts, as in LEDBAT (RFC 6817), so a distant server
+//! is as healthy as a near one.
+
+use std::time::Duration;
+
+use super::report::{Delay, Recent, millis};
+use crate::ids::LinkId;
+use crate::peers::links::Link;
+use crate::time::Time;
+
+/// After this time without an answer, requests avoid the link, and no work explains the delay.
+pub(super) const OVERDUE: Duration = Duration::from_millis(900);
+/// A probe of a silent peer counts for this long. One outage is left to the failure detector, and
+/// does not suffice for a verdict.
+const SILENCE_MAX: Duration = Duration::from_millis(1_600);
+/// The shortest round trip rises by this much per probe, so that a longer route becomes normal.
+const DRIFT: Duration = Duration::from_micros(100);
+
+#[derive(Clone, Copy, Debug)]
+struct Probe {
+    link: LinkId,
+    sent: Time,
+    /// False if `sent` was moved to the end of a pause of this process.
+    is_exact: bool,
+}
+
+/// The probes of one peer. At most one is in flight.
+#[derive(Default, Debug)]
+pub(super) struct RoundTrips {
+    incarnation: u64,
+    pending: Option<Probe>,
+    /// The round trip that has ended in this interval.
+    answered: Option<Duration>,
+    /// The last one that was no outage.
+    latest: Option<Duration>,
+    shortest: Option<Duration>,
+    /// Outlasts the link, because a new one may be just as broken.
+    is_overdue: bool,
+    recent: Recent,
+}
+
+impl RoundTrips {
+    /// Starts afresh if `link` leads to another process than before, and returns whether it does.
+    pub(super) fn has_restarted(&mut self, link: &Link) -> bool {
+        let incarnation = link.process().map_or(0, |process| process.incarnation);
+        let has_restarted = incarnation != self.incarnation;
+        if has_restarted {
+            // The new process may never have seen the link at its best.
+            *self = Self { incarnation, shortest: self.shortest, ..Self::default() };
+        }
+        has_restarted
+    }
+
+    pub(super) fn is_overdue(&self) -> bool {
+        self.is_overdue
+    }
+
+    pub(super) fn latest_ms(&self) -> Option<u32> {
+        self.latest.map(millis)
+    }
+
+    pub(super) fn discount_pause(&mut self, now: Time) {
+        self.pending.iter_mut().for_each(|probe| (probe.sent, probe.is_exact) = (now, false));
+    }
+
+    /// Returns whether to send a probe on `link`.
+    pub(super) fn begin_probe(&mut self, now: Time, link: LinkId) -> bool {
+        let is_due = self.pending.is_none_or(|probe| probe.link != link);
+        if is_due {
+            self.pending = Some(Probe { link, sent: now, is_exact: true });
+        }
+        is_due
+    }
+
+    /// Returns whether the answer was overdue.
+    pub(super) fn on_echo(&mut self, now: Time, link: LinkId) -> bool {
+        let Some(probe) = self.pending.take_if(|probe| probe.link == link) else { return false };
+        let took = now.since(probe.sent);
+        if probe.is_exact {
+            self.shortest = Some(self.shortest.map_or(took, |known| took.min(known + DRIFT)));
+            self.answered = Some(took).filter(|took| *took <= SILENCE_MAX);
+            self.latest = self.answered.or(self.latest);
+        }
+        std::mem::take(&mut self.is_overdue)
+    }
+
+    /// Ends an interval. `is_busy` says that work at either end may delay the answer.
+    pub(super) fn sample(
+        &mut self,
+        now: Time,
+        interval: Duration,
+        link: Option<(LinkId, &Link)>,
+        is_busy: bool,
+    ) -> Option<Delay> {
+        let (answered, (id, link)) = (self.answered.take(), link?);
+        let took = match self.pending.filter(|probe| probe.link == id) {
+            Some(probe) => {
+                let waited = now.since(probe.sent);
+                self.is_overdue |= waited >= OVERDUE;
+                let is_heard = now.since(link.last_heard) < interval;
+                (waited <= SILENCE_MAX || is_heard).then_some(waited)?
+            }
+            None => answered?,
+        };
+        let excess = took.saturating_sub(self.shortest.unwrap_or_default());
+        let ms = if is_busy && took < OVERDUE { 0 } else { millis(excess) };
+        Some(Delay { ms, worst_ms: self.recent.add(excess) })
+    }
+}

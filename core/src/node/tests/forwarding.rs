@@ -1,0 +1,57 @@
+//! Writes that a node forwards for its clients, while owners and links fail.
+
+use super::*;
+
+fn increment() -> Work {
+    sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, 1])
+}
+
+#[test]
+fn forwarded_write_runs_once_whenever_its_owner_dies() {
+    for steps in 0..12 {
+        let (mut world, log, first, at) = owner_and_follower();
+        world.wait(SECOND * 5, |w| online_count(w, at, "demo") == 3);
+        assert_done(&write(&mut world, at, insert(1)));
+        let id = world.sql(at, "demo", Op::Write, increment());
+        world.run(STEP * steps);
+        world.kill(first);
+        assert_done(&await_reply(&mut world, at, id));
+        world.run(SECOND * 2);
+        let value = world[owner(&world, log)].engine(log).table("t").remove(&1);
+        assert_eq!(value, Some(Value::Integer(2)), "killed after {steps} ms");
+    }
+}
+
+#[test]
+fn request_reaches_an_unreachable_owner_through_a_third_server() {
+    reaches!(RequestRelayed);
+    let (mut world, log, owner, at) = owner_and_follower();
+    world.run(SECOND * 3);
+    world.cut(owner, at);
+    for key in 0..20 {
+        assert_done(&write(&mut world, at, insert(key)));
+        assert_done(&world.query(at, "demo", Op::Read(Consistency::Linearizable), select_all()));
+        world.run(SECOND / 2);
+    }
+    assert_eq!(keys(&world, owner, log), rows(0..20));
+}
+
+#[test]
+fn write_moves_to_a_new_session_if_the_owner_has_evicted_its_own() {
+    reaches!(WriteLeftSession);
+    let mut world = machines(3, &Defaults::default());
+    for machine in &mut world.machines {
+        machine.config.shards.as_mut().unwrap().sessions_max = 1;
+    }
+    start_members(&mut world, &[0, 1, 2], &[0, 1, 2]);
+    create_demo_with_table(&mut world, 0, &Settings::default());
+    world.run(SECOND * 3);
+    let log = log(&world, 0, "demo");
+    let owner = owner(&world, log);
+    for key in 0..6 {
+        let at = (owner + 1 + usize::from(key % 2 == 0)) % 3;
+        assert_done(&write(&mut world, at, insert(key)));
+        world.run(SECOND * 11);
+    }
+    assert_eq!(keys(&world, owner, log), rows(0..6));
+}

@@ -1,0 +1,196 @@
+//! Servers that are slow, and those that only look slow.
+
+use super::*;
+
+const SLOW: Duration = Duration::from_millis(300);
+const HUNG: Duration = Duration::from_secs(3600);
+
+fn ailment(world: &World, at: usize, server: usize) -> Option<Ailment> {
+    world.config(at).servers[&world.id(server)].impairment.map(|it| it.ailment)
+}
+
+fn term(world: &World, at: usize, log: LogId) -> Term {
+    world.shard(at, log).log().term()
+}
+
+/// Writes through `at` for `duration`. Returns the longest time that a write took.
+#[track_caller]
+fn keep_writing(world: &mut World, at: usize, duration: Duration) -> Duration {
+    let (end, mut longest) = (world.now + duration, Duration::ZERO);
+    while world.now < end {
+        let (began, key) = (world.now, i64::try_from(world.next_command).unwrap());
+        assert_done(&write(world, at, insert(key)));
+        longest = longest.max(world.now.since(began));
+        world.run(SECOND / 20);
+    }
+    longest
+}
+
+/// Three servers whose copies are all online: the log, its owner and another server.
+fn settled() -> (World, LogId, usize, usize) {
+    let (mut world, log) = demo(3);
+    world.run(SECOND * 3);
+    let owner = owner(&world, log);
+    (world, log, owner, (owner + 1) % 3)
+}
+
+#[test]
+fn owner_with_a_slow_disk_hands_over_and_returns_after_a_probation_that_doubles() {
+    reaches!(ServerImpaired, ServerRelapsed);
+    let (mut world, log, slow, other) = settled();
+    for probation in [SECOND * 5, SECOND * 10] {
+        world[slow].sync_latency = SLOW;
+        keep_writing(&mut world, other, SECOND * 5);
+        let impairment = world.config(other).servers[&world.id(slow)].impairment;
+        assert_eq!(impairment, Some(Impairment { ailment: Ailment::Storage, probation }));
+        let (successor, before) = (owner(&world, log), term(&world, other, log));
+        assert_ne!(successor, slow);
+        let reason = (world.id(slow), TakeoverReason::Impaired(Ailment::Storage));
+        let is_logged = |event: &Event| match event {
+            Event::Owner { takeover, .. } => *takeover == Some(reason),
+            _ => false,
+        };
+        assert!(world[successor].events.iter().any(is_logged));
+        assert!(keep_writing(&mut world, other, SECOND * 20) < SLOW / 10);
+
+        world[slow].sync_latency = STEP;
+        world.run(probation);
+        assert_eq!(term(&world, other, log), before, "nothing has moved since");
+        world.wait(SECOND * 15, |w| w.leads(slow, log));
+        assert_eq!(ailment(&world, other, slow), None);
+    }
+}
+
+#[test]
+fn owner_whose_storage_hangs_loses_its_shard_within_three_seconds() {
+    let faults: [fn(&mut Machine); 2] =
+        [|it| it.engine = HUNG, |it| (it.engine, it.sync_latency) = (HUNG, HUNG)];
+    for fault in faults {
+        let (mut world, log, hung, other) = settled();
+        fault(&mut world[hung]);
+        assert!(keep_writing(&mut world, other, SECOND * 10) <= SECOND * 3);
+        assert!(!world.leads(hung, log));
+        assert_eq!(ailment(&world, other, hung), Some(Ailment::Storage));
+    }
+}
+
+#[test]
+fn slow_coordinator_hands_over_its_role() {
+    reaches!(CoordinatorImpaired);
+    let (mut world, ..) = settled();
+    let slow = coordinator(&world, 0);
+    world[slow].sync_latency = SLOW;
+    keep_writing(&mut world, (slow + 1) % 3, SECOND * 6);
+    assert_ne!(coordinator(&world, (slow + 1) % 3), slow);
+}
+
+#[test]
+fn server_that_loses_large_packets_is_named_steadily_by_every_node() {
+    let (mut world, log, narrow, other) = settled();
+    world[narrow].packet_bytes_max = 1400;
+    assert!(keep_writing(&mut world, other, SECOND * 15) <= SECOND * 3);
+    let (before, name) = (term(&world, other, log), format!("n{narrow}"));
+    for _ in 0..30 {
+        keep_writing(&mut world, other, SECOND);
+        for at in 0..3 {
+            let conditions = world.node(at).conditions();
+            let about = conditions.iter().filter(|it| it.subject.server() == Some(&name));
+            let causes: Vec<&Cause> = about.map(|it| &it.cause).collect();
+            assert!(
+                matches!(causes[..], [Cause::ServerUnhealthy { ailment: Ailment::Network, .. }]),
+                "{at}: {conditions:?}"
+            );
+        }
+    }
+    assert_eq!(term(&world, other, log), before);
+}
+
+#[test]
+fn nothing_moves_when_all_servers_are_slow() {
+    let (mut world, log, _, other) = settled();
+    let before = (term(&world, other, log), world.config(other).version);
+    for (at, factor) in [1, 2, 3].into_iter().enumerate() {
+        world[at].sync_latency = SLOW * factor;
+    }
+    keep_writing(&mut world, other, SECOND * 30);
+    assert_eq!((term(&world, other, log), world.config(other).version), before);
+}
+
+#[test]
+fn elections_settle_when_a_round_trip_exceeds_their_timeout() {
+    let (mut world, log, _, other) = settled();
+    (0..3).for_each(|at| world[at].link_latency = Duration::from_millis(240));
+    world.run(SECOND * 15);
+    let before = term(&world, other, log);
+    world.run(SECOND * 30);
+    assert_eq!(term(&world, other, log), before);
+    assert!(
+        (0..3).all(|at| ailment(&world, other, at).is_none())
+            && (0..3).any(|at| world.leads(at, log))
+    );
+}
+
+#[test]
+fn slow_links_are_noticed_although_a_peer_has_restarted_since() {
+    let (mut world, _, slow, restarted) = settled();
+    world.kill(restarted);
+    world[slow].link_latency = Duration::from_millis(100);
+    world.start(restarted);
+    world.wait(SECOND * 10, |w| ailment(w, restarted, slow) == Some(Ailment::Network));
+}
+
+#[test]
+fn server_that_cannot_reach_the_coordinator_tells_its_clients_that_it_is_impaired() {
+    let (mut world, ..) = settled();
+    let (leader, slow) = (coordinator(&world, 0), (coordinator(&world, 0) + 1) % 3);
+    world.cut(leader, slow);
+    world[slow].sync_latency = SLOW;
+    world.wait(SECOND * 20, |w| w.node(slow).layout().unwrap().is_sender_impaired);
+    assert_eq!(ailment(&world, slow, slow), None);
+}
+
+#[test]
+fn long_statement_is_not_ill_health() {
+    let (mut world, log, owner, other) = settled();
+    assert_done(&write(&mut world, other, empty_write()));
+    (world[owner].engine, world[owner].engine_is_working) = (SECOND * 20, true);
+    let id = world.sql(other, "demo", Op::Write, insert(1));
+    world.wait(SECOND * 60, |w| w[other].sql_replies.contains_key(&id));
+    assert_done(&world[other].sql_replies[&id]);
+    assert_eq!((ailment(&world, other, owner), world.leads(owner, log)), (None, true));
+}
+
+#[test]
+fn disk_that_the_server_keeps_busy_is_not_ill_health() {
+    let (mut world, log, owner, other) = settled();
+    world[owner].sync_latency = SLOW;
+    let began = world.now;
+    while world.now < began + SECOND * 20 {
+        let disk_bytes = u64::try_from(world.now.since(began).as_micros()).unwrap() * 50;
+        let usage = crate::Usage { disk_bytes, ..Default::default() };
+        world.input(owner, ClusterInput::Usage(usage).into());
+        keep_writing(&mut world, other, SECOND / 4);
+    }
+    assert_eq!((ailment(&world, other, owner), world.leads(owner, log)), (None, true));
+}
+
+#[test]
+fn slow_static_owner_is_reported_and_keeps_its_shard() {
+    let (mut world, log, ..) = settled();
+    let main = ShardRules { owner: Some("n1".to_owned()), ..ShardRules::default() };
+    send_configure(&mut world, 0, Settings::default(), [("main".to_owned(), main)].into());
+    world.run(SECOND * 3);
+    world[1].sync_latency = SLOW;
+    keep_writing(&mut world, 0, SECOND * 15);
+    assert_eq!((ailment(&world, 0, 1), world.leads(1, log)), (Some(Ailment::Storage), true));
+}
+
+#[test]
+fn unhealthy_dynamic_server_keeps_its_vote() {
+    let mut world = with_database(3, &dynamic(), &Settings::default());
+    world[2].sync_latency = SLOW;
+    keep_writing(&mut world, 0, SECOND * 30);
+    assert_eq!(ailment(&world, 0, 2), Some(Ailment::Storage));
+    world.kill(1);
+    assert_done(&write(&mut world, 0, insert(-1)));
+}
