@@ -65,6 +65,10 @@ impl SessionModel {
         *known = (*known).max(acknowledged);
     }
 
+    pub(super) fn is_sent(&self, request: RequestKey) -> bool {
+        self.intents.contains_key(&request)
+    }
+
     /// Copies the record of sent requests from `other`, so that a log can be replayed from its
     /// base.
     pub(super) fn with_requests_of(mut self, other: &Self) -> Self {

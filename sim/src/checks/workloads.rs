@@ -339,6 +339,12 @@ impl Checks {
         sessions.record_send((key.session.key(), key.sequence), intent, key.acknowledged);
     }
 
+    /// Whether a request has been sent with `key`.
+    pub(crate) fn is_sent(&self, key: &IdempotencyKey) -> bool {
+        let ledger = self.shards.get(&(key.cluster, key.log));
+        ledger.is_some_and(|it| it.content.sessions.is_sent((key.session.key(), key.sequence)))
+    }
+
     /// Records the key of an interactive transaction that the client will never commit.
     pub(crate) fn record_uncommitted_key(&mut self, shard_key: ShardKey, key: i64) {
         self.clients.entry(shard_key).or_default().rejected_keys.insert(key);
