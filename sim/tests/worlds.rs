@@ -4,7 +4,7 @@ use quorate_core::backup::BackupSettings;
 use quorate_core::configuration::{DatabaseRules, PlacementRule};
 use quorate_sim::plan::{
     Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan, Plan,
-    RestoreSource, ScheduledAction, SwapStep, WrongClockPlan,
+    Profile, RestoreSource, ScheduledAction, SwapStep, WrongClockPlan,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
@@ -43,6 +43,15 @@ fn small_swarm_campaign_is_clean() {
         let (report, _) = run(seed, Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
         assert!(report.converged_ms.is_some(), "seed {seed}: every clean run converges");
+    }
+}
+
+#[test]
+fn healed_majority_serves_while_the_others_keep_their_faults() {
+    for seed in 0..8 {
+        let (report, _) = run_plan(Profile::Liveness.plan(seed), Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+        assert!(report.counts["requests-judged"] > 50, "seed {seed}: {:?}", report.counts);
     }
 }
 
