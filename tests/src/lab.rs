@@ -178,7 +178,7 @@ impl Lab {
     }
 
     /// Configures the switch port of host `number`. The lab must be bridged.
-    fn set_port(&self, number: usize, settings: &[&str]) {
+    pub(crate) fn set_port(&self, number: usize, settings: &[&str]) {
         let switch = self.switch.as_ref().expect("a bridged lab");
         switch.ip(&[&["link", "set", &format!("v{}", number - 1)], settings].concat());
     }

@@ -20,6 +20,7 @@
 
 pub mod binary;
 pub mod drivers;
+pub mod faults;
 
 mod cli;
 mod damage;

@@ -4,6 +4,7 @@ mod backup;
 mod clients;
 mod cluster;
 mod copies;
+mod faults;
 mod idle;
 mod large;
 mod lifecycle;
@@ -46,6 +47,10 @@ enum Command {
     Overload(overload::Options),
     /// Layout propagation to many clients, and write stalls during client failover
     Clients(clients::Options),
+    /// Errors, pauses and latency while one server is slow, hangs or loses large packets
+    ///
+    /// Needs a C compiler and the Debian package bindfs.
+    Faults(faults::Options),
     /// Full sync, delta sync, reads and owner failover with a large database
     Copies(copies::Options),
     /// Write throughput with and without continuous backup, and the backup's lag
@@ -90,6 +95,7 @@ fn main() {
         Command::Feed(options) => postgres::feed::run(&options),
         Command::Overload(options) => in_lab(|lab| overload::run(lab, &options)),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
+        Command::Faults(options) => faults::run(&options),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
         Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),
         Command::Restore(options) => restore::run(&options),

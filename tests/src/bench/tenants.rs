@@ -12,6 +12,7 @@ use quorate_tests::{Lab, Node, add_token, eventually, peak_resident_kb, resident
 use serde_json::json;
 
 use crate::cluster::Quorate;
+use crate::large::terms;
 use crate::overload::WORKLOADS;
 use crate::writers::Http;
 use crate::{block_on, report};
@@ -66,6 +67,7 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
         rates
     };
     let (mut rounds, mut open) = (Vec::new(), Vec::new());
+    let terms_before = terms(node);
     for _ in 0..options.rounds {
         let alone = block_on(measure_all());
         let mut connections = connect(node, &noisy, 2 * QUERIES);
@@ -99,6 +101,7 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
         report::row(&format!("{name}, share of the rate alone"), shares, "%", "at least 40");
     }
     report::row("errors of the quiet tenant", [errors.get().into()], "", "0");
+    report::row("elections", [(terms(node) - terms_before) as f64], "", "0");
     report::row("refused queries of the noisy tenant", [refusals.get().into()], "", "");
     report::row("its idle transactions that were still open", open, "", "");
     let growth = (peak_resident_kb(node.id()) - resident_before) as f64 * 1.024 / 1000.0;

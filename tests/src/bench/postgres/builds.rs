@@ -36,6 +36,9 @@ pub(crate) struct Options {
     /// Workloads to run, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     workloads: Vec<Workload>,
+    /// Send the requests to a node that is not the owner
+    #[arg(long)]
+    non_owner: bool,
     /// Turn the change feed on in the cluster of this build
     #[arg(long)]
     change_feed: bool,
@@ -48,7 +51,8 @@ impl Options {
     /// Compares this build with itself.
     pub(super) fn feed_on_and_off(rounds: u32, workloads: Vec<Workload>) -> Self {
         let other = quorate_tests::quorate().to_owned();
-        Self { other, rounds, turns: 12, workloads, change_feed: true, flags: Vec::new() }
+        let flags = Vec::new();
+        Self { other, rounds, turns: 12, workloads, non_owner: false, change_feed: true, flags }
     }
 }
 
@@ -75,9 +79,9 @@ struct Contender<'a> {
 }
 
 impl<'a> Contender<'a> {
-    fn take_turn(&mut self, workload: Workload) -> Measurement {
+    fn take_turn(&mut self, variant: Variant, workload: Workload) -> Measurement {
         self.cluster.nodes().iter().for_each(|node| node.thaw());
-        let turn = self.lab.inside(1, || self.cluster.measure(Variant::Owner, workload, TURN));
+        let turn = self.lab.inside(1, || self.cluster.measure(variant, workload, TURN));
         self.cluster.nodes().iter().for_each(|node| node.freeze());
         self.acknowledged.add(workload, turn.acknowledged);
         turn
@@ -139,11 +143,12 @@ fn measure_round(options: &Options, workloads: &[Workload], goes_first: bool) ->
         super::feed::turn_on(&contenders[0].cluster.nodes()[0]);
     }
     rustix::fs::sync();
+    let variant = if options.non_owner { Variant::NonOwner } else { Variant::Owner };
     let measure = |&workload: &Workload| {
         let mut turns = [Vec::new(), Vec::new()];
         for _ in 0..options.turns {
             for (contender, turns) in contenders.iter_mut().zip(&mut turns) {
-                turns.push(contender.take_turn(workload));
+                turns.push(contender.take_turn(variant, workload));
             }
         }
         turns.map(|turns| Average::of(&turns))

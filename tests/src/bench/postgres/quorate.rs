@@ -9,6 +9,7 @@ use super::relay::Relay;
 use super::workload::{self, Workload};
 use super::{Deployment, Load, Variant, hrana};
 use crate::cluster::Quorate;
+use crate::large::terms;
 
 pub(super) struct Cluster<'a> {
     lab: &'a Lab,
@@ -67,9 +68,10 @@ impl Deployment for Cluster<'_> {
         };
         let servers = Vec::from_iter(nodes.iter().map(Node::id).chain(proxy.iter().map(Proxy::id)));
         let begin = if variant == Variant::Locked { "BEGIN EXCLUSIVE" } else { "BEGIN IMMEDIATE" };
+        let terms_before = terms(node);
         let measurement =
             hrana::run((&address, &node.admin_token()), (workload, begin), load, &servers);
-        assert_eq!(self.quorate.leader(), owner, "the owner changed during the measurement");
+        assert_eq!(terms(node), terms_before, "there was an election during the measurement");
         measurement
     }
 
