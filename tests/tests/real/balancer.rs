@@ -1,4 +1,4 @@
-//! Graceful shutdowns under load: behind the load balancers of `packaging/balancer`, and without
+//! Shutdowns and crashes under load: behind the load balancers of `packaging/balancer`, and without
 //! one. Requires nginx, HAProxy, npm and pip.
 
 use std::io::Read as _;
@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_tests::drivers::{Language, script};
+use quorate_tests::faults::{owner_name, prefer_owner};
 use quorate_tests::{
     CheckOutput as _, Lab, Node, Piped, Process, add_user_with_token, await_copies_online,
     eventually, exchange, with_database, with_database_on,
@@ -136,6 +137,45 @@ fn drivers_behind_haproxy_see_no_error_in_a_rolling_restart() {
         command.args(["-db", "-n", "256", "-f", file]);
         command
     });
+}
+
+#[test]
+fn drivers_at_surviving_nodes_see_no_error_while_owners_are_killed() {
+    let lab = Lab::loopback();
+    let mut nodes = with_database(&lab, 3);
+    let token = add_writer(&nodes);
+    prefer_owner(&lab, &nodes, 2);
+    let (survivors, [owner]) = nodes.split_at_mut(2) else { unreachable!("three nodes") };
+    let config: Vec<&str> = NGINX.lines().filter(|line| !line.contains("10.0.0.3")).collect();
+    let _balancer = start_balancer(&lab, survivors, ("quorate.conf", &config.join("\n")), nginx);
+    let url = format!("http://{BALANCER}/db/demo/");
+    let mut command = driver(&lab, Language::JavaScript, "writers.mjs", &[&url, &token, "4"]);
+    let mut writers = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+    let await_writes_at = |is_at_owner: bool| {
+        let mut since = None;
+        eventually("writes are committed", DEADLINE, || {
+            let name = owner_name(&survivors[0])?;
+            let count = survivors[0].query("demo", "SELECT count(*) FROM t")?;
+            let is_there = (name == "n3") == is_at_owner;
+            if is_there && *since.get_or_insert_with(|| count.clone()) != count {
+                Ok(())
+            } else {
+                Err(name)
+            }
+        });
+    };
+    for _ in 0..20 {
+        await_writes_at(true);
+        owner.kill();
+        await_writes_at(false);
+        owner.start();
+    }
+    drop(writers.child.stdin.take());
+    let report: Value =
+        serde_json::from_reader(writers.child.stdout.take().expect("a pipe")).expect("JSON");
+    // A write that ran twice would have failed on its primary key.
+    assert_eq!(report["errors"], serde_json::json!([]));
+    assert_eq!(row_count(&survivors[0]), report["acknowledged"].as_array().expect("ids").len());
 }
 
 #[test]

@@ -38,6 +38,7 @@ mod examples;
 mod expected_size;
 mod full_disks;
 mod full_sync;
+mod gray_failures;
 mod hrana;
 mod http;
 mod import;
