@@ -92,10 +92,10 @@ impl DiskSpace {
         };
         let (mut needed, last) = (backlog, raft.last_index());
         // The WAL can take everything but half of the log reserve before these entries are written.
-        let (mut unwritten, unwritten_max) = match disk.level {
-            SpaceLevel::Ample => (0, u64::MAX),
-            _ => (self.unwritten_bytes, space.reserve() / 4),
-        };
+        // Even an ample disk may be close to that.
+        let unwritten_max =
+            space.spare().saturating_sub(2 * space.reserve()).max(space.reserve()) / 4;
+        let mut unwritten = self.unwritten_bytes;
         let fitting = entries.iter().take_while(|entry| {
             let is_stored = entry.index <= last && raft.term_at(entry.index) == Some(entry.term);
             let cost = if is_stored { 0 } else { cost(entry) };
