@@ -161,7 +161,6 @@ impl Outbox {
 
     pub(super) fn take_batch(
         &mut self,
-
         term: Term,
         last: Index,
     ) -> Option<(Ticket, Vec<StorageOp>)> {

@@ -70,15 +70,10 @@ impl Monitor {
         for condition in own.iter().filter(|condition| condition.kind().is_delayed) {
             self.since.entry(timer_key(condition)).or_insert((now, now)).1 = now;
         }
-        // A loss of the quorum does not end the outage of a shard.
-        for condition in own.iter().filter(|it| matches!(it.cause, Cause::ShardNoQuorum { .. })) {
-            self.since
-                .entry((NO_OWNER, condition.subject.clone()))
-                .and_modify(|(_, found)| *found = now);
-        }
-        // A shard whose owners last only a moment is no better off than one that has none.
+        // A shard whose owners last only a moment is no better off than one that has none. Paced
+        // elections take several timeouts to notice the loss of each.
         self.since.retain(|(code, _), (_, found)| {
-            *found == now || *code == NO_OWNER && now.since(*found) < delay
+            *found == now || *code == NO_OWNER && now.since(*found) < delay * 3
         });
         own.retain(|condition| condition.kind().is_shared && self.is_listed(cx, condition));
         keep_most_urgent(&mut own, CONDITIONS_BYTES_MAX);

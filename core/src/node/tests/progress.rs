@@ -56,17 +56,16 @@ fn session_survives_a_transaction_that_outlasts_it() {
 }
 
 #[test]
-fn write_that_stops_making_progress_times_out() {
-    let (mut world, _, owner, other) = owner_and_follower();
+fn write_that_stops_making_progress_runs_once_at_the_next_owner() {
+    let (mut world, log, owner, other) = owner_and_follower();
     let slow = send_slow(&mut world, (owner, other), Op::Write, SECOND * 100);
     world.run(SECOND * 15);
     assert!(!world.machines[other].sql_replies.contains_key(&slow));
     world.machines[owner].engine_is_working = false;
     world.run(SECOND * 12);
-    assert_eq!(
-        world.machines[other].sql_replies[&slow],
-        Reply::Failed(RequestError::OutcomeUnknown)
-    );
+    assert_done(&world.machines[other].sql_replies[&slow]);
+    assert!(!world.leads(owner, log));
+    assert_eq!(keys(&world, other, log), [1]);
 }
 
 #[test]

@@ -46,12 +46,19 @@ fn suspects_accumulate_over_attempts_and_replays() {
         expected.add(owner);
         assert_eq!(next_suspects(&mut world, is_own).as_ref(), Some(&expected), "{kind}");
 
-        // The client has left a server that may be the one with the broken link.
-        let own = world.server();
+        // The client is leaving its server, which may be the one with the broken link, and may no
+        // longer wait for its answer.
+        let ask_to_be_named = |_| {
+            let to = world.conns[&world.to_servers[0].0];
+            let own = (1..=3).find(|it| address(*it) == to).unwrap();
+            let error = RequestError::WouldRunOn(process(NodeId(own.into())));
+            world.set_behavior(own, Behavior::Fails(error));
+            world.deliver_to_server();
+            world.heal();
+            (next_suspects(&mut world, is_own).as_ref() != Some(&expected)).then_some(own)
+        };
+        let own = (0..2).find_map(ask_to_be_named).expect(kind);
         let executor = process(NodeId(own.into()));
-        world.set_behavior(own, Behavior::Fails(RequestError::WouldRunOn(executor)));
-        world.deliver_to_server();
-        world.heal();
         expected.set_executor(executor);
         assert_eq!(next_suspects(&mut world, is_own).as_ref(), Some(&expected), "{kind}");
 
