@@ -12,13 +12,15 @@ use crate::report::{Samples, ms};
 const HEALTHY_TIME: Duration = Duration::from_secs(4);
 /// Latency is compared from this long after the fault has begun.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-const FAULTS: [Fault; 6] = [
+const FAULTS: [Fault; 8] = [
     Fault::SlowDisk,
+    Fault::SlowCopies,
     Fault::HungCopies,
     Fault::HungDirectory,
     Fault::Paused,
     Fault::LargePacketsDroppedOutbound,
     Fault::LargePacketsDropped,
+    Fault::OneLinkCut,
 ];
 
 #[derive(Args)]

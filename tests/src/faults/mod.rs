@@ -26,6 +26,8 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Fault {
     /// Each read and write of its files takes 40 ms, and each sync 200 ms.
     SlowDisk,
+    /// The same, but only below `shards/`.
+    SlowCopies,
     /// Reads, writes and syncs below `shards/` block. Its log works.
     HungCopies,
     /// Its data directory is a FUSE mount whose server is stopped.
@@ -36,6 +38,8 @@ pub enum Fault {
     LargePacketsDroppedOutbound,
     /// Packets of more than 1,400 bytes are dropped, both to it and from it.
     LargePacketsDropped,
+    /// All packets between it and one of the other two are dropped.
+    OneLinkCut,
 }
 
 /// The role of a server before the fault. Each of the three has one.
@@ -90,7 +94,7 @@ impl FaultyCluster {
         for node in &mut nodes {
             match fault {
                 Fault::SlowDisk => preload_delays(&lab, node, ""),
-                Fault::HungCopies => preload_delays(&lab, node, "shards"),
+                Fault::SlowCopies | Fault::HungCopies => preload_delays(&lab, node, "shards"),
                 Fault::HungDirectory => mounts.push(Mount::new(&node.data)),
                 _ => {}
             }
@@ -181,7 +185,7 @@ impl FaultyCluster {
             file.and_then(|mut file| file.write_all(&bytes)).expect("the delays are written");
         };
         match self.fault {
-            Fault::SlowDisk => set_delays([40, 200]),
+            Fault::SlowDisk | Fault::SlowCopies => set_delays([40, 200]),
             Fault::HungCopies => set_delays([u32::MAX; 2]),
             Fault::HungDirectory => {
                 self.mounts[self.victim].server.signal(if is_on {
@@ -202,6 +206,17 @@ impl FaultyCluster {
             }
             Fault::LargePacketsDropped => {
                 self.lab.set_port(host, &["mtu", if is_on { "1400" } else { "1500" }])
+            }
+            Fault::OneLinkCut => {
+                let other = (self.victim + 1) % 3 + 2;
+                for (from, to) in [(host, other), (other, host)] {
+                    let args = match is_on {
+                        // No host has this hardware address.
+                        true => format!("neigh replace 10.77.0.{to} dev eth0 lladdr 2:0:0:0:0:1"),
+                        false => format!("neigh del 10.77.0.{to} dev eth0"),
+                    };
+                    self.lab.ip(from, &args);
+                }
             }
         }
     }

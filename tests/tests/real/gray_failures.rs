@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_tests::faults::{Fault, FaultyCluster, Role, owner_name};
+use quorate_tests::faults::{Fault, FaultyCluster, Role, Write, owner_name};
 use quorate_tests::{Lab, Node, await_rows, eventually, holds_for, under_load, with_database_on};
 use serde_json::json;
 
@@ -20,6 +20,13 @@ fn check_named(node: &Node, victim: &str, causes: &[&str]) -> Result<(), String>
         condition["server"] == victim && causes.iter().any(|cause| text.contains(cause))
     });
     if is_named { Ok(()) } else { Err(format!("{}: {conditions}", node.name)) }
+}
+
+/// Checks that every write has succeeded, and was applied once.
+fn check_all_applied(cluster: &FaultyCluster, clients: &[Vec<Write>]) {
+    let writes = || clients.iter().flatten();
+    assert_eq!(writes().filter_map(|it| it.error.as_ref()).collect::<Vec<_>>(), [""; 0]);
+    cluster.await_rows(writes().count());
 }
 
 /// Checks that the victim is named and holds no role, that no client sees an error, and that it
@@ -48,9 +55,7 @@ fn check_fault(fault: Fault, role: Role, causes: &[&str]) {
             holds_for("the server is avoided", STEADY_TIME, is_avoided);
         });
     });
-    let writes = || clients.iter().flatten();
-    assert_eq!(writes().filter_map(|it| it.error.as_ref()).collect::<Vec<_>>(), [""; 0]);
-    cluster.await_rows(writes().count());
+    check_all_applied(&cluster, &clients);
     assert!(role != Role::Owner || !cluster.takeovers().is_empty(), "a change of owner is logged");
     eventually("the server returns to service", DEADLINE, || match victim.get("/readyz")? {
         (200, _) => Ok(()),
@@ -69,6 +74,11 @@ fn owner_with_a_slow_disk_is_replaced() {
 #[test]
 fn coordinator_with_a_slow_disk_is_replaced() {
     check_fault(Fault::SlowDisk, Role::Coordinator, DISK);
+}
+
+#[test]
+fn owner_whose_copies_are_slow_is_replaced() {
+    check_fault(Fault::SlowCopies, Role::Owner, DISK);
 }
 
 #[test]
@@ -94,6 +104,23 @@ fn owner_whose_large_packets_are_dropped_is_replaced() {
 #[test]
 fn follower_behind_a_small_mtu_is_named_by_every_node() {
     check_fault(Fault::LargePacketsDropped, Role::Follower, NETWORK);
+}
+
+#[test]
+fn server_that_cannot_reach_the_owner_still_serves_writes() {
+    let cluster = FaultyCluster::start(Fault::OneLinkCut, Role::Owner);
+    let victim = cluster.victim();
+    let is_noticed = || {
+        let is_noticed_by = |node| check_named(node, &victim.name, &["server_unreachable"]).is_ok();
+        cluster.healthy().any(is_noticed_by).then_some(()).ok_or("no condition".to_owned())
+    };
+    let clients = cluster.write_while(|| {
+        cluster.with_fault(|| {
+            eventually("the cut is noticed", DEADLINE, is_noticed);
+            holds_for("the cut is noticed", STEADY_TIME, is_noticed);
+        });
+    });
+    check_all_applied(&cluster, &clients);
 }
 
 /// A memory cgroup, which is removed when dropped.
