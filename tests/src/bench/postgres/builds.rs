@@ -81,7 +81,7 @@ struct Contender<'a> {
 impl<'a> Contender<'a> {
     fn take_turn(&mut self, variant: Variant, workload: Workload) -> Measurement {
         self.cluster.nodes().iter().for_each(|node| node.thaw());
-        let turn = self.lab.inside(1, || self.cluster.measure(variant, workload, TURN));
+        let turn = self.lab.inside(1, || self.cluster.run(variant, workload, TURN));
         self.cluster.nodes().iter().for_each(|node| node.freeze());
         self.acknowledged.add(workload, turn.acknowledged);
         turn

@@ -52,10 +52,9 @@ impl<'a> Cluster<'a> {
     pub(super) fn follower(&self) -> &Node {
         &self.nodes()[(self.quorate.leader() + 1) % self.nodes().len()]
     }
-}
 
-impl Deployment for Cluster<'_> {
-    fn measure(&self, variant: Variant, workload: Workload, load: Load) -> Measurement {
+    /// Runs `workload`, and panics if any operation fails or the owner is another one afterwards.
+    pub(super) fn run(&self, variant: Variant, workload: Workload, load: Load) -> Measurement {
         let (nodes, owner) = (&self.quorate.nodes, self.quorate.leader());
         let node = &nodes[(owner + usize::from(variant == Variant::NonOwner)) % nodes.len()];
         let proxy = (variant == Variant::Proxy).then(|| {
@@ -68,10 +67,18 @@ impl Deployment for Cluster<'_> {
         };
         let servers = Vec::from_iter(nodes.iter().map(Node::id).chain(proxy.iter().map(Proxy::id)));
         let begin = if variant == Variant::Locked { "BEGIN EXCLUSIVE" } else { "BEGIN IMMEDIATE" };
-        let terms_before = terms(node);
         let measurement =
             hrana::run((&address, &node.admin_token()), (workload, begin), load, &servers);
-        assert_eq!(terms(node), terms_before, "there was an election during the measurement");
+        assert_eq!(self.quorate.leader(), owner, "the owner changed during the measurement");
+        measurement
+    }
+}
+
+impl Deployment for Cluster<'_> {
+    fn measure(&self, variant: Variant, workload: Workload, load: Load) -> Measurement {
+        let before = terms(&self.nodes()[0]);
+        let measurement = self.run(variant, workload, load);
+        assert_eq!(terms(&self.nodes()[0]), before, "there was an election");
         measurement
     }
 
