@@ -220,7 +220,8 @@ impl SessionTable {
         let unacknowledged = session.responses.range(key.acknowledged.saturating_add(1)..);
         // The client can acknowledge nothing more until the oldest request has been answered.
         let is_oldest = key.sequence - 1 == acknowledged;
-        if !is_oldest && unacknowledged.count() >= limits.session_responses_max {
+        let max = limits.session_responses_max;
+        if !is_oldest && session.responses.len() >= max && unacknowledged.count() >= max {
             return DedupResult::Refused(RequestError::Busy);
         }
         DedupResult::New
@@ -306,9 +307,11 @@ impl SessionTable {
             self.insert(key, session);
             touched.insert(key);
         }
-        for executed in &records.executed {
-            if self.record_execution(at, records.time, executed) {
-                touched.insert(executed.key);
+        // A node forwards the writes of all its clients in one session.
+        for requests in records.executed.chunk_by(|a, b| a.key == b.key) {
+            let key = requests[0].key;
+            if self.record_executions((at, records.time), key, requests) {
+                touched.insert(key);
             }
         }
         if records.has_shared_commit {
@@ -323,17 +326,25 @@ impl SessionTable {
         }
     }
 
-    fn record_execution(&mut self, at: Position, time: u64, executed: &ExecutedRequest) -> bool {
-        let Some(session) = self.by_key.get_mut(&executed.key) else { return false };
-        self.expiries.remove(&(session.expires_at(), executed.key));
+    /// Records requests of the session `key`. Returns whether that exists.
+    fn record_executions(
+        &mut self,
+        (at, time): (Position, u64),
+        key: u64,
+        requests: &[ExecutedRequest],
+    ) -> bool {
+        let Some(session) = self.by_key.get_mut(&key) else { return false };
+        self.expiries.remove(&(session.expires_at(), key));
         let before = session.bytes();
         session.last_used = session.last_used.max(time);
-        session.acknowledged = session.acknowledged.max(executed.acknowledged);
-        let cached = CachedResponse { at, response: executed.response.clone() };
-        session.responses.insert(executed.sequence, cached);
+        for executed in requests {
+            session.acknowledged = session.acknowledged.max(executed.acknowledged);
+            let cached = CachedResponse { at, response: executed.response.clone() };
+            session.responses.insert(executed.sequence, cached);
+        }
         session.responses = session.responses.split_off(&session.acknowledged.saturating_add(1));
         self.bytes = self.bytes + session.bytes() - before;
-        self.expiries.insert((session.expires_at(), executed.key));
+        self.expiries.insert((session.expires_at(), key));
         true
     }
 
