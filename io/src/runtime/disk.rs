@@ -1,6 +1,7 @@
 //! Measures the node's disk for the core, and reclaims space on it. None of this runs on the event
 //! loop, which has to go on when the disk hangs.
 
+use std::fs::File;
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
@@ -72,9 +73,10 @@ impl DiskMonitor {
         let (probes, requests) = std::sync::mpsc::channel();
         let (dir, probed) = (gauge.files.shards(), inputs.clone());
         let run_probes = move || {
+            let mut file = None;
             for () in requests {
                 // Only the time matters. The engines report the errors of a broken disk.
-                let _ = probe(&dir);
+                file = probe(&dir, file).ok();
                 _ = probed.send(ClusterInput::StorageProbed.into());
             }
         };
@@ -98,13 +100,16 @@ impl DiskMonitor {
     }
 }
 
-/// Writes, reads and syncs a file in `dir`. The file has no name, so that a crash leaves nothing.
-fn probe(dir: &Path) -> std::io::Result<()> {
-    let (mut file, mut page) = (tempfile::tempfile_in(dir)?, [0; 4096]);
+/// Writes, reads and syncs `file`, or else a new one in `dir`. That has no name, so that a crash
+/// leaves nothing. It is reused, because syncing a new file delays the log's syncs.
+fn probe(dir: &Path, file: Option<File>) -> std::io::Result<File> {
+    let (mut file, mut page) = (file.map_or_else(|| tempfile::tempfile_in(dir), Ok)?, [0; 4096]);
+    file.rewind()?;
     (0..PROBE_PAGES).try_for_each(|_| file.write_all(&page))?;
     file.rewind()?;
     file.read_exact(&mut page)?;
-    file.sync_data()
+    file.sync_data()?;
+    Ok(file)
 }
 
 /// Carries out [`quorate_core::Output::ReclaimSpace`], and sends the measurement that answers it.
