@@ -19,8 +19,8 @@ pub struct Layout {
     pub servers: Vec<LayoutServer>,
     /// All shards, sorted by database and name.
     pub shards: Vec<LayoutShard>,
-    /// Whether the server that has sent this layout is impaired or cut off from its peers, which its
-    /// configuration may not show. Never set in a merged layout.
+    /// Whether the server that has sent this layout is impaired and still slow, or is cut off from its
+    /// peers. Its configuration may not show that. Never set in a merged layout.
     pub is_sender_impaired: bool,
 }
 

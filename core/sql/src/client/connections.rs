@@ -65,6 +65,8 @@ pub(super) struct DialState {
     pub(super) rejection: Option<String>,
     /// The server is reachable but failed its last request.
     pub(super) degraded: bool,
+    /// [`Layout::is_sender_impaired`] of its last layout.
+    pub(super) is_impaired: bool,
 }
 
 /// The client's connections and per-address dial state.

@@ -56,10 +56,17 @@ impl Client {
             connection.is_healthy()
                 || round_robin && !connection.is_impaired() && self.now >= connection.next_probe
         };
+        // A server on probation is better than one that is still slow.
+        let is_recovering = |id: &ConnectionId| {
+            let connection = &servers.connections[id];
+            !connection.degraded && !connection.layout.is_sender_impaired
+        };
         if open.iter().any(is_eligible) {
             open.retain(is_eligible);
+        } else if open.iter().any(is_recovering) {
+            open.retain(is_recovering);
         } else if !round_robin {
-            // All servers are degraded: use the least recently chosen one.
+            // All servers are degraded or slow: use the least recently chosen one.
             return open.into_iter().min_by_key(|id| servers.connections[id].last_chosen);
         }
         if open.len() > 1 {
@@ -172,7 +179,8 @@ impl Client {
             last_chosen: 0,
             abandoned: None,
             copies: Vec::new(),
-            layout: Layout::default(),
+            // Otherwise it would look healthy until its layout arrives, and displace its equal.
+            layout: Layout { is_sender_impaired: target.is_impaired, ..Layout::default() },
         };
         self.servers.connections.insert(id, connection);
         self.servers.next_dial = now + self.config.dial_stagger;
@@ -213,7 +221,7 @@ impl Client {
             let online = listed.is_none_or(|server| server.is_online);
             // Degraded servers rank last, even after unreachable ones. Otherwise the client could
             // alternate between two of them forever.
-            let degraded = target(address).is_some_and(|t| t.degraded)
+            let degraded = target(address).is_some_and(|t| t.degraded || t.is_impaired)
                 || listed.is_some_and(|server| server.is_impaired);
             (true, degraded, !self.is_local(*address), !online, failures > 0, last_dial)
         };
@@ -357,6 +365,8 @@ impl Client {
     pub(super) fn on_layout(&mut self, id: ConnectionId, layout: Layout) {
         let Some(connection) = self.servers.connections.get_mut(&id) else { return };
         connection.layout.clone_from(&layout);
+        self.servers.targets.entry(connection.address).or_default().is_impaired =
+            layout.is_sender_impaired;
         let current =
             self.servers.current.and_then(|current| self.servers.connections.get(&current));
         let current_cluster = current.and_then(|current| current.layout.cluster);

@@ -6,6 +6,7 @@ use quorate_raft::marks::reaches;
 use super::super::*;
 use super::world::*;
 use crate::copy_report::{CopyProgress, CopyState};
+use crate::layout::Layout;
 use crate::{Consistency, Op, RequestError};
 
 fn layout() -> Layout {
@@ -173,4 +174,32 @@ fn lagging_server_does_not_answer_reads_of_a_dropped_database() {
     world.deliver_and_run_for(3000);
     let unknown = RequestError::UnknownDatabase { name: "demo".to_owned() };
     assert_eq!(world.results[&read], Err(unknown));
+}
+
+#[test]
+fn client_does_not_alternate_between_impaired_servers() {
+    let mut world = World::of(3);
+    world.layout.is_sender_impaired = true;
+    world.close_all();
+    world.deliver_and_run_for(3000);
+    world.write_ok(1);
+    assert!(world.dialed.len() < 20, "{} dials", world.dialed.len());
+}
+
+#[test]
+fn client_prefers_a_server_on_probation_to_one_that_is_still_slow() {
+    for strategy in [Strategy::Sticky, Strategy::RoundRobinRequest] {
+        let mut world = World::with_config(3, |config| config.strategy = strategy);
+        world.deliver_and_run_for(1000);
+        let slow = address(world.server());
+        world.layout.version = ConfigVersion(2);
+        world.layout.servers.iter_mut().for_each(|server| server.is_impaired = true);
+        for (id, to) in &world.conns {
+            let layout = Layout { is_sender_impaired: *to == slow, ..world.layout.clone() };
+            world.to_client.push_back((*id, ToClient::Layout(layout)));
+        }
+        world.deliver_and_run_for(1000);
+        (0..6).for_each(|key| _ = world.write_ok(key));
+        assert_eq!(world.servers[&slow].requests, 0, "{strategy:?}");
+    }
 }
