@@ -393,8 +393,12 @@ impl Cluster {
         if let Some(link_state) = self.links.all.get_mut(&link) {
             link_state.info = Some(info.clone());
         }
-        if info.cluster == self.identity.cluster {
-            self.health.on_told((info.version, info.your_impairment));
+        // A shard may follow at once, if this node's probation has ended.
+        if info.cluster == self.identity.cluster
+            && self.health.on_told(view!(self), (info.version, info.your_impairment))
+            && self.health.has_fitness_changed(view!(self))
+        {
+            host.notify(self, Notice::FitnessChanged);
         }
         if info.leaving {
             host.notify(self, Notice::ServerLeaving);

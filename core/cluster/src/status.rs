@@ -142,10 +142,16 @@ impl Cluster {
         self.health.impairment(view!(self), node)
     }
 
-    /// Whether this node is impaired, or gets no answer from any of its peers.
+    /// Whether this node is impaired and still slow, or gets no answer from any of its peers.
     #[must_use]
     pub fn should_be_avoided(&self) -> bool {
         self.health.should_be_avoided(view!(self))
+    }
+
+    /// Whether a peer has applied a later configuration than this node.
+    #[must_use]
+    pub fn is_config_outdated(&self) -> bool {
+        self.health.later_verdict(view!(self)).is_some()
     }
 
     /// How suitable `node` is as a leader, as far as its health is concerned.

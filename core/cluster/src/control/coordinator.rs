@@ -146,10 +146,11 @@ impl CoordinatorState {
         health: &Health,
         requests: &Requests,
     ) -> Option<NodeId> {
-        if cx.impairment(cx.id()).is_none() || cx.now < self.next_transfer {
+        if health.verdict(cx, cx.id()).is_none() || cx.now < self.next_transfer {
             return None;
         }
-        let own = health.fitness(cx, cx.id());
+        // Committing the verdict may need this server's own disk.
+        let own = cx.impairment(cx.id()).map_or(Fitness::Slow, |_| health.fitness(cx, cx.id()));
         let raft = cx.raft?;
         let best_with = |fitness: Fitness| {
             raft.best_successor(cx.now, |node| {

@@ -19,7 +19,7 @@ use self::score::{Measure, Score};
 use crate::api::Output;
 use crate::configuration::{Ailment, Impairment};
 use crate::context::{Context, View};
-use crate::ids::{ConfigVersion, LinkId, NodeId};
+use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
 use crate::peers::links::Detours;
 use crate::time::Time;
 use crate::wire::{HEARD_MAX, Packet};
@@ -45,7 +45,7 @@ pub enum Fitness {
     OnProbation,
     /// It has been slow lately, or has stopped answering.
     Slow,
-    /// This node is impaired, and cannot wait for it to become reachable.
+    /// It could not be elected, or this node is impaired and cannot wait for it to become reachable.
     Unreachable,
 }
 
@@ -58,9 +58,9 @@ pub(crate) struct Health {
     reports: BTreeMap<NodeId, (Time, HealthReport)>,
     scores: BTreeMap<NodeId, Score>,
     /// This node's impairment in a peer's configuration, which it may be unable to receive.
-    told: (ConfigVersion, Option<Impairment>),
-    /// The fitness of each server and the election pace at the end of the last interval.
-    published: (BTreeMap<NodeId, Fitness>, u32),
+    told: (Option<ClusterId>, ConfigVersion, Option<Impairment>),
+    /// The fitness of each server, the election pace and whether the configuration was outdated.
+    published: (BTreeMap<NodeId, Fitness>, u32, bool),
 }
 
 impl Health {
@@ -148,27 +148,36 @@ impl Health {
         self.round_trips.get_mut(&peer).is_some_and(|it| it.on_echo(now, link))
     }
 
-    /// Records how a peer's configuration lists this node.
-    pub(crate) fn on_told(&mut self, told: (ConfigVersion, Option<Impairment>)) {
-        if told.0 > self.told.0 {
-            self.told = told;
+    /// Records how the configuration of a peer in this cluster lists this node. Returns whether that
+    /// has changed.
+    pub(crate) fn on_told(&mut self, cx: &View, told: (ConfigVersion, Option<Impairment>)) -> bool {
+        let (cluster, version, before) = self.told;
+        if cluster != cx.identity.cluster || told.0 > version {
+            self.told = (cx.identity.cluster, told.0, told.1);
         }
+        self.told.2 != before
+    }
+
+    /// The verdict on this node in a peer's configuration, if that is later than its own.
+    pub(crate) fn later_verdict(&self, cx: &View) -> Option<Option<Impairment>> {
+        let (cluster, version, impairment) = self.told;
+        (cluster == cx.identity.cluster && version > cx.config_version()).then_some(impairment)
     }
 
     /// The committed verdict on `node`.
     pub(crate) fn impairment(&self, cx: &View, node: NodeId) -> Option<Impairment> {
-        match node == cx.id() && self.told.0 > cx.config_version() {
-            true => self.told.1,
-            false => cx.impairment(node),
-        }
+        self.later_verdict(cx).filter(|_| node == cx.id()).unwrap_or_else(|| cx.impairment(node))
     }
 
-    /// Whether clients should prefer another server to this one: it is impaired, or it has several
-    /// peers and none answers, in which case no verdict may reach it.
+    /// Whether clients should prefer even a server on probation to this one: it is impaired and still
+    /// slow, it has not received its verdict with the configuration, or it has several peers and none
+    /// answers.
     pub(crate) fn should_be_avoided(&self, cx: &View) -> bool {
         let is_cut_off =
             self.round_trips.len() > 1 && self.round_trips.values().all(RoundTrips::is_overdue);
-        is_cut_off || self.impairment(cx, cx.id()).is_some()
+        let is_only_told =
+            self.impairment(cx, cx.id()).is_some() && cx.impairment(cx.id()).is_none();
+        is_cut_off || is_only_told || self.fitness(cx, cx.id()) == Fitness::Slow
     }
 
     /// The verdict that the configuration should have on `node`.
@@ -183,6 +192,11 @@ impl Health {
     pub(crate) fn fitness(&self, cx: &View, node: NodeId) -> Fitness {
         let (me, is_impaired) = (cx.id(), self.impairment(cx, node).is_some());
         if node != me && self.impairment(cx, me).is_some() && !cx.links.is_answering(node) {
+            return Fitness::Unreachable;
+        }
+        if self.reaches_majority(cx, node) == Some(false)
+            && self.reaches_majority(cx, me) == Some(true)
+        {
             return Fitness::Unreachable;
         }
         let is_slow = self.scores.get(&node).is_some_and(Score::is_suspect);
@@ -201,11 +215,11 @@ impl Health {
         typical.unwrap_or(0).saturating_mul(2).div_ceil(timeout).min(PACE_MAX).next_power_of_two()
     }
 
-    /// Whether any [`Self::fitness`] or the election pace has changed since the last call.
+    /// Whether anything by which leaders are chosen has changed since the last call.
     pub(crate) fn has_fitness_changed(&mut self, cx: &View) -> bool {
         let all = servers(cx).map(|node| (node, self.fitness(cx, node)));
         let unfit = all.filter(|(_, fitness)| *fitness != Fitness::Healthy).collect();
-        let current = (unfit, self.election_pace(cx));
+        let current = (unfit, self.election_pace(cx), self.later_verdict(cx).is_some());
         std::mem::replace(&mut self.published, current) != self.published
     }
 
@@ -217,14 +231,24 @@ impl Health {
         let relay_to = |target: NodeId| {
             let peers = self.reports.iter().filter(|(peer, _)| is_direct(peer));
             let delays = peers.filter_map(|(peer, (_, report))| {
-                Some((report.peer(target)?.round_trip?.worst_ms, *peer))
+                let onward = report.peer(target)?.round_trip?.worst_ms;
+                let first = self.round_trips.get(peer)?.latest_ms().unwrap_or(0);
+                // A relay also serves reads, and its verdict may not reach this node.
+                let rank = (self.fitness(cx, *peer), first + onward);
+                (onward < report::millis(OVERDUE)).then_some((rank, *peer))
             });
-            let (_, relay) = delays.min().filter(|(ms, _)| *ms < report::millis(OVERDUE))?;
-            Some((target, relay))
+            Some((target, delays.min()?.1))
         };
         let targets = servers(cx).filter(|node| *node != cx.id() && !is_direct(node));
         let relays = targets.filter_map(relay_to).collect();
         Detours { overdue, relays }
+    }
+
+    /// Whether `node` has working links to a majority of the servers, if it has reported lately.
+    fn reaches_majority(&self, cx: &View, node: NodeId) -> Option<bool> {
+        let (_, report) = self.reports.get(&node)?;
+        let reached = report.peers.iter().filter(|peer| peer.round_trip.is_some()).count();
+        Some(report.peers.len() == HEARD_MAX || reached >= cx.cluster_config?.servers.len() / 2)
     }
 
     fn update_score(&mut self, cx: &View, node: NodeId) {

@@ -145,10 +145,12 @@ impl Cluster {
     pub(crate) fn on_hello(&mut self, host: &mut dyn Host, id: LinkId, hello: Hello) {
         let Some(link) = self.links.all.get_mut(&id) else { return };
         link.writes = link.writes.max(hello.writes);
-        if hello.committed.is_some_and(|it| Some(it.cluster) == self.identity.cluster) {
-            self.health.on_told(hello.your_impairment);
-        }
+        let is_fellow = hello.committed.is_some_and(|it| Some(it.cluster) == self.identity.cluster);
+        let told = hello.your_impairment;
         link.hello = Some(hello);
+        if is_fellow {
+            self.health.on_told(view!(self), told);
+        }
         self.review_links(host);
     }
 

@@ -9,7 +9,6 @@ use crate::configuration::{CopyStatus, ExecutionMode, ShardRef};
 use crate::feed::{FeedOrder, FeedSettings};
 use crate::ids::NodeId;
 use crate::node::context::View;
-
 use crate::node::shards::sqlite_versions::SqliteVersions;
 use crate::node::sync::reports::Reports;
 use crate::shard::{ShardPolicy, StaticOwner, shard_id};
@@ -28,6 +27,9 @@ pub(super) struct PolicyInputs<'a> {
 impl PolicyInputs<'_> {
     pub(super) fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
+        // By an outdated order of preference, the successor would hand the shard straight back.
+        let stays = self.cluster.is_config_outdated() && shard.shard.owner.is_none();
+        let rank = |node: &NodeId| (self.rank(shard, *node), stays && *node != self.cx.id());
         let settings = &shard.database.settings;
         let quota_bytes = settings.max_megabytes.map(|size| u64::from(size) * 1_000_000);
         let feed = shard.database.feed_version.map(|version| {
@@ -43,7 +45,7 @@ impl PolicyInputs<'_> {
             write_quorum: shard.write_quorum(),
             away_masters: shard.away_masters().collect(),
             asynchronous: settings.execution_mode == ExecutionMode::Asynchronous,
-            preferred: eligible.min_by_key(|node| self.rank(shard, *node)),
+            preferred: eligible.min_by_key(rank),
             is_impaired: self.cluster.impairment(self.cx.id()).is_some(),
             election_pace: self.cluster.election_pace(),
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),

@@ -194,3 +194,96 @@ fn unhealthy_dynamic_server_keeps_its_vote() {
     world.kill(1);
     assert_done(&write(&mut world, 0, insert(-1)));
 }
+
+#[test]
+fn server_with_an_outdated_configuration_keeps_the_shard_that_it_gets_back() {
+    let mut world = with_database(4, &Defaults::default(), &places(&["n1", "n2", "n3"]));
+    let log = log(&world, 0, "demo");
+    assert_eq!(coordinator(&world, 0), 0);
+    world[1].sync_latency = SLOW;
+    keep_writing(&mut world, 2, SECOND * 6);
+    assert_eq!((ailment(&world, 1, 1), world.leads(1, log)), (Some(Ailment::Storage), false));
+    world.cut(0, 1);
+    world[1].sync_latency = STEP;
+    world.wait(SECOND * 30, |w| w.leads(1, log));
+    let before = term(&world, 1, log);
+    keep_writing(&mut world, 2, SECOND * 15);
+    assert_eq!(term(&world, 2, log), before);
+}
+
+#[test]
+fn server_on_probation_serves_reads_for_one_that_cannot_reach_the_owner() {
+    let (mut world, _, owner, at) = settled();
+    let relay = (at + 1) % 3;
+    world[relay].sync_latency = SLOW;
+    keep_writing(&mut world, at, SECOND * 5);
+    world[relay].sync_latency = STEP;
+    world.cut(owner, at);
+    world.run(SECOND * 4);
+    assert_eq!(ailment(&world, at, relay), Some(Ailment::Storage));
+    let position = write(&mut world, at, insert(-1)).applied_at().unwrap();
+    let began = world.now;
+    assert_done(&world.query(at, "demo", Op::Read(Consistency::AtLeast(position)), select_all()));
+    assert!(world.now.since(began) < SLOW);
+}
+
+/// Five servers, of which n1 cannot reach n0, the owner and the coordinator, so it gets no verdicts.
+fn with_cut_off_follower() -> World {
+    let names = ["n0", "n1", "n2", "n3", "n4"];
+    let mut world = with_database(5, &Defaults::default(), &places(&names));
+    world.run(SECOND * 3);
+    assert_eq!(coordinator(&world, 0), 0);
+    world.cut(0, 1);
+    world
+}
+
+#[test]
+fn request_for_an_unreachable_owner_avoids_a_slow_third_server() {
+    for slow in 2..5 {
+        let mut world = with_cut_off_follower();
+        world[slow].link_latency = SLOW / 3;
+        keep_writing(&mut world, 1, SECOND * 5);
+        assert!(keep_writing(&mut world, 1, SECOND * 2) < SLOW / 3, "n{slow}");
+    }
+}
+
+#[test]
+fn read_avoids_a_slow_relay_without_a_verdict() {
+    for slow in 2..5 {
+        let mut world = with_cut_off_follower();
+        world[slow].engine = HUNG;
+        keep_writing(&mut world, 1, SECOND * 6);
+        let position = write(&mut world, 1, insert(-1)).applied_at().unwrap();
+        let (began, read) = (world.now, Op::Read(Consistency::AtLeast(position)));
+        assert_done(&world.query(1, "demo", read, select_all()));
+        assert!(world.now.since(began) < SLOW, "n{slow}");
+    }
+}
+
+#[test]
+fn coordinator_whose_verdict_needs_its_own_hung_disk_hands_over() {
+    let (mut world, ..) = settled();
+    let hung = coordinator(&world, 0);
+    let (other, returning) = ((hung + 1) % 3, (hung + 2) % 3);
+    world.kill(returning);
+    world.run(SECOND * 2);
+    world[hung].sync_latency = HUNG;
+    world.run(SECOND * 12);
+    // The hung server cannot accept a link to a new process.
+    world.start(returning);
+    world.wait(SECOND * 15, |w| w.config_log(other).leader().is_some_and(|it| it != w.id(hung)));
+}
+
+#[test]
+fn shard_is_not_offered_to_a_server_that_reaches_no_majority() {
+    let names = ["n1", "n0", "n2", "n3", "n4"];
+    let mut world = with_database(5, &Defaults::default(), &places(&names));
+    let log = log(&world, 0, "demo");
+    world.run(SECOND * 3);
+    let second = world.config(0).shard_of(log).unwrap().candidates()[1];
+    let second = (0..5).find(|at| world.id(*at) == second).unwrap();
+    (0..5).filter(|at| ![1, second].contains(at)).for_each(|at| world.cut(1, at));
+    world.run(SECOND * 4);
+    assert_eq!(status_of(&world, second, 1), Some(ServerStatus::Online));
+    assert!(world.shard(second, log).is_preferred_owner());
+}

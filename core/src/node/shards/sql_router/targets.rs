@@ -22,8 +22,11 @@ impl Route {
 
     /// The way to `node`, through another server if that has a better link.
     fn to(cx: &Context, node: NodeId) -> Option<Self> {
-        let relay = cx.links.relay_to(node).and_then(|relay| cx.links.usable(relay));
-        relay.map(|link| Self { link, is_relayed: true }).or_else(|| Self::direct(cx, node))
+        Self::relayed(cx, node).or_else(|| Self::direct(cx, node))
+    }
+
+    fn relayed(cx: &Context, node: NodeId) -> Option<Self> {
+        Some(Self { link: cx.links.usable(cx.links.relay_to(node)?)?, is_relayed: true })
     }
 
     /// The link to the first of `nodes` that answers, or else to the first that is connected.
@@ -51,9 +54,11 @@ impl PendingSql {
         }
         let owner = self.owner_hint.or(cx.shards.leader(self.log)).filter(|node| *node != cx.id());
         // A master with an unusable copy may still be the leader, and can report the problem.
+        let masters = || shard.masters().map(|(node, _)| node);
+        // An owner that this node does not hear is probably one that only a relay reaches.
         let guess = || {
-            let masters = shard.masters().map(|(node, _)| node);
-            Route::first_of(cx, shard.candidates().into_iter().chain(masters))
+            let relayed = masters().find_map(|node| Route::relayed(cx, node));
+            relayed.or_else(|| Route::first_of(cx, shard.candidates().into_iter().chain(masters())))
         };
         owner.and_then(|owner| Route::to(cx, owner)).or_else(guess)
     }
@@ -67,13 +72,17 @@ impl PendingSql {
         let lacks_owner = level != Consistency::Local && cx.shards.leader(self.log).is_none();
         let shard = (is_slow || lacks_owner).then(|| cx.listed_shard(self.log))??;
         let relays = shard.masters().filter_map(|(node, _)| cx.links.relay_to(node));
-        let others = shard.servers().map(|(node, _)| node).filter(|_| is_slow);
-        relays.filter(|_| lacks_owner).chain(others).find(|node| {
+        let relays: Vec<NodeId> = relays.filter(|_| lacks_owner).collect();
+        let others =
+            shard.servers().map(|(node, _)| node).filter(|_| is_slow || !relays.is_empty());
+        let is_impaired = |node: &NodeId| cx.impairment(*node).is_some();
+        let usable = relays.iter().copied().chain(others).filter(|node| {
             is_online(shard, *node)
                 && cx.links.is_answering(*node)
-                && cx.impairment(*node).is_none()
+                && (!is_impaired(node) || relays.contains(node))
                 && !self.unusable.contains(node)
-        })
+        });
+        usable.min_by_key(is_impaired)
     }
 
     /// For a request that a peer has sent to be passed on: the server that should run it, unless
