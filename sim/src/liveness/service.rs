@@ -1,9 +1,9 @@
 //! The service that clients get while the permanent faults of a liveness plan last.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::LogId;
 use quorate_core::sql::{Reply, SqlErrorKind};
+use quorate_core::{ConfigVersion, LogId};
 
 use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
@@ -22,11 +22,17 @@ pub(crate) struct Service {
     failures: Vec<String>,
     /// The host that last led each shard, and the number of counted changes.
     owners: BTreeMap<LogId, (usize, u32)>,
+    /// The latest configuration version, and the healed hosts that it lists as impaired.
+    impaired: (ConfigVersion, BTreeSet<usize>),
+    /// The healed hosts whose probation has ended while changes are counted, with the shards that
+    /// each has since got back. That move is due, and does not count.
+    returned: BTreeMap<usize, BTreeSet<LogId>>,
 }
 
 impl Service {
     pub(crate) fn new(plan: LivenessPlan, until: u64) -> Self {
-        Self { plan, until, succeeded: 0, failures: Vec::new(), owners: BTreeMap::new() }
+        let (failures, owners, impaired, returned) = Default::default();
+        Self { plan, until, succeeded: 0, failures, owners, impaired, returned }
     }
 
     /// Records the reply to a request that was made `at` a time, through the node on a host or
@@ -54,10 +60,23 @@ impl Service {
         true
     }
 
+    /// Records the `hosts` that a configuration lists as impaired.
+    pub(crate) fn record_impaired(&mut self, version: ConfigVersion, hosts: &[usize], now: u64) {
+        if version <= self.impaired.0 || self.plan.minority == 0 {
+            return;
+        }
+        let healed = hosts.iter().copied().filter(|host| self.plan.heals(*host)).collect();
+        let (_, before) = std::mem::replace(&mut self.impaired, (version, healed));
+        for host in before.difference(&self.impaired.1).filter(|_| now >= self.plan.settled_at) {
+            self.returned.entry(*host).or_default();
+        }
+    }
+
     /// Records that `host` has been elected to lead a shard.
     pub(crate) fn record_election(&mut self, log: LogId, host: usize, now: u64) {
         let (owner, changes) = self.owners.entry(log).or_insert((host, 0));
-        let has_changed = std::mem::replace(owner, host) != host;
+        let has_changed = std::mem::replace(owner, host) != host
+            && !self.returned.get_mut(&host).is_some_and(|shards| shards.insert(log));
         *changes += u32::from(has_changed && (self.plan.settled_at..self.until).contains(&now));
     }
 

@@ -506,6 +506,11 @@ impl World {
                     servers(&config)
                 );
                 self.mark_layout_stale(host);
+                let impaired = config.servers.iter().filter(|(_, it)| it.impairment.is_some());
+                let hosts: Vec<usize> = impaired.filter_map(|(id, _)| self.host_of(*id)).collect();
+                if let Some(service) = &mut self.service {
+                    service.record_impaired(config.version, &hosts, self.now);
+                }
                 self.defer(DeferredCheck::ReportedConfig(config));
             }
             other => {

@@ -381,7 +381,7 @@ impl World {
     }
 
     /// The host that runs `node`.
-    pub(super) fn host_of(&self, node: NodeId) -> Option<usize> {
+    pub(in crate::world) fn host_of(&self, node: NodeId) -> Option<usize> {
         self.running().find(|(_, candidate)| candidate.id() == node).map(|(host, _)| host)
     }
 }
