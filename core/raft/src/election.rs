@@ -220,6 +220,9 @@ impl Raft {
             > (self.log.last_term(), self.log.last_index(), from);
         if granted && is_rival && has_priority && self.pace > 1 && self.yielded_in < self.term {
             self.yielded_in = self.term;
+            // Its request for a vote is due within a round trip, which is half of a paced timeout.
+            let patience = self.settings.election_min * self.pace * 3 / 4;
+            self.election_deadline = self.election_deadline.min(now + patience);
             self.reset_role();
         }
         self.send(from, Body::PreVoteReply { next, granted }, DurabilityBarrier::HardState);

@@ -372,3 +372,18 @@ fn on_slow_links_a_pre_candidate_gives_way_to_a_rival_once() {
         }
     }
 }
+
+#[test]
+fn pre_candidate_that_has_given_way_does_not_wait_a_whole_timeout() {
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    net.run(1000);
+    net.isolate(A);
+    net.with(C, |raft, _| raft.set_pace(8));
+    net.campaign(B);
+    net.timeout(C);
+    net.deliver_all(B, C);
+    assert_eq!(net.raft(C).role(), Role::Follower);
+    net.advance_clock(ELECTION_MIN_MS * 7);
+    net.tick(C);
+    assert_eq!(net.raft(C).role(), Role::PreCandidate);
+}
