@@ -247,7 +247,11 @@ impl Health {
     /// Whether `node` has working links to a majority of the servers, if it has reported lately.
     fn reaches_majority(&self, cx: &View, node: NodeId) -> Option<bool> {
         let (_, report) = self.reports.get(&node)?;
-        let reached = report.peers.iter().filter(|peer| peer.round_trip.is_some()).count();
+        let is_working = |peer: &&PeerDelays| {
+            peer.round_trip.is_some()
+                && cx.impairment(peer.node).is_none_or(|it| it.ailment != Ailment::Network)
+        };
+        let reached = report.peers.iter().filter(is_working).count();
         Some(report.peers.len() == HEARD_MAX || reached >= cx.cluster_config?.servers.len() / 2)
     }
 

@@ -274,16 +274,33 @@ fn coordinator_whose_verdict_needs_its_own_hung_disk_hands_over() {
     world.wait(SECOND * 15, |w| w.config_log(other).leader().is_some_and(|it| it != w.id(hung)));
 }
 
-#[test]
-fn shard_is_not_offered_to_a_server_that_reaches_no_majority() {
+/// Five servers of which n1 is the preferred owner: the log, and the others in order of preference.
+fn with_preferred_owner() -> (World, LogId, Vec<usize>) {
     let names = ["n1", "n0", "n2", "n3", "n4"];
     let mut world = with_database(5, &Defaults::default(), &places(&names));
     let log = log(&world, 0, "demo");
     world.run(SECOND * 3);
-    let second = world.config(0).shard_of(log).unwrap().candidates()[1];
-    let second = (0..5).find(|at| world.id(*at) == second).unwrap();
-    (0..5).filter(|at| ![1, second].contains(at)).for_each(|at| world.cut(1, at));
+    let order = world.config(0).shard_of(log).unwrap().candidates();
+    let others =
+        order[1..].iter().filter_map(|id| (0..5).find(|at| world.id(*at) == *id)).collect();
+    (world, log, others)
+}
+
+#[test]
+fn shard_is_not_offered_to_a_server_that_reaches_no_majority() {
+    let (mut world, log, others) = with_preferred_owner();
+    others[1..].iter().for_each(|at| world.cut(1, *at));
     world.run(SECOND * 4);
-    assert_eq!(status_of(&world, second, 1), Some(ServerStatus::Online));
-    assert!(world.shard(second, log).is_preferred_owner());
+    assert_eq!(status_of(&world, others[0], 1), Some(ServerStatus::Online));
+    assert!(world.shard(others[0], log).is_preferred_owner());
+}
+
+#[test]
+fn peer_with_an_impaired_network_does_not_complete_a_majority() {
+    let (mut world, log, others) = with_preferred_owner();
+    world[others[1]].link_latency = SLOW / 3;
+    world.wait(SECOND * 10, |w| ailment(w, others[0], others[1]).is_some());
+    others[2..].iter().for_each(|at| world.cut(1, *at));
+    world.run(SECOND * 4);
+    assert!(world.shard(others[0], log).is_preferred_owner());
 }
