@@ -22,10 +22,13 @@ fn run(node: &Node, sql: &str) -> (i32, String) {
     node.run(&["sql", "demo", sql, "--timeout", "120"])
 }
 
-/// The number of unlinked files that the node has open among its copies.
+/// The number of unlinked files that the node has open among its copies, except its disk probe.
 fn spool_files(node: &Node) -> usize {
+    const PROBE_BYTES: u64 = 4 * 4096;
     let open = fs::read_dir(format!("/proc/{}/fd", node.id())).expect("a running process");
-    open.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok())
+    open.filter_map(|fd| Some(fd.ok()?.path()))
+        .filter(|fd| fd.metadata().is_ok_and(|file| file.len() != PROBE_BYTES))
+        .filter_map(|fd| fs::read_link(fd).ok())
         .filter(|path| path.starts_with(node.data.join("shards")))
         .filter(|path| path.to_string_lossy().ends_with("(deleted)"))
         .count()
