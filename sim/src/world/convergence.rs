@@ -11,7 +11,7 @@ use crate::liveness::{Groups, Observation, RunningServer, healthy, outages};
 use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::trace::trace_event;
-use crate::view::TraceEvent;
+use crate::view::{EventKind, Lane, TraceEvent};
 
 /// The interval between convergence checks.
 const CHECK_INTERVAL: u64 = 250 * MS;
@@ -230,6 +230,9 @@ impl World {
         pending.extend(self.check_all_answered().err().map(|violation| violation.detail));
         if self.budget_exceeded_by.is_none() && elapsed.is_multiple_of(FOLLOW_UP_INTERVAL) {
             self.follow_up()?;
+        }
+        if let Some(problem) = state.as_ref().err().or(pending.first()) {
+            trace_event!(self, TraceEvent::InLane(Lane::World, EventKind::Faults), "not converged: {problem}");
         }
         if let Some(phase) = &mut self.fault_free {
             phase.record(self.now, state, &pending);
