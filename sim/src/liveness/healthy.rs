@@ -27,6 +27,9 @@ pub(crate) struct Health {
     pub probes: Vec<Probe>,
     /// A hash of the terms and configuration versions, which must stop changing.
     pub hash: u64,
+    /// The copies that are one entry from the commit index. The run must end at a moment without
+    /// any, but the scrubs of many shards leave no long period without one.
+    pub entries_in_flight: Vec<Problem>,
 }
 
 macro_rules! require {
@@ -117,12 +120,16 @@ fn check_log(
             return Err(format!("host {host} has not received {log:?}"));
         };
         let end = (written.hard.term, written.last_index());
-        require!(
-            end == (*term, ledger.commit()),
-            "host {host} has {log:?} up to {end:?}, but {leader:?} has committed entry {} in term \
-             {term}",
-            ledger.commit()
-        );
+        if end != (*term, ledger.commit()) {
+            let problem = format!(
+                "host {host} has {log:?} up to {end:?}, but {leader:?} has committed entry {} in \
+                 term {term}",
+                ledger.commit()
+            );
+            let is_in_flight = end.0 == *term && end.1.0.abs_diff(ledger.commit().0) == 1;
+            require!(is_in_flight && log != LogId::CONFIGURATION, "{problem}");
+            health.entries_in_flight.push(problem);
+        }
         let VoterSet { voters, tie_breaker } = &membership.incoming;
         let is_expected = !membership.is_joint()
             && voters == masters

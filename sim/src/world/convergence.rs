@@ -211,6 +211,7 @@ impl World {
                     self.lagging_consumers(&health.probes),
                     self.unfinished_operations(&health.probes),
                     self.stalled_clients(),
+                    health.entries_in_flight,
                 ];
                 (Ok(Some(health.hash)), pending.concat())
             }
@@ -232,7 +233,11 @@ impl World {
             self.follow_up()?;
         }
         if let Some(problem) = state.as_ref().err().or(pending.first()) {
-            trace_event!(self, TraceEvent::InLane(Lane::World, EventKind::Faults), "not converged: {problem}");
+            trace_event!(
+                self,
+                TraceEvent::InLane(Lane::World, EventKind::Faults),
+                "not converged: {problem}"
+            );
         }
         if let Some(phase) = &mut self.fault_free {
             phase.record(self.now, state, &pending);
