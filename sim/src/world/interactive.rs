@@ -117,6 +117,8 @@ struct Transfer {
     transcript: Transcript,
     /// Whether a step has failed without ending the transaction.
     has_failed_step: bool,
+    /// How many values had been damaged when it began. Later damage may change what it has read.
+    values_damaged: u64,
     /// How it has ended, as far as the client knows.
     ending: Ending,
     /// Whether each read includes the whole table.
@@ -357,6 +359,7 @@ impl World {
             is_blind,
             transcript: Transcript::new(self.checks.shard_progress(shard.0, shard.1)),
             has_failed_step: false,
+            values_damaged: self.counts.get(Count::ValuesDamaged),
             ending: Ending::Other,
             reads_table: is_long || self.rng.client.one_in(2),
             repeats: if is_long { self.rng.client.pick(&[0, 2, 5]) } else { 0 },
@@ -438,7 +441,10 @@ impl World {
             Some(Reply::Failed(RequestError::TransactionLost { reason })) => {
                 self.counts.add(Count::InteractiveLost);
                 // A duplicate can learn of a conflict with a batch that has not been committed yet.
-                if matches!(reason, Loss::Conflict(_)) && !transfer.has_duplicates {
+                if matches!(reason, Loss::Conflict(_))
+                    && !transfer.has_duplicates
+                    && transfer.values_damaged == self.counts.get(Count::ValuesDamaged)
+                {
                     let is_blind = transfer.is_blind && !transfer.has_failed_step;
                     transfer.ending = Ending::Conflict { is_blind };
                 }
