@@ -58,11 +58,6 @@ pub(super) fn join(
     };
     for earlier in dissolved.iter().rev().skip(1).filter(|other| **other != own) {
         absorbed = absorbed.or(mark_absorbed(config, *earlier)?);
-        // Nothing else ends a reservation without databases once its source counts as absorbed.
-        if config.reservations.get(earlier).is_some_and(|it| it.databases.is_empty()) {
-            config.reservations.remove(earlier);
-            absorbed = Applied::Changed;
-        }
     }
     if let Some(known) = config.servers.get_mut(&node) {
         // The server is already a member, so update only what may have changed.

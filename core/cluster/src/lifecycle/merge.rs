@@ -212,19 +212,16 @@ impl MergeState {
         let Some(config) = cx.cluster_config.clone() else { return };
         let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat);
         for (cluster, state) in &config.absorbed {
+            if let Some(reserved) = config.reservations.get(cluster) {
+                // Only the importing cluster or an operator releases one with databases.
+                if reserved.databases.is_empty() {
+                    self.expire_empty_reservation(cx, *cluster, others);
+                }
+                continue;
+            }
             if *state != Absorption::Offered {
                 self.offers.remove(cluster);
                 continue;
-            }
-            if config
-                .reservations
-                .get(cluster)
-                .is_some_and(|reserved| reserved.databases.is_empty())
-            {
-                self.expire_empty_reservation(cx, *cluster, others);
-            }
-            if config.reservations.contains_key(cluster) {
-                continue; // Only the importing cluster or an operator releases a reservation.
             }
             let offer = *self.offer(*cluster, now);
             let vanished = now.since(offer.last_seen) > limit;

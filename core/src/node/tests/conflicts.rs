@@ -298,6 +298,24 @@ fn a_reservation_without_databases_expires_when_its_server_disappears() {
 }
 
 #[test]
+fn a_reservation_without_databases_expires_after_its_cluster_was_absorbed() {
+    let mut world = conflicting_clusters(1, 1);
+    // The release cannot be proposed together with the absorption.
+    world[0].config.limits.uncommitted_max = 1;
+    world.restart(0);
+    world.run(SECOND * 3);
+    set_join_target(&mut world, 1, 0);
+    world.restart(1);
+    world.run(SECOND);
+    world.heal();
+    await_reservation(&mut world);
+    world.command(1, Command::Change(drop_database("demo")));
+    world.await_stop(SECOND * 5, 1);
+    world.run(SECOND * 8);
+    assert!(world.config(0).reservations.is_empty());
+}
+
+#[test]
 fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
     for target_size in [1, 2] {
         let mut world = conflicting_clusters(target_size, 3);

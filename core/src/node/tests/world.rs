@@ -162,7 +162,8 @@ impl Machine {
         if let EngineCallKind::Open { generation, .. } = call.kind {
             self.open.insert(log, generation);
         }
-        let live = self.open.get(&log).copied().unwrap_or_default();
+        // Closing an engine discards the calls that wait for it.
+let live = *self.open.get(&log)?;
         if let EngineCallKind::CloseSnapshot(key) = call.kind {
             files.generations.get_mut(&live)?.close_snapshot(key);
             return None;

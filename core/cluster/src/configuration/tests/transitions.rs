@@ -168,20 +168,6 @@ fn join_from_a_dissolved_cluster_completes_the_absorption() {
 }
 
 #[test]
-fn join_ends_the_empty_reservation_of_a_cluster_that_dissolved_earlier() {
-    let (first, second) = (ClusterId(8), ClusterId(9));
-    let (importer, name, attempt) = (node(7), "n2".to_owned(), Default::default());
-    let reservation = Box::new(ImportReservation { importer, name, attempt, databases: vec![] });
-    let config = bootstrapped(1, Defaults::default());
-    let config = after(&config, &ConfigCommand::Reserve { cluster: first, reservation });
-    let mut joiner = join(2, "n2");
-    if let ConfigCommand::Join { dissolved_from, .. } = &mut joiner {
-        *dissolved_from = vec![first, second];
-    }
-    assert!(after(&config, &joiner).reservations.is_empty());
-}
-
-#[test]
 fn operator_change_is_rejected_if_the_name_does_not_match() {
     let config = bootstrapped(3, Defaults::default());
     let remove = |name: &str| ConfigCommand::Operator {
