@@ -93,7 +93,9 @@ impl ShardCheck<'_> {
         for node in shard.shard.copies.keys().filter(|node| self.reachable.contains(node)) {
             found.extend(self.incomplete_copy(*node).map(|cause| on(*node, cause)));
         }
-        if let Some(fault) = self.local().and_then(|local| local.copy().damage()) {
+        // Nothing uses or repairs a copy that has lost its placement.
+        let placed = self.local().filter(|_| shard.shard.copies.contains_key(&self.node.id()));
+        if let Some(fault) = placed.and_then(|local| local.copy().damage()) {
             found.push(on(self.node.id(), Cause::CopyDamaged { fault: fault.to_string() }));
         }
         if self.is_catching_up() {

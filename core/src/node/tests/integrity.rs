@@ -231,6 +231,20 @@ fn the_only_copy_reports_its_damage_and_is_kept() {
 }
 
 #[test]
+fn damage_is_no_longer_reported_once_the_copy_has_lost_its_placement() {
+    let (mut world, log, _) = filled(2);
+    let is_reported = |w: &World| super::space::has_condition(w, 0, "copy_damaged");
+    configure(&mut world, 0, places(&["n0"]));
+    world.run(SECOND * 3);
+    world[0].bad_page = Some((log, Generation(1)));
+    compare(&mut world, 0);
+    world.wait(SECOND * 3, is_reported);
+    configure(&mut world, 0, places(&["n1"]));
+    world.wait(SECOND * 3, |w| !is_reported(w));
+    assert!(world.shard(0, log).copy().damage().is_some());
+}
+
+#[test]
 fn a_read_does_not_wait_for_the_replacement_of_a_damaged_copy() {
     for consistency in [Consistency::Linearizable, Consistency::AsConfigured] {
         let (mut world, log, servers) = filled(3);
