@@ -445,6 +445,11 @@ impl Archiver {
             && !self.losses.needs_listing()
     }
 
+    /// Forgets a failed snapshot or pruning once the backup is up to date without it.
+    pub(crate) fn cancel_maintenance(&mut self) {
+        self.maintenance.cancel_retry();
+    }
+
     /// Whether a new snapshot is due for a chain that ends at `end` and a copy at `position`.
     fn is_snapshot_outdated(&self, now: Time, end: Position, position: Index) -> bool {
         // Wait until the segments have reached the newest snapshot; `Catalog::resume_point` looks

@@ -60,6 +60,11 @@ impl ManifestArchiver {
         self.attempts.error()
     }
 
+    /// Forgets the last failure while no call may be made.
+    pub(crate) fn cancel_retry(&mut self) {
+        self.attempts.cancel_retry();
+    }
+
     fn uptime(&self, now: Time) -> Uptime {
         self.base.0 + now.since(self.base.1)
     }

@@ -273,6 +273,13 @@ impl Attempts {
         *self = Self::default();
     }
 
+    /// Forgets a failure whose call is no longer needed, because no retry would clear it.
+    pub(crate) fn cancel_retry(&mut self) {
+        if !self.in_flight {
+            *self = Self::default();
+        }
+    }
+
     /// Records a failure. The first retry comes after `backoff`.
     pub(crate) fn fail(&mut self, now: Time, backoff: Duration, error: String) {
         self.retry_at = now + backoff * (1 << self.failures.min(Self::DOUBLINGS_MAX));

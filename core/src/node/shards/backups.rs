@@ -276,7 +276,9 @@ impl Backups {
         let (Some(term), Some(config)) = (term, cx.cluster_config) else { return };
         let may_upload = self.may_upload(cx);
         let archiver = self.manifests.get_or_insert_with(|| ManifestArchiver::new(term, settings));
-        if may_upload && let Some(op) = archiver.next(cx.now, wall, config) {
+        if !may_upload {
+            archiver.cancel_retry();
+        } else if let Some(op) = archiver.next(cx.now, wall, config) {
             self.call(cx, Caller::Manifests(term), op);
         }
     }
@@ -352,7 +354,11 @@ impl Backups {
             let Some(shard) = cx.shards.bookkeeping(*log) else { continue };
             archiver.note_keys(keys, shard.log().commit());
             archiver.track_commit(wall, shard.log(), watermarks_max);
-            if !shard.is_idle() || !archiver.is_up_to_date(now, wall, shard) {
+            let is_up_to_date = archiver.is_up_to_date(now, wall, shard);
+            if is_up_to_date {
+                archiver.cancel_maintenance();
+            }
+            if !shard.is_idle() || !is_up_to_date {
                 self.uploads.push(*log);
                 self.maintenance.push(*log);
             }
@@ -410,6 +416,8 @@ impl Backups {
             self.watermarks.begin();
             let op = BackupOp::PutWatermarks(cluster, cx.id(), marks);
             self.call(cx, Caller::Watermarks, op);
+        } else {
+            self.watermarks.cancel_retry();
         }
     }
 

@@ -248,6 +248,19 @@ fn coordinator_without_shards_reports_a_manifest_that_it_cannot_store() {
 }
 
 #[test]
+fn manifest_error_ends_when_the_coordinator_begins_to_wait_for_keys() {
+    let mut world = machines(2, &Defaults::default());
+    (0..2).for_each(|at| world[at].config.backup = Some(BackupSettings::default()));
+    world[1].config.backup_recipients = key_set("a");
+    world.store.unreachable = true;
+    start_members(&mut world, &[0], &[0]);
+    world.wait(SECOND * 5, |world| has_condition(world, 0, "backup_manifest_failing"));
+    start_members(&mut world, &[1], &[0, 1]);
+    world.store.unreachable = false;
+    world.wait(SECOND * 30, |world| world.status(0).conditions.is_empty());
+}
+
+#[test]
 fn server_without_a_backup_is_named_before_any_shard_is_reported() {
     let mut world = machines(2, &Defaults::default());
     world[0].config.backup = Some(BackupSettings::default());
@@ -347,6 +360,24 @@ fn pruning_keeps_the_whole_retention_period() {
         assert_eq!(world.store.keys_at(time).0, rows(0..key + 1));
     }
     assert!(world.store.snapshots.len() <= 5 && world.store.segments.len() <= 15);
+}
+
+#[test]
+fn failure_of_a_pruning_that_is_no_longer_due_is_forgotten() {
+    let (mut world, _) = backed_up(1, |machine| {
+        let settings = machine.config.backup.as_mut().unwrap();
+        (settings.snapshot_interval, settings.retention) = (SECOND * 3, SECOND * 10);
+    });
+    insert_keys(&mut world, 0, 0..1);
+    world.run(SECOND * 5);
+    world.store.unreachable = true;
+    world.run(SECOND * 12);
+    assert!(has_condition(&world, 0, "backup_failing"));
+    world.store.clocks.insert("n0".to_owned(), -DAY);
+    world.run(SECOND * 2);
+    world.store.unreachable = false;
+    world.wait(SECOND * 40, |world| !has_condition(world, 0, "backup_failing"));
+    assert!(world.store.snapshots.len() > 1, "nothing was pruned");
 }
 
 #[test]
