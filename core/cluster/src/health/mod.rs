@@ -41,7 +41,7 @@ const PACE_MAX: u32 = 8;
 pub enum Fitness {
     /// Nothing is known against it.
     Healthy,
-    /// It is impaired, but has not been slow lately.
+    /// It is impaired but has not been slow lately, or it needs an impaired server for its majority.
     OnProbation,
     /// It has been slow lately, or has stopped answering.
     Slow,
@@ -85,19 +85,24 @@ impl Health {
 
         let own = self.gauges.sample(now, log, engines);
         let (mut peers, mut probes) = (Vec::new(), Vec::new());
+        let timing = (interval(cx), Duration::from_millis(self.typical_round_trip_ms().into()));
         for node in config.servers.keys().copied().filter(|node| *node != me) {
             let link = cx.links.usable(node).and_then(|id| Some((id, cx.links.all.get(&id)?)));
             let round_trips = self.round_trips.entry(node).or_default();
             if link.is_some_and(|(_, link)| round_trips.has_restarted(link)) {
                 self.scores.remove(&node);
             }
-            let theirs = self.reports.get(&node).map(|(_, report)| report.own);
+            let theirs = self.reports.get(&node).map(|(_, report)| report);
+            let return_trip = theirs
+                .and_then(|report| report.peer(me)?.round_trip)
+                .filter(|it| it.worst_ms >= floor);
+            let theirs = theirs.map(|report| report.own);
             let is_busy = own.is_busy || theirs.is_some_and(|theirs| theirs.is_busy);
-            let round_trip = round_trips.sample(now, interval(cx), link, is_busy);
+            let round_trip = round_trips.sample(now, timing, link, is_busy);
             probes.extend(link.map(|(id, _)| (node, id, round_trips.begin_probe(now, id))));
             let own = theirs.filter(|theirs| theirs.worst_ms >= floor);
             if round_trip.is_some() || own.is_some() {
-                peers.push(PeerDelays { node, round_trip, own });
+                peers.push(PeerDelays { node, round_trip, own, return_trip });
             }
         }
         peers.truncate(HEARD_MAX);
@@ -203,6 +208,7 @@ impl Health {
         match (is_slow, is_impaired) {
             (true, _) if is_impaired || node != me => Fitness::Slow,
             (_, true) => Fitness::OnProbation,
+            _ if self.needs_impaired_peer(cx, node) => Fitness::OnProbation,
             (_, false) => Fitness::Healthy,
         }
     }
@@ -210,9 +216,13 @@ impl Health {
     /// The factor by which the minimum election timeout must grow to span two round trips on a typical
     /// link of this node, as an election does.
     pub(crate) fn election_pace(&self, cx: &View) -> u32 {
-        let typical = lower_median(self.round_trips.values().filter_map(RoundTrips::latest_ms));
         let timeout = report::millis(cx.config.timings.election_min).max(1);
-        typical.unwrap_or(0).saturating_mul(2).div_ceil(timeout).min(PACE_MAX).next_power_of_two()
+        let election = self.typical_round_trip_ms().saturating_mul(2);
+        election.div_ceil(timeout).min(PACE_MAX).next_power_of_two()
+    }
+
+    fn typical_round_trip_ms(&self) -> u32 {
+        lower_median(self.round_trips.values().filter_map(RoundTrips::latest_ms)).unwrap_or(0)
     }
 
     /// Whether anything by which leaders are chosen has changed since the last call.
@@ -247,12 +257,23 @@ impl Health {
     /// Whether `node` has working links to a majority of the servers, if it has reported lately.
     fn reaches_majority(&self, cx: &View, node: NodeId) -> Option<bool> {
         let (_, report) = self.reports.get(&node)?;
-        let is_working = |peer: &&PeerDelays| {
-            peer.round_trip.is_some()
-                && cx.impairment(peer.node).is_none_or(|it| it.ailment != Ailment::Network)
-        };
-        let reached = report.peers.iter().filter(is_working).count();
+        let reached = report.peers.iter().filter(|peer| peer.round_trip.is_some()).count();
         Some(report.peers.len() == HEARD_MAX || reached >= cx.cluster_config?.servers.len() / 2)
+    }
+
+    /// Whether `node` would wait for an impaired peer to commit, while another server has a healthy
+    /// majority without either.
+    fn needs_impaired_peer(&self, cx: &View, node: NodeId) -> bool {
+        let reached = |from: NodeId| {
+            let peers = self.reports.get(&from).into_iter().flat_map(|(_, report)| &report.peers);
+            peers.filter(|peer| peer.round_trip.is_some()).map(|peer| peer.node)
+        };
+        let is_healthy = |other: &NodeId| *other != node && cx.impairment(*other).is_none();
+        let has_majority =
+            |from| reached(from).filter(is_healthy).count() >= servers(cx).count() / 2;
+        !reached(node).all(|peer| is_healthy(&peer))
+            && !has_majority(node)
+            && servers(cx).filter(is_healthy).any(has_majority)
     }
 
     fn update_score(&mut self, cx: &View, node: NodeId) {
@@ -272,7 +293,10 @@ impl Health {
         let report_of = |node: NodeId| self.reports.get(&node).map(|(_, report)| report);
         let relayed = || self.reports.values().find_map(|(_, report)| report.peer(node)?.own);
         let own = report_of(node).map(|report| report.own).or_else(relayed);
-        let round_trip = |from, to| report_of(from)?.peer(to)?.round_trip;
+        let round_trip = |from, to| match report_of(from) {
+            Some(report) => report.peer(to)?.round_trip,
+            None => report_of(to)?.peer(from)?.return_trip,
+        };
         let links = servers(cx).filter_map(|other| {
             [round_trip(node, other), round_trip(other, node)]
                 .into_iter()

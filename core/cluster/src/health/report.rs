@@ -37,6 +37,8 @@ pub struct PeerDelays {
     pub round_trip: Option<Delay>,
     /// The peer's own delays if they are high, for the servers that cannot reach it.
     pub own: Option<OwnDelays>,
+    /// Likewise, the peer's measure of this link. A restarted server does not know the usual time.
+    pub return_trip: Option<Delay>,
 }
 
 /// One delay.

@@ -86,11 +86,12 @@ impl RoundTrips {
         std::mem::take(&mut self.is_overdue)
     }
 
-    /// Ends an interval. `is_busy` says that work at either end may delay the answer.
+    /// Ends an interval. An answer is overdue only beyond the `typical` round trip of this node's links.
+    /// `is_busy` says that work at either end may delay the answer.
     pub(super) fn sample(
         &mut self,
         now: Time,
-        interval: Duration,
+        (interval, typical): (Duration, Duration),
         link: Option<(LinkId, &Link)>,
         is_busy: bool,
     ) -> Option<Delay> {
@@ -98,7 +99,7 @@ impl RoundTrips {
         let took = match self.pending.filter(|probe| probe.link == id) {
             Some(probe) => {
                 let waited = now.since(probe.sent);
-                self.is_overdue |= waited >= OVERDUE;
+                self.is_overdue |= waited >= OVERDUE + typical;
                 let is_heard = now.since(link.last_heard) < interval;
                 (waited <= SILENCE_MAX || is_heard).then_some(waited)?
             }

@@ -121,13 +121,16 @@ fn elections_settle_when_a_round_trip_exceeds_their_timeout() {
     let (mut world, log, _, other) = settled();
     (0..3).for_each(|at| world[at].link_latency = Duration::from_millis(240));
     world.run(SECOND * 15);
+    let (killed, first) = (owner(&world, log), term(&world, other, log));
+    let other = (killed + 1) % 3;
+    world.kill(killed);
+    world.run(SECOND * 15);
     let before = term(&world, other, log);
+    assert!(before.0 <= first.0 + 2, "{first:?} to {before:?}");
     world.run(SECOND * 30);
     assert_eq!(term(&world, other, log), before);
-    assert!(
-        (0..3).all(|at| ailment(&world, other, at).is_none())
-            && (0..3).any(|at| world.leads(at, log))
-    );
+    assert!(world.config(other).servers.values().all(|it| it.impairment.is_none()));
+    assert!((0..3).any(|at| at != killed && world.leads(at, log)));
 }
 
 #[test]
@@ -137,6 +140,31 @@ fn slow_links_are_noticed_although_a_peer_has_restarted_since() {
     world[slow].link_latency = Duration::from_millis(100);
     world.start(restarted);
     world.wait(SECOND * 10, |w| ailment(w, restarted, slow) == Some(Ailment::Network));
+}
+
+#[test]
+fn slow_link_is_noticed_although_only_a_restarted_peer_hears_its_server() {
+    let (mut world, ..) = settled();
+    let leader = coordinator(&world, 0);
+    let (slow, restarted) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.kill(restarted);
+    world[slow].link_latency = Duration::from_millis(100);
+    world.start(restarted);
+    world.run(SECOND / 2);
+    world.cut(leader, slow);
+    world.wait(SECOND * 10, |w| ailment(w, leader, slow) == Some(Ailment::Network));
+    assert_eq!(coordinator(&world, restarted), leader);
+}
+
+#[test]
+fn no_server_sends_its_clients_away_when_all_round_trips_take_a_second() {
+    let (mut world, ..) = settled();
+    (0..3).for_each(|at| world[at].link_latency = Duration::from_millis(270));
+    world.run(SECOND * 5);
+    for _ in 0..100 {
+        world.run(SECOND / 10);
+        assert!((0..3).all(|at| !world.node(at).layout().unwrap().is_sender_impaired));
+    }
 }
 
 #[test]
@@ -290,8 +318,9 @@ fn with_preferred_owner() -> (World, LogId, Vec<usize>) {
 fn shard_is_not_offered_to_a_server_that_reaches_no_majority() {
     let (mut world, log, others) = with_preferred_owner();
     others[1..].iter().for_each(|at| world.cut(1, *at));
-    world.run(SECOND * 4);
+    world.run(SECOND * 15);
     assert_eq!(status_of(&world, others[0], 1), Some(ServerStatus::Online));
+    assert_eq!(ailment(&world, others[0], 1), None);
     assert!(world.shard(others[0], log).is_preferred_owner());
 }
 
@@ -301,6 +330,19 @@ fn peer_with_an_impaired_network_does_not_complete_a_majority() {
     world[others[1]].link_latency = SLOW / 3;
     world.wait(SECOND * 10, |w| ailment(w, others[0], others[1]).is_some());
     others[2..].iter().for_each(|at| world.cut(1, *at));
-    world.run(SECOND * 4);
+    world.run(SECOND * 15);
     assert!(world.shard(others[0], log).is_preferred_owner());
+}
+
+#[test]
+fn owner_that_needs_an_impaired_peer_for_its_majority_hands_over() {
+    let (mut world, log, others) = with_preferred_owner();
+    let leader = coordinator(&world, 0);
+    let mut spare = others.iter().copied().filter(|at| *at != leader).rev();
+    let slow = spare.next().unwrap();
+    world[slow].sync_latency = SLOW;
+    spare.take(2).for_each(|at| world.cut(1, at));
+    keep_writing(&mut world, leader, SECOND * 10);
+    assert!(!world.leads(1, log));
+    assert!(keep_writing(&mut world, leader, SECOND * 5) < SLOW / 10);
 }
