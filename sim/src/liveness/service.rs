@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_core::configuration::{Server, ServerStatus};
 use quorate_core::sql::{Reply, SqlErrorKind};
 use quorate_core::{ConfigVersion, LogId};
 
 use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
-use crate::plan::LivenessPlan;
+use crate::plan::{Action, LivenessPlan};
 
 /// The percentage of the judged requests that must succeed.
 const SUCCESS_PERCENT: usize = 99;
@@ -27,12 +28,45 @@ pub(crate) struct Service {
     /// The healed hosts whose probation has ended while changes are counted, with the shards that
     /// each has since got back. That move is due, and does not count.
     returned: BTreeMap<usize, BTreeSet<LogId>>,
+    naming: Naming,
+}
+
+/// Whether the servers with permanent faults are named. All fields are bit masks of hosts.
+#[derive(Debug, Default)]
+struct Naming {
+    /// Those with a fault that shows even when they have no work.
+    slow: u32,
+    /// Those that the others may not hear at all.
+    silenced: u32,
+    /// Those that the latest configuration lists as online and not impaired.
+    healthy: u32,
+    /// Those that an earlier one has listed so in the judged period.
+    once_healthy: u32,
 }
 
 impl Service {
     pub(crate) fn new(plan: LivenessPlan, until: u64) -> Self {
-        let (failures, owners, impaired, returned) = Default::default();
-        Self { plan, until, succeeded: 0, failures, owners, impaired, returned }
+        let (failures, owners, impaired, returned, naming) = Default::default();
+        Self { plan, until, succeeded: 0, failures, owners, impaired, returned, naming }
+    }
+
+    /// Records a fault that begins `now`.
+    pub(crate) fn record_fault(&mut self, action: &Action, now: u64) {
+        let naming = &mut self.naming;
+        match *action {
+            Action::SlowDisk { host, .. }
+            | Action::SlowLinks { host, .. }
+            | Action::NarrowLinks { host, .. }
+            | Action::DropLargePackets { host, .. } => {
+                naming.slow |= (1 << host) & self.plan.minority
+            }
+            Action::Pause { host, .. } => naming.silenced |= 1 << host,
+            Action::Crash { hosts, .. } => naming.silenced |= hosts,
+            Action::Partition { from, to, lasts, .. } if now + lasts >= self.until => {
+                naming.silenced |= from | to;
+            }
+            _ => {}
+        }
     }
 
     /// Records the reply to a request that was made `at` a time, through the node on a host or
@@ -60,12 +94,26 @@ impl Service {
         true
     }
 
-    /// Records the `hosts` that a configuration lists as impaired.
-    pub(crate) fn record_impaired(&mut self, version: ConfigVersion, hosts: &[usize], now: u64) {
-        if version <= self.impaired.0 || self.plan.minority == 0 {
+    /// Records how a configuration lists the server on each host.
+    pub(crate) fn record_servers(
+        &mut self,
+        version: ConfigVersion,
+        servers: &[(usize, &Server)],
+        now: u64,
+    ) {
+        if version <= self.impaired.0 || self.plan.minority == 0 || now >= self.until {
             return;
         }
-        let healed = hosts.iter().copied().filter(|host| self.plan.heals(*host)).collect();
+        let (impaired, others): (Vec<_>, Vec<_>) =
+            servers.iter().copied().partition(|(_, server)| server.impairment.is_some());
+        let online = others.iter().filter(|(_, server)| server.status == ServerStatus::Online);
+        let before =
+            std::mem::replace(&mut self.naming.healthy, online.map(|(host, _)| 1 << host).sum());
+        if now > self.plan.judged_from {
+            self.naming.once_healthy |= before;
+        }
+        let healed =
+            impaired.iter().map(|(host, _)| *host).filter(|host| self.plan.heals(*host)).collect();
         let (_, before) = std::mem::replace(&mut self.impaired, (version, healed));
         for host in before.difference(&self.impaired.1).filter(|_| now >= self.plan.settled_at) {
             self.returned.entry(*host).or_default();
@@ -80,8 +128,8 @@ impl Service {
         *changes += u32::from(has_changed && (self.plan.settled_at..self.until).contains(&now));
     }
 
-    /// Reports `service-degraded` if too many requests have failed or were late, and
-    /// `owner-unsettled` if a shard has moved too often.
+    /// Reports `service-degraded` if too many requests have failed or were late, `fault-not-named` if
+    /// a slow server was listed as healthy, and `owner-unsettled` if a shard has moved too often.
     pub(crate) fn check(&self) -> CheckResult {
         let total = self.succeeded + self.failures.len();
         ensure(
@@ -92,6 +140,11 @@ impl Service {
                 format!("{} of {total} requests succeeded in time; {examples:?}", self.succeeded)
             },
         )?;
+        let Naming { slow, silenced, healthy, once_healthy } = self.naming;
+        let unnamed = slow & !silenced & (healthy | once_healthy);
+        ensure(unnamed == 0, "fault-not-named", || {
+            format!("host {} was listed as healthy", unnamed.trailing_zeros())
+        })?;
         self.owners.iter().try_for_each(|(log, (_, changes))| {
             ensure(*changes <= self.plan.owner_changes_max, "owner-unsettled", || {
                 format!("{log:?} changed its owner {changes} times")

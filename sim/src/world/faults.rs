@@ -45,6 +45,9 @@ impl World {
             }
             _ => trace_event!(self, TraceEvent::Fault(&action), "FAULT {}", words.action(&action)),
         }
+        if let Some(service) = &mut self.service {
+            service.record_fault(&action, self.now);
+        }
         match action {
             Action::Partition { id, from, to, both, datagrams, streams, lasts } => {
                 let cut = Partition::one_way(id, from, to, datagrams, streams);

@@ -506,10 +506,11 @@ impl World {
                     servers(&config)
                 );
                 self.mark_layout_stale(host);
-                let impaired = config.servers.iter().filter(|(_, it)| it.impairment.is_some());
-                let hosts: Vec<usize> = impaired.filter_map(|(id, _)| self.host_of(*id)).collect();
+                let listed =
+                    config.servers.iter().filter_map(|(id, it)| Some((self.host_of(*id)?, it)));
+                let listed = Vec::from_iter(listed);
                 if let Some(service) = &mut self.service {
-                    service.record_impaired(config.version, &hosts, self.now);
+                    service.record_servers(config.version, &listed, self.now);
                 }
                 self.defer(DeferredCheck::ReportedConfig(config));
             }
