@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::{Server, ServerStatus};
+use quorate_core::node::{Cause, Condition};
 use quorate_core::sql::{Reply, SqlErrorKind};
 use quorate_core::{ConfigVersion, LogId};
 
+use super::RunningServer;
 use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
 use crate::plan::{Action, LivenessPlan};
@@ -117,6 +119,21 @@ impl Service {
         let (_, before) = std::mem::replace(&mut self.impaired, (version, healed));
         for host in before.difference(&self.impaired.1).filter(|_| now >= self.plan.settled_at) {
             self.returned.entry(*host).or_default();
+        }
+    }
+
+    /// Records the statuses of the running servers when the faults end. One whose links never complete a
+    /// handshake is heard, but has no measure, so every healed server must report it as unreachable.
+    pub(crate) fn record_statuses(&mut self, servers: &[RunningServer<'_>]) {
+        for server in servers {
+            let names = |condition: &Condition| {
+                matches!(condition.cause, Cause::ServerUnreachable { .. })
+                    && condition.subject.server() == Some(&server.status.name)
+            };
+            let mut healed = servers.iter().filter(|other| self.plan.heals(other.host));
+            if healed.all(|other| other.status.conditions.iter().any(names)) {
+                self.naming.silenced |= 1 << server.host;
+            }
         }
     }
 

@@ -46,6 +46,10 @@ impl World {
     pub(super) fn end_faults(&mut self) -> CheckResult {
         trace_event!(self, TraceEvent::FaultsEnded, "all faults end");
         self.counts.add_many(Count::WritesUnderFaults, self.checks.acknowledged_writes());
+        if let Some(mut service) = self.service.take() {
+            self.observe().groups.values().for_each(|servers| service.record_statuses(servers));
+            self.service = Some(service);
+        }
         self.network.fault_free = true;
         self.network.partitions.heal_all();
         self.network.slow = Default::default();

@@ -163,7 +163,7 @@ impl Machine {
             self.open.insert(log, generation);
         }
         // Closing an engine discards the calls that wait for it.
-let live = *self.open.get(&log)?;
+        let live = *self.open.get(&log)?;
         if let EngineCallKind::CloseSnapshot(key) = call.kind {
             files.generations.get_mut(&live)?.close_snapshot(key);
             return None;
