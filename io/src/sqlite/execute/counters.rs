@@ -21,8 +21,8 @@ const NO_CONNECTION: &CStr = c"last_insert_rowid(), changes() and total_changes(
 /// Updates the metadata row `?1` times without changing its content.
 const SET_NATIVE_CHANGES: &str = "
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?1)
-    INSERT INTO _quorate_meta(id, format, position_index, position_term, foreign_keys)
-    SELECT 1, 0, 0, 0, 0 FROM n WHERE true ON CONFLICT DO UPDATE SET format = format";
+    INSERT INTO _quorate_meta(id, format, foreign_keys)
+    SELECT 1, 0, 0 FROM n WHERE true ON CONFLICT DO UPDATE SET format = format";
 
 /// The counters of the client whose statements a connection is running.
 #[derive(Clone, Default)]

@@ -18,8 +18,7 @@ use thiserror::Error;
 
 use super::convert::convert;
 use super::open::{
-    self, CREATE_RECORDS, FORMAT, META, Meta, RECORDS, io_fault, is_internal_table, read_meta,
-    write_meta, write_records,
+    self, FORMAT, META, Meta, RECORDS, io_fault, is_internal_table, write_meta, write_records,
 };
 use crate::sqlite::checksum::{self, MAGIC, wal_mark::WalMark};
 use crate::sqlite::errors::{code_and_message, fault};
@@ -90,14 +89,13 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     check_collations(&conn)?;
     check_integrity(&conn)?;
     check_schema(&conn)?;
-    let meta = ensure_meta(&conn, foreign_keys)?;
+    let foreign_keys = drop_internal_tables(&conn)?.unwrap_or(foreign_keys);
+    conn.execute_batch(&open::create_tables_sql())
+        .map_err(|error| invalid_internal_table(RECORDS, &error))?;
     conn.execute_batch("BEGIN")?;
     // Left by SQLite before 3.8.1. ANALYZE would empty it on the owner only.
     conn.execute_batch("DROP TABLE IF EXISTS sqlite_stat3")?;
-    // Metadata records from another log are meaningless here.
-    conn.execute_batch(&format!("DROP TABLE {RECORDS}; {CREATE_RECORDS}"))
-        .map_err(|error| invalid_internal_table(RECORDS, &error))?;
-    write_meta(&conn, &Meta { at: Position::default(), ..meta })?;
+    write_meta(&conn, &Meta { at: Position::default(), foreign_keys })?;
     conn.execute_batch("COMMIT")?;
     conn.close().map_err(|(_, error)| error)?;
     WalMark::remove(&open::with_suffix(path, "-wal"));
@@ -307,24 +305,29 @@ fn check_module(name: &str, sql: &str) -> Result<(), AdoptError> {
         .map_err(AdoptError::Unsupported)
 }
 
-/// Reads the copy's metadata, first creating the internal tables if this is a plain database.
-fn ensure_meta(conn: &Connection, foreign_keys: bool) -> Result<Meta, AdoptError> {
+/// Drops the position and the records of another log, which are meaningless here. Returns the copy's
+/// `foreign_keys` setting, or `None` if this is a plain database.
+fn drop_internal_tables(conn: &Connection) -> Result<Option<bool>, AdoptError> {
     let kind: Option<String> = conn
         .query_row("SELECT type FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
         .optional()?;
     if kind.is_none() {
-        conn.execute_batch(&open::create_tables_sql())
-            .map_err(|error| invalid_internal_table(RECORDS, &error))?;
-        return Ok(Meta { foreign_keys, ..read_meta(conn)? });
+        return Ok(None);
     }
-    let sql = format!("SELECT format FROM {META} WHERE id = 1");
-    match conn.query_row(&sql, [], |row| row.get::<_, i64>(0)) {
-        Ok(FORMAT) => read_meta(conn).map_err(|error| invalid_internal_table(META, &error)),
-        Ok(format) => Err(AdoptError::NewerVersion(format!(
+    let invalid = |error| invalid_internal_table(META, &error);
+    let read = |column: &str| {
+        let sql = format!("SELECT {column} FROM {META} WHERE id = 1");
+        conn.query_row(&sql, [], |row| row.get::<_, i64>(0)).map_err(invalid)
+    };
+    let format = read("format")?;
+    if format > FORMAT {
+        return Err(AdoptError::NewerVersion(format!(
             "the copy has format {format}, but this version supports format {FORMAT}"
-        ))),
-        Err(error) => Err(invalid_internal_table(META, &error)),
+        )));
     }
+    let foreign_keys = read("foreign_keys")? != 0;
+    conn.execute_batch(&format!("DROP TABLE {META}; DROP TABLE {RECORDS}")).map_err(invalid)?;
+    Ok(Some(foreign_keys))
 }
 
 fn invalid_internal_table(table: &str, error: &rusqlite::Error) -> AdoptError {

@@ -23,14 +23,15 @@ use crate::sqlite::execute::extensions;
 use crate::sqlite::fault_path;
 use crate::sqlite::ffi::{checksum_vfs, functions};
 
-/// The internal table whose single row holds the copy's format, log position and settings.
+/// The internal table whose single row holds the copy's format and settings.
 pub(crate) const META: &str = "_quorate_meta";
-/// The internal table of the shard's metadata records, such as sessions.
+/// The internal table of the copy's log position and the shard's metadata records, such as sessions.
 pub(crate) const RECORDS: &str = "_quorate_notes";
-pub(crate) const CREATE_RECORDS: &str =
-    "CREATE TABLE _quorate_notes(key INTEGER PRIMARY KEY, value BLOB NOT NULL)";
+/// The key of the log position, whose value is its index and term in big-endian order. It follows the
+/// newest sessions, so a commit usually writes one page for both.
+const POSITION_KEY: i64 = i64::MAX;
 /// The format version of both internal tables.
-pub(crate) const FORMAT: i64 = 2;
+pub(crate) const FORMAT: i64 = 3;
 /// Maximum number of columns in a table. Internal queries that add the rowid allow one more.
 pub(crate) const COLUMNS_MAX: i32 = 2_000;
 /// Maximum length of a `LIKE` or `GLOB` pattern. Matching can take this many uninterruptible steps
@@ -41,12 +42,11 @@ pub(crate) const CACHED_MAX: usize = 256;
 /// How long a connection waits for a lock held by another connection in this process.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) const READ_META: &str =
-    "SELECT position_index, position_term, foreign_keys FROM _quorate_meta";
-pub(crate) const WRITE_META: &str =
-    "UPDATE _quorate_meta SET position_index = ?1, position_term = ?2, foreign_keys = ?3";
+const READ_META: &str =
+    "SELECT value, foreign_keys FROM _quorate_notes, _quorate_meta WHERE key = ?1";
+const WRITE_META: &str = "UPDATE _quorate_meta SET foreign_keys = ?1 WHERE foreign_keys != ?1";
 pub(crate) const READ_SCHEMA_VERSION: &str = "PRAGMA main.schema_version -- internal";
-const READ_RECORDS: &str = "SELECT key, value FROM _quorate_notes ORDER BY key";
+const READ_RECORDS: &str = "SELECT key, value FROM _quorate_notes WHERE key < ?1 ORDER BY key";
 const PUT_RECORD: &str = "INSERT INTO _quorate_notes VALUES(?1, ?2) \
                         ON CONFLICT(key) DO UPDATE SET value = excluded.value";
 const DELETE_RECORD: &str = "DELETE FROM _quorate_notes WHERE key = ?1";
@@ -131,15 +131,15 @@ pub(crate) fn create(path: &Path) -> Result<(), Fault> {
     sync_directory(path)
 }
 
-/// The script that creates [`META`], with no log position, and an empty [`RECORDS`].
+/// The script that creates the internal tables, with no log position and no records.
 pub(crate) fn create_tables_sql() -> String {
     format!(
         "BEGIN;
          CREATE TABLE {META}(id INTEGER PRIMARY KEY CHECK (id = 1), format INTEGER NOT NULL,
-           position_index INTEGER NOT NULL, position_term INTEGER NOT NULL,
            foreign_keys INTEGER NOT NULL);
-         INSERT INTO {META} VALUES(1, {FORMAT}, 0, 0, 1);
-         {CREATE_RECORDS};
+         INSERT INTO {META} VALUES(1, {FORMAT}, 1);
+         CREATE TABLE {RECORDS}(key INTEGER PRIMARY KEY, value BLOB NOT NULL);
+         INSERT INTO {RECORDS} VALUES({POSITION_KEY}, zeroblob(16));
          COMMIT;"
     )
 }
@@ -312,17 +312,18 @@ pub(crate) fn check_format(conn: &Connection) -> Result<Meta, Fault> {
 }
 
 pub(crate) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {
-    conn.prepare_cached(READ_META)?.query_row([], |row| {
-        let index = Index(row.get::<_, i64>(0)?.cast_unsigned());
-        let term = Term(row.get::<_, i64>(1)?.cast_unsigned());
-        Ok(Meta { at: Position { index, term }, foreign_keys: row.get(2)? })
+    conn.prepare_cached(READ_META)?.query_row([POSITION_KEY], |row| {
+        let position = u128::from_be_bytes(row.get(0)?);
+        let at = Position { index: Index((position >> 64) as u64), term: Term(position as u64) };
+        Ok(Meta { at, foreign_keys: row.get(1)? })
     })
 }
 
 /// Writes `meta` in the open transaction.
 pub(crate) fn write_meta(conn: &Connection, meta: &Meta) -> rusqlite::Result<()> {
-    let (index, term) = (meta.at.index.0.cast_signed(), meta.at.term.0.cast_signed());
-    conn.prepare_cached(WRITE_META)?.execute((index, term, meta.foreign_keys)).map(drop)
+    let position = (u128::from(meta.at.index.0) << 64) | u128::from(meta.at.term.0);
+    conn.prepare_cached(PUT_RECORD)?.execute((POSITION_KEY, position.to_be_bytes()))?;
+    conn.prepare_cached(WRITE_META)?.execute([meta.foreign_keys]).map(drop)
 }
 
 /// Reads all metadata records, ordered by key.
@@ -332,7 +333,7 @@ pub(crate) fn read_records(conn: &Connection) -> rusqlite::Result<Vec<MetadataRe
         let (key, value): (i64, Vec<u8>) = (row.get(0)?, row.get(1)?);
         Ok(MetadataRecord { key: key.cast_unsigned(), value: value.into() })
     };
-    statement.query_map([], record)?.collect()
+    statement.query_map([POSITION_KEY], record)?.collect()
 }
 
 /// Writes metadata records in the open transaction. An empty value deletes the record.

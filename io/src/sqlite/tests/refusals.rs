@@ -129,7 +129,7 @@ fn internal_tables_and_names_are_inaccessible() {
         "INSERT INTO _quorate_notes VALUES(1, x'01')",
         "DELETE FROM _quorate_notes",
         "DROP TABLE _quorate_notes",
-        "UPDATE _quorate_meta SET position_index = 9",
+        "UPDATE _quorate_meta SET format = 9",
         "DELETE FROM main._QUORATE_META",
         "DROP TABLE _quorate_meta",
         "ALTER TABLE _quorate_meta ADD COLUMN x",
@@ -141,7 +141,7 @@ fn internal_tables_and_names_are_inaccessible() {
         "CREATE INDEX _quorate_i ON t(a)",
         "CREATE VIRTUAL TABLE _quorate_ft USING fts5(a)",
         "INSERT INTO t SELECT format FROM _quorate_meta",
-        "CREATE TABLE c(x REFERENCES _quorate_meta(position_index))",
+        "CREATE TABLE c(x REFERENCES _quorate_meta(format))",
         "CREATE TABLE c(x, FOREIGN KEY(x) REFERENCES \"_QUORATE_notes\")",
         "ALTER TABLE t ADD COLUMN x REFERENCES _quorate_notes",
     ] {
@@ -234,8 +234,8 @@ fn file_with_a_trigger_on_internal_tables_is_not_adopted() {
     let conn = open_plain(&path);
     conn.execute_batch(&create_tables_sql()).unwrap();
     conn.execute_batch(
-        "CREATE TRIGGER x AFTER UPDATE OF position_index ON _quorate_meta
-         BEGIN UPDATE _quorate_meta SET position_index = position_index + 1000; END",
+        "CREATE TRIGGER x AFTER UPDATE OF format ON _quorate_meta
+         BEGIN UPDATE _quorate_meta SET format = format + 1000; END",
     )
     .unwrap();
     drop(conn);

@@ -92,10 +92,15 @@ impl Inspector {
 
     /// The position, the metadata records and the workloads' tables.
     pub(super) fn content(&self) -> Result<MemoryEngine> {
-        let sql = "SELECT position_index, position_term FROM _quorate_meta";
-        let (index, term): (i64, i64) = self.0.query_row(sql, [], |row| row.try_into())?;
-        let at = Position { index: Index(index.cast_unsigned()), term: Term(term.cast_unsigned()) };
-        let metadata = self.pairs("SELECT key, value FROM _quorate_notes", |key, value| {
+        let sql =
+            "SELECT substr(value, 1, 8), substr(value, 9) FROM _quorate_notes ORDER BY key DESC";
+        let (index, term) = self.0.query_row(sql, [], |row| row.try_into())?;
+        let at = Position {
+            index: Index(u64::from_be_bytes(index)),
+            term: Term(u64::from_be_bytes(term)),
+        };
+        let sql = "SELECT key, value FROM _quorate_notes ORDER BY key DESC LIMIT -1 OFFSET 1";
+        let metadata = self.pairs(sql, |key, value| {
             (key.cast_unsigned(), value.as_bytes().unwrap_or_default().to_vec().into())
         })?;
         let mut tables = BTreeMap::new();
