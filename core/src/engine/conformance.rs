@@ -377,7 +377,7 @@ fn metadata_is_atomic<B: EngineHarness>(harness: &mut B) {
     assert_eq!(expect_ok(copy.metadata()), []);
     write(&mut copy, 1, create());
     let hash = expect_ok(copy.content_hash());
-    let largest = u64::MAX >> 1;
+    let largest = (u64::MAX >> 1) - 1;
     // Metadata can accompany an entry that has no effects.
     let nothing = |index| Effect { at: at(index), effects: Bytes::new() };
     let records = [record(7, b"a"), record(largest, b"b"), record(8, b"c")];

@@ -223,7 +223,7 @@ pub struct Effect {
 /// A key-value record that the shard commits atomically with the data. Not visible to SQL.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MetadataRecord {
-    /// The key.
+    /// The key, below `i64::MAX`. The others are reserved for the engine.
     pub key: u64,
     /// The value. An empty value deletes the record.
     pub value: Bytes,
