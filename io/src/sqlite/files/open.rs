@@ -42,8 +42,9 @@ pub(crate) const CACHED_MAX: usize = 256;
 /// How long a connection waits for a lock held by another connection in this process.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
-const READ_META: &str =
-    "SELECT value, foreign_keys FROM _quorate_notes, _quorate_meta WHERE key = ?1";
+/// Spells out [`POSITION_KEY`]. With STAT4, SQLite compiles a join again after every binding.
+const READ_META: &str = "SELECT value, foreign_keys FROM _quorate_notes, _quorate_meta \
+                         WHERE key = 9223372036854775807";
 const WRITE_META: &str = "UPDATE _quorate_meta SET foreign_keys = ?1 WHERE foreign_keys != ?1";
 pub(crate) const READ_SCHEMA_VERSION: &str = "PRAGMA main.schema_version -- internal";
 const READ_RECORDS: &str = "SELECT key, value FROM _quorate_notes WHERE key < ?1 ORDER BY key";
@@ -312,7 +313,7 @@ pub(crate) fn check_format(conn: &Connection) -> Result<Meta, Fault> {
 }
 
 pub(crate) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {
-    conn.prepare_cached(READ_META)?.query_row([POSITION_KEY], |row| {
+    conn.prepare_cached(READ_META)?.query_row([], |row| {
         let position = u128::from_be_bytes(row.get(0)?);
         let at = Position { index: Index((position >> 64) as u64), term: Term(position as u64) };
         Ok(Meta { at, foreign_keys: row.get(1)? })
@@ -374,5 +375,27 @@ pub(crate) fn io_fault(path: &Path, error: &std::io::Error) -> Fault {
         ErrorKind::StorageFull => Fault::Full(text),
         _ if crate::open_files::is_exhaustion(error) => Fault::FileLimit(text),
         _ => Fault::Io(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::StatementStatus;
+
+    use super::*;
+
+    #[test]
+    fn statements_of_every_request_are_compiled_once() {
+        let conn = Connection::open_in_memory().unwrap();
+        conn.execute_batch(&create_tables_sql()).unwrap();
+        for (index, foreign_keys) in [(1, false), (u64::MAX, true)] {
+            let meta = Meta { at: Position { index: Index(index), term: Term(7) }, foreign_keys };
+            write_meta(&conn, &meta).unwrap();
+            assert_eq!(read_meta(&conn).unwrap(), meta);
+        }
+        for sql in [READ_META, WRITE_META, PUT_RECORD] {
+            let statement = conn.prepare_cached(sql).unwrap();
+            assert_eq!(statement.get_status(StatementStatus::RePrepare), 0, "{sql}");
+        }
     }
 }
