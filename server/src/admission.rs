@@ -46,10 +46,10 @@ static OVERDRAFT: Semaphore = Semaphore::const_new(1);
 #[derive(Args, Debug)]
 pub(crate) struct RequestSizeArgs {
     /// Maximum size of one SQL request with its parameters, in megabytes
+    /// [default: 256, or 1/32 of the available memory if that is less]
     #[arg(long, env = "QUORATE_MAX_REQUEST_SIZE", value_name = "MB",
-        default_value_t = DEFAULT_SIZE_MEGABYTES,
         value_parser = clap::value_parser!(u16).range(1..=480))]
-    max_request_size: u16,
+    max_request_size: Option<u16>,
     /// Memory for all SQL requests in progress, in megabytes; further ones get a retryable error
     /// [default: 256, or a sixteenth of the available memory if that is less]
     #[arg(long, env = "QUORATE_REQUEST_MEMORY", value_name = "MB",
@@ -60,12 +60,22 @@ pub(crate) struct RequestSizeArgs {
 impl RequestSizeArgs {
     /// Sets the limits for this process. Call before [`budget`] and before serving requests.
     pub(crate) fn apply(&self) {
-        BYTES_MAX.store(usize::from(self.max_request_size) * 1_000_000, Ordering::Relaxed);
         let bytes_in = |megabytes: u16| usize::from(megabytes).saturating_mul(1_000_000);
+        let size = self
+            .max_request_size
+            .map_or_else(|| bytes_in(DEFAULT_SIZE_MEGABYTES).min(largest_affordable()), bytes_in);
+        BYTES_MAX.store(size, Ordering::Relaxed);
         let default = || quorate_io::memory::fit(bytes_in(MemoryBudget::DEFAULT_MEGABYTES));
         let bytes = self.request_memory.map_or_else(default, bytes_in);
         BUDGET.get_or_init(|| MemoryBudget::new(bytes));
     }
+}
+
+/// One request may exceed the budget, and a node may hold copies of several: its own, forwarded ones
+/// and replicated ones. With twice this size, nodes of 128 and 256 MiB ran out of memory.
+fn largest_affordable() -> usize {
+    let bytes = quorate_io::memory::available().and_then(|bytes| usize::try_from(bytes / 32).ok());
+    bytes.unwrap_or(usize::MAX)
 }
 
 /// Maximum size of an SQL request, in bytes.

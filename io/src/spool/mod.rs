@@ -32,7 +32,9 @@ pub const RESULT_BYTES_DEFAULT: u64 = 4_000_000_000;
 /// All spools of a node together hold at most this many results of the maximum size.
 const FULL_RESULTS_MAX: u64 = 4;
 /// Maximum number of spools on a node. Each is an open file.
-const SPOOLS_MAX: usize = 1024;
+const SPOOLS_MAX: u64 = 1024;
+/// There is one spool for this much memory. Sending one holds several pages, and a copy of each.
+const MEMORY_PER_SPOOL: u64 = 16 << 20;
 /// How long the result of a write waits for its first request. The client learns of it only after
 /// the write has been replicated, or from a retry.
 const WRITE_CLAIM_TIMEOUT: Duration = Duration::from_secs(120);
@@ -104,9 +106,10 @@ impl Spooler {
     pub(crate) fn create(&self) -> Result<SpoolWriter, SqlError> {
         let Shared { holder, dir, total_bytes, spools, .. } = &*self.shared;
         let (tenant, count) = (Tenant::current(), lock(spools).len() as u64);
-        if !tenant.may_hold(tenant.spools.load(Ordering::Relaxed) + 1, count + 1, SPOOLS_MAX as u64)
-        {
-            return Err(busy(&format!("{SPOOLS_MAX} results")));
+        let max = crate::memory::available()
+            .map_or(SPOOLS_MAX, |bytes| (bytes / MEMORY_PER_SPOOL).clamp(4, SPOOLS_MAX));
+        if !tenant.may_hold(tenant.spools.load(Ordering::Relaxed) + 1, count + 1, max) {
+            return Err(busy(&format!("{max} results")));
         }
         let mut key = [0; 16];
         getrandom::fill(&mut key).map_err(|error| io_error(&error))?;
@@ -269,5 +272,5 @@ fn busy(limit: &str) -> SqlError {
         "too many large results are waiting to be read (the limit is {limit} per node, of which a \
          user has a share); retry later"
     );
-    error(SqlErrorKind::Engine, SQLITE_BUSY, message)
+    error(SqlErrorKind::Busy, SQLITE_BUSY, message)
 }

@@ -181,4 +181,16 @@ fn nodes_in_small_containers_answer_busy_instead_of_being_killed() {
     under_load(CLIENTS, write, || ());
     assert!(nodes.iter_mut().all(Node::is_running));
     await_rows(&nodes, "demo", "SELECT count(*) FROM t", &json!([[CLIENTS]]), DEADLINE);
+
+    let read = |client: usize, _: quorate_tests::Running<'_>| {
+        let body = json!({ "sql": "SELECT * FROM t LIMIT 2" });
+        eventually("the read is accepted", 2 * DEADLINE, || {
+            match nodes[client % 3].post("/db/demo/query", &body) {
+                Ok((200, _)) => Ok(()),
+                refused => Err(format!("{refused:?}")),
+            }
+        });
+    };
+    under_load(CLIENTS, read, || ());
+    assert!(nodes.iter_mut().all(Node::is_running));
 }

@@ -1,7 +1,7 @@
 //! Collects the rows of statements: in memory while they fit in a reply, and otherwise in a spool.
 
 use quorate_core::engine::SqlLimits;
-use quorate_core::spool::Cell;
+use quorate_core::spool::{Cell, INLINE_BYTES};
 use quorate_core::sql::{Column, Rows, SqlErrorKind, Value};
 use rusqlite::types::ValueRef;
 
@@ -27,6 +27,7 @@ pub(crate) struct ResultBudget {
 impl ResultBudget {
     pub(crate) fn new(limits: &SqlLimits, inline_bytes: Option<u32>) -> Self {
         let limit = limits.result_bytes;
+        let inline_bytes = inline_bytes.map(|bytes| bytes.min(crate::memory::fit(INLINE_BYTES)));
         let inline_bytes = inline_bytes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         Self {
             remaining: inline_bytes.map_or(limit, |bytes| bytes.min(limit)),
