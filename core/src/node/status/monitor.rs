@@ -142,10 +142,16 @@ impl Inspector<'_> {
         // The symptoms of an unhealthy server come and go.
         let unhealthy = all.iter().filter(|c| matches!(c.cause, Cause::ServerUnhealthy { .. }));
         let unhealthy: BTreeSet<Subject> = unhealthy.map(|c| c.subject.clone()).collect();
-        all.retain(|c| {
-            use Cause::{DiskSlow, FollowerBehind, ServerUnreachable};
-            !matches!(c.cause, DiskSlow { .. } | FollowerBehind { .. } | ServerUnreachable { .. })
-                || !unhealthy.contains(&c.subject)
+        all.retain(|c| match &c.cause {
+            Cause::ServerUnreachable { from }
+                if unhealthy.contains(&Subject::Server(from.clone())) =>
+            {
+                false
+            }
+            Cause::DiskSlow { .. }
+            | Cause::FollowerBehind { .. }
+            | Cause::ServerUnreachable { .. } => !unhealthy.contains(&c.subject),
+            _ => true,
         });
         sort_by_urgency(&mut all);
         all

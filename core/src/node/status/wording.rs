@@ -158,7 +158,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 ),
                 format!(
                     "Check the {check} of {subject}{alternative}. It returns to service by itself \
-                     after {probation_s} s without trouble, or when it is restarted"
+                     once it has recovered and then worked well for {probation_s} s, or when it is \
+                     restarted"
                 ),
             )
         }
