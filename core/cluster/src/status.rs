@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use crate::advice;
 use crate::api::{Counters, NoQuorum, Output, RecoveryAdvice};
 use crate::cluster::Cluster;
-use crate::configuration::{Impairment, Rejection, ShardRef};
+use crate::configuration::{Ailment, Impairment, Rejection, ShardRef};
 use crate::context::view;
 use crate::control::coordinator::{is_membership_settled, planned_shard_change};
 use crate::health::Fitness;
@@ -146,6 +146,17 @@ impl Cluster {
     #[must_use]
     pub fn should_be_avoided(&self) -> bool {
         self.health.should_be_avoided(view!(self))
+    }
+
+    /// Why this node takes `node` to be slow, even before there is a verdict.
+    #[must_use]
+    pub fn suspicion(&self, node: NodeId) -> Option<Ailment> {
+        self.health.suspicion(node)
+    }
+
+    /// Records for the health rule that this node has taken a shard over from a silent `owner`.
+    pub fn note_silent_owner(&mut self, owner: NodeId) {
+        self.health.on_replaced(owner);
     }
 
     /// Whether a peer has applied a later configuration than this node.

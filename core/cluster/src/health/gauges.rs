@@ -21,7 +21,7 @@ const WRITEBACK_RATE: u64 = 100_000_000;
 /// The longest that it is assumed to take.
 const WRITEBACK_MAX: Duration = Duration::from_secs(30);
 /// A pause recurs if the process has run for less than this since the last.
-const RECURS_WITHIN: Duration = Duration::from_secs(1);
+const RECURS_WITHIN: Duration = Duration::from_secs(60);
 /// The interval between storage probes of an idle server.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn long_pause_counts_only_if_it_soon_recurs() {
         let mut gauges = Gauges::default();
-        for (ends_at, counted) in [(1_000, 0), (2_000, 900), (9_000, 0)] {
+        for (ends_at, counted) in [(1_000, 0), (2_000, 900), (9_000, 900), (90_000, 0)] {
             let now = Time::from_millis(ends_at);
             gauges.discount_pause(now, Duration::from_millis(900));
             assert_eq!(gauges.sample(now, None, Stall::default()).process_ms, counted);

@@ -57,6 +57,8 @@ pub(crate) struct Health {
     /// The latest report of each node, including this one, and when it arrived.
     reports: BTreeMap<NodeId, (Time, HealthReport)>,
     scores: BTreeMap<NodeId, Score>,
+    /// The silent owners whose shards this node has taken over in this interval.
+    replaced: BTreeSet<NodeId>,
     /// This node's impairment in a peer's configuration, which it may be unable to receive.
     told: (Option<ClusterId>, ConfigVersion, Option<Impairment>),
     /// The fitness of each server, the election pace and whether the configuration was outdated.
@@ -74,6 +76,11 @@ impl Health {
         self.round_trips.values_mut().for_each(|it| it.discount_pause(now));
     }
 
+    /// Records that this node has taken a shard over because its `owner` was silent.
+    pub(crate) fn on_replaced(&mut self, owner: NodeId) {
+        self.replaced.insert(owner);
+    }
+
     /// Ends an interval: takes the samples, sends them with the next probes, and updates the scores
     /// that no report has. `log` is when the oldest pending write was issued.
     pub(crate) fn end_interval(&mut self, cx: &mut Context, log: Option<Time>, engines: Stall) {
@@ -81,6 +88,7 @@ impl Health {
         self.round_trips.retain(|node, _| cx.is_server(*node));
         self.scores.retain(|node, _| cx.is_server(*node));
         self.reports.retain(|_, (at, _)| now.since(*at) < interval(cx) * 5 / 2);
+        let replaced = std::mem::take(&mut self.replaced);
         let Some(config) = cx.cluster_config else { return };
 
         let own = self.gauges.sample(now, log, engines);
@@ -101,8 +109,9 @@ impl Health {
             let round_trip = round_trips.sample(now, timing, link, is_busy);
             probes.extend(link.map(|(id, _)| (node, id, round_trips.begin_probe(now, id))));
             let own = theirs.filter(|theirs| theirs.worst_ms >= floor);
-            if round_trip.is_some() || own.is_some() {
-                peers.push(PeerDelays { node, round_trip, own, return_trip });
+            let was_replaced = replaced.contains(&node);
+            if round_trip.is_some() || own.is_some() || was_replaced {
+                peers.push(PeerDelays { node, round_trip, own, return_trip, was_replaced });
             }
         }
         peers.truncate(HEARD_MAX);
@@ -192,6 +201,11 @@ impl Health {
         self.scores.get(&node).map_or(current, |it| it.verdict(cx.now, current, first_probation))
     }
 
+    /// Why this node suspects `node`, whether or not there is a verdict.
+    pub(crate) fn suspicion(&self, node: NodeId) -> Option<Ailment> {
+        self.scores.get(&node).filter(|score| score.is_suspect()).map(Score::ailment)
+    }
+
     /// This node's opinion of `node`. It gives up work only after a committed verdict, but does not
     /// wait for one before it stops passing work to another.
     pub(crate) fn fitness(&self, cx: &View, node: NodeId) -> Fitness {
@@ -278,14 +292,19 @@ impl Health {
 
     fn update_score(&mut self, cx: &View, node: NodeId) {
         let measure = self.measure(cx, node);
-        let is_slow = measure.is_some_and(|measure| {
+        let typical = || {
             let others = servers(cx).filter(|other| *other != node);
-            let typical =
-                || lower_median(others.filter_map(|it| Some(self.measure(cx, it)?.worst_ms)));
-            measure.is_outlier(floor_ms(cx), typical)
-        });
+            lower_median(others.filter_map(|it| Some(self.measure(cx, it)?.worst_ms)))
+        };
+        let is_slow = measure.is_some_and(|measure| measure.is_outlier(floor_ms(cx), typical));
+        let mut opinions = self.reports.values().filter_map(|(_, report)| report.peer(node));
+        let was_replaced = opinions.any(|it| it.was_replaced)
+            && typical().is_some_and(|typical| typical < floor_ms(cx));
         let score = self.scores.entry(node).or_insert_with(|| Score::new(cx.now));
         score.update((cx.now, interval(cx)), measure.map(|it| (it, is_slow)), cx.impairment(node));
+        if was_replaced {
+            score.on_replaced(cx.now);
+        }
     }
 
     /// The delays of `node` according to the recent reports, if any.

@@ -39,6 +39,8 @@ pub struct PeerDelays {
     pub own: Option<OwnDelays>,
     /// Likewise, the peer's measure of this link. A restarted server does not know the usual time.
     pub return_trip: Option<Delay>,
+    /// Whether the peer's silence made this server take a shard over in the last interval.
+    pub was_replaced: bool,
 }
 
 /// One delay.

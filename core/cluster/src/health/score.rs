@@ -19,6 +19,11 @@ const SUSPECT_AT: Duration = Duration::from_secs(1);
 /// The least score of a server that has stopped answering. It gets no work when it returns, and is
 /// impaired if it soon stops again.
 const OUTAGE_SCORE: Duration = Duration::from_millis(1_250);
+/// A server that has lost a shard through its silence gets no work until it has answered for this
+/// long. Further losses in that time belong to the same outage.
+const REPLACED_FOR: Duration = Duration::from_secs(2);
+/// It is impaired if it loses one again within this time.
+const REPLACED_AGAIN_WITHIN: Duration = Duration::from_secs(60);
 /// Time in which a server is not slow counts this many times less.
 const RECOVERY_DIVISOR: u32 = 4;
 /// Time counts several times, up to three, for each such wait for storage: nothing else ends a stall.
@@ -78,16 +83,39 @@ pub(super) struct Score {
     well_since: Time,
     /// Its last probation, and when that last applied.
     probation: Option<(Duration, Time)>,
+    /// When the last outage in which it lost a shard ended.
+    replaced: Option<Time>,
 }
 
 impl Score {
     pub(super) fn new(now: Time) -> Self {
         let (slow_for, ailment) = (Duration::ZERO, Ailment::Network);
-        Self { slow_for, ailment, updated: now, well_since: now, probation: None }
+        Self { slow_for, ailment, updated: now, well_since: now, probation: None, replaced: None }
     }
 
     pub(super) fn is_suspect(&self) -> bool {
-        self.slow_for >= SUSPECT_AT
+        self.slow_for >= SUSPECT_AT || self.was_just_replaced()
+    }
+
+    pub(super) fn ailment(&self) -> Ailment {
+        self.ailment
+    }
+
+    /// Records that it has lost a shard through its silence. That may take too little time to add up,
+    /// or recur only while it has work.
+    pub(super) fn on_replaced(&mut self, now: Time) {
+        if !self.was_just_replaced()
+            && self
+                .replaced
+                .replace(now)
+                .is_some_and(|last| now.since(last) < REPLACED_AGAIN_WITHIN)
+        {
+            self.slow_for = SCORE_MAX;
+        }
+    }
+
+    fn was_just_replaced(&self) -> bool {
+        self.replaced.is_some_and(|at| self.updated.since(at) < REPLACED_FOR)
     }
 
     /// Accounts for the time since the last update. `sample` is the server's measure and whether it
@@ -103,12 +131,13 @@ impl Score {
             Some((measure, true)) => {
                 let weight = measure.storage_ms.clamp(STALL_UNIT_MS, 3 * STALL_UNIT_MS);
                 self.slow_for = SCORE_MAX.min(self.slow_for + elapsed * weight / STALL_UNIT_MS);
-                if measure.network_ms >= millis(OVERDUE) {
+                if measure.network_ms.max(measure.process_ms) >= millis(OVERDUE) {
                     self.slow_for = self.slow_for.max(OUTAGE_SCORE);
                 }
                 self.ailment = measure.ailment();
             }
             Some(_) => self.slow_for = self.slow_for.saturating_sub(elapsed / RECOVERY_DIVISOR),
+            None if self.was_just_replaced() => self.replaced = Some(now),
             None => {}
         }
         if impairment.is_none() || sample.is_none() || self.is_suspect() {

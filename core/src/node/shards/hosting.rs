@@ -304,6 +304,9 @@ impl ShardHost {
             {
                 TakeoverReason::Silent
             }
+            None if let Some(ailment) = cluster.suspicion(before) => {
+                TakeoverReason::Impaired(ailment)
+            }
             None if self.shards.space_level(before) > self.shards.space_level(self.id) => {
                 TakeoverReason::DiskSpace
             }
@@ -382,6 +385,9 @@ impl ShardHost {
                 let before = before.filter(|before| node == self.id && *before != node);
                 let takeover =
                     before.map(|before| (before, self.takeover_reason(cluster, log, before)));
+                if let Some((before, TakeoverReason::Silent)) = takeover {
+                    cluster.note_silent_owner(before);
+                }
                 self.out.push_back(Output::Event(Event::Owner { log, node, term, takeover }));
             }
             if let Some(servers) = short_of_space {

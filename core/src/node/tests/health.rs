@@ -1,6 +1,7 @@
 //! Servers that are slow, and those that only look slow.
 
 use super::*;
+use crate::node::Condition;
 
 const SLOW: Duration = Duration::from_millis(300);
 const HUNG: Duration = Duration::from_secs(3600);
@@ -94,6 +95,8 @@ fn server_that_loses_large_packets_is_named_steadily_by_every_node() {
         keep_writing(&mut world, other, SECOND);
         for at in 0..3 {
             let conditions = world.node(at).conditions();
+            let is_blame = |it: &Condition| matches!(it.cause, Cause::ServerUnreachable { .. });
+            assert!(!conditions.iter().any(is_blame), "{at}: {conditions:?}");
             let about = conditions.iter().filter(|it| it.subject.server() == Some(&name));
             let causes: Vec<&Cause> = about.map(|it| &it.cause).collect();
             assert!(
@@ -345,4 +348,23 @@ fn owner_that_needs_an_impaired_peer_for_its_majority_hands_over() {
     keep_writing(&mut world, leader, SECOND * 10);
     assert!(!world.leads(1, log));
     assert!(keep_writing(&mut world, leader, SECOND * 5) < SLOW / 10);
+}
+
+#[test]
+fn owner_that_keeps_losing_its_shard_in_brief_outages_is_impaired() {
+    let (mut world, log, flaky, other) = settled();
+    for outage in 0..2 {
+        (0..3).filter(|at| *at != flaky).for_each(|at| world.cut(flaky, at));
+        world.wait(SECOND * 2, |w| (0..3).any(|at| at != flaky && w.leads(at, log)));
+        world.heal();
+        // A stream that has lost data does not continue.
+        for at in (0..3).filter(|at| *at != flaky) {
+            world.forget_link(flaky, at);
+            world.forget_link(at, flaky);
+        }
+        keep_writing(&mut world, other, SECOND * 4);
+        assert_eq!(ailment(&world, other, flaky).is_some(), outage > 0, "outage {outage}");
+        keep_writing(&mut world, other, SECOND * 2);
+    }
+    assert!(!world.leads(flaky, log));
 }
