@@ -419,6 +419,8 @@ fn clients_receive_every_change_once_while_nodes_are_killed_and_a_restore_resets
     nodes[0].run_ok(&["backup", "demo", &backup]);
     let authorized = format!("proxy_set_header Authorization \"Bearer {token}\";");
     let config = NGINX.replace("proxy_buffering off;", &authorized);
+    // All nodes may be killed within `fail_timeout`. A browser gives up after the 502 that follows.
+    let config = config.replace("fail_timeout=1s", "max_fails=0");
     let _nginx = start_balancer(&lab, &nodes, ("quorate.conf", &config), nginx);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, &format!("token={token}"))]);
 
