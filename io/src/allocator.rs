@@ -17,6 +17,20 @@ const SMALL_BYTES_MAX: usize = 32 * 1024;
 #[derive(Debug)]
 pub struct Allocator;
 
+impl Allocator {
+    /// If memory is scarce, makes the system allocator unmap every large block that is freed.
+    ///
+    /// By default, glibc raises that size to the largest block freed so far, and then keeps such blocks
+    /// in the arena of each thread (mallopt(3)). That took a third of a container of 128 MiB.
+    pub fn adapt_to_memory() {
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        if crate::memory::available().is_some_and(|bytes| bytes < crate::memory::AMPLE_BYTES) {
+            // SAFETY: `mallopt` takes the allocator's lock, and affects only later allocations.
+            unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, 256 * 1024) };
+        }
+    }
+}
+
 fn is_small(bytes: usize) -> bool {
     bytes <= SMALL_BYTES_MAX
 }

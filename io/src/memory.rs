@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 /// With this much memory, every budget has its full default size. With less, all shrink in
 /// proportion.
-const AMPLE_BYTES: u64 = 4 << 30;
+pub(crate) const AMPLE_BYTES: u64 = 4 << 30;
 
 static AVAILABLE: LazyLock<Option<u64>> = LazyLock::new(|| measure(Path::new("/")));
 

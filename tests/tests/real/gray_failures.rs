@@ -187,7 +187,8 @@ fn nodes_in_small_containers_answer_busy_instead_of_being_killed() {
         eventually("the read is accepted", 2 * DEADLINE, || {
             match nodes[client % 3].post("/db/demo/query", &body) {
                 Ok((200, _)) => Ok(()),
-                refused => Err(format!("{refused:?}")),
+                Ok(refused) => Err(format!("{refused:?}")),
+                Err(error) => panic!("{error}"),
             }
         });
     };
