@@ -92,6 +92,8 @@ const APPEND_COUNT_MAX: usize = 1024;
 const COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(2);
 /// Maximum number of unacknowledged append messages per member.
 const IN_FLIGHT_MAX: usize = 64;
+/// A follower ignores entries while this many batches are being persisted. It exceeds the window.
+const FOLLOWER_BATCHES_MAX: usize = IN_FLIGHT_MAX + 16;
 
 /// Limits on replication and memory use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,8 +108,8 @@ pub struct Limits {
     pub fetched_in_flight_max: usize,
     /// Maximum number of uncommitted entries on a leader.
     pub uncommitted_max: u64,
-    /// A leader rejects proposals while this many batches are being persisted. On a follower, the
-    /// backlog is bounded by the leader's send window.
+    /// A leader rejects proposals while this many batches are being persisted. A follower's
+    /// backlog is bounded by a little more than the default send window.
     pub batches_max: usize,
     /// Maximum number of pending reads.
     pub reads_max: usize,

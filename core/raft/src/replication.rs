@@ -61,6 +61,10 @@ impl Raft {
             // No correct leader sends this, so ignore the whole message.
             return;
         }
+        // A leader probes a stalled follower with further entries, beyond its window.
+        if !entries.is_empty() && self.outbox.in_flight() >= crate::FOLLOWER_BATCHES_MAX {
+            return;
+        }
         let matched = Index(prev_index.0 + entries.len() as u64);
         if let Err(CommittedEntryConflict) = self.append_new(entries) {
             return;

@@ -368,3 +368,11 @@ fn owner_that_keeps_losing_its_shard_in_brief_outages_is_impaired() {
     }
     assert!(!world.leads(flaky, log));
 }
+
+#[test]
+fn follower_with_a_hung_disk_stops_taking_entries() {
+    let (mut world, _, owner, hung) = settled();
+    world[hung].sync_latency = HUNG;
+    keep_writing(&mut world, owner, SECOND * 20);
+    assert!(world[hung].unsynced.len() < 150, "{}", world[hung].unsynced.len());
+}

@@ -85,7 +85,7 @@ pub(super) struct Machine {
     /// When the last issued batch becomes durable.
     durable_at: Time,
     /// Batches that are not durable yet.
-    unsynced: VecDeque<(crate::PersistId, Vec<StorageOp>)>,
+    pub unsynced: VecDeque<(crate::PersistId, Vec<StorageOp>)>,
     starts: u8,
 }
 
