@@ -161,7 +161,8 @@ pub(super) fn reserve(
 }
 
 /// Checks that the importer's server name is free, because it must be able to join after
-/// dissolving. A server that is away counts too: the importer would replace it.
+/// dissolving. A server that is away counts too: the importer would replace it. The exception is the
+/// importer itself, whose directory does not know that it was once admitted.
 fn check_name(
     config: &Configuration,
     cluster: ClusterId,
@@ -169,7 +170,9 @@ fn check_name(
 ) -> Result<(), Rejection> {
     let name = reservation.name.clone();
     super::rejection::check_server_name(&name)?;
-    if let Some((_, server)) = config.by_name(&name) {
+    if let Some((holder, server)) = config.by_name(&name)
+        && (holder != reservation.importer || server.status != ServerStatus::Away)
+    {
         return Err(Rejection::DuplicateName { name, holder: server.addresses.node });
     }
     // Only other reservations conflict. A plain join under a reserved name is allowed, because it

@@ -211,6 +211,15 @@ fn reservation_is_rejected_if_the_server_name_is_taken() {
 }
 
 #[test]
+fn importer_replaces_its_own_forgotten_admission() {
+    let config = after(&cluster(&["a", "guest"]), &away(2));
+    let request = ImportReservation { importer: node(2), ..reservation((1, 1), &["shop"]) };
+    let config = after(&after(&config, &reserve(&request)), &join_from_source("guest", node(2)));
+    assert_eq!(config.by_name("guest").map(|(id, _)| id), Some(IMPORTER_NEW_ID));
+    assert!(config.databases.contains_key("shop"));
+}
+
+#[test]
 fn two_importers_cannot_reserve_the_same_server_name() {
     let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
     let expected = Rejection::ServerNameReserved { name: "guest".into(), cluster: SOURCE };
