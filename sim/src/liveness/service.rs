@@ -40,7 +40,7 @@ struct Naming {
     slow: u32,
     /// Those that the others may not hear at all.
     silenced: u32,
-    /// Those that the latest configuration lists as online and not impaired.
+    /// Those that the latest configuration lists as not impaired.
     healthy: u32,
     /// Those that an earlier one has listed so in the judged period.
     once_healthy: u32,
@@ -106,11 +106,16 @@ impl Service {
         if version <= self.impaired.0 || self.plan.minority == 0 || now >= self.until {
             return;
         }
+        for (host, _) in servers.iter().filter(|(_, server)| server.status == ServerStatus::Away) {
+            // Its return and its verdict are separate entries.
+            self.naming.silenced |= 1 << host;
+        }
         let (impaired, others): (Vec<_>, Vec<_>) =
             servers.iter().copied().partition(|(_, server)| server.impairment.is_some());
-        let online = others.iter().filter(|(_, server)| server.status == ServerStatus::Online);
-        let before =
-            std::mem::replace(&mut self.naming.healthy, online.map(|(host, _)| 1 << host).sum());
+        let before = std::mem::replace(
+            &mut self.naming.healthy,
+            others.iter().map(|(host, _)| 1 << host).sum(),
+        );
         if now > self.plan.judged_from {
             self.naming.once_healthy |= before;
         }
