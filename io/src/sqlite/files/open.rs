@@ -314,8 +314,10 @@ pub(crate) fn check_format(conn: &Connection) -> Result<Meta, Fault> {
 
 pub(crate) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {
     conn.prepare_cached(READ_META)?.query_row([], |row| {
-        let position = u128::from_be_bytes(row.get(0)?);
-        let at = Position { index: Index((position >> 64) as u64), term: Term(position as u64) };
+        let position: [u8; 16] = row.get(0)?;
+        let (halves, _) = position.as_chunks();
+        let [index, term] = [halves[0], halves[1]].map(u64::from_be_bytes);
+        let at = Position { index: Index(index), term: Term(term) };
         Ok(Meta { at, foreign_keys: row.get(1)? })
     })
 }
