@@ -20,6 +20,8 @@ const KEEPALIVE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 #[derive(Default, Debug)]
 pub(crate) struct FailureDetector {
     by_me: BTreeMap<NodeId, Time>,
+    /// The same without the shifts for pauses, which excuse a peer's silence only at this node.
+    to_report: BTreeMap<NodeId, Time>,
     /// By reporter, then by node.
     by_others: BTreeMap<NodeId, BTreeMap<NodeId, Time>>,
 }
@@ -27,6 +29,7 @@ pub(crate) struct FailureDetector {
 impl FailureDetector {
     pub(crate) fn record_heard(&mut self, node: NodeId, now: Time) {
         self.by_me.insert(node, now);
+        self.to_report.insert(node, now);
     }
 
     pub(crate) fn last_heard(&self, node: NodeId) -> Option<Time> {
@@ -71,11 +74,12 @@ impl FailureDetector {
         // Forget nodes that are not servers. First-hand entries stay until they are old.
         let keep = |node: &NodeId| cx.cluster_config.is_some_and(|c| c.servers.contains_key(node));
         self.by_me.retain(|node, at| keep(node) || now.since(*at) <= limit);
+        self.to_report.retain(|node, _| self.by_me.contains_key(node));
         self.by_others.retain(|node, _| keep(node));
         self.by_others.values_mut().for_each(|reported| reported.retain(|node, _| keep(node)));
         let age_ms = |at: &Time| u32::try_from(now.since(*at).as_millis()).unwrap_or(u32::MAX);
         let heard =
-            self.by_me.iter().map(|(node, at)| LastHeard { node: *node, age_ms: age_ms(at) });
+            self.to_report.iter().map(|(node, at)| LastHeard { node: *node, age_ms: age_ms(at) });
         let heard = heard.take(HEARD_MAX).collect();
         let bytes = Bytes::from(wire::encode_packet(&Packet::Alive { heard }));
         for link in cx.links.matching(|link| link.usable()) {

@@ -367,6 +367,19 @@ fn paused_node_removes_no_server() {
     world.converge(SECOND * 5, &[0, 1]);
 }
 
+#[test]
+fn starved_server_does_not_vouch_for_a_dead_one() {
+    let mut world = cluster(5, &Defaults::default());
+    let leader = coordinator(&world, 0);
+    let [dead, starved] = [(leader + 1) % 5, (leader + 2) % 5];
+    world.kill(dead);
+    for _ in 0..8 {
+        pause(&mut world, starved, SECOND * 9 / 10);
+        world.run(SECOND / 10);
+    }
+    assert_eq!(status_of(&world, leader, dead), Some(ServerStatus::Away));
+}
+
 /// A pause neither counts as silence of the peers nor resets that silence.
 #[test]
 fn frequent_pauses_do_not_prevent_failure_detection() {
