@@ -134,6 +134,16 @@ impl Inspector<'_> {
     pub(super) fn conditions(&self) -> Vec<Condition> {
         let mut all = self.own_conditions();
         all.retain(|condition| self.monitor.is_listed(self, condition));
+        // A node that needs a relay cannot tell its own broken link from the loss of a leader. Its
+        // requests take the relay, which reports what they find.
+        let servers = self.cluster_config.into_iter().flat_map(|config| config.servers.keys());
+        for relay in servers.filter_map(|node| self.links.info(self.links.relay_to(*node)?)) {
+            all.retain(|c| match c.cause {
+                Cause::ShardNoOwner { .. } => false,
+                Cause::NoQuorum { .. } => relay.coordinator.is_none(),
+                _ => true,
+            });
+        }
         self.add_peer_conditions(&mut all);
         // That a copy is catching up adds nothing to a condition that says why.
         let explained = all.iter().filter(|condition| condition.cause != Cause::CopyCatchingUp);

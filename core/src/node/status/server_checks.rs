@@ -207,7 +207,10 @@ impl Inspector<'_> {
         let has_coordinator = self.raft.is_some_and(|raft| raft.leader().is_some());
         let is_removable = has_coordinator && !found.iter().any(lacks_servers);
         for (node, server) in config.servers.iter().filter(|(node, _)| **node != self.id()) {
-            let cause = match (server.status, self.cluster.is_reachable(*node)) {
+            // A link that loses large packets works for a moment whenever it is opened again.
+            let is_direct =
+                self.cluster.is_reachable(*node) && self.links.relay_to(*node).is_none();
+            let cause = match (server.status, is_direct) {
                 (_, true) if self.is_damaged(*node) => Cause::LogDamaged,
                 (ServerStatus::Online, true) => continue,
                 (ServerStatus::Online, false) => {

@@ -376,3 +376,14 @@ fn follower_with_a_hung_disk_stops_taking_entries() {
     keep_writing(&mut world, owner, SECOND * 20);
     assert!(world[hung].unsynced.len() < 150, "{}", world[hung].unsynced.len());
 }
+
+#[test]
+fn node_that_needs_a_relay_reports_the_link_and_no_outage() {
+    let mut world = with_cut_off_follower();
+    keep_writing(&mut world, 1, SECOND * 5);
+    for at in 0..5 {
+        let conditions = world.node(at).conditions();
+        let is_link = |it: &Condition| matches!(it.cause, Cause::ServerUnreachable { .. });
+        assert!(!conditions.is_empty() && conditions.iter().all(is_link), "{at}: {conditions:?}");
+    }
+}
