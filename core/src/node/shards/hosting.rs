@@ -295,7 +295,9 @@ impl ShardHost {
     /// Why this node has taken a shard over from `before`.
     fn takeover_reason(&self, cluster: &Cluster, log: LogId, before: NodeId) -> TakeoverReason {
         let cx = cluster.view();
-        let is_heard = |at: &Time| cx.now.since(*at) < cx.config.timings.election_min;
+        // The election timeout began with its last heartbeat, which other packets may have followed.
+        let timings = &cx.config.timings;
+        let is_heard = |at: &Time| cx.now.since(*at) + timings.heartbeat < timings.election_min;
         match cluster.impairment(before) {
             _ if cluster.is_leaving(before) => TakeoverReason::Shutdown,
             Some(impairment) => TakeoverReason::Impaired(impairment.ailment),
