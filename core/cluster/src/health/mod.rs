@@ -128,7 +128,10 @@ impl Health {
 
         for node in config.servers.keys().copied() {
             let has_reported = |(at, _): &(Time, _)| now.since(*at) <= interval(cx) * 5 / 4;
-            if node == me || !self.reports.get(&node).is_some_and(has_reported) {
+            if node == me
+                || replaced.contains(&node)
+                || !self.reports.get(&node).is_some_and(has_reported)
+            {
                 self.update_score(cx, node);
             }
         }
@@ -152,8 +155,12 @@ impl Health {
             cx.send_packet(link, &Packet::Echo);
         }
         if cx.is_server(peer) {
+            // The next report no longer names them, and they may send none of their own before it.
+            let replaced = report.peers.iter().filter(|it| it.was_replaced).map(|it| it.node);
+            let nodes: Vec<NodeId> =
+                replaced.filter(|node| cx.is_server(*node)).chain([peer]).collect();
             self.reports.insert(peer, (cx.now, report));
-            self.update_score(cx, peer);
+            nodes.into_iter().for_each(|node| self.update_score(cx, node));
         }
     }
 

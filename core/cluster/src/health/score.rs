@@ -111,6 +111,10 @@ impl Score {
                 .is_some_and(|last| now.since(last) < REPLACED_AGAIN_WITHIN)
         {
             self.slow_for = SCORE_MAX;
+            // A pause of the process also delays the disk operations that span it.
+            if self.ailment == Ailment::Storage {
+                self.ailment = Ailment::Network;
+            }
         }
     }
 

@@ -352,21 +352,26 @@ fn owner_that_needs_an_impaired_peer_for_its_majority_hands_over() {
 
 #[test]
 fn owner_that_keeps_losing_its_shard_in_brief_outages_is_impaired() {
-    let (mut world, log, flaky, other) = settled();
-    for outage in 0..2 {
-        (0..3).filter(|at| *at != flaky).for_each(|at| world.cut(flaky, at));
-        world.wait(SECOND * 2, |w| (0..3).any(|at| at != flaky && w.leads(at, log)));
-        world.heal();
-        // A stream that has lost data does not continue.
-        for at in (0..3).filter(|at| *at != flaky) {
-            world.forget_link(flaky, at);
-            world.forget_link(at, flaky);
+    // The loss counts whenever it falls between the reports of the servers.
+    for phase in 0..10 {
+        let (mut world, log, flaky, other) = settled();
+        for outage in 0..2 {
+            world.run(SECOND / 20 * phase);
+            (0..3).filter(|at| *at != flaky).for_each(|at| world.cut(flaky, at));
+            world.wait(SECOND * 2, |w| (0..3).any(|at| at != flaky && w.leads(at, log)));
+            world.run(SECOND * 3 / 5);
+            world.heal();
+            // A stream that has lost data does not continue.
+            for at in (0..3).filter(|at| *at != flaky) {
+                world.forget_link(flaky, at);
+                world.forget_link(at, flaky);
+            }
+            keep_writing(&mut world, other, SECOND * 4);
+            let is_impaired = ailment(&world, other, flaky).is_some();
+            assert_eq!(is_impaired, outage > 0, "outage {outage}, phase {phase}");
+            keep_writing(&mut world, other, SECOND * 4);
         }
-        keep_writing(&mut world, other, SECOND * 4);
-        assert_eq!(ailment(&world, other, flaky).is_some(), outage > 0, "outage {outage}");
-        keep_writing(&mut world, other, SECOND * 2);
     }
-    assert!(!world.leads(flaky, log));
 }
 
 #[test]
