@@ -144,6 +144,14 @@ impl World {
     /// shard can leave too few copies to outweigh an earlier fault.
     pub(super) fn review_budget(&mut self, cluster: ClusterId) {
         let config = self.checks.config(cluster).filter(|it| it.dissolved_into.is_none());
+        // A wiped server forms a new cluster, which needs all of them again even if it absorbs the old.
+        let remaining = self.plan.starting().filter(|it| !self.hosts[it.index].is_gone).count();
+        let lacks_servers = |it: &Configuration| {
+            !it.expect_met && !it.absorbed.is_empty() && remaining < it.defaults.expect as usize
+        };
+        if self.hosts.iter().any(|host| host.is_gone) && config.is_some_and(lacks_servers) {
+            return self.exceed_budget("a new cluster that expects more servers than are left");
+        }
         let integrity = |node, log| self.integrity(node, log);
         if self.budget_exceeded_by.is_none()
             && self.has_lost_or_damaged
