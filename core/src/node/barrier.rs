@@ -167,7 +167,7 @@ impl BarrierCheck<'_> {
         let raft = self.shards.shard(shard.shard.log).map(|local| local.log());
         let Some(raft) = raft.filter(|raft| raft.is_leader()) else { return true };
         membership_is_committed(raft)
-            && self.cluster.planned_change(shard, raft).is_none()
+            && self.cluster.planned_change(shard, raft, false).is_none()
             && self.is_expected_leader(shard, self.cx.id())
     }
 

@@ -239,7 +239,7 @@ pub(super) fn planned_change(cx: &View, requests: &Requests) -> Option<Membershi
     let (raft, config) = (cx.raft?, cx.cluster_config?);
     let is_available = |node: NodeId| is_available_member(cx, requests, raft, config, node);
     let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
-    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up, is_disputed: false };
     plan(config, raft.membership(), &health)
 }
 
@@ -249,10 +249,11 @@ pub(crate) fn planned_shard_change(
     requests: &Requests,
     shard: ShardRef<'_>,
     raft: &Raft,
+    is_disputed: bool,
 ) -> Option<MembershipChange> {
     let is_available = |node: NodeId| is_available_member(cx, requests, raft, shard.config, node);
     let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
-    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up, is_disputed };
     plan_shard(shard, raft.membership(), &health)
 }
 

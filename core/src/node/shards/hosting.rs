@@ -254,8 +254,11 @@ impl ShardHost {
             if self.shards.shard(log).is_some_and(|local| local.log().is_established_leader())
                 && let Some(shard) = cluster.view().shard_index.find(&config, log)
             {
-                if let Some(change) =
-                    self.shards.shard(log).and_then(|it| cluster.planned_change(shard, it.log()))
+                let is_disputed = self.copies.is_disputed(&self.shards, shard);
+                if let Some(change) = self
+                    .shards
+                    .shard(log)
+                    .and_then(|it| cluster.planned_change(shard, it.log(), is_disputed))
                     && let Some(local) = self.shards.touch(log)
                 {
                     // Fails while another change is in progress; the next run plans it again.
@@ -288,7 +291,7 @@ impl ShardHost {
             !self.copies.is_settled(cx, shards, log)
                 || local.log().is_leader()
                     && (duties::has_requests(cx, shards, &self.copies, shard)
-                        || cluster.planned_change(shard, local.log()).is_some())
+                        || cluster.planned_change(shard, local.log(), false).is_some())
         });
     }
 

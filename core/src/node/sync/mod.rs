@@ -27,6 +27,7 @@ use super::SyncMethod;
 use super::shards::registry::ShardRegistry;
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
+use crate::shard::Obstacle;
 use crate::time::Time;
 use crate::transfer::{CopyMessage, CopyRefusal, CopyReport, CopyState};
 
@@ -60,6 +61,15 @@ impl Copies {
         let report = self.receiver.own_report(cx.now, shards, log);
         self.receiver.is_settled(cx.now, shards, log)
             && report.is_some_and(|report| self.reports.was_sent(log, &report))
+    }
+
+    /// Whether the local copy of `shard`, or one that is placed elsewhere, is disputed.
+    pub(super) fn is_disputed(&self, shards: &ShardRegistry, shard: ShardRef<'_>) -> bool {
+        let log = shard.shard.log;
+        let mut placed =
+            shard.shard.copies.keys().filter_map(|node| self.reports.report(log, *node));
+        shards.shard(log).is_some_and(|local| local.copy().is_disputed())
+            || placed.any(|report| report.trust.obstacle == Some(Obstacle::Disputed))
     }
 
     /// The reports whose state matches `wanted`: of the `local` copies, and of all remote ones.

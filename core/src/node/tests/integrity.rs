@@ -257,3 +257,17 @@ fn a_read_does_not_wait_for_the_replacement_of_a_damaged_copy() {
         assert_done(&world[bad].sql_replies[&id]);
     }
 }
+
+#[test]
+fn a_shard_that_moves_keeps_the_copies_that_can_decide_its_dispute() {
+    let (mut world, log, servers) = filled(3);
+    let (kept, wrong, absent) = (servers[0], servers[1], servers[2]);
+    world.kill(absent);
+    damage(&mut world, wrong, log);
+    assert!(compare(&mut world, kept).contains(&Verdict::Disputed));
+    configure(&mut world, kept, places(&[&format!("n{kept}")]));
+    world.run(SECOND * 5);
+    world.start(absent);
+    world.wait(SECOND * 60, |w| w.shard(kept, log).log().membership().voters().len() == 1);
+    assert_done(&write(&mut world, kept, update(1)));
+}

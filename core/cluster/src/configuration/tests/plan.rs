@@ -16,8 +16,11 @@ fn planned(
     lagging: &[u128],
 ) -> Option<MembershipChange> {
     let (down, lagging) = (nodes(down), nodes(lagging));
-    let health =
-        PeerHealth { reachable: &|n| !down.contains(&n), caught_up: &|n| !lagging.contains(&n) };
+    let health = PeerHealth {
+        reachable: &|n| !down.contains(&n),
+        caught_up: &|n| !lagging.contains(&n),
+        is_disputed: false,
+    };
     plan(config, membership, &health)
 }
 

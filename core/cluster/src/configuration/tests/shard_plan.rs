@@ -12,7 +12,8 @@ fn planned(
     down: &[u128],
 ) -> Option<MembershipChange> {
     let down = nodes(down);
-    let health = PeerHealth { reachable: &|n| !down.contains(&n), caught_up: &|_| true };
+    let health =
+        PeerHealth { reachable: &|n| !down.contains(&n), caught_up: &|_| true, is_disputed: false };
     plan_shard(shard(config, name), membership, &health)
 }
 
