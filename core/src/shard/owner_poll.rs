@@ -43,6 +43,11 @@ impl OwnerPoll {
         (self.sent + 1, self.silent_since.unwrap_or(now) + WAIT_MAX)
     }
 
+    /// Whether the owner has been silent or unknown for too long to wait for it.
+    pub(super) fn is_owner_lost(&self, now: Time) -> bool {
+        self.silent_since.is_some_and(|since| now >= since + WAIT_MAX)
+    }
+
     /// Follows the log. News from a leader shows that it is worth waiting for again.
     pub(super) fn observe(&mut self, now: Time, leader: Option<NodeId>, commit: Index) {
         let before = std::mem::replace(&mut self.observed, (leader, commit));
