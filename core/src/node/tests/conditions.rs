@@ -108,9 +108,10 @@ fn a_shard_that_accepts_writes_is_not_reported_as_unserved_without_a_coordinator
 fn a_follower_that_is_cut_off_from_the_owner_does_not_hold_back_the_others() {
     let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
     world.partition(&[0], &[2]);
-    await_condition(&mut world, 2, "shard_no_owner");
+    await_condition(&mut world, 2, "server_unreachable");
     world.run(SECOND * 2);
     assert_eq!(codes(&world, 1), ["server_unreachable"; 2]);
+    assert!(world.node(2).readiness(ReadyFor::Write, Some("demo")).is_err());
     assert_eq!(world.node(1).readiness(ReadyFor::Write, Some("demo")), Ok(()));
 }
 
