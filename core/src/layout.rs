@@ -1,15 +1,16 @@
 //! Derives the [`Layout`] that a node sends to its clients.
 
-use std::collections::BTreeMap;
-
 use crate::client::{Layout, LayoutServer, LayoutShard};
 use crate::configuration::{Configuration, ServerStatus, ShardRef};
 use crate::ids::{LogId, NodeId, Term};
 
-/// Builds the layout from the node's applied cluster configuration and the known owners, each
-/// with the term in which it leads.
+/// Builds the layout from the node's applied cluster configuration and the known owner of each
+/// shard, with the term in which it leads.
 #[must_use]
-pub fn from_config(config: &Configuration, owners: &BTreeMap<LogId, (NodeId, Term)>) -> Layout {
+pub fn from_config(
+    config: &Configuration,
+    owner_of: impl Fn(LogId) -> Option<(NodeId, Term)>,
+) -> Layout {
     let server = |node: NodeId| {
         let server = &config.servers[&node];
         LayoutServer {
@@ -24,14 +25,14 @@ pub fn from_config(config: &Configuration, owners: &BTreeMap<LogId, (NodeId, Ter
     let mut servers: Vec<LayoutServer> = config.servers.keys().copied().map(server).collect();
     servers.sort_by(|a, b| a.name.cmp(&b.name));
     let shard = |shard: ShardRef<'_>| {
-        let owner = owners.get(&shard.shard.log);
+        let owner = owner_of(shard.shard.log);
         LayoutShard {
             database: shard.database_name.to_owned(),
             id: shard.database.id,
             name: shard.name.to_owned(),
             log: shard.shard.log,
-            owner: owner.map(|(node, _)| *node),
-            term: owner.map(|(_, term)| *term).unwrap_or_default(),
+            owner: owner.map(|(node, _)| node),
+            term: owner.map(|(_, term)| term).unwrap_or_default(),
             is_linearizable: shard.reads_are_linearizable(),
             copies: shard.shard.copies.iter().map(|(node, status)| (*node, *status)).collect(),
         }

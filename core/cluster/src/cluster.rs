@@ -34,7 +34,6 @@ use crate::persist::{AfterPersist, PersistQueue};
 use crate::raft::{Raft, RaftSettings, SnapshotData};
 use crate::reported::Reported;
 use crate::schedule::Schedule;
-use crate::shard_index::ShardIndex;
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
 use crate::wire::{self, Packet, PeerInfo, WireError};
@@ -61,7 +60,6 @@ pub struct Cluster {
     pub(crate) cluster_config: Option<Arc<Configuration>>,
     /// The configuration that peers relayed after this node's removal: see [`View::latest_config`].
     pub(crate) relayed_config: Option<Arc<Configuration>>,
-    pub(crate) shard_index: ShardIndex,
     pub(crate) coordinator: CoordinatorState,
     pub(crate) requests: Requests,
 
@@ -114,7 +112,6 @@ impl Cluster {
             raft: None,
             cluster_config: None,
             relayed_config: None,
-            shard_index: ShardIndex::default(),
             coordinator: CoordinatorState::default(),
             requests: Requests::default(),
             links: Links::default(),

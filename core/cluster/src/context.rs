@@ -19,7 +19,6 @@ use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::lifecycle::state::State;
 use crate::peers::links::Links;
 use crate::raft::Raft;
-use crate::shard_index::ShardIndex;
 use crate::time::Time;
 use crate::wire::{self, Committed, Hello, Packet};
 
@@ -42,8 +41,6 @@ pub struct View<'a> {
     pub cluster_config: Option<&'a Arc<Configuration>>,
     /// A configuration relayed by a peer. Read it through [`View::latest_config`].
     pub relayed_config: Option<&'a Arc<Configuration>>,
-    /// Finds shards in the configuration by their log.
-    pub shard_index: &'a ShardIndex,
 }
 
 impl<'a> View<'a> {
@@ -80,7 +77,7 @@ impl<'a> View<'a> {
 
     /// The shard with this log in the applied configuration.
     pub fn listed_shard(&self, log: LogId) -> Option<ShardRef<'a>> {
-        self.shard_index.find(self.cluster_config?, log)
+        self.cluster_config?.shard_of(log)
     }
 
     /// The servers on which the shard with this log is placed, in order of id.
@@ -113,9 +110,7 @@ impl<'a> View<'a> {
 
     /// Whether the latest known configuration has dropped the shard with this log.
     pub fn is_dropped(&self, log: LogId) -> bool {
-        self.latest_config().is_some_and(|config| {
-            log <= config.last_log && self.shard_index.find(config, log).is_none()
-        })
+        self.latest_config().is_some_and(|config| config.is_dropped(log))
     }
 
     /// Whether this node belongs to a cluster and so may serve from its copies.
@@ -241,7 +236,6 @@ macro_rules! view {
             raft: $node.raft.as_ref(),
             cluster_config: $node.cluster_config.as_ref(),
             relayed_config: $node.relayed_config.as_ref(),
-            shard_index: &$node.shard_index,
         }
     };
 }

@@ -11,7 +11,6 @@ use crate::identity::LocalIdentity;
 use crate::ids::NodeId;
 use crate::lifecycle::state::State;
 use crate::peers::links::Links;
-use crate::shard_index::ShardIndex;
 use crate::storage::Identity;
 use crate::time::Time;
 
@@ -24,7 +23,6 @@ pub(crate) struct Fixture {
     out: VecDeque<Output>,
     rng: ChaCha8Rng,
     counters: Counters,
-    shard_index: ShardIndex,
 }
 
 impl Fixture {
@@ -40,7 +38,6 @@ impl Fixture {
             out: VecDeque::new(),
             rng: ChaCha8Rng::from_seed([0; 32]),
             counters: Counters::default(),
-            shard_index: ShardIndex::default(),
         }
     }
 
@@ -54,7 +51,6 @@ impl Fixture {
             raft: None,
             cluster_config: None,
             relayed_config: None,
-            shard_index: &self.shard_index,
         };
         let Self { out, rng, counters, .. } = self;
         Context { view, out, rng, counters }

@@ -49,7 +49,6 @@ mod persist;
 mod replicas;
 mod reported;
 mod schedule;
-mod shard_index;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -73,4 +72,3 @@ pub use peers::links::{Link, Links};
 pub use peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 pub use persist::{LogBatch, PersistQueue};
 pub use replicas::{Replica, Replicas};
-pub use shard_index::ShardIndex;

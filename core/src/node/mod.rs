@@ -151,7 +151,8 @@ impl Node {
     #[must_use]
     pub fn layout(&self) -> Option<Layout> {
         let config = self.configuration()?;
-        let layout = crate::layout::from_config(config, self.host.shards.owners());
+        let owners = self.host.shards.owners();
+        let layout = crate::layout::from_config(config, |log| owners.get(&log).copied());
         Some(Layout { is_sender_impaired: self.cluster.should_be_avoided(), ..layout })
     }
 

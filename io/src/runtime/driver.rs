@@ -500,7 +500,7 @@ impl Driver {
                 layout.publish(|layout| {
                     layout.owners.extend(owners.drain(..));
                     if let Some(before) = &layout.configuration {
-                        for change in configuration.database_changes(before) {
+                        for change in configuration.databases.changes_since(&before.databases) {
                             change.dropped_logs().for_each(|log| _ = layout.owners.remove(&log));
                         }
                     }

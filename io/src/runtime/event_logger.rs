@@ -309,7 +309,7 @@ fn log_server_changes(version: u64, before: &Server, after: &Server) {
 
 fn log_databases_and_merges(old: &Configuration, new: &Configuration) {
     let version = new.version.0;
-    for change in new.database_changes(old) {
+    for change in new.databases.changes_since(&old.databases) {
         if change.before.is_none() {
             info!(version, database = change.name, "database created");
         } else if change.after.is_none() {

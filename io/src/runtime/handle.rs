@@ -41,7 +41,7 @@ pub struct Layout {
     /// The coordinator's Raft term.
     pub term: Term,
     /// The last known owner and term of each shard in which this node participates.
-    pub owners: BTreeMap<LogId, (NodeId, Term)>,
+    pub owners: imbl::OrdMap<LogId, (NodeId, Term)>,
     /// The copies that are not complete.
     pub copies: Vec<(LogId, NodeId, CopyReport)>,
     /// The members on this host. Only their addresses are passed on to clients.

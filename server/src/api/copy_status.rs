@@ -57,9 +57,8 @@ pub(crate) fn copy_views(
     unreachable: &[NodeId],
 ) -> Vec<CopyStatusView> {
     let mut all = Vec::new();
-    let shards = configuration.shards_by_log();
     for (log, node, report) in copies {
-        let shard = shards.get(log);
+        let shard = configuration.shard_of(*log);
         let status = shard.and_then(|shard| shard.shard.copies.get(node));
         if let (Some(shard), Some(status)) = (shard, status) {
             let (state, lacks, progress) = match &report.state {

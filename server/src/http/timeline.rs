@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use imbl::ordmap::DiffItem;
 use quorate_core::configuration::{Configuration, CopyStatus, MAIN, ServerStatus, ShardRef};
 use quorate_core::node::{Condition, Severity, Subject};
 use quorate_core::transfer::{CopyReport, CopyState};
@@ -145,13 +146,13 @@ fn changes(old: &Layout, new: &Layout) -> Vec<Change> {
     {
         changes.push(("Coordinator elected".to_owned(), config.name_of(node)));
     }
-    let mut by_log = None;
     let mut add = |what: String, log: &LogId| {
-        let shard = by_log.get_or_insert_with(|| config.shards_by_log()).get(log);
-        changes.extend(shard.map(|shard| (what, shard_name(*shard))));
+        changes.extend(config.shard_of(*log).map(|shard| (what, shard_name(shard))));
     };
-    for (log, owner) in new.owners.iter().filter(|(log, new)| old.owners.get(log) != Some(new)) {
-        add(format!("{} elected owner", config.name_of(owner.0)), log);
+    for item in old.owners.diff(&new.owners) {
+        if let DiffItem::Add(log, owner) | DiffItem::Update { new: (log, owner), .. } = item {
+            add(format!("{} elected owner", config.name_of(owner.0)), log);
+        }
     }
     let is_receiving = |report: &CopyReport| matches!(report.state, CopyState::Receiving(_));
     let was_receiving = |log: &LogId, node: &NodeId| {
@@ -184,7 +185,7 @@ fn configuration_changes(old: &Configuration, new: &Configuration, changes: &mut
             _ => {}
         }
     }
-    let databases = new.database_changes(old);
+    let databases = new.databases.changes_since(&old.databases);
     for change in &databases {
         if change.before.is_none() {
             add("Database created", change.name);

@@ -84,8 +84,8 @@ pub(super) fn spawn_publisher(handle: Handle, on_loopback: bool) -> LayoutReceiv
 }
 
 fn layout(current: &runtime::Layout, on_loopback: bool) -> Option<Layout> {
-    let mut layout =
-        quorate_core::layout::from_config(current.configuration.as_ref()?, &current.owners);
+    let owner_of = |log| current.owners.get(&log).copied();
+    let mut layout = quorate_core::layout::from_config(current.configuration.as_ref()?, owner_of);
     layout.is_sender_impaired = current.is_impaired;
     if on_loopback {
         for server in &mut layout.servers {

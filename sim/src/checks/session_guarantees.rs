@@ -178,7 +178,7 @@ impl Checks {
                 layout.version
             ));
         };
-        let expected = quorate_core::layout::from_config(config, &owners);
+        let expected = quorate_core::layout::from_config(config, |log| owners.get(&log).copied());
         if expected == *layout {
             return Ok(());
         }

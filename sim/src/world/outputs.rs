@@ -738,9 +738,10 @@ impl World {
         for entry in entries.iter().filter(|entry| entry.term == term) {
             if let Payload::Data(bytes) = &entry.payload
                 && let Some(command) = quorate_core::node::decode_command(bytes)
-                && let Some(grant) = grant(cluster, &command)
             {
-                self.queue_grant_check(host, grant);
+                for grant in grants(cluster, &command) {
+                    self.queue_grant_check(host, grant);
+                }
             }
         }
     }
@@ -821,9 +822,8 @@ impl World {
                 ..
             }) => {
                 let cluster = self.hosts[host].node.as_ref().and_then(|node| node.cluster());
-                if let Some(grant) = cluster.and_then(|cluster| grant(cluster, command))
-                    && !self.queue_grant_check(host, grant)
-                {
+                let mut grants = cluster.into_iter().flat_map(|cluster| grants(cluster, command));
+                if !grants.all(|grant| self.queue_grant_check(host, grant)) {
                     let detail =
                         format!("host {host} is not the shard's leader but requests {command:?}");
                     return Err(Violation::new("online-requested-by-non-owner", detail));
@@ -877,13 +877,17 @@ fn shard_of(op: &StorageOp) -> Option<LogId> {
     op.log().filter(|log| *log != LogId::CONFIGURATION)
 }
 
-fn grant(cluster: ClusterId, command: &ConfigCommand) -> Option<OnlineGrant> {
-    match command {
-        ConfigCommand::SetCopy { log, node, status: CopyStatus::Online, observed_version } => {
-            Some(OnlineGrant { cluster, log: *log, node: *node, judged_at: *observed_version })
-        }
-        _ => None,
-    }
+fn grants(cluster: ClusterId, command: &ConfigCommand) -> Vec<OnlineGrant> {
+    let ConfigCommand::SetCopies(updates) = command else { return Vec::new() };
+    let online = updates.iter().filter(|it| it.status == CopyStatus::Online);
+    online
+        .map(|it| OnlineGrant {
+            cluster,
+            log: it.log,
+            node: it.node,
+            judged_at: it.observed_version,
+        })
+        .collect()
 }
 
 fn check_pre_vote_is_stateless(directory: &Directory, op: &StorageOp) -> CheckResult {

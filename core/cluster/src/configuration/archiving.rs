@@ -25,7 +25,9 @@ impl Configuration {
     /// This configuration without the given databases.
     pub(crate) fn without(&self, databases: &BTreeSet<DatabaseId>) -> Self {
         let mut rest = self.clone();
-        rest.databases.retain(|_, database| !databases.contains(&database.id));
+        for (name, _) in self.databases.iter().filter(|(_, it)| databases.contains(&it.id)) {
+            rest.databases.remove(name);
+        }
         rest
     }
 
@@ -62,11 +64,11 @@ pub(super) fn dissolve(
         return Err(Rejection::ImportMismatch);
     }
     merge::mark_dissolved(config, into, addresses, !imported.is_empty())?;
-    for database in config.databases.values_mut().filter(|db| archived.contains(&db.id)) {
-        for shard in Arc::make_mut(database).shards.values_mut() {
-            Arc::make_mut(shard).copies.clear();
-        }
-    }
+    config.databases.update(|database| {
+        let mut database = archived.contains(&database.id).then(|| database.clone())?;
+        database.shards.values_mut().for_each(|shard| Arc::make_mut(shard).copies.clear());
+        Some(database)
+    });
     Ok(Applied::Changed)
 }
 

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
-use super::database::Database;
+use super::database_map::{DatabaseMap, encoded_bytes};
 use super::recipients::BackupRecipients;
 use super::reservation::ImportReservation;
 use super::restoration::Restoration;
@@ -108,7 +107,7 @@ pub struct Configuration {
     /// server reuses the slot of a removed one. At most [`Configuration::SERVERS_MAX`].
     pub owner_slots: Vec<NodeId>,
     /// The databases, by name; at most [`Configuration::DATABASES_MAX`].
-    pub databases: BTreeMap<String, Arc<Database>>,
+    pub databases: DatabaseMap,
     /// The highest log id assigned to a shard. Ids are never reused.
     pub last_log: LogId,
     /// Clusters that dissolve, or have dissolved, into this one; at most
@@ -182,12 +181,12 @@ impl Configuration {
     /// The maximum number of servers. The full mesh and the quorums are designed for this size.
     pub const SERVERS_MAX: usize = 64;
     /// The maximum number of databases.
-    pub const DATABASES_MAX: usize = 1000;
+    pub const DATABASES_MAX: usize = 10_000;
     /// The maximum number of shards per database.
     pub const SHARDS_MAX: usize = 256;
     /// The maximum number of shards in the cluster. Each is a Raft log on every server that holds
     /// it.
-    pub const LOGS_MAX: usize = 4096;
+    pub const LOGS_MAX: usize = 16_384;
     /// The maximum number of users.
     pub const USERS_MAX: usize = 2000;
     /// The maximum encoded size, in bytes, to which commands may grow the configuration. It is sent
@@ -198,7 +197,8 @@ impl Configuration {
     /// The encoded size on the wire and on disk, in bytes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
-        postcard::serialize_with_flavor(self, Size::default()).unwrap_or(usize::MAX)
+        let rest = Self { databases: DatabaseMap::default(), ..self.clone() };
+        encoded_bytes(&rest) + self.databases.encoded_growth()
     }
 
     /// Looks up a server by name.

@@ -39,6 +39,20 @@ pub enum OperatorChange {
     Registration(Registration),
 }
 
+/// A new status for one copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CopyUpdate {
+    /// The shard's log.
+    pub log: LogId,
+    /// The server with the copy.
+    pub node: NodeId,
+    /// The new status: see [`CopyStatus::may_become`].
+    pub status: CopyStatus,
+    /// The configuration version that the update is based on. It is invalid if the shard's copies
+    /// have changed since, for example because the server went away.
+    pub observed_version: ConfigVersion,
+}
+
 /// A change to the cluster configuration, stored in one entry of the configuration log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConfigCommand {
@@ -177,19 +191,10 @@ pub enum ConfigCommand {
         /// The owner's server name. The shard must be placed on it.
         owner: Option<String>,
     },
-    /// Sets a copy's status, normally at the request of the shard's leader. No other command brings
-    /// an existing copy `ONLINE`.
-    SetCopy {
-        /// The shard's log.
-        log: LogId,
-        /// The server with the copy.
-        node: NodeId,
-        /// The new status: see [`CopyStatus::may_become`].
-        status: CopyStatus,
-        /// The configuration version that the request is based on. It is rejected if the shard's
-        /// copies have changed since, for example because the server went away.
-        observed_version: ConfigVersion,
-    },
+    /// Sets the status of copies, normally at the request of their shards' leader. No other command
+    /// brings an existing copy `ONLINE`. An invalid update is skipped, and rejects the command only
+    /// if no other has an effect.
+    SetCopies(Vec<CopyUpdate>),
     /// An operator takes a copy `OFFLINE`, or returns it to `NOT_AVAILABLE` so that it can come
     /// online again.
     SetOffline {

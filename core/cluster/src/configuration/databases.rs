@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::cluster::Configuration;
-use super::command::{Applied, ConfigCommand};
+use super::command::{Applied, ConfigCommand, CopyUpdate};
 use super::database::{CopyStatus, Database, MAIN, Shard};
 use super::ownership::ShardRef;
 use super::placement;
 use super::rejection::{Rejection, check_server_name};
 use super::rules::{DatabaseRules, ShardRules};
 use super::validation::{ShardBuilder, Validation, check_settings, check_shard_name, shard_names};
-use crate::ids::{ConfigVersion, DatabaseId, LogId, NodeId};
+use crate::ids::{DatabaseId, LogId, NodeId};
 
 pub(super) fn transition(
     config: &mut Configuration,
@@ -32,9 +32,7 @@ pub(super) fn transition(
         ConfigCommand::SetOwner { name, id, shard, owner } => {
             set_owner(config, name, *id, (shard, owner.as_deref()))
         }
-        ConfigCommand::SetCopy { log, node, status, observed_version } => {
-            set_copy(config, *log, *node, (*status, *observed_version))
-        }
+        ConfigCommand::SetCopies(updates) => set_copies(config, updates),
         ConfigCommand::SetOffline { log, node, offline } => {
             set_offline(config, *log, *node, *offline)
         }
@@ -64,10 +62,8 @@ pub(super) fn new_database(
         return Err(Rejection::BadDatabaseName { name: name.chars().take(80).collect() });
     }
     // Names become directories, and some file systems are case-insensitive.
-    if let Some(taken) =
-        config.databases.keys().find(|existing| existing.eq_ignore_ascii_case(name))
-    {
-        return Err(Rejection::DatabaseExists { name: taken.clone() });
+    if let Some(taken) = config.databases.similar_name(name) {
+        return Err(Rejection::DatabaseExists { name: taken.to_owned() });
     }
     if let Some((cluster, reservation)) = config.reservation_for(name) {
         let (name, server) = (name.to_owned(), reservation.name.clone());
@@ -176,13 +172,13 @@ fn store_database(
     database: Database,
     last_log: LogId,
 ) -> Result<Applied, Rejection> {
-    let before = config.databases.insert(name.to_owned(), Arc::new(database));
-    config.last_log = last_log;
-    placement::reconcile(config);
-    match before.is_some_and(|before| config.databases.get(name) == Some(&before)) {
-        true => Ok(Applied::Unchanged),
-        false => Ok(Applied::Changed),
+    let database = placement::reconcile_database(config, database);
+    if config.databases.get(name).is_some_and(|before| **before == database) {
+        return Ok(Applied::Unchanged);
     }
+    config.databases.insert(name, database);
+    config.last_log = last_log;
+    Ok(Applied::Changed)
 }
 
 fn add_shard(
@@ -207,16 +203,12 @@ fn drop_shard(
     id: DatabaseId,
     shard: &str,
 ) -> Result<Applied, Rejection> {
-    let database = database(config, name, id)?;
+    let mut database = Database::clone(database(config, name, id)?);
     if shard == MAIN {
         return Err(Rejection::MainShard { database: name.to_owned() });
     }
-    if !database.shards.contains_key(shard) {
-        return Err(unknown_shard(name, shard));
-    }
-    if let Some(database) = config.databases.get_mut(name) {
-        Arc::make_mut(database).shards.remove(shard);
-    }
+    database.shards.remove(shard).ok_or_else(|| unknown_shard(name, shard))?;
+    config.databases.insert(name, database);
     Ok(Applied::Changed)
 }
 
@@ -238,12 +230,19 @@ fn set_owner(
     store_database(config, name, database, last_log)
 }
 
-fn set_copy(
-    config: &mut Configuration,
-    log: LogId,
-    node: NodeId,
-    (to, observed): (CopyStatus, ConfigVersion),
-) -> Result<Applied, Rejection> {
+fn set_copies(config: &mut Configuration, updates: &[CopyUpdate]) -> Result<Applied, Rejection> {
+    let (mut applied, mut rejection) = (Applied::Unchanged, None);
+    for update in updates {
+        match set_copy(config, *update) {
+            Ok(outcome) => applied = applied.or(outcome),
+            Err(error) => _ = rejection.get_or_insert(error),
+        }
+    }
+    rejection.filter(|_| applied == Applied::Unchanged).map_or(Ok(applied), Err)
+}
+
+fn set_copy(config: &mut Configuration, update: CopyUpdate) -> Result<Applied, Rejection> {
+    let CopyUpdate { log, node, status: to, observed_version: observed } = update;
     let (shard, from) = find_copy(config, log, node)?;
     if from == to {
         return Ok(Applied::Unchanged);
@@ -302,16 +301,16 @@ fn store_copy_status(
 
 /// Changes one shard. All others stay shared with the previous version.
 fn change_shard(config: &mut Configuration, log: LogId, edit: impl Fn(&mut Shard)) -> Applied {
-    let mut applied = Applied::Unchanged;
-    placement::change_shards(config, |shard| {
-        let mut edited = (shard.log == log).then(|| shard.clone())?;
-        edit(&mut edited);
-        (edited != *shard).then(|| {
-            applied = Applied::Changed;
-            edited
-        })
-    });
-    applied
+    let Some(before) = config.shard_of(log) else { return Applied::Unchanged };
+    let mut edited = before.shard.clone();
+    edit(&mut edited);
+    if edited == *before.shard {
+        return Applied::Unchanged;
+    }
+    let ((name, shard), mut database) = (before.names(), before.database.clone());
+    database.shards.insert(shard, Arc::new(edited));
+    config.databases.insert(&name, database);
+    Applied::Changed
 }
 
 fn find_copy(
@@ -370,8 +369,7 @@ fn check_shard_limits(
         let database = name.to_owned();
         return Err(Rejection::TooManyShards { database, requested, max });
     }
-    let others = config.databases.iter().filter(|(other, _)| *other != name);
-    let others = others.map(|(_, database)| database.shards.len()).sum::<usize>();
+    let others = config.databases.shard_count() - config.shards_of(name).count();
     let (_, reserved) = config.reserved_counts();
     let (requested, max) = (others + reserved + requested, Configuration::LOGS_MAX);
     if requested > max { Err(Rejection::TooManyLogs { requested, max }) } else { Ok(()) }

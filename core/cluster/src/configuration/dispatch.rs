@@ -176,8 +176,8 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
             Ok(applied)
         }
         ConfigCommand::DropDatabase { name } => match config.databases.remove(name) {
-            Some(_) => Ok(Applied::Changed),
-            None => import::drop_reserved_name(config, name)
+            true => Ok(Applied::Changed),
+            false => import::drop_reserved_name(config, name)
                 .ok_or_else(|| Rejection::UnknownDatabase { name: name.clone() }),
         },
         database_command => databases::transition(config, database_command),

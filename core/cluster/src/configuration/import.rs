@@ -207,8 +207,7 @@ fn check_names_and_limits(
     reservation: &ImportReservation,
 ) -> Result<(), Rejection> {
     let taken = |name: &String| {
-        config.databases.keys().any(|existing| existing.eq_ignore_ascii_case(name))
-            || config.reservation_for(name).is_some()
+        config.databases.similar_name(name).is_some() || config.reservation_for(name).is_some()
     };
     let names = reservation.databases.iter().map(|database| database.name.clone());
     let names: Vec<String> = names.filter(taken).take(Rejection::NAMES_MAX).collect();
@@ -221,7 +220,7 @@ fn check_names_and_limits(
         return Err(Rejection::TooManyDatabases { max });
     }
     let (requested, max) =
-        (config.shards().count() + logs + reservation.log_count(), Configuration::LOGS_MAX);
+        (config.databases.shard_count() + logs + reservation.log_count(), Configuration::LOGS_MAX);
     if requested > max { Err(Rejection::TooManyLogs { requested, max }) } else { Ok(()) }
 }
 
@@ -339,7 +338,8 @@ fn create_imported_databases(
         ensure_placement(&mut rules, &database.logs, name);
         databases::create(config, &database.name, database.id, &rules, validation)?;
         let version = config.version.next();
-        let Some(created) = config.databases.get_mut(&database.name).map(Arc::make_mut) else {
+        let Some(mut created) = config.databases.get(&database.name).map(|it| (**it).clone())
+        else {
             continue;
         };
         for (shard, log) in &database.logs {
@@ -352,6 +352,7 @@ fn create_imported_databases(
             shard.bootstrap = Some(ShardBootstrap { origin, ..bootstrap });
             shard.revised = version;
         }
+        config.databases.insert(&database.name, created);
     }
     Ok(())
 }

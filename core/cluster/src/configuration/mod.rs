@@ -10,8 +10,8 @@ mod bootstrap;
 mod cluster;
 mod command;
 mod database;
+mod database_map;
 mod databases;
-mod diff;
 mod dispatch;
 mod grants;
 mod import;
@@ -38,12 +38,12 @@ mod validation;
 
 pub use access::{Caller, Rights};
 pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
-pub use command::{Applied, ConfigCommand, OperatorChange, RemoveReason};
+pub use command::{Applied, ConfigCommand, CopyUpdate, OperatorChange, RemoveReason};
 pub use database::{
     CopyStatus, Database, ExecutionMode, FeedSettings, IGNORED_SHARD_NAMES, ImportOrigin, MAIN,
     PlacementEntry, PlacementRule, QuorumRule, Settings, Shard, ShardBootstrap, WILDCARD,
 };
-pub use diff::DatabaseChange;
+pub use database_map::{DatabaseChange, DatabaseMap};
 pub use dispatch::apply;
 pub use grants::Grants;
 pub use merge::take_over;

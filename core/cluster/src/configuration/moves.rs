@@ -77,15 +77,24 @@ impl fmt::Display for ShardChange {
 /// The shards that differ between two configuration versions. A shard that was dropped and
 /// recreated appears as both dropped and added.
 #[must_use]
-pub fn placement_changes(before: &Configuration, after: &Configuration) -> Vec<ShardChange> {
+pub fn placement_changes<'a>(
+    before: &'a Configuration,
+    after: &'a Configuration,
+) -> Vec<ShardChange> {
     let exists_in = |shard: ShardRef<'_>, config: &Configuration| {
         let other = config.shard(shard.database_name, shard.name);
         other.is_some_and(|other| other.shard.log == shard.shard.log)
     };
-    let dropped = before.shards().filter(|shard| !exists_in(*shard, after));
+    let changes = after.databases.changes_since(&before.databases);
+    let is_local = (&before.servers, &before.owner_slots) == (&after.servers, &after.owner_slots);
+    let affected = |config: &'a Configuration| match is_local {
+        true => Vec::from_iter(changes.iter().flat_map(|change| config.shards_of(change.name))),
+        false => Vec::from_iter(config.shards()),
+    };
+    let dropped = affected(before).into_iter().filter(|shard| !exists_in(*shard, after));
     let mut all: Vec<(LogId, ShardChange)> =
         dropped.map(|shard| (shard.shard.log, moves(Some(shard), None))).collect();
-    for shard in after.shards() {
+    for shard in affected(after) {
         let old = before.shard(shard.database_name, shard.name);
         let old = old.filter(|old| old.shard.log == shard.shard.log);
         all.push((shard.shard.log, moves(old, Some(shard))));

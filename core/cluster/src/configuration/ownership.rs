@@ -1,6 +1,7 @@
 //! A view of one shard within the configuration: its servers, voters, owner and quorums.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::cluster::Configuration;
 use super::database::{CopyStatus, Database, PlacementEntry, QuorumRule, Shard};
@@ -26,16 +27,7 @@ pub struct ShardRef<'a> {
 impl Configuration {
     /// All shards, sorted by database and name.
     pub fn shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
-        self.databases.iter().flat_map(move |(database_name, database)| {
-            let shards = database.shards.iter();
-            shards.map(move |(name, shard)| ShardRef {
-                config: self,
-                database_name,
-                database,
-                name,
-                shard,
-            })
-        })
+        self.databases.iter().flat_map(|database| self.shards_in(database))
     }
 
     /// Looks up a shard by name.
@@ -46,23 +38,37 @@ impl Configuration {
         Some(ShardRef { config: self, database_name, database, name, shard })
     }
 
-    /// Looks up a shard by log id. Linear in the number of shards.
+    /// Looks up a shard by log id.
     #[must_use]
     pub fn shard_of(&self, log: LogId) -> Option<ShardRef<'_>> {
-        self.shards().find(|shard| shard.shard.log == log)
+        let (database, shard) = self.databases.names_of(log)?;
+        self.shard(database, shard)
     }
 
-    /// An index of all shards by log id, for repeated lookups.
-    #[must_use]
-    pub fn shards_by_log(&self) -> BTreeMap<LogId, ShardRef<'_>> {
-        self.shards().map(|shard| (shard.shard.log, shard)).collect()
+    /// The shards of one database, sorted by name. Empty if it does not exist.
+    pub fn shards_of<'a>(&'a self, database: &str) -> impl Iterator<Item = ShardRef<'a>> + use<'a> {
+        self.databases.get_key_value(database).into_iter().flat_map(|it| self.shards_in(it))
+    }
+
+    fn shards_in<'a>(
+        &'a self,
+        (database_name, database): (&'a String, &'a Arc<Database>),
+    ) -> impl Iterator<Item = ShardRef<'a>> {
+        let shards = database.shards.iter();
+        shards.map(move |(name, shard)| ShardRef {
+            config: self,
+            database_name,
+            database,
+            name,
+            shard,
+        })
     }
 
     /// Whether the log belonged to a shard that was dropped. A log id not assigned yet belongs to a
     /// later version.
     #[must_use]
     pub fn is_dropped(&self, log: LogId) -> bool {
-        log <= self.last_log && self.shard_of(log).is_none()
+        log <= self.last_log && self.databases.names_of(log).is_none()
     }
 }
 

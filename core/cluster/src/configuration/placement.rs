@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::cluster::Configuration;
-use super::database::{CopyStatus, PlacementEntry, PlacementRule, Shard, rename_in, rename_owner};
+use super::database::{
+    CopyStatus, Database, PlacementEntry, PlacementRule, Shard, rename_in, rename_owner,
+};
 use super::server::ServerStatus;
 use crate::ids::{ConfigVersion, NodeId};
 
@@ -85,13 +87,11 @@ pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Opt
 /// Renames a server in all placements and settings. Its copies are unaffected.
 pub(super) fn rename(config: &mut Configuration, from: &str, to: &str) {
     rename_in(&mut config.tie_breakers, from, to, |name| name);
-    for database in config.databases.values_mut() {
+    config.databases.update(|database| {
         let mut settings = database.settings.clone();
         settings.rename_server(from, to);
-        if settings != database.settings {
-            Arc::make_mut(database).settings = settings;
-        }
-    }
+        (settings != database.settings).then(|| Database { settings, ..database.clone() })
+    });
     change_shards(config, |shard| {
         let mut renamed = shard.clone();
         rename_in(&mut renamed.placements, from, to, PlacementEntry::Named);
@@ -135,10 +135,20 @@ pub(super) fn mark_copies_unavailable(config: &mut Configuration, node: NodeId) 
 /// Brings every shard in line with its placement: exactly the placed servers have a copy, and
 /// unplaced ones may no longer initialize the log.
 pub(super) fn reconcile(config: &mut Configuration) {
+    let reconcile = reconciler(config);
+    change_shards(config, reconcile);
+}
+
+/// The same for a database that is about to be stored.
+pub(super) fn reconcile_database(config: &Configuration, database: Database) -> Database {
+    with_shards_changed(&database, &mut reconciler(config)).unwrap_or(database)
+}
+
+fn reconciler(config: &Configuration) -> impl FnMut(&Shard) -> Option<Shard> + use<> {
     let names = names(config);
     let servers: BTreeSet<NodeId> = config.servers.keys().copied().collect();
     let version = config.version.next();
-    change_shards(config, |shard| reconciled(shard, &names, &servers, version));
+    move |shard| reconciled(shard, &names, &servers, version)
 }
 
 fn reconciled(
@@ -189,15 +199,21 @@ pub(super) fn change_shards(
     config: &mut Configuration,
     mut change: impl FnMut(&Shard) -> Option<Shard>,
 ) {
-    for database in config.databases.values_mut() {
-        let shards = database.shards.iter();
-        let changed: Vec<(String, Arc<Shard>)> = shards
-            .filter_map(|(name, shard)| change(shard).map(|new| (name.clone(), new.into())))
-            .collect();
-        if !changed.is_empty() {
-            Arc::make_mut(database).shards.extend(changed);
+    config.databases.update(|database| with_shards_changed(database, &mut change));
+}
+
+fn with_shards_changed(
+    database: &Database,
+    change: &mut impl FnMut(&Shard) -> Option<Shard>,
+) -> Option<Database> {
+    let mut changed: Option<Database> = None;
+    for (name, shard) in &database.shards {
+        if let Some(shard) = change(shard) {
+            let changed = changed.get_or_insert_with(|| database.clone());
+            changed.shards.insert(name.clone(), Arc::new(shard));
         }
     }
+    changed
 }
 
 /// Whether a server is recorded as online.

@@ -1,7 +1,6 @@
 //! Applies the commands that add, change and remove servers.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use super::cluster::Configuration;
 use super::command::{Applied, change, server_mut};
@@ -171,13 +170,13 @@ pub(super) fn set_role(
         return Ok(changed);
     }
     let mut promoted = Applied::Unchanged;
-    for database in config.databases.values_mut() {
-        if database.role_of(&server) == Role::Replica {
-            let roles = &mut Arc::make_mut(database).settings.roles;
-            roles.insert(server.name.clone(), Role::Master);
-            promoted = Applied::Changed;
-        }
-    }
+    config.databases.update(|database| {
+        let mut database =
+            (database.role_of(&server) == Role::Replica).then(|| database.clone())?;
+        database.settings.roles.insert(server.name.clone(), Role::Master);
+        promoted = Applied::Changed;
+        Some(database)
+    });
     Ok(changed.or(promoted))
 }
 

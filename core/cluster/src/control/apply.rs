@@ -46,8 +46,10 @@ impl Cluster {
             self.carry_out(host, actions);
         }
         let Some(raft) = &mut self.raft else { return };
-        if raft.applied().0 >= raft.snapshot().index.0 + self.config.limits.entries_before_snapshot
-        {
+        // A snapshot encodes every shard, so this keeps its cost per entry constant.
+        let shards = self.cluster_config.as_ref().map_or(0, |it| it.databases.shard_count());
+        let interval = self.config.limits.entries_before_snapshot.max(shards as u64 / 8);
+        if raft.applied().0 >= raft.snapshot().index.0 + interval {
             let data = postcard::to_allocvec(&self.cluster_config);
             let data = data.unwrap_or_else(|e| unreachable!("encoding cannot fail: {e}"));
             raft.compact(data.into());
@@ -55,7 +57,6 @@ impl Cluster {
     }
 
     fn set_config(&mut self, config: Option<Configuration>) {
-        self.shard_index.update(self.cluster_config.as_deref(), config.as_ref());
         self.cluster_config = config.map(Arc::new);
         self.out.extend(self.cluster_config.clone().map(Event::Configuration).map(Output::Event));
     }

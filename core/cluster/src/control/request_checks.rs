@@ -27,7 +27,7 @@ pub(crate) fn is_authorized(cx: &View, from: NodeId, request: &CoordinatorReques
         CoordinatorRequest::Join { .. } => true,
         CoordinatorRequest::Leave => is_server,
         CoordinatorRequest::Change(
-            ConfigCommand::SetCopy { .. } | ConfigCommand::LogInitialized { .. },
+            ConfigCommand::SetCopies(_) | ConfigCommand::LogInitialized { .. },
         ) => {
             // A removed server may lead a shard until another can take over.
             let known = cx.identity.known_cluster();
@@ -92,12 +92,10 @@ pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Optio
 /// a quorum for good. The wait ends when the node responds or is recorded as away.
 pub(crate) fn awaits_new_server(cx: &View, command: &ConfigCommand, after: &Configuration) -> bool {
     let Some(raft) = cx.raft.filter(|_| command.is_operator_command()) else { return false };
-    let firsts = after.shards().filter_map(|shard| Some(&shard.shard.bootstrap.as_ref()?.first));
-    let before = cx.cluster_config.map(|config| config.version);
-    let mut voters = firsts
-        .filter(|first| Some(first.version) > before)
-        .flat_map(|first| &first.incoming.voters)
-        .peekable();
+    let Some(before) = cx.cluster_config else { return false };
+    let new = after.databases.logs_from(before.last_log.next());
+    let firsts = new.filter_map(|log| Some(&after.shard_of(log)?.shard.bootstrap.as_ref()?.first));
+    let mut voters = firsts.flat_map(|first| &first.incoming.voters).peekable();
     let is_join = |command| matches!(command, Some(ConfigCommand::Join { .. }));
     voters.peek().is_some()
         && (voters.any(|node| !knows_its_membership(raft, *node))

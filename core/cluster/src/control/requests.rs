@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::config_log::encode_command;
 use crate::api::{CommandError, CommandReply, NoQuorum};
-use crate::configuration::{Applied, ConfigCommand, CopyStatus, Rejection};
+use crate::configuration::{Applied, ConfigCommand, CopyStatus, CopyUpdate, Rejection};
 use crate::context::{Context, View};
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
 use crate::lifecycle::state::State;
@@ -163,10 +163,17 @@ impl Requests {
         let request = &pending.request;
         let no_retry =
             matches!(request, CoordinatorRequest::Change(command) if command.is_unsafe_to_retry());
-        if (no_retry && pending.may_be_applied()) || is_stale_online_request(replicas, request) {
+        if no_retry && pending.may_be_applied() {
             return Step::Fail;
         }
-        Step::Send(Box::new(request.clone()))
+        let mut request = request.clone();
+        if let CoordinatorRequest::Change(ConfigCommand::SetCopies(updates)) = &mut request {
+            updates.retain(|update| !is_stale_grant(replicas, update));
+            if updates.is_empty() {
+                return Step::Fail;
+            }
+        }
+        Step::Send(Box::new(request))
     }
 
     /// The unapplied entry that was proposed under this [`deduplication_key`].
@@ -347,23 +354,21 @@ pub(super) fn deduplication_key(command: &ConfigCommand) -> Option<Bytes> {
     match command {
         // Ignore the version in the key: if the pending entry is outdated, the leader sends a new
         // request.
-        ConfigCommand::SetCopy { log, node, status, .. } => {
-            let (log, node, status, observed_version) = (*log, *node, *status, ConfigVersion::ZERO);
-            Some(encode_command(&ConfigCommand::SetCopy { log, node, status, observed_version }))
+        ConfigCommand::SetCopies(updates) => {
+            let unversioned =
+                |it: &CopyUpdate| CopyUpdate { observed_version: ConfigVersion::ZERO, ..*it };
+            Some(encode_command(&ConfigCommand::SetCopies(
+                updates.iter().map(unversioned).collect(),
+            )))
         }
         ConfigCommand::LogInitialized { .. } => Some(encode_command(command)),
         _ => None,
     }
 }
 
-/// Whether the request would mark a copy online although this node no longer leads the shard. A
+/// Whether the update would mark a copy online although this node no longer leads the shard. A
 /// newer leader may have committed entries that the copy lacks.
-fn is_stale_online_request(replicas: &dyn Replicas, request: &CoordinatorRequest) -> bool {
-    let CoordinatorRequest::Change(ConfigCommand::SetCopy {
-        log, status: CopyStatus::Online, ..
-    }) = request
-    else {
-        return false;
-    };
-    replicas.replica(*log).is_none_or(|local| !local.log.is_leader())
+fn is_stale_grant(replicas: &dyn Replicas, update: &CopyUpdate) -> bool {
+    update.status == CopyStatus::Online
+        && replicas.replica(update.log).is_none_or(|local| !local.log.is_leader())
 }

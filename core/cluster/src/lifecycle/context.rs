@@ -20,7 +20,6 @@ use crate::peers::links::Links;
 use crate::raft::Raft;
 use crate::replicas::Replicas;
 use crate::schedule::Schedule;
-use crate::shard_index::ShardIndex;
 use crate::time::Time;
 use crate::wire::Packet;
 
@@ -38,7 +37,6 @@ pub(crate) struct LifecycleContext<'a> {
     pub raft: &'a mut Option<Raft>,
     pub cluster_config: &'a Option<Arc<Configuration>>,
     pub relayed_config: &'a Option<Arc<Configuration>>,
-    pub shard_index: &'a ShardIndex,
     pub out: &'a mut VecDeque<Output>,
     pub rng: &'a mut ChaCha8Rng,
     pub counters: &'a mut Counters,
@@ -95,7 +93,6 @@ macro_rules! lifecycle_context {
             raft: &mut $node.raft,
             cluster_config: &$node.cluster_config,
             relayed_config: &$node.relayed_config,
-            shard_index: &$node.shard_index,
             out: &mut $node.out,
             rng: &mut $node.rng,
             counters: &mut $node.counters,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::registry::ShardRegistry;
-use crate::configuration::{ConfigCommand, CopyStatus, ServerStatus, ShardRef};
+use crate::configuration::{ConfigCommand, CopyStatus, CopyUpdate, ServerStatus, ShardRef};
 use crate::ids::{ConfigVersion, Index, LogId, NodeId};
 use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
@@ -120,7 +120,7 @@ impl ShardDuties {
         let observed_version = shard.config.version;
         self.last_copy_request.insert(log, (now, revised));
         self.last_requested.insert((log, Some(node)), now);
-        Some(ConfigCommand::SetCopy { log, node, status, observed_version })
+        Some(ConfigCommand::SetCopies(vec![CopyUpdate { log, node, status, observed_version }]))
     }
 
     fn request_throttled(

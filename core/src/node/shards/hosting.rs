@@ -35,7 +35,7 @@ impl ShardHost {
     ) {
         let Some(config) = &cluster.configuration().cloned() else { return };
         let before = before.filter(|before| has_same_servers(before, config));
-        let changes = before.map(|before| config.database_changes(before));
+        let changes = before.map(|before| config.databases.changes_since(&before.databases));
         match &changes {
             Some(changes) => {
                 self.open_shards(cluster, || {
@@ -56,10 +56,7 @@ impl ShardHost {
 
     /// Forgets everything about shards and servers that `config` no longer lists.
     fn close_dropped_shards(&mut self, cluster: &mut Cluster, config: &Configuration) {
-        let listed = config.shards_by_log();
-        // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
-        // shards.
-        let was_dropped = |log: &LogId| *log <= config.last_log && !listed.contains_key(log);
+        let was_dropped = |log: &LogId| config.is_dropped(*log);
         for log in Vec::from_iter(self.shards.logs().filter(was_dropped)) {
             self.forget_shard(cluster, log);
         }
@@ -71,7 +68,7 @@ impl ShardHost {
             self.pending.take_recovered(log);
             self.drop_log(cluster, log);
         }
-        self.backups.retain_shards(|log| listed.contains_key(log));
+        self.backups.retain_shards(|log| config.shard_of(*log).is_some());
         self.copies.retain_servers(|node| config.servers.contains_key(node));
     }
 
@@ -170,7 +167,7 @@ impl ShardHost {
     pub(crate) fn on_shard_log_initialized(&mut self, cluster: &mut Cluster, log: LogId) {
         let Some((recovered, early)) = self.pending.finish_initializing(log) else { return };
         let Some(config) = cluster.view().latest_config().cloned() else { return };
-        if let Some(shard) = cluster.view().shard_index.find(&config, log) {
+        if let Some(shard) = config.shard_of(log) {
             self.open_shard(cluster, log, recovered);
             self.refresh_policy(cluster, shard);
             self.copies.receiver.on_log_initialized(log);
@@ -195,7 +192,7 @@ impl ShardHost {
     pub(crate) fn refresh_policies(&mut self, cluster: &mut Cluster, logs: &[LogId]) {
         let Some(config) = cluster.view().latest_config().cloned() else { return };
         for log in logs {
-            if let Some(shard) = cluster.view().shard_index.find(&config, *log) {
+            if let Some(shard) = config.shard_of(*log) {
                 self.refresh_policy(cluster, shard);
             }
         }
@@ -252,7 +249,7 @@ impl ShardHost {
         let Some(config) = cluster.view().latest_config().cloned() else { return };
         for log in self.shards.awake_logs() {
             if self.shards.shard(log).is_some_and(|local| local.log().is_established_leader())
-                && let Some(shard) = cluster.view().shard_index.find(&config, log)
+                && let Some(shard) = config.shard_of(log)
             {
                 let is_disputed = self.copies.is_disputed(&self.shards, shard);
                 if let Some(change) = self
@@ -283,9 +280,7 @@ impl ShardHost {
     pub(crate) fn find_idle_shards(&mut self, cluster: &mut Cluster) {
         self.shards.find_idle_shards(&self.node_config.timings, |shards, log, local| {
             let cx = view!(self, cluster);
-            let Some(shard) =
-                cx.latest_config().and_then(|config| cx.shard_index.find(config, log))
-            else {
+            let Some(shard) = cx.latest_config().and_then(|config| config.shard_of(log)) else {
                 return true;
             };
             !self.copies.is_settled(cx, shards, log)

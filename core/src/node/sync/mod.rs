@@ -25,7 +25,7 @@ use super::shards::cleanup::DroppedLogs;
 
 use super::SyncMethod;
 use super::shards::registry::ShardRegistry;
-use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
+use crate::configuration::{ConfigCommand, CopyStatus, CopyUpdate, Rejection, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
 use crate::shard::Obstacle;
 use crate::time::Time;
@@ -178,7 +178,12 @@ impl Copies {
             if method == SyncMethod::Asked {
                 let (status, observed_version) = (CopyStatus::Synchronizing, config.version);
                 let (log, node) = (shard.shard.log, cx.id());
-                let command = ConfigCommand::SetCopy { log, node, status, observed_version };
+                let command = ConfigCommand::SetCopies(vec![CopyUpdate {
+                    log,
+                    node,
+                    status,
+                    observed_version,
+                }]);
                 commands.push(command);
             }
             (shard.name.to_owned(), method)
@@ -210,7 +215,7 @@ impl Copies {
             } else if report.applied > Index::ZERO && !cx.shards.is_awake(log) {
                 continue;
             }
-            if let Some(shard) = cx.shard_index.find(&config, log) {
+            if let Some(shard) = config.shard_of(log) {
                 let status = shard.shard.copies.get(&from);
                 if report.state == CopyState::Healthy && status != Some(&CopyStatus::Online) {
                     // The leader may be waiting for this report to mark the copy online.

@@ -2,6 +2,7 @@
 //! disk never holds less data than before.
 
 use super::*;
+use crate::configuration::CopyUpdate;
 use crate::transfer::{
     ChunkData, ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult, DonorAction,
     ReceiverAction, SnapshotDonor, SnapshotReceiver, TransferGoal,
@@ -202,8 +203,12 @@ fn deposed_owner_does_not_mark_a_copy_online() {
     assert_ne!(status(&world, deposed), CopyStatus::Online);
     let node = world[deposed].node.as_mut().unwrap();
     let observed_version = node.configuration().unwrap().version;
-    let grant =
-        ConfigCommand::SetCopy { log, node: id, status: CopyStatus::Online, observed_version };
+    let grant = ConfigCommand::SetCopies(vec![CopyUpdate {
+        log,
+        node: id,
+        status: CopyStatus::Online,
+        observed_version,
+    }]);
     node.cluster.request_change(grant);
     let end = world.now + SECOND;
     while world.now < end {

@@ -63,7 +63,6 @@ pub(crate) async fn cancel(
 async fn listing(app: &App) -> Result<Listing, Response> {
     let servers = collect(app, Command::CollectActivity { timeout: STATS_TIMEOUT }).await?;
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
-    let shards: BTreeMap<_, _> = config.shards().map(|shard| (shard.shard.log, shard)).collect();
     let (mut activity, mut unanswered, mut ids) = (Vec::new(), Vec::new(), BTreeMap::new());
     for (node, stats) in servers {
         let server = config.name_of(node);
@@ -72,7 +71,7 @@ async fn listing(app: &App) -> Result<Listing, Response> {
             continue;
         };
         for Activity { id, log, user, age, state, holds_lock, sql } in stats.activity {
-            let Some(shard) = shards.get(&log) else { continue };
+            let Some(shard) = config.shard_of(log) else { continue };
             let text = format!("{server}:{id}");
             ids.insert(text.clone(), (node, id));
             activity.push(ActivityView {

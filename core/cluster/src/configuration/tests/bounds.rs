@@ -36,7 +36,7 @@ fn database_count_is_limited() {
         apply(&mut state, &create).unwrap();
     }
     let one_more = ConfigCommand::create_database("more", DatabaseId(9));
-    let expected = Rejection::TooManyDatabases { max: 1000 };
+    let expected = Rejection::TooManyDatabases { max: 10_000 };
     assert_eq!(refused(&state.unwrap(), &one_more), expected);
 }
 
@@ -48,19 +48,19 @@ fn shard_count_is_limited_per_database_and_per_cluster() {
     let expected = Rejection::TooManyShards { database: "db1".to_owned(), requested, max };
     assert_eq!(refused(&config, &database_of(257)), expected);
     let mut full = after(&config, &create(&rules(&[])));
-    for number in 0..15 {
+    for number in 0..63 {
         full = after(&full, &database(number, 256, "+"));
     }
-    full = after(&full, &database(15, 255, "+"));
-    assert_eq!(full.shards().count(), 4096);
-    assert_eq!(full.last_log, LogId(4096));
-    let expected = Rejection::TooManyLogs { requested: 4097, max: 4096 };
+    full = after(&full, &database(63, 255, "+"));
+    assert_eq!(full.shards().count(), 16_384);
+    assert_eq!(full.last_log, LogId(16_384));
+    let expected = Rejection::TooManyLogs { requested: 16_385, max: 16_384 };
     assert_eq!(refused(&full, &add_shard("more", &on("+"))), expected);
     assert_eq!(refused(&full, &ConfigCommand::create_database("more", DEMO)), expected);
 }
 
 #[test]
-fn maximum_shard_count_fits_on_fifteen_servers() {
+fn four_thousand_shards_fit_on_fifteen_servers() {
     let mut config = servers(15);
     for number in 0..16 {
         config = after(&config, &database(number, 256, "+"));

@@ -45,12 +45,12 @@ fn copy_placed_again_must_come_online_again() {
     let without = after(&config, &configure(&rules(&[("notes", "a")])));
     let with = after(&without, &configure(&rules(&[("notes", "a b")])));
     assert_eq!(shard(&with, "notes").shard.copies[&node(2)], CopyStatus::NotAvailable);
-    let late = ConfigCommand::SetCopy {
+    let late = ConfigCommand::SetCopies(vec![CopyUpdate {
         log: shard(&with, "notes").shard.log,
         node: node(2),
         status: CopyStatus::Online,
         observed_version: without.version,
-    };
+    }]);
     assert!(matches!(refused(&with, &late), Rejection::StaleCopyStatus { .. }));
 }
 

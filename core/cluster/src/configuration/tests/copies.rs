@@ -143,12 +143,12 @@ fn operator_cannot_remove_the_only_copy_with_data() {
 #[test]
 fn unknown_copy_and_unknown_log_are_rejected() {
     let config = after(&demo(), &join(4, "d"));
-    let stranger = ConfigCommand::SetCopy {
+    let stranger = ConfigCommand::SetCopies(vec![CopyUpdate {
         log: shard(&config, "main").shard.log,
         node: node(9),
         status: Online,
         observed_version: config.version,
-    };
+    }]);
     assert!(matches!(refused(&config, &stranger), Rejection::NoCopy { .. }));
     let log = crate::ids::LogId(77);
     let unknown = ConfigCommand::SetOffline { log, node: node(1), offline: true };

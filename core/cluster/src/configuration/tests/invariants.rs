@@ -182,12 +182,12 @@ fn command(config: &Configuration, action: Action) -> ConfigCommand {
             shard: shard(number),
             owner: owner.map(|n| format!("n{n}")),
         },
-        Action::Copy(at, number, status) => ConfigCommand::SetCopy {
+        Action::Copy(at, number, status) => ConfigCommand::SetCopies(vec![CopyUpdate {
             log: log(at),
             node: node(number),
             status,
             observed_version: config.version,
-        },
+        }]),
         Action::Offline(at, number, offline) => {
             ConfigCommand::SetOffline { log: log(at), node: node(number), offline }
         }
@@ -203,7 +203,7 @@ fn command(config: &Configuration, action: Action) -> ConfigCommand {
 /// Checks the invariants of one configuration.
 fn check(config: &Configuration) {
     let mut logs = BTreeSet::new();
-    for (name, database) in &config.databases {
+    for (name, database) in config.databases.iter() {
         assert!(database.shards.contains_key(MAIN), "{name}");
         assert!(database.created <= config.version);
     }
@@ -256,7 +256,7 @@ fn check_users(config: &Configuration) {
 
 /// Checks that applying a database's own derived rules moves no copy.
 fn check_rules_round_trip(config: &Configuration) {
-    for (name, database) in &config.databases {
+    for (name, database) in config.databases.iter() {
         let command = ConfigCommand::Configure {
             name: name.clone(),
             id: database.id,

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::*;
+use crate::configuration::CopyUpdate;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 
 fn node(number: u128) -> NodeId {
@@ -66,7 +67,7 @@ fn bootstrapped(count: u128, defaults: Defaults) -> Configuration {
 }
 
 /// The configuration after applying `command`.
-fn after(config: &Configuration, command: &ConfigCommand) -> Configuration {
+pub(super) fn after(config: &Configuration, command: &ConfigCommand) -> Configuration {
     let mut config = Some(config.clone());
     apply(&mut config, command).unwrap();
     config.unwrap()
@@ -96,7 +97,7 @@ fn refused(config: &Configuration, command: &ConfigCommand) -> Rejection {
 }
 
 /// A dynamic cluster of servers with these names, numbered from 1.
-fn cluster(names: &[&str]) -> Configuration {
+pub(super) fn cluster(names: &[&str]) -> Configuration {
     cluster_of(names, Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() })
 }
 
@@ -181,7 +182,12 @@ fn shard<'a>(config: &'a Configuration, name: &str) -> ShardRef<'a> {
 /// A copy status request based on the current configuration version.
 fn set_copy(config: &Configuration, name: &str, number: u128, status: CopyStatus) -> ConfigCommand {
     let log = shard(config, name).shard.log;
-    ConfigCommand::SetCopy { log, node: node(number), status, observed_version: config.version }
+    ConfigCommand::SetCopies(vec![CopyUpdate {
+        log,
+        node: node(number),
+        status,
+        observed_version: config.version,
+    }])
 }
 
 /// The configuration after bringing every eligible copy of the shard online.

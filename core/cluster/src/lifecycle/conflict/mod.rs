@@ -27,7 +27,8 @@ use super::remote::{RemoteCluster, remote_clusters};
 use crate::api::{CommandError, MergeError, NoQuorum, Output};
 use crate::configuration;
 use crate::configuration::{
-    Absorption, ConfigCommand, Configuration, CopyStatus, Rejection, RemoveReason, ServerStatus,
+    Absorption, ConfigCommand, Configuration, CopyStatus, CopyUpdate, Rejection, RemoveReason,
+    ServerStatus,
 };
 use crate::context::{Context, View, view};
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
@@ -356,7 +357,12 @@ impl Conflicts {
                         Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => {
                             let (status, observed_version) =
                                 (CopyStatus::Synchronizing, config.version);
-                            ConfigCommand::SetCopy { log, node: me, status, observed_version }
+                            ConfigCommand::SetCopies(vec![CopyUpdate {
+                                log,
+                                node: me,
+                                status,
+                                observed_version,
+                            }])
                         }
                         _ => return Ok(false),
                     }
