@@ -14,7 +14,7 @@ pub enum PacketKind {
     Entries,
     /// Responses to appends.
     Acknowledgements,
-    /// Heartbeats of the configuration log, and their responses.
+    /// Heartbeats of the configuration log and of sleeping shards, and their responses.
     Heartbeats,
     /// Votes, pre-votes and leadership transfers.
     Elections,

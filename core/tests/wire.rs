@@ -172,6 +172,10 @@ fn other_samples() -> Vec<Packet> {
         Packet::SqlProgress { id },
         Packet::SqlCancel { id },
         Packet::OwnerQuery { log, number: 1 },
+        Packet::Sleep {
+            cluster,
+            message: quorate_core::wire::SleepMessage::Reply { round: 1, refused: vec![log] },
+        },
         Packet::OwnerAnswer { log, number: 1, index: Index(2) },
         Packet::OwnerTask { id, log, task: quorate_core::wire::OwnerTask::Compare, timeout_ms: 5 },
         Packet::OwnerOutcome { id, outcome: quorate_core::wire::OwnerOutcome::Restoring },

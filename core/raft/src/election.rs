@@ -54,7 +54,9 @@ impl Raft {
     /// then rejects candidates.
     fn has_lease(&self, now: Time) -> bool {
         let is_recent = |heard| now.since(heard) < self.settings.election_min;
-        self.is_leader() || (self.leader.is_some() && self.leader_heard.is_some_and(is_recent))
+        self.is_leader()
+            || self.follows_sleeper()
+            || (self.leader.is_some() && self.leader_heard.is_some_and(is_recent))
     }
 
     /// Becomes a follower in `term`, with no known leader.
@@ -96,6 +98,7 @@ impl Raft {
         self.role_state = RoleState::Follower;
         self.leader = Some(leader);
         self.leader_heard = Some(now);
+        self.is_leader_asleep = false;
         self.reset_election(now);
     }
 
@@ -320,6 +323,7 @@ impl Raft {
             durable: Index::ZERO,
             term_start: last.next(),
             round: 0,
+            round_before_sleep: 0,
             reads: Reads::default(),
             transfer: None,
             unsent: true,

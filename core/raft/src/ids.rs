@@ -111,7 +111,9 @@ counter! {
 }
 
 /// Identifies a Raft log: the configuration log or the log of a shard.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct LogId(pub u64);
 
 impl LogId {

@@ -41,11 +41,11 @@ mod log_types;
 mod model;
 mod outbox;
 mod progress;
-mod quiescence;
 mod quorum;
 mod read;
 mod repair;
 mod replication;
+mod sleep;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -72,9 +72,9 @@ pub use latency::Latency;
 #[cfg(feature = "model")]
 pub use model::TimerEvent;
 pub use outbox::Ticket;
-pub use quiescence::HeartbeatResponder;
 pub use quorum::Quorum;
 pub use read::ReadError;
+pub use sleep::SleepPoint;
 pub use types::{
     Body, ConfigVersion, Entry, Index, LogRead, Membership, Message, NodeId, Payload, ReadId,
     Snapshot, Term, VoterSet, size_of_entry,
@@ -240,6 +240,8 @@ struct LeaderState {
     term_start: Index,
     /// The latest heartbeat round sent.
     round: u64,
+    /// The latest round when the log last fell asleep.
+    round_before_sleep: u64,
     reads: Reads,
     transfer: Option<Transfer>,
     /// Whether the next flush has new entries or a new commit index to send.
@@ -282,6 +284,8 @@ pub struct Raft {
     leader: Option<NodeId>,
     /// When the leader was last heard from, which starts its lease.
     leader_heard: Option<Time>,
+    /// See [`Raft::follows_sleeper`]. Void without a leader.
+    is_leader_asleep: bool,
     election_deadline: Time,
     abstains: bool,
     campaigns: u64,
@@ -343,6 +347,7 @@ impl Raft {
             role_state: RoleState::Follower,
             leader: None,
             leader_heard: None,
+            is_leader_asleep: false,
             election_deadline: now,
             abstains: damaged,
             campaigns: 0,
@@ -446,7 +451,7 @@ impl Raft {
     pub fn tick(&mut self, now: Time) {
         if self.is_leader() {
             self.tick_leader(now);
-        } else if now >= self.election_deadline {
+        } else if now >= self.next_timeout() {
             self.reset_election(now);
             self.campaign_if_voter(now);
         }
@@ -460,6 +465,7 @@ impl Raft {
                 let due = leading.heartbeat.min(leading.check_quorum);
                 leading.notify_commit_at.map_or(due, |at| due.min(at))
             }
+            _ if self.follows_sleeper() => Time(u64::MAX),
             _ => self.election_deadline,
         }
     }
@@ -917,7 +923,7 @@ impl Raft {
         let is_recent = |p: &Progress| {
             // The first reply takes a round trip, whereas later ones follow each other.
             let pace = if p.has_responded { 1 } else { self.election_pace().min(2) };
-            now.since(p.last_active) <= self.settings.election_max * pace
+            p.is_asleep || now.since(p.last_active) <= self.settings.election_max * pace
         };
         self.is_leader()
             && (member == self.settings.node || self.progress_of(member).is_some_and(is_recent))

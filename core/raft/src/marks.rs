@@ -172,6 +172,10 @@ marks! {
     ClaimDeadlock = "claim-deadlock",
     /// An idle shard wakes because its leader or a follower has stopped sending heartbeats.
     IdleShardPeerSilent = "idle-shard-peer-silent",
+    /// An idle shard with work has to wait, because too many are awake.
+    ShardWaitsToWake = "shard-waits-to-wake",
+    /// A follower tells a sleeping leader that it does not follow it.
+    SleepRefused = "sleep-refused",
     /// A node receives a message for a new shard before it has initialized the log.
     MessageBeforeLog = "message-before-its-log",
 

@@ -44,6 +44,8 @@ pub(super) struct Progress {
     /// Whether the member has responded in this term. Until then, `last_active` is only a grace
     /// period.
     pub has_responded: bool,
+    /// Whether the member sleeps with the leader, and so counts as active without any response.
+    pub is_asleep: bool,
     /// The highest heartbeat round acknowledged.
     pub round: u64,
     /// Since when the member has answered heartbeats but not appends.
@@ -70,6 +72,7 @@ impl Progress {
             in_flight: 0,
             last_active: now,
             has_responded: false,
+            is_asleep: false,
             round: 0,
             stalled_since: None,
             latency: LatencyTracker::default(),

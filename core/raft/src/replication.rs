@@ -205,10 +205,10 @@ impl Raft {
         progress.on_heartbeat_reply(now, heartbeat);
         let behind = progress.matched < last;
         // Probe even if there is no entry to send: only a rejection reveals that a snapshot was
-        // lost.
+        // lost. A member that has the whole log leaves this state only by acknowledging one.
         let probing = matches!(progress.state, ProgressState::Probe { .. });
         self.serve_reads();
-        if behind {
+        if behind || probing {
             self.send_entries(now, from, probing);
         }
     }

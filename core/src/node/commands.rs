@@ -138,8 +138,7 @@ impl ShardHost {
 
     /// Sends the commands that are due, and advances the tasks of this node.
     pub(crate) fn run_owner_tasks(&mut self, cluster: &mut Cluster) {
-        let has_backups =
-            self.node_config.backup.is_some() || self.backups.reports().next().is_some();
+        let has_backups = self.node_config.backup.is_some() || self.backups.has_reports();
         for assignment in self.owner_commands.drive(context!(self, cluster), has_backups) {
             self.start_owner_task(cluster, self.id, assignment);
         }

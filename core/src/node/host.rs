@@ -64,8 +64,7 @@ pub(super) struct ShardHost {
 
 impl ShardHost {
     pub(super) fn new(node_config: NodeConfig, id: NodeId, now: Time) -> Self {
-        let mut shards = ShardRegistry::default();
-        shards.begin_input(now, None);
+        let shards = ShardRegistry::new(&node_config, now);
         Self {
             id,
             node_config,
@@ -214,9 +213,9 @@ impl Host for ShardHost {
         match notice {
             Notice::Recovered(logs) => self.pending.set_recovered(logs),
             Notice::StateChanged => self.shards.wake_all(),
-            Notice::Paused => self.shards.each_shard(self.now, |shard, now| shard.paused(now)),
+            Notice::Paused => self.shards.on_paused(),
             Notice::Keepalive => {
-                let own = self.inspector(cluster).own_conditions();
+                let own = self.inspector(cluster).own_conditions(None);
                 self.monitor.update(context!(self, cluster), own);
             }
             Notice::FitnessChanged => self.refresh_all_policies(cluster),
@@ -234,6 +233,7 @@ impl Host for ShardHost {
             }
             Notice::ServerLeaving => {
                 self.refresh_all_policies(cluster);
+                self.shards.wake_all();
                 // Move the tie-breaker too: the server waits until its shards have a quorum without
                 // it.
                 self.shards.schedule_leader_tasks(self.now);
@@ -241,7 +241,7 @@ impl Host for ShardHost {
             Notice::LinkAccepted(link) => self.sqlite_versions.send(context!(self, cluster), link),
             Notice::LinkUsable(link, peer) => {
                 self.space.send_report(context!(self, cluster), link, 0);
-                self.shards.each_shard(self.now, |shard, now| shard.link_open(now, peer));
+                self.shards.each_awake_shard(|shard, now| shard.link_open(now, peer));
                 self.copies.receiver.on_peer_connected(self.now);
                 self.copies.reports.send_all(context!(self, cluster), peer);
             }
@@ -255,13 +255,13 @@ impl Host for ShardHost {
                 self.on_disk_link_down(cluster, closed.peer);
             }
             Notice::PeerLost(peer) => {
-                self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, peer));
+                self.shards.on_peer_lost(peer);
                 self.pending.forget_peer(peer);
                 self.copies.receiver.link_lost(context!(self, cluster), peer);
                 self.restores.link_lost(peer);
             }
             Notice::PeerRestarted(peer) => {
-                self.shards.each_shard(self.now, |shard, _| shard.restarted(peer));
+                self.shards.on_peer_restarted(peer);
                 self.pending.forget_peer(peer);
             }
             Notice::Persisted(tickets) => {
@@ -277,8 +277,8 @@ impl Host for ShardHost {
     }
 
     fn receive(&mut self, cluster: &mut Cluster, log: LogId, from: NodeId, message: Message) {
-        let Some(message) = self.shards.receive_if_idle(log, from, message) else { return };
-        if let Some(shard) = self.shards.touch(log) {
+        if self.shards.shard(log).is_some() {
+            let Some(shard) = self.shards.recipient(log, from, &message) else { return };
             shard.set_unwritten_bytes(cluster.persist().unwritten_bytes());
             return shard.receive(self.now, from, message);
         }

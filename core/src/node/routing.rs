@@ -95,7 +95,14 @@ impl ShardHost {
             Packet::Copy { cluster: theirs, .. }
             | Packet::Copies { cluster: theirs, .. }
             | Packet::Backups { cluster: theirs, .. }
+            | Packet::Sleep { cluster: theirs, .. }
                 if Some(theirs) != cluster.view().identity.cluster => {}
+            Packet::Sleep { cluster: id, message } => {
+                if let Some(message) = self.shards.on_sleep_message((link, peer), message) {
+                    context!(self, cluster)
+                        .send_packet(link, &Packet::Sleep { cluster: id, message });
+                }
+            }
             Packet::Copy { log, message, .. } => self.copies.on_message(
                 context!(self, cluster),
                 &mut self.restores,

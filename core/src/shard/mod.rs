@@ -61,8 +61,8 @@ use crate::engine::{Fault, Pace};
 use crate::ids::{Generation, Index, NodeId, Term};
 use crate::marks::sometimes;
 use crate::raft::{
-    Body, ChangeError, Entry, HeartbeatResponder, LogRead, Membership, MembershipChange, Message,
-    ProposeError, Raft, ReadId, Snapshot, Ticket, UnreadableEntry,
+    Body, ChangeError, Entry, LogRead, Membership, MembershipChange, Message, ProposeError, Raft,
+    ReadId, Snapshot, Ticket, UnreadableEntry,
 };
 use crate::space::{Disks, Urgency};
 use crate::sql::{
@@ -127,13 +127,6 @@ macro_rules! transaction_context {
     };
 }
 
-/// The state that an idle shard keeps in order to notice a change.
-#[derive(Clone, Copy, Debug)]
-struct IdleState {
-    /// [`crate::raft::Raft::active_members`] when the shard became idle.
-    active_members: usize,
-}
-
 /// One node's copy of one shard.
 #[derive(Debug)]
 pub struct Shard {
@@ -148,7 +141,7 @@ pub struct Shard {
     progress: Progress,
     replies: VecDeque<(RequestId, Response)>,
     next_expiry_check: Option<Time>,
-    idle: Option<IdleState>,
+    is_idle: bool,
 }
 
 impl Shard {
@@ -162,8 +155,20 @@ impl Shard {
         limits: ShardLimits,
         now: Time,
     ) -> Self {
+        let mut shard = Self::new_idle(raft, (copy, identity), limits, now);
+        shard.wake(now, |_| now);
+        shard
+    }
+
+    /// The same, but the shard does nothing until [`Shard::wake`].
+    pub(crate) fn new_idle(
+        raft: Raft,
+        (copy, identity): (Option<(Generation, CopyTrust)>, Option<CopyIdentity>),
+        limits: ShardLimits,
+        now: Time,
+    ) -> Self {
         let env = Environment::new(limits, now);
-        let mut shard = Self {
+        Self {
             copy: LocalCopy::new(&env, copy, identity),
             writer: Writer::default(),
             transactions: Transactions::default(),
@@ -173,12 +178,10 @@ impl Shard {
             progress: Progress::default(),
             replies: VecDeque::new(),
             next_expiry_check: None,
-            idle: None,
+            is_idle: true,
             raft,
             env,
-        };
-        shard.drive();
-        shard
+        }
     }
 
     /// The shard's Raft replica.
@@ -240,6 +243,10 @@ impl Shard {
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.env.policy.online
+    }
+
+    pub(crate) fn policy(&self) -> &ShardPolicy {
+        &self.env.policy
     }
 
     /// Updates the shard's policy after a configuration change.
@@ -1095,6 +1102,7 @@ impl Shard {
             && self.next_deadline().is_none()
             && self.copy.is_quiescent(&self.raft)
             && self.replies.is_empty()
+            && self.transactions.is_empty()
             && !self.env.sealed
             && !self.writer.has_run(&self.copy)
             && !self.writer.is_restore_waiting()
@@ -1106,51 +1114,33 @@ impl Shard {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.idle.is_some()
+        self.is_idle
     }
 
-    /// Enters the idle state, in which a shard does nothing but exchange heartbeats. The shard must
-    /// be quiescent. A follower returns its responder.
-    ///
-    /// The caller must then pass heartbeats to that responder or to the methods for an idle leader,
-    /// and call [`Shard::wake`] before any other method that changes the shard.
-    pub(crate) fn become_idle(&mut self, now: Time) -> Option<HeartbeatResponder> {
-        self.idle = Some(IdleState { active_members: self.raft.active_members(now) });
-        self.raft.heartbeat_responder()
+    /// Enters the idle state, in which a shard records what it is told but makes no progress. The shard
+    /// must be quiescent.
+    pub(crate) fn become_idle(&mut self) {
+        self.is_idle = true;
     }
 
-    /// Leaves the idle state. `responder` is the result of [`Shard::become_idle`].
-    pub(crate) fn wake(&mut self, now: Time, responder: Option<HeartbeatResponder>) {
-        (self.idle, self.env.now) = (None, now);
-        if let Some(responder) = responder {
-            self.raft.resume(&responder);
-        }
+    /// Leaves the idle state. `heard` is as for [`Raft::wake`].
+    pub(crate) fn wake(&mut self, now: Time, heard: impl Fn(NodeId) -> Time) {
+        (self.is_idle, self.env.now) = (false, now);
+        self.raft.wake(now, heard);
+        // The idle time is no delay of the next call.
+        self.with_copy(LocalCopy::observe_engine);
         self.drive();
     }
 
-    /// Handles a heartbeat reply that leaves an idle leader idle. Returns any other message.
-    pub(crate) fn receive_if_idle_leader(
-        &mut self,
-        now: Time,
-        from: NodeId,
-        message: Message,
-    ) -> Option<Message> {
-        if !self.is_idle() || !self.raft.is_routine_reply(now, from, &message) {
-            return Some(message);
-        }
-        self.raft.receive(now, from, message);
-        None
+    /// The replica, for the methods that concern its sleep. [`Shard::observe_log`] must follow if its
+    /// leader or commit index may have changed.
+    pub(crate) fn log_mut(&mut self) -> &mut Raft {
+        &mut self.raft
     }
 
-    /// Sends an idle leader's heartbeats, which are due again at `next`. Returns false instead if
-    /// a member has become inactive, so that the shard must wake.
-    pub(crate) fn tick_idle_leader(&mut self, now: Time, next: Time) -> bool {
-        let active = self.raft.active_members(now);
-        let is_unchanged = self.idle.is_some_and(|idle| idle.active_members == active);
-        if is_unchanged {
-            self.raft.tick_quiescent_leader(next);
-        }
-        is_unchanged
+    pub(crate) fn observe_log(&mut self, now: Time) {
+        self.env.now = now;
+        self.drive();
     }
 
     /// Evicts the log entries of an idle shard from memory, unless the backup still needs them.
@@ -1165,6 +1155,9 @@ impl Shard {
 
     /// Lets each component make whatever progress it can.
     fn drive(&mut self) {
+        if self.is_idle {
+            return;
+        }
         self.with_copy(LocalCopy::open_if_due);
         self.with_copy(LocalCopy::observe_engine);
         self.with_copy(LocalCopy::clear_stale_faults);

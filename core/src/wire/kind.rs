@@ -19,6 +19,7 @@ impl PacketKind {
             7 | 8 | 17 => Self::Measures,
             9 | 15 | 18 => Self::Links,
             10 | 11 | 19 | 20 => Self::Requests,
+            24 => Self::Heartbeats,
             _ => Self::Unknown,
         }
     }
@@ -62,6 +63,7 @@ impl Packet {
     pub fn kind(&self) -> PacketKind {
         match self {
             Self::Cluster(packet) => cluster_packet_kind(packet),
+            Self::Sleep { .. } => PacketKind::Heartbeats,
             Self::DiskSpace { .. } | Self::ReclaimSpace { .. } | Self::SqliteVersions(_) => {
                 PacketKind::Links
             }

@@ -6,6 +6,7 @@
 pub(crate) mod fragments;
 mod kind;
 mod owner;
+mod sleep;
 
 use std::sync::Arc;
 
@@ -33,6 +34,7 @@ pub use quorate_cluster::wire::{
     MergeMessage, MergeMode, PACKET_BYTES_MAX, Packet as ClusterPacket, PeerInfo, StaleReason,
     Voucher, WITNESSED_MAX, WireError, WitnessReport, decode_announce, encode_announce, group_hash,
 };
+pub use sleep::SleepMessage;
 
 /// Maximum number of reports in a [`Packet::Copies`].
 pub const COPIES_MAX: usize = 256;
@@ -219,6 +221,13 @@ pub enum Packet {
     },
     /// An operator's command to end a request or a transaction of the receiver. It has no response.
     Cancel(ActivityId),
+    /// A heartbeat for sleeping shards, or its answer. It keeps its order with Raft messages.
+    Sleep {
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
+        cluster: ClusterId,
+        /// The message.
+        message: SleepMessage,
+    },
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.
@@ -275,6 +284,7 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
         Packet::OwnerOutcome { outcome, .. } => outcome.is_within_bounds(),
         Packet::Backups { message, .. } => message.is_within_bounds(),
+        Packet::Sleep { message, .. } => message.is_within_bounds(),
         // The variant and the length of the list take a few more bytes.
         Packet::Conditions(_) => bytes.len() <= CONDITIONS_BYTES_MAX + 8,
         Packet::StatsResponse { stats, .. } => stats.is_within_bounds(),

@@ -21,7 +21,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The name and class index of each message kind, indexed by kind number.
-pub(super) const KINDS: [(&str, u8); 51] = [
+pub(super) const KINDS: [(&str, u8); 52] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -73,6 +73,7 @@ pub(super) const KINDS: [(&str, u8); 51] = [
     ("conditions", 3),
     ("owner query", 4),
     ("owner answer", 4),
+    ("shared heartbeat", 8),
 ];
 
 /// The kind and key numbers of a message.
@@ -105,7 +106,7 @@ impl MessageInfo {
 
     /// Whether this is a periodic message, such as a heartbeat, that rarely carries news.
     pub(crate) fn is_routine(self) -> bool {
-        matches!(self.kind, 0 | 14 | 15 | 17 | 20 | 47)
+        matches!(self.kind, 0 | 14 | 15 | 17 | 20 | 47 | 51)
     }
 }
 
@@ -155,6 +156,7 @@ impl From<&Packet> for MessageInfo {
             Packet::DiskSpace { .. } | Packet::ReclaimSpace { .. } => Self::of(46),
             Packet::OwnerQuery { log, .. } => with_log(49, log),
             Packet::OwnerAnswer { log, .. } => with_log(50, log),
+            Packet::Sleep { .. } => Self::of(51),
             Packet::Backups { .. } => Self::of(47),
             Packet::Conditions(list) => Self { count: Some(list.len()), ..Self::of(48) },
         }

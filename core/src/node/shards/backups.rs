@@ -178,10 +178,15 @@ impl Backups {
         self.reports.get(&log)
     }
 
+    /// Whether any shard is known to be backed up.
+    pub(crate) fn has_reports(&self) -> bool {
+        !self.reports.is_empty()
+    }
+
     /// Whether another server backs up, even if it owns no shard.
     pub(crate) fn has_peer_that_backs_up(&self, now: Time) -> bool {
         let is_recent = |asked| now.since(asked) < READING_INTERVAL * READINGS_MISSED_MAX;
-        !self.reports.is_empty() || self.last_asked.is_some_and(is_recent)
+        self.has_reports() || self.last_asked.is_some_and(is_recent)
     }
 
     /// The wall clocks that differ from the time that this node goes by.
@@ -209,11 +214,6 @@ impl Backups {
     /// Whether the keys of the backup allow this node to upload content.
     pub(crate) fn may_upload(&self, view: &View) -> bool {
         self.recipients.obstacle(view).is_none()
-    }
-
-    /// The latest report about each shard, whichever server owns it.
-    pub(crate) fn reports(&self) -> impl Iterator<Item = (LogId, &BackupReport)> {
-        self.reports.iter().map(|(log, report)| (*log, report))
     }
 
     /// Runs the work that is due. Called after every input. Returns a command for the coordinator.
@@ -374,7 +374,7 @@ impl Backups {
                 outgoing.extend(is_due.then(|| (*log, report.clone())));
             }
         }
-        advanced.into_iter().for_each(|log| cx.shards.wake(log));
+        advanced.into_iter().for_each(|log| cx.shards.wake_soon(log));
         let (Some(config), false) = (cx.cluster_config, outgoing.is_empty()) else { return };
         self.next_report = cx.now + settings.interval;
         let links = cx.links;
@@ -399,7 +399,7 @@ impl Backups {
             if report.term >= known.term {
                 let shard = cx.shards.bookkeeping(log);
                 if shard.is_some_and(|shard| shard.set_archived(report.archived)) {
-                    cx.shards.wake(log);
+                    cx.shards.wake_soon(log);
                 }
                 *known = report;
             }

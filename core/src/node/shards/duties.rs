@@ -15,6 +15,21 @@ use crate::transfer::CopyState;
 /// For how many retry intervals a leader remembers a request, so that copies take turns.
 const REQUEST_HISTORY_RETRIES: u32 = 64;
 
+/// The most updates in one [`ConfigCommand::SetCopies`].
+const UPDATES_MAX: usize = 4096;
+/// An update waits this long for each shard that may have another, so that they share an entry.
+const DELAY_PER_SHARD: Duration = Duration::from_millis(2);
+const DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// The request for a new status of one of a shard's copies.
+#[derive(Clone, Copy, Debug)]
+struct CopyRequest {
+    /// The shard's revision on which it is based.
+    revised: ConfigVersion,
+    /// `None` while it waits for others.
+    sent: Option<Time>,
+}
+
 /// Identifies a shard leader's request: a change to one server's copy, or (`None`) the report that
 /// the log is initialized.
 type LeaderRequestKey = (LogId, Option<NodeId>);
@@ -24,16 +39,48 @@ type LeaderRequestKey = (LogId, Option<NodeId>);
 pub(crate) struct ShardDuties {
     /// When each leader request was last sent.
     last_requested: BTreeMap<LeaderRequestKey, Time>,
-    /// For each shard, the time of the last copy status request and the shard's revision at that
-    /// time.
-    last_copy_request: BTreeMap<LogId, (Time, ConfigVersion)>,
+    /// The recent request of each shard.
+    copy_requests: BTreeMap<LogId, CopyRequest>,
+    /// The updates of those that have not been sent, and since when there have been any.
+    unsent: (BTreeMap<LogId, CopyUpdate>, Time),
 }
 
 impl ShardDuties {
     /// Forgets old requests, so that they can be made again.
-    pub(crate) fn expire(&mut self, now: Time, retry: Duration) {
+    pub(crate) fn expire(&mut self, cx: &mut Context) {
+        let (now, retry) = (cx.now, cx.config.timings.retry);
         self.last_requested.retain(|_, at| now.since(*at) < retry * REQUEST_HISTORY_RETRIES);
-        self.last_copy_request.retain(|_, (at, _)| now.since(*at) < retry);
+        let is_old =
+            |_: &LogId, it: &mut CopyRequest| it.sent.is_some_and(|at| now.since(at) >= retry);
+        for (log, request) in self.copy_requests.extract_if(.., is_old) {
+            let shard = cx.view.latest_config().and_then(|config| config.shard_of(log));
+            if shard.is_some_and(|shard| shard.shard.revised == request.revised) {
+                cx.shards.wake_soon(log);
+            }
+        }
+    }
+
+    /// The next command with new statuses of copies, if one is due.
+    pub(crate) fn take_copy_updates(&mut self, cx: &Context) -> Option<ConfigCommand> {
+        let (unsent, since) = &mut self.unsent;
+        let shards = u32::try_from(cx.shards.backlog()).unwrap_or(u32::MAX);
+        // The next run of the leaders' tasks may be a heartbeat interval away.
+        let delay =
+            DELAY_MAX.min(DELAY_PER_SHARD * shards).saturating_sub(cx.config.timings.heartbeat);
+        if unsent.is_empty() || unsent.len() < UPDATES_MAX && cx.now.since(*since) < delay {
+            return None;
+        }
+        let updates =
+            std::iter::from_fn(|| unsent.pop_first()).take(UPDATES_MAX).map(|(log, update)| {
+                self.copy_requests.entry(log).and_modify(|request| request.sent = Some(cx.now));
+                update
+            });
+        Some(ConfigCommand::SetCopies(updates.collect()))
+    }
+
+    /// Whether a request for the current revision of the shard is on its way.
+    fn awaits_update(&self, shard: ShardRef<'_>) -> bool {
+        self.copy_requests.get(&shard.shard.log).is_some_and(|it| it.revised == shard.shard.revised)
     }
 
     /// Reports the initial voters that hold the log, so that they can never initialize it again.
@@ -72,13 +119,13 @@ impl ShardDuties {
         cx: &mut Context,
         copies: &mut Copies,
         shard: ShardRef<'_>,
-    ) -> Option<ConfigCommand> {
+    ) {
         let (now, log) = (cx.now, shard.shard.log);
         let mut wanted = Vec::new();
         for (node, status) in &shard.shard.copies {
             let online = shard.config.servers.get(node);
             let online = online.is_some_and(|s| s.status == ServerStatus::Online);
-            let local = cx.shards.shard(log)?;
+            let Some(local) = cx.shards.shard(log) else { return };
             let caught_up = local.log().is_caught_up(now, *node);
             let has_committed = local.log().has_all_committed(now, *node);
             let (copy, committed) = ((log, *node), (local.log().term(), local.log().commit()));
@@ -108,19 +155,22 @@ impl ShardDuties {
                 pause_writes_for_copy(cx, log);
             }
         }
-        // Request one change at a time, rotating among the copies. Each change invalidates requests
-        // based on the previous revision, so sending them all would fill the log with rejected
-        // entries, faster than a slow log applies them.
-        let revised = shard.shard.revised;
-        if self.last_copy_request.get(&log).is_some_and(|(_, rev)| *rev == revised) {
-            return None;
+        // Each change invalidates the requests that are based on the previous revision, so a shard makes
+        // one at a time, and its copies take turns.
+        if self.awaits_update(shard) {
+            return;
         }
         let requested_at = |node: NodeId| self.last_requested.get(&(log, Some(node)));
-        let (node, status) = wanted.iter().copied().min_by_key(|(node, _)| requested_at(*node))?;
-        let observed_version = shard.config.version;
-        self.last_copy_request.insert(log, (now, revised));
+        let next = wanted.iter().copied().min_by_key(|(node, _)| requested_at(*node));
+        let Some((node, status)) = next else { return };
+        self.copy_requests.insert(log, CopyRequest { revised: shard.shard.revised, sent: None });
         self.last_requested.insert((log, Some(node)), now);
-        Some(ConfigCommand::SetCopies(vec![CopyUpdate { log, node, status, observed_version }]))
+        let (unsent, since) = &mut self.unsent;
+        if unsent.is_empty() {
+            *since = now;
+        }
+        unsent
+            .insert(log, CopyUpdate { log, node, status, observed_version: shard.config.version });
     }
 
     fn request_throttled(
@@ -136,25 +186,28 @@ impl ShardDuties {
         self.last_requested.insert(key, now);
         Some(command)
     }
-}
 
-/// Whether the shard's leader has a change to request, or is tracking a copy that catches up.
-pub(super) fn has_requests(
-    cx: &View,
-    shards: &ShardRegistry,
-    copies: &Copies,
-    shard: ShardRef<'_>,
-) -> bool {
-    let log = shard.shard.log;
-    let Some(raft) = shards.shard(log).map(|local| local.log()) else { return false };
-    let mut pending = shard.shard.bootstrap.iter().flat_map(|bootstrap| &bootstrap.pending_voters);
-    pending.any(|node| *node == cx.id() || raft.matched(*node) > Some(Index::ZERO))
-        || shard.shard.copies.iter().any(|(node, status)| {
-            let report = copies.report_of(cx, shards, log, *node);
-            report.is_some_and(|report| downgraded_status(&report.state, *status).is_some())
-                || matches!(status, CopyStatus::NotAvailable | CopyStatus::Synchronizing)
-                    && raft.is_active(cx.now, *node)
-        })
+    /// Whether the shard's leader has a change to request, or is tracking a copy that catches up.
+    pub(super) fn has_requests(
+        &self,
+        cx: &View,
+        shards: &ShardRegistry,
+        copies: &Copies,
+        shard: ShardRef<'_>,
+    ) -> bool {
+        let log = shard.shard.log;
+        let Some(raft) = shards.shard(log).map(|local| local.log()) else { return false };
+        let mut pending =
+            shard.shard.bootstrap.iter().flat_map(|bootstrap| &bootstrap.pending_voters);
+        pending.any(|node| *node == cx.id() || raft.matched(*node) > Some(Index::ZERO))
+            || !self.awaits_update(shard)
+                && shard.shard.copies.iter().any(|(node, status)| {
+                    let report = copies.report_of(cx, shards, log, *node);
+                    report.is_some_and(|report| downgraded_status(&report.state, *status).is_some())
+                        || matches!(status, CopyStatus::NotAvailable | CopyStatus::Synchronizing)
+                            && raft.is_active(cx.now, *node)
+                })
+    }
 }
 
 /// The status that a copy should be downgraded to, if its state is worse than its recorded status.

@@ -7,9 +7,9 @@ use std::iter;
 use quorate_cluster::{Cluster, has_pending_dissolution};
 
 use super::cleanup::ARCHIVE_BACKOFF;
-use super::duties;
 use super::imports::is_uninitialized;
 use super::policy::PolicyInputs;
+use super::registry::Reason;
 use super::sql_router::sql_context;
 use crate::configuration::{Configuration, ShardRef};
 use crate::engine::Fault;
@@ -51,7 +51,7 @@ impl ShardHost {
             self.close_dropped_shards(cluster, config);
         }
         self.pending.drop_unexpected_messages(config.last_log);
-        self.shards.set_leader_tasks(self.now);
+        self.shards.schedule_leader_tasks(self.now);
     }
 
     /// Forgets everything about shards and servers that `config` no longer lists.
@@ -90,7 +90,10 @@ impl ShardHost {
         // With a corrupt configuration log, the node cannot know which logs it has initialized or
         // dropped.
         let may_initialize = cluster.view().raft.is_none_or(|raft| !raft.abstains());
-        shards().for_each(|shard| self.open_placed_shard(cluster, shard, may_initialize));
+        for shard in shards() {
+            self.open_placed_shard(cluster, shard, may_initialize);
+            self.shards.wake_soon(shard.shard.log);
+        }
         match cluster.view().relayed_config {
             Some(_) => self.refresh_all_policies(cluster),
             None => shards().for_each(|shard| self.refresh_policy(cluster, shard)),
@@ -211,8 +214,13 @@ impl ShardHost {
             sqlite_versions: &self.sqlite_versions,
         };
         let policy = inputs.policy_of(shard);
-        if let Some(local) = self.shards.touch(log) {
-            local.set_policy(now, policy);
+        if self.shards.shard(log).is_some_and(|local| *local.policy() != policy) {
+            self.shards.wake_soon(log);
+            if let Some(local) = self.shards.bookkeeping(log) {
+                local.set_policy(now, policy);
+                // The shard may have to wait for its turn.
+                self.permits.set(log, local.read_permit());
+            }
         }
     }
 
@@ -220,8 +228,12 @@ impl ShardHost {
         let Some(limits) = self.node_config.shards else { return };
         let copy = recovered.copy_record();
         let raft = cluster.new_raft(log, recovered);
-        let mut shard =
-            Shard::new(raft, (copy, view!(self, cluster).copy_identity(log)), limits, self.now);
+        let mut shard = Shard::new_idle(
+            raft,
+            (copy, view!(self, cluster).copy_identity(log)),
+            limits,
+            self.now,
+        );
         if has_pending_dissolution(view!(self, cluster)) {
             shard.seal(self.now, true);
         }
@@ -230,22 +242,41 @@ impl ShardHost {
 
     pub(crate) fn run_shards(&mut self, cluster: &mut Cluster) {
         self.shards.tick_due(self.now);
-        let revisited = self.shards.tick_idle_shards(&self.node_config.timings);
-        if !revisited.is_empty() {
-            self.refresh_policies(cluster, &revisited);
-        }
+        self.run_idle_shards(cluster);
         if self.shards.next_leader_tasks().is_some_and(|at| cluster.is_due(at)) {
-            self.shards.set_leader_tasks(self.now + self.node_config.timings.heartbeat);
+            self.shards.begin_leader_tasks(self.now + self.node_config.timings.heartbeat);
             self.run_leader_tasks(cluster);
             cluster.notify_removed_peers(self);
             self.collect_outputs(cluster);
         }
     }
 
+    fn run_idle_shards(&mut self, cluster: &mut Cluster) {
+        let links = cluster.view().links;
+        let (heartbeats, revisited) = self.shards.tick_idle_shards(|node| links.usable(node));
+        for (link, message) in heartbeats {
+            let Some(cluster) = cluster.cluster_id() else { break };
+            push_packet(&mut self.out, link, &Packet::Sleep { cluster, message });
+        }
+        for log in revisited {
+            self.shards.wake_soon(log);
+            self.refresh_policies(cluster, &[log]);
+        }
+        // If each survivor begins with the shards that it is to own, their candidates rarely meet.
+        let mut leaderless = self.shards.take_leaderless();
+        leaderless.sort_by_cached_key(|log| {
+            let lost = self.shards.owners().get(log).map(|(node, _)| *node);
+            let candidates = cluster.view().listed_shard(*log).map(ShardRef::candidates);
+            candidates.into_iter().flatten().find(|node| Some(*node) != lost) != Some(self.id)
+        });
+        leaderless.into_iter().for_each(|log| self.shards.wake_for(log, Reason::Election));
+        self.shards.wake_waiting(0);
+    }
+
     /// For each shard that this node leads: reconciles its membership with the configuration, and
     /// reports the state of its log and copies to the coordinator.
     fn run_leader_tasks(&mut self, cluster: &mut Cluster) {
-        self.duties.expire(self.now, self.node_config.timings.retry);
+        self.duties.expire(context!(self, cluster));
         let Some(config) = cluster.view().latest_config().cloned() else { return };
         for log in self.shards.awake_logs() {
             if self.shards.shard(log).is_some_and(|local| local.log().is_established_leader())
@@ -263,29 +294,26 @@ impl ShardHost {
                 }
                 let initialized =
                     self.duties.report_log_initialized(context!(self, cluster), shard);
-                let status = self.duties.update_copy_statuses(
-                    context!(self, cluster),
-                    &mut self.copies,
-                    shard,
-                );
-                for command in initialized.into_iter().chain(status) {
-                    cluster.request_change(command);
-                }
+                self.duties.update_copy_statuses(context!(self, cluster), &mut self.copies, shard);
+                initialized.into_iter().for_each(|command| cluster.request_change(command));
             }
+        }
+        while let Some(command) = self.duties.take_copy_updates(context!(self, cluster)) {
+            cluster.request_change(command);
         }
     }
 
     /// Marks the shards as idle for which neither the checks of copies nor the leader's tasks have
     /// anything to do.
     pub(crate) fn find_idle_shards(&mut self, cluster: &mut Cluster) {
-        self.shards.find_idle_shards(&self.node_config.timings, |shards, log, local| {
+        self.shards.find_idle_shards(|shards, log, local| {
             let cx = view!(self, cluster);
             let Some(shard) = cx.latest_config().and_then(|config| config.shard_of(log)) else {
                 return true;
             };
             !self.copies.is_settled(cx, shards, log)
                 || local.log().is_leader()
-                    && (duties::has_requests(cx, shards, &self.copies, shard)
+                    && (self.duties.has_requests(cx, shards, &self.copies, shard)
                         || cluster.planned_change(shard, local.log(), false).is_some())
         });
     }
@@ -322,11 +350,6 @@ impl ShardHost {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
         let cluster_id = cluster.cluster_id().filter(|_| !cluster.is_stopped());
         let writes = cluster.persist().synced();
-        for (to, log, message) in self.shards.drain_idle_messages() {
-            if let Some(link) = cluster.view().links.usable(to) {
-                coalesced.entry(link).or_default().push((log, message));
-            }
-        }
         while let Some((log, shard, new_owner)) = self.shards.next_touched() {
             while let Some((to, message)) = shard.next_message() {
                 let (Some(id), Some(link)) = (cluster_id, cluster.view().links.usable(to)) else {

@@ -813,7 +813,8 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
         return Ok(());
     }
     let snapshots_max = cx.node_config.node_limits.snapshots_max;
-    if cx.shards.iter().map(|(_, shard)| shard.snapshot_count()).sum::<usize>() >= snapshots_max
+    if cx.shards.awake_shards().map(|(_, shard)| shard.snapshot_count()).sum::<usize>()
+        >= snapshots_max
         && !activity::reclaim_snapshot(cx, request.transaction.user())
     {
         return Err(too_many_snapshots(snapshots_max, "node"));

@@ -2,7 +2,8 @@
 //!
 //! The checks are pure functions of the node's state, and run whenever the list is requested. They
 //! also run with every keepalive, to time the conditions that must persist and to tell the other
-//! servers about changes. Requests never pay for them.
+//! servers about changes. Requests never pay for them. They cover the shards that are awake or had a
+//! condition, and a bounded number of the others in turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,8 @@ use bytes::Bytes;
 use super::cause::Cause;
 use super::condition::{Condition, Subject};
 use super::inspector::Inspector;
-use crate::ids::{LinkId, NodeId};
+use crate::configuration::Configuration;
+use crate::ids::{LinkId, LogId, NodeId};
 use crate::node::Output;
 use crate::node::context::{Context, View};
 use crate::raft::Raft;
@@ -25,6 +27,9 @@ type Key = (&'static str, Subject);
 
 /// The code of [`Cause::ShardNoOwner`].
 const NO_OWNER: &str = "shard_no_owner";
+
+/// The number of idle shards that are checked per keepalive interval.
+const CHECKED_IN_TURN: usize = 256;
 
 /// How long a delayed condition must last before it is listed.
 fn delay(cx: &View) -> Duration {
@@ -49,6 +54,10 @@ fn timer_key(condition: &Condition) -> Key {
 pub(crate) struct Monitor {
     /// When each began, and when it was last found.
     since: BTreeMap<Key, (Time, Time)>,
+    /// The shards that had a condition at the last keepalive.
+    troubled: BTreeSet<LogId>,
+    /// The last shard whose turn is over.
+    checked: LogId,
     /// The conditions that peers should know.
     shared: Vec<Condition>,
     /// The links that were sent a list, and whether that list is still current.
@@ -58,6 +67,17 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
+    /// The shards to check besides the awake ones.
+    pub(super) fn watched(&self, config: &Configuration) -> impl Iterator<Item = LogId> {
+        self.in_turn(config).chain(self.troubled.iter().copied())
+    }
+
+    fn in_turn(&self, config: &Configuration) -> impl Iterator<Item = LogId> {
+        let from = |first| config.databases.logs_from(first);
+        let count = CHECKED_IN_TURN.min(config.databases.shard_count());
+        from(self.checked.next()).chain(from(LogId::CONFIGURATION)).take(count)
+    }
+
     fn is_listed(&self, cx: &View, condition: &Condition) -> bool {
         let has_persisted = |(since, _): &(Time, Time)| cx.now.since(*since) >= delay(cx);
         !condition.kind().is_delayed
@@ -67,6 +87,12 @@ impl Monitor {
     /// Records the current result of the checks, and sends it to the servers that lack it.
     pub(in crate::node) fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
         let (now, delay) = (cx.now, delay(cx));
+        if let Some(config) = cx.cluster_config {
+            self.checked = self.in_turn(config).last().unwrap_or(self.checked);
+            let names = own.iter().filter_map(|condition| condition.subject.shard());
+            let shards = names.filter_map(|name| config.shard(&name.database, &name.shard));
+            self.troubled = shards.map(|shard| shard.shard.log).collect();
+        }
         for condition in own.iter().filter(|condition| condition.kind().is_delayed) {
             self.since.entry(timer_key(condition)).or_insert((now, now)).1 = now;
         }
@@ -132,7 +158,7 @@ fn keep_most_urgent(conditions: &mut Vec<Condition>, bytes_max: usize) {
 impl Inspector<'_> {
     /// See [`Node::conditions`](crate::node::Node::conditions).
     pub(super) fn conditions(&self) -> Vec<Condition> {
-        let mut all = self.own_conditions();
+        let mut all = self.own_conditions(None);
         all.retain(|condition| self.monitor.is_listed(self, condition));
         // A node that needs a relay cannot tell its own broken link from the loss of a leader. Its
         // requests take the relay, which reports what they find.
@@ -158,6 +184,7 @@ impl Inspector<'_> {
             {
                 false
             }
+            Cause::CopyCatchingUp => !unhealthy.iter().any(|it| it.server() == c.subject.server()),
             Cause::DiskSlow { .. }
             | Cause::FollowerBehind { .. }
             | Cause::ServerUnreachable { .. } => !unhealthy.contains(&c.subject),
@@ -167,10 +194,11 @@ impl Inspector<'_> {
         all
     }
 
-    /// The result of this node's checks, including conditions that have only just begun.
-    pub(in crate::node) fn own_conditions(&self) -> Vec<Condition> {
+    /// The result of this node's checks, including conditions that have only just begun. They
+    /// cover all shards of `database`.
+    pub(in crate::node) fn own_conditions(&self, database: Option<&str>) -> Vec<Condition> {
         let mut found = Vec::new();
-        self.check_shards(&mut found);
+        self.check_shards(database, &mut found);
         self.check_servers(&mut found);
         found
     }

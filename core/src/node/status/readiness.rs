@@ -97,7 +97,7 @@ impl Inspector<'_> {
         traffic: ReadyFor,
         database: Option<&str>,
     ) -> Result<(), NotReady> {
-        let (mut conditions, me) = (self.own_conditions(), self.server_name());
+        let (mut conditions, me) = (self.own_conditions(database), self.server_name());
         let is_selected = |name: &str| database.is_none_or(|database| database == name);
         conditions.retain(|c| c.subject.shard().is_none_or(|name| is_selected(&name.database)));
         // A slow server is better than none.
@@ -145,7 +145,8 @@ impl Inspector<'_> {
             _ => None,
         });
         let unavailable = unavailable.collect::<BTreeSet<_>>().len();
-        let total = config.shards().filter(|shard| is_selected(shard.database_name)).count();
+        let total =
+            database.map_or(config.databases.shard_count(), |it| config.shards_of(it).count());
         if unavailable > 0 && (unavailable == total || database.is_some()) {
             return Err(NotReady::Unavailable { unavailable, total });
         }

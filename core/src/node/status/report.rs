@@ -49,7 +49,7 @@ impl Inspector<'_> {
             start: self.identity.incarnation_durable().then_some(self.identity.incarnation()),
             last_index: raft.map(|r| r.last_index().0).unwrap_or_default(),
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
-            copies: self.copies.known_copies(self, self.shards, self.shards.logs(), |_| true),
+            copies: self.copies.known_copies(self, self.shards),
             own_copies: self.copies.receiver.local_copy_statuses(self.shards),
             stuck: shards.filter_map(|shard| self.stuck_shard(shard.shard.log)).collect(),
             backup: self.backups.status(self),

@@ -16,16 +16,20 @@ use crate::sql::RequestError;
 use crate::transfer::{CopyReport, CopyState};
 
 impl Inspector<'_> {
-    /// Adds the conditions of all shards in the configuration.
-    pub(super) fn check_shards(&self, found: &mut Vec<Condition>) {
+    /// Adds the conditions of the shards that are awake, are watched or belong to `database`.
+    pub(super) fn check_shards(&self, database: Option<&str>, found: &mut Vec<Condition>) {
         let Some(config) = self.cluster_config else { return };
         let is_reachable = |node: &NodeId| self.cluster.is_reachable(*node);
         let reachable = config.servers.keys().copied().filter(is_reachable).collect();
-        for shard in config.shards() {
+        let selected = database.into_iter().flat_map(|name| config.shards_of(name));
+        let mut logs = self.shards.awake_logs();
+        logs.extend(self.monitor.watched(config).chain(selected.map(|shard| shard.shard.log)));
+        logs.sort_unstable();
+        logs.dedup();
+        for shard in logs.into_iter().filter_map(|log| config.shard_of(log)) {
             ShardCheck { node: self, shard, reachable: &reachable }.run(found);
-        }
-        for (log, report) in self.backups.reports() {
-            let Some(shard) = self.listed_shard(log) else { continue };
+            let log = shard.shard.log;
+            let Some(report) = self.backups.report(log) else { continue };
             // A restore rejects the same entry as the copies that made the shard stuck.
             let stuck = self.stuck_shard(log).map(|stuck| {
                 format!(

@@ -72,20 +72,35 @@ impl Copies {
             || placed.any(|report| report.trust.obstacle == Some(Obstacle::Disputed))
     }
 
-    /// The reports whose state matches `wanted`: of the `local` copies, and of all remote ones.
+    /// The reports of all copies.
     pub(super) fn known_copies(
         &self,
         cx: &View,
         shards: &ShardRegistry,
-        local: impl Iterator<Item = LogId>,
-        wanted: impl Fn(&CopyState) -> bool,
     ) -> Vec<(LogId, NodeId, CopyReport)> {
-        let report =
-            |log: LogId| Some((log, cx.id(), self.receiver.own_report(cx.now, shards, log)?));
-        let own = local.filter_map(report).filter(|(_, _, report)| wanted(&report.state));
-        let others = self.reports.reports().filter(|(_, _, report)| wanted(&report.state));
-        let others = others.map(|(log, node, report)| (log, node, report.clone()));
-        own.chain(others).collect()
+        let own = shards.logs().filter_map(|log| self.own_copy(cx, shards, log));
+        own.chain(self.reports.all()).collect()
+    }
+
+    /// The reports of the copies that need or receive a snapshot. An idle one does not.
+    fn incomplete_copies(
+        &self,
+        cx: &View,
+        shards: &ShardRegistry,
+    ) -> Vec<(LogId, NodeId, CopyReport)> {
+        let own = shards.awake_shards().filter_map(|(log, _)| self.own_copy(cx, shards, log));
+        own.filter(|(.., report)| reports::is_incomplete(report))
+            .chain(self.reports.incomplete())
+            .collect()
+    }
+
+    fn own_copy(
+        &self,
+        cx: &View,
+        shards: &ShardRegistry,
+        log: LogId,
+    ) -> Option<(LogId, NodeId, CopyReport)> {
+        Some((log, cx.id(), self.receiver.own_report(cx.now, shards, log)?))
     }
 
     pub(super) fn report_of(
@@ -164,10 +179,8 @@ impl Copies {
         if !config.databases.contains_key(database) {
             return Err(Rejection::UnknownDatabase { name: database.chars().take(80).collect() });
         }
-        let selected = |shard: &ShardRef<'_>| {
-            shard.database_name == database && only_shard.is_none_or(|name| name == shard.name)
-        };
-        let shards: Vec<ShardRef<'_>> = config.shards().filter(selected).collect();
+        let selected = |shard: &ShardRef<'_>| only_shard.is_none_or(|name| name == shard.name);
+        let shards: Vec<ShardRef<'_>> = config.shards_of(database).filter(selected).collect();
         if shards.is_empty() {
             let shard = only_shard.unwrap_or_default().chars().take(80).collect();
             return Err(Rejection::UnknownShard { database: database.to_owned(), shard });
@@ -211,7 +224,7 @@ impl Copies {
                 continue;
             }
             if self.reports.report(log, from) != Some(&report) {
-                cx.shards.wake(log);
+                cx.shards.wake_soon(log);
             } else if report.applied > Index::ZERO && !cx.shards.is_awake(log) {
                 continue;
             }

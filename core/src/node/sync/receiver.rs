@@ -52,7 +52,8 @@ struct InboundTransfer {
 /// A new, empty copy that is waiting for a snapshot.
 #[derive(Debug)]
 struct EmptyCopy {
-    since: Time,
+    /// When it was first checked.
+    since: Option<Time>,
     /// Donors that could not provide a snapshot. They are not tried again: a long log may consist
     /// only of entries without data, in which case no donor ever has one.
     failed_donors: BTreeSet<NodeId>,
@@ -75,17 +76,21 @@ pub(crate) struct Receiver {
     /// The live generation at each copy's last file cleanup, and when to repeat the cleanup if it
     /// failed or kept a partly received snapshot.
     cleanups: BTreeMap<LogId, (Generation, Option<Time>)>,
+    /// The times of those repetitions, each with its shard.
+    cleanup_retries: BTreeSet<(Time, LogId)>,
     next: Time,
+    /// The next check is not brought forward beyond this time.
+    earliest: Time,
 }
 
 impl Receiver {
     pub(super) fn next(&self) -> Option<Time> {
         let transfers = self.incoming.values().map(|receiving| receiving.machine.next_timeout());
-        transfers.chain([self.next]).min()
+        transfers.chain([self.next_check()]).min()
     }
 
     pub(super) fn next_check(&self) -> Time {
-        self.next
+        self.next.max(self.earliest)
     }
 
     pub(super) fn check_at(&mut self, at: Time) {
@@ -191,9 +196,10 @@ impl Receiver {
     /// Marks a newly placed, empty copy as waiting for a snapshot.
     pub(crate) fn await_copy(&mut self, cx: &mut Context, log: LogId) {
         let now = cx.now;
-        if let Some(local) = cx.shards.touch(log) {
+        if let Some(local) = cx.shards.bookkeeping(log) {
             local.set_awaits_full_sync(true);
-            self.empty_copies.insert(log, EmptyCopy { since: now, failed_donors: BTreeSet::new() });
+            self.empty_copies
+                .insert(log, EmptyCopy { since: None, failed_donors: BTreeSet::new() });
             self.next = now;
         }
     }
@@ -267,7 +273,7 @@ impl Receiver {
     }
 
     pub(super) fn begin_transfers(&mut self, cx: &mut Context, reports: &Reports) {
-        self.next = cx.now + CHECK_INTERVAL;
+        (self.next, self.earliest) = (cx.now + CHECK_INTERVAL, cx.now + cx.shards.pass_interval());
         self.local_backoffs.retain(|_, (until, _)| *until > cx.now);
         let (member, me) = (cx.accepts_requests(), cx.id());
         let mut needing = BTreeSet::new();
@@ -321,7 +327,9 @@ impl Receiver {
     /// Decides whether an empty copy keeps waiting for a snapshot or replays the log.
     fn check_empty_copy(&mut self, cx: &mut Context, reports: &Reports, shard: ShardRef<'_>) {
         let log = shard.shard.log;
-        let Some(EmptyCopy { since, failed_donors }) = self.empty_copies.get(&log) else { return };
+        let Some(empty) = self.empty_copies.get_mut(&log) else { return };
+        let since = *empty.since.get_or_insert(cx.now);
+        let failed_donors = &self.empty_copies[&log].failed_donors;
         let Some(local) = cx.shards.shard(log) else { return };
         let donors = self.donors(cx, reports, shard);
         let viable =
@@ -332,7 +340,7 @@ impl Receiver {
             Some(index) => {
                 cx.node_config.shards.is_some_and(|limits| index.0 >= limits.full_sync_threshold)
             }
-            None => cx.now.since(*since) < REPORT_WAIT,
+            None => cx.now.since(since) < REPORT_WAIT,
         };
         if !(fetching || keep_waiting) || !local.copy().awaits_full_sync() {
             sometimes!(!fetching, EmptyCopyReplaysLog);
@@ -609,16 +617,15 @@ impl Receiver {
             && *cleaned == live
         {
             *retry_at = Some(at);
+            self.cleanup_retries.insert((at, log));
         }
     }
 
     /// Archives or deletes obsolete files next to each live copy, after a restart, a swap or a
     /// transfer.
     pub(super) fn clean_up_copy_files(&mut self, cx: &mut Context) {
-        for (log, (_, retry)) in &self.cleanups {
-            if retry.is_some_and(|retry| cx.now >= retry) {
-                cx.shards.wake(*log);
-            }
+        for (_, log) in self.cleanup_retries.extract_if(..=(cx.now, LogId(u64::MAX)), |_| true) {
+            cx.shards.wake_soon(log);
         }
         let open = cx.shards.awake_shards().filter(|(_, local)| local.is_open());
         // A damaged log may have lost the record of a newer generation.
@@ -635,7 +642,9 @@ impl Receiver {
             // After a restart, it takes a while to learn whether the peers' logs allow a delta
             // sync.
             let receiving = !is_repeat || may_need_snapshot(cx, log);
-            self.cleanups.insert(log, (live, receiving.then_some(cx.now + PARTIAL_FILE_GRACE)));
+            let retry = receiving.then_some(cx.now + PARTIAL_FILE_GRACE);
+            self.cleanups.insert(log, (live, retry));
+            self.cleanup_retries.extend(retry.map(|at| (at, log)));
             let name = cx.shards.name_of(log);
             let call = CopyCall::Cleanup { live: Some(live), receiving, name };
             cx.out.push_back(Output::Copy { log, call });

@@ -14,18 +14,24 @@ use crate::wire;
 use crate::wire::Packet;
 
 /// The interval for resending unchanged reports.
-const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
+/// Those of the awake shards are resent, and this many others in turn.
+const RESENT_IN_TURN: usize = 32;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The latest reports received from peers, and those last sent.
 #[derive(Default, Debug)]
 pub(crate) struct Reports {
     reports: BTreeMap<(LogId, NodeId), CopyReport>,
+    /// The keys of those that are [incomplete](is_incomplete).
+    incomplete: BTreeSet<(LogId, NodeId)>,
     /// The last report sent about each local copy.
     sent_reports: BTreeMap<LogId, CopyReport>,
-    next_full_report: Time,
+    next_resend: Time,
+    /// The last shard whose report was resent in turn.
+    resent: LogId,
     /// The time and content of the last [`Event::Copies`].
-    incomplete: (Time, Vec<(LogId, NodeId, CopyReport)>),
+    published: (Time, Vec<(LogId, NodeId, CopyReport)>),
 }
 
 impl Reports {
@@ -40,28 +46,40 @@ impl Reports {
             .map(|((_, node), report)| (*node, report))
     }
 
-    pub(super) fn reports(&self) -> impl Iterator<Item = (LogId, NodeId, &CopyReport)> {
-        self.reports.iter().map(|((log, node), report)| (*log, *node, report))
+    pub(super) fn all(&self) -> impl Iterator<Item = (LogId, NodeId, CopyReport)> {
+        self.reports.iter().map(|((log, node), report)| (*log, *node, report.clone()))
+    }
+
+    pub(super) fn incomplete(&self) -> impl Iterator<Item = (LogId, NodeId, CopyReport)> {
+        self.incomplete.iter().map(|key| (key.0, key.1, self.reports[key].clone()))
     }
 
     pub(super) fn retain_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
         self.reports.retain(|(_, node), _| is_server(node));
+        self.incomplete.retain(|(_, node)| is_server(node));
     }
 
     pub(super) fn forget(&mut self, log: LogId) {
-        self.reports.retain(|(id, _), _| *id != log);
+        for node in Vec::from_iter(self.reports_for(log).map(|(node, _)| node)) {
+            self.remove(log, node);
+        }
         self.sent_reports.remove(&log);
     }
 
     /// Stores a peer's report. Returns whether the copy became busy or stopped being busy.
     pub(super) fn insert(&mut self, log: LogId, node: NodeId, report: CopyReport) -> bool {
         let busy_flips = busy_changed(self.report(log, node), &report);
+        match is_incomplete(&report) {
+            true => self.incomplete.insert((log, node)),
+            false => self.incomplete.remove(&(log, node)),
+        };
         self.reports.insert((log, node), report);
         busy_flips
     }
 
     pub(super) fn remove(&mut self, log: LogId, node: NodeId) {
         self.reports.remove(&(log, node));
+        self.incomplete.remove(&(log, node));
     }
 
     /// Whether `report` is the last one that was sent about the local copy.
@@ -76,19 +94,25 @@ impl Reports {
         now: Time,
         own: impl Iterator<Item = (LogId, CopyReport)>,
     ) -> (Vec<(LogId, CopyReport)>, Vec<LogId>) {
-        let (mut updates, mut busy_flips) = (Vec::new(), Vec::new());
-        for (log, report) in own {
-            if !self.was_sent(log, &report) {
-                let before = self.sent_reports.insert(log, report.clone());
-                busy_flips.extend(busy_changed(before.as_ref(), &report).then_some(log));
-                updates.push((log, report));
+        let (mut updates, mut busy_flips) = (BTreeMap::new(), Vec::new());
+        let is_resend_due = now >= self.next_resend;
+        if is_resend_due {
+            self.next_resend = now + RESEND_INTERVAL;
+            let next = self.resent.next();
+            let in_turn = self.sent_reports.range(next..).chain(self.sent_reports.range(..next));
+            for (log, report) in in_turn.take(RESENT_IN_TURN) {
+                self.resent = *log;
+                updates.insert(*log, report.clone());
             }
         }
-        if now >= self.next_full_report {
-            self.next_full_report = now + FULL_REPORT_INTERVAL;
-            updates = self.all_sent();
+        for (log, report) in own {
+            if is_resend_due || !self.was_sent(log, &report) {
+                let before = self.sent_reports.insert(log, report.clone());
+                busy_flips.extend(busy_changed(before.as_ref(), &report).then_some(log));
+                updates.insert(log, report);
+            }
         }
-        (updates, busy_flips)
+        (updates.into_iter().collect(), busy_flips)
     }
 
     fn all_sent(&self) -> Vec<(LogId, CopyReport)> {
@@ -106,7 +130,7 @@ impl Reports {
         cx: &mut Context,
         incomplete: Vec<(LogId, NodeId, CopyReport)>,
     ) {
-        let (at, last) = &self.incomplete;
+        let (at, last) = &self.published;
         let kind = |(log, node, report): &(LogId, NodeId, CopyReport)| {
             (*log, *node, matches!(report.state, CopyState::Receiving(_)))
         };
@@ -114,9 +138,14 @@ impl Reports {
         if incomplete == *last || (same && cx.now.since(*at) < PROGRESS_INTERVAL) {
             return;
         }
-        self.incomplete = (cx.now, incomplete.clone());
+        self.published = (cx.now, incomplete.clone());
         cx.emit(Event::Copies(incomplete));
     }
+}
+
+/// Whether a copy needs or receives a snapshot.
+pub(super) fn is_incomplete(report: &CopyReport) -> bool {
+    matches!(report.state, CopyState::Receiving(_) | CopyState::NeedsSnapshot(_))
 }
 
 /// Whether a copy entered or left the `Opening` state.
@@ -136,7 +165,7 @@ pub(super) fn send_reports(
     }
     let Some(config) = cx.latest_config() else { return };
     // A removed server that still leads a shard needs the reports to know when it can hand over.
-    let leaders = cx.shards.owners().values().map(|(leader, _)| *leader);
+    let leaders = updates.iter().filter_map(|(log, _)| Some(cx.shards.owners().get(log)?.0));
     let removed: BTreeSet<NodeId> =
         leaders.filter(|leader| !config.servers.contains_key(leader)).collect();
     let peers = config.servers.keys().chain(&removed);
@@ -169,7 +198,7 @@ mod tests {
             CopyReport { applied: Index(1), state: CopyState::Healthy, trust: Default::default() };
         let mut sent = |now| reports.update_own(now, [(LogId(1), report.clone())].into_iter()).0;
         assert_eq!(sent(Time::ZERO).len(), 1);
-        assert_eq!(sent(Time::ZERO + FULL_REPORT_INTERVAL / 2).len(), 0);
-        assert_eq!(sent(Time::ZERO + FULL_REPORT_INTERVAL).len(), 1);
+        assert_eq!(sent(Time::ZERO + RESEND_INTERVAL / 2).len(), 0);
+        assert_eq!(sent(Time::ZERO + RESEND_INTERVAL).len(), 1);
     }
 }

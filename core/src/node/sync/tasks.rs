@@ -8,7 +8,7 @@ use crate::ids::LogId;
 use crate::node::Event;
 use crate::node::context::{context, view};
 use crate::node::host::ShardHost;
-use crate::transfer::{CopyResult, CopyState};
+use crate::transfer::CopyResult;
 use crate::wire::Content;
 
 impl ShardHost {
@@ -36,13 +36,7 @@ impl ShardHost {
         receiver.clean_up_copy_files(cx);
         self.restores.sweep_stages(cx);
         self.broadcast_copy_reports(cluster);
-        let incomplete = |state: &CopyState| {
-            matches!(state, CopyState::Receiving(_) | CopyState::NeedsSnapshot(_))
-        };
-        // An idle copy is healthy.
-        let local = self.shards.awake_logs().into_iter();
-        let copies =
-            self.copies.known_copies(view!(self, cluster), &self.shards, local, incomplete);
+        let copies = self.copies.incomplete_copies(view!(self, cluster), &self.shards);
         self.copies.reports.emit_transfer_progress(context!(self, cluster), copies);
         self.shards.request_idle_search();
     }
@@ -92,7 +86,7 @@ impl ShardHost {
         }
     }
 
-    /// Sends changed reports to all peers, and all reports periodically. A report can be lost with
+    /// Sends changed reports to all peers, and repeats some periodically. A report can be lost with
     /// its link, or arrive before the configuration that lists its shard.
     fn broadcast_copy_reports(&mut self, cluster: &mut Cluster) {
         let Some(id) = cluster.cluster_id() else { return };

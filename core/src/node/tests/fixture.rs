@@ -23,7 +23,8 @@ impl Fixture {
         let (config, now) = (NodeConfig::loopback("demo", 2434), Time::ZERO);
         let recovered = Recovered::fresh(NodeId(1));
         let cluster = Cluster::new(config.cluster.clone(), recovered, [0; 32], now, &mut ());
-        Self { now, config, cluster, out: VecDeque::new(), shards: ShardRegistry::default() }
+        let shards = ShardRegistry::new(&config, now);
+        Self { now, config, cluster, out: VecDeque::new(), shards }
     }
 
     pub(in crate::node) fn context(&mut self) -> Context<'_> {

@@ -1,6 +1,9 @@
 //! The cost of idle shards and of creating one, counted in shard visits and simulated time.
 
 use super::*;
+use crate::ClusterInput;
+use crate::node::NodeLimits;
+use crate::raft::{Body, Message};
 
 const DATABASES: usize = 30;
 
@@ -28,7 +31,16 @@ fn create_numbered(world: &mut World, number: usize) {
 
 /// Three nodes with idle databases, after the file cleanups that follow their creation.
 fn idle_cluster() -> World {
+    idle_cluster_with(NodeLimits::default().awake_shards_max)
+}
+
+fn idle_cluster_with(awake_shards_max: usize) -> World {
     let mut world = cluster(3, &Defaults::default());
+    for at in 0..3 {
+        world[at].config.node_limits.awake_shards_max = awake_shards_max;
+        world.restart(at);
+    }
+    world.run(SECOND * 3);
     (0..DATABASES).for_each(|number| create_numbered(&mut world, number));
     world.run(SECOND * 11);
     world.wait(SECOND * 5, |w| all_idle(w, &[0, 1, 2]));
@@ -94,4 +106,99 @@ fn idle_shards_replace_a_silent_owner_within_the_election_timeout() {
         let leads = w.node(0).shards().filter(|(_, shard)| shard.is_owner()).count();
         (0..DATABASES).all(is_online) && leads == DATABASES / 3 && all_idle(w, &[0, 1, 2])
     });
+}
+
+fn led_by(world: &World, at: usize) -> Vec<LogId> {
+    world.node(at).host.shards.matching(|shard| shard.log().is_leader())
+}
+
+#[test]
+fn requested_shard_is_elected_before_those_that_wait_for_their_turn() {
+    reaches!(ShardWaitsToWake);
+    let mut world = idle_cluster_with(1);
+    let orphans = led_by(&world, 0);
+    let name = world.node(1).host.shards.name_of(*orphans.last().unwrap()).0;
+    world.kill(0);
+    assert_done(&insert_into(&mut world, 1, &name, 1));
+    let elected =
+        |w: &World| orphans.iter().filter(|it| w.leads(1, **it) || w.leads(2, **it)).count();
+    assert!(elected(&world) <= orphans.len() / 2, "{} of {}", elected(&world), orphans.len());
+    world.wait(SECOND * 3, |w| elected(w) == orphans.len());
+}
+
+#[test]
+fn shards_whose_leader_returns_before_their_turn_need_no_election() {
+    let mut world = idle_cluster_with(1);
+    let before = led_by(&world, 0).len();
+    world.partition(&[0], &[1, 2]);
+    world.run(Timings::default().election_min);
+    world.heal();
+    let mut fewest = before;
+    for _ in 0..200 {
+        world.run(STEP * 10);
+        fewest = fewest.min(led_by(&world, 0).len());
+    }
+    assert!(fewest >= before - 4, "{fewest} of {before}");
+}
+
+#[test]
+fn sleeping_owner_that_has_lost_its_followers_confirms_no_round() {
+    let mut world = idle_cluster();
+    let log = led_by(&world, 0)[0];
+    let is_confirmed_within = |world: &mut World, time| {
+        let shards = &mut world[0].node.as_mut().unwrap().host.shards;
+        let round = shards.bookkeeping(log).unwrap().log().next_round().unwrap();
+        world.run(time);
+        let shard = world[0].node.as_mut().unwrap().host.shards.bookkeeping(log).unwrap();
+        assert!(shard.is_idle());
+        shard.log().is_round_confirmed(round)
+    };
+    assert!(is_confirmed_within(&mut world, SECOND / 4));
+    (1..3).for_each(|other| world.block(other, 0));
+    world.run(STEP * 10);
+    assert!(!is_confirmed_within(&mut world, SECOND / 4));
+}
+
+#[test]
+fn restart_takes_a_few_configuration_entries() {
+    let mut world = idle_cluster();
+    world.kill(0);
+    world.wait(SECOND * 10, |w| status_of(w, 1, 0) == Some(ServerStatus::Away));
+    let before = world.config(1).version;
+    world.start(0);
+    world.wait(SECOND * 10, |w| {
+        (0..DATABASES).all(|it| online_count(w, 1, &format!("db{it}")) == 3)
+    });
+    let entries = world.config(1).version.0 - before.0;
+    assert!(entries <= 8, "{entries} entries");
+}
+
+#[test]
+fn idle_shard_is_checked_in_turn_and_stays_listed() {
+    let mut world = cluster(1, &Defaults::default());
+    let awaiting = DatabaseRules { settings: places(&["n0", "later"]), ..DatabaseRules::default() };
+    for number in 0..600 {
+        let rules = if number % 200 == 0 { awaiting.clone() } else { DatabaseRules::default() };
+        create_database(&mut world, 0, &format!("db{number}"), number, rules);
+    }
+    world.restart(0);
+    world.run(SECOND * 15);
+    for _ in 0..4 {
+        assert_eq!(world.node(0).conditions().len(), 3);
+        world.run(SECOND / 2);
+    }
+}
+
+#[test]
+fn follower_in_a_later_term_wakes_its_sleeping_leader() {
+    reaches!(SleepRefused);
+    let mut world = idle_cluster();
+    let log = led_by(&world, 0)[0];
+    let (now, from, term) = (world.now, world.id(2), world.shard(0, log).log().term().next());
+    let body = Body::HeartbeatReply { round: 0 };
+    let follower = world[1].node.as_mut().unwrap().host.shards.touch(log).unwrap();
+    follower.receive(now, from, Message { term, body });
+    world.input(1, Input::Cluster(ClusterInput::Timer));
+    // Sooner than the follower's election timeout.
+    world.wait(SECOND / 4, |w| w.shard(0, log).log().term() >= term);
 }

@@ -1,53 +1,111 @@
-//! Keeps the cost of idle shards low.
+//! Keeps idle shards free of cost, and bounds how many wake at once.
 //!
-//! A shard is *idle* if it has no work other than heartbeats. It still sends and answers every
-//! heartbeat, so peers cannot tell the difference and failures are detected as fast.
-//! Everything else is skipped: the shard has no timer of its own, its components are not driven,
-//! and the leader's tasks and the checks of copies leave it out.
+//! A shard is *idle* while it has no timer, its components are not driven, and the leader's tasks and
+//! the checks of copies leave it out. A leader becomes idle when it has no work, and its log then
+//! sleeps: one heartbeat per peer serves [all that it leads](super::led). A follower becomes idle when
+//! its leader [sleeps](super::followed).
 //!
-//! [`ShardRegistry::touch`] wakes a shard, so every other change to it does. A component that keeps
-//! state about a shard elsewhere must touch the shard when that state calls for periodic work, and
-//! must keep it awake in `ShardHost::find_idle_shards` until the work is done.
+//! [`ShardRegistry::touch`] wakes a shard at once, so every request and message does. An event that
+//! concerns many shards uses [`ShardRegistry::wake_soon`]. A component that keeps state about a shard
+//! elsewhere must wake the shard when that state calls for periodic work, and must keep it awake in
+//! `ShardHost::find_idle_shards` until the work is done.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::ShardRegistry;
-use crate::Timings;
-use crate::ids::{LogId, NodeId};
+use super::followed::FollowedSleepers;
+use super::led::LedSleepers;
+use super::wake_queue::{Reason, WakeQueue};
+use crate::ids::{LinkId, LogId, NodeId};
 use crate::marks::sometimes;
-use crate::raft::{HeartbeatResponder, Message};
+use crate::node::NodeConfig;
+use crate::raft::{Message, Raft, SleepPoint};
 use crate::shard::Shard;
 use crate::time::Time;
+use crate::wire::SleepMessage;
 
-/// Each shard is revisited once in this many heartbeat intervals, for work that is not urgent:
-/// compacting its log by age, adjusting its share of the node's limits, and releasing memory.
+/// The shards are revisited in turn, for work that is not urgent: scrubs, compacting a log by age,
+/// adjusting its share of the node's limits, and releasing memory. A turn begins at most once in this
+/// many heartbeat intervals.
 const REVISIT_TICKS: u64 = 256;
+const REVISITS_PER_TICK: usize = 2;
+/// However many shards are awake, this fraction (1/n) of the limit wakes per heartbeat interval.
+const WAKE_MIN_DIVISOR: usize = 16;
+/// A pass over the awake shards is not repeated within a millisecond for every so many of them.
+const SHARDS_PER_MILLISECOND: usize = 64;
 
-/// The idle shards, and the timer and outgoing messages that they share.
+/// The idle shards, and the timer that they share.
 #[derive(Default, Debug)]
 pub(super) struct IdleShards {
-    leaders: BTreeSet<LogId>,
-    followers: BTreeMap<LogId, HeartbeatResponder>,
-    /// `None` until the node has an idle shard.
+    led: LedSleepers,
+    followed: FollowedSleepers,
+    waking: WakeQueue,
+    /// The shards that have lost their leader in the current input.
+    leaderless: Vec<LogId>,
+    /// `None` while the node has no shard.
     next_tick: Option<Time>,
     ticks: u64,
+    /// The next shard to revisit, during a turn.
+    revisit_from: Option<LogId>,
     /// Whether to look for idle shards at the end of the current input.
     search_requested: bool,
-    messages: Vec<(NodeId, LogId, Message)>,
+    pace: Pace,
+}
+
+/// The settings of the node that concern idle shards.
+#[derive(Clone, Copy, Default, Debug)]
+struct Pace {
+    heartbeat: Duration,
+    election_min: Duration,
+    election_max: Duration,
+    awake_max: usize,
 }
 
 impl IdleShards {
-    pub(super) fn next_tick(&self) -> Option<Time> {
-        self.next_tick
+    pub(super) fn new(config: &NodeConfig) -> Self {
+        let crate::Timings { heartbeat, election_min, election_max, .. } = config.timings;
+        let awake_max = config.node_limits.awake_shards_max;
+        Self { pace: Pace { heartbeat, election_min, election_max, awake_max }, ..Self::default() }
     }
 
-    /// Removes a shard that wakes or is dropped. Returns its responder if it is a follower.
-    pub(super) fn remove(&mut self, log: LogId) -> Option<HeartbeatResponder> {
-        self.leaders.remove(&log);
-        self.followers.remove(&log)
+    pub(super) fn next(&self) -> Option<Time> {
+        self.next_tick.into_iter().chain(self.followed.next(self.pace.election_min)).min()
+    }
+
+    /// Notes that a shard has been added.
+    pub(super) fn on_added(&mut self, now: Time) {
+        self.next_tick.get_or_insert(now.after_multiple(self.pace.heartbeat));
+    }
+
+    /// Makes an idle shard active.
+    pub(super) fn wake(&mut self, now: Time, log: LogId, shard: &mut Shard) {
+        shard.wake(now, |member| self.led.heard(member));
+        self.led.remove(log);
+        self.waking.remove(log);
+    }
+
+    /// Must follow every change to a shard, before the next shared heartbeat is answered.
+    pub(super) fn on_changed(&mut self, log: LogId, raft: &Raft) {
+        if !raft.follows_sleeper() {
+            self.followed.retract(log);
+        }
+    }
+
+    pub(super) fn on_removed(&mut self, log: LogId) {
+        self.led.remove(log);
+        self.followed.retract(log);
+        self.waking.remove(log);
+    }
+
+    /// Brings the heartbeat rounds of a sleeping leader up to date.
+    pub(super) fn count_rounds(&self, log: LogId, shard: &mut Shard) {
+        if let Some((sent, answered)) = self.led.rounds(log) {
+            shard.log_mut().count_shared_rounds(sent, answered);
+        }
     }
 }
 
+/// Waking.
 impl ShardRegistry {
     /// The logs of the shards that are not idle.
     pub(crate) fn awake_logs(&self) -> Vec<LogId> {
@@ -63,13 +121,46 @@ impl ShardRegistry {
         self.awake.contains(&log)
     }
 
-    /// Includes a shard in the periodic work again.
-    pub(crate) fn wake(&mut self, log: LogId) {
-        self.touch(log);
+    /// The number of shards that are awake or wait to be.
+    pub(crate) fn backlog(&self) -> usize {
+        self.awake.len() + self.idle.waking.len()
+    }
+
+    /// The least time between two passes over the awake shards, which bounds their share of a core.
+    pub(crate) fn pass_interval(&self) -> Duration {
+        Duration::from_millis((self.awake.len() / SHARDS_PER_MILLISECOND) as u64)
+    }
+
+    /// Includes a shard in the periodic work again: at once, unless too many are awake.
+    pub(crate) fn wake_soon(&mut self, log: LogId) {
+        self.wake_for(log, Reason::Upkeep);
+    }
+
+    pub(crate) fn wake_for(&mut self, log: LogId, reason: Reason) {
+        let has_room = self.backlog() < self.idle.pace.awake_max;
+        if has_room || self.is_awake(log) {
+            self.touch(log);
+        } else if self.all.contains_key(&log) {
+            sometimes!(ShardWaitsToWake);
+            self.idle.waking.push(log, reason);
+        }
     }
 
     pub(crate) fn wake_all(&mut self) {
-        self.each_shard(self.now, |_, _| {});
+        Vec::from_iter(self.logs()).into_iter().for_each(|log| self.wake_soon(log));
+    }
+
+    /// Takes the shards that have just lost their leader. The caller must wake them.
+    pub(crate) fn take_leaderless(&mut self) -> Vec<LogId> {
+        std::mem::take(&mut self.idle.leaderless)
+    }
+
+    /// Wakes as many of the waiting shards as there is room for, but `at_least` so many.
+    pub(crate) fn wake_waiting(&mut self, at_least: usize) {
+        for _ in 0..self.idle.pace.awake_max.saturating_sub(self.awake.len()).max(at_least) {
+            let Some(log) = self.idle.waking.pop() else { return };
+            self.touch(log);
+        }
     }
 
     /// Looks for shards that have become idle, once the outputs of this input are collected.
@@ -77,99 +168,204 @@ impl ShardRegistry {
         self.idle.search_requested = true;
     }
 
-    /// Removes the heartbeats and replies of idle shards, each with its recipient and log.
-    pub(crate) fn drain_idle_messages(&mut self) -> impl Iterator<Item = (NodeId, LogId, Message)> {
-        self.idle.messages.drain(..)
-    }
-
-    /// Handles a routine message for an idle shard. Returns any other message.
-    pub(crate) fn receive_if_idle(
-        &mut self,
-        log: LogId,
-        from: NodeId,
-        message: Message,
-    ) -> Option<Message> {
-        if let Some(responder) = self.idle.followers.get_mut(&log) {
-            let Some(reply) = responder.answer(self.now, from, &message) else {
-                return Some(message);
-            };
-            self.idle.messages.push((from, log, reply));
-            return None;
-        }
-        match self.all.get_mut(&log) {
-            Some(shard) => shard.receive_if_idle_leader(self.now, from, message),
-            None => Some(message),
-        }
-    }
-
-    /// Once per heartbeat interval: sends the heartbeats of idle shards, and wakes those whose
-    /// peers have fallen silent. Returns the shards that are due to be revisited.
-    pub(crate) fn tick_idle_shards(&mut self, timings: &Timings) -> Vec<LogId> {
-        let Self { now, all, idle, .. } = self;
-        let now = *now;
-        if idle.next_tick.is_none_or(|at| now < at) {
-            return Vec::new();
-        }
-        let next = now.after_multiple(timings.heartbeat);
-        idle.next_tick = (!all.is_empty()).then_some(next);
-        idle.ticks += 1;
-        let election_min = timings.election_min;
-        let followers = idle.followers.iter();
-        let expiring =
-            followers.filter(|(_, responder)| responder.earliest_election(election_min) <= next);
-        let mut disturbed: Vec<LogId> = expiring.map(|(log, _)| *log).collect();
-        for log in &idle.leaders {
-            let Some(shard) = all.get_mut(log) else { continue };
-            if !shard.tick_idle_leader(now, next) {
-                disturbed.push(*log);
-            }
-            while let Some((to, message)) = shard.next_message() {
-                idle.messages.push((to, *log, message));
-            }
-        }
-        let mut revisited = Vec::new();
-        for (log, shard) in all {
-            if log.0 % REVISIT_TICKS == idle.ticks % REVISIT_TICKS {
-                shard.release_memory_if_idle();
-                revisited.push(*log);
-            }
-        }
-        sometimes!(!disturbed.is_empty(), IdleShardPeerSilent);
-        for log in disturbed {
-            if let Some(shard) = self.touch(log) {
-                shard.tick(now);
-            }
-        }
-        revisited
-    }
-
     /// Marks the shards without any work as idle, if a search was requested.
     pub(crate) fn find_idle_shards(
         &mut self,
-        timings: &Timings,
         has_periodic_work: impl Fn(&Self, LogId, &Shard) -> bool,
     ) {
         if !std::mem::take(&mut self.idle.search_requested) {
             return;
         }
-        let (now, next_tick) = (self.now, self.now.after_multiple(timings.heartbeat));
+        let now = self.now;
         let found = self.awake_shards().filter(|(log, shard)| {
-            // An election timeout before the next tick needs the shard's own timer.
-            (shard.log().is_leader() || shard.next_timeout() > next_tick)
-                && shard.is_quiescent(now)
-                && !has_periodic_work(self, *log, shard)
+            shard.is_quiescent(now) && !has_periodic_work(self, *log, shard)
         });
         for log in Vec::from_iter(found.map(|(log, _)| log)) {
-            let ShardRegistry { all, awake, idle, .. } = self;
-            let Some(shard) = all.get_mut(&log) else { continue };
-            match shard.become_idle(now) {
-                Some(responder) => _ = idle.followers.insert(log, responder),
-                None => _ = idle.leaders.insert(log),
+            let Some(shard) = self.all.get_mut(&log) else { continue };
+            shard.become_idle();
+            if shard.log().is_leader() {
+                let (point, members) = shard.log_mut().fall_asleep(now);
+                let active = members.iter().map(|(member, heard)| (*member, heard.is_some()));
+                self.idle.led.insert(log, point, active);
+                for (member, heard) in members {
+                    heard.into_iter().for_each(|at| self.hear_member(member, at));
+                }
             }
-            let was_awake = awake.remove(&log);
+            let was_awake = self.awake.remove(&log);
             assert!(was_awake, "the shard is already idle");
-            idle.next_tick.get_or_insert(next_tick);
             self.clear_timer(log);
+        }
+    }
+}
+
+/// Heartbeats and failures.
+impl ShardRegistry {
+    /// Notices the peers that have fallen silent. Once per heartbeat interval, returns the shared
+    /// heartbeats to send and the shards to revisit.
+    pub(crate) fn tick_idle_shards(
+        &mut self,
+        link_to: impl Fn(NodeId) -> Option<LinkId>,
+    ) -> (Vec<(LinkId, SleepMessage)>, Vec<LogId>) {
+        let (now, pace) = (self.now, self.idle.pace);
+        for (log, heard) in self.idle.followed.take_silent(now, pace.election_min) {
+            sometimes!(IdleShardPeerSilent);
+            self.change_log(log, |raft| raft.leader_fell_silent(heard));
+            self.idle.leaderless.push(log);
+        }
+        if self.idle.next_tick.is_none_or(|at| now < at) {
+            return Default::default();
+        }
+        self.idle.next_tick = (!self.all.is_empty()).then(|| now.after_multiple(pace.heartbeat));
+        for (member, log) in self.idle.led.take_silent(now, pace.election_max) {
+            sometimes!(IdleShardPeerSilent);
+            let heard = self.idle.led.heard(member);
+            self.change_log(log, |raft| raft.set_member_silent(member, Some(heard)));
+            self.wake_soon(log);
+        }
+        self.wake_waiting(pace.awake_max.div_ceil(WAKE_MIN_DIVISOR));
+        (self.idle.led.begin_round(link_to), self.revisit())
+    }
+
+    fn revisit(&mut self) -> Vec<LogId> {
+        let Self { all, idle, .. } = self;
+        idle.ticks += 1;
+        if idle.ticks.is_multiple_of(REVISIT_TICKS) {
+            idle.revisit_from.get_or_insert(LogId::CONFIGURATION);
+        }
+        let Some(from) = idle.revisit_from else { return Vec::new() };
+        let mut rest = all.range_mut(from..);
+        let revisited = rest.by_ref().take(REVISITS_PER_TICK).map(|(log, shard)| {
+            shard.release_memory_if_idle();
+            *log
+        });
+        let revisited = revisited.collect();
+        idle.revisit_from = rest.next().map(|(log, _)| *log);
+        revisited
+    }
+
+    /// Handles a shared heartbeat or its answer. Returns the answer to send on the same link.
+    pub(crate) fn on_sleep_message(
+        &mut self,
+        sender @ (_, peer): (LinkId, NodeId),
+        message: SleepMessage,
+    ) -> Option<SleepMessage> {
+        let (round, refused) = match message {
+            SleepMessage::Heartbeat { round, is_complete, changes } => {
+                let followed = &mut self.idle.followed;
+                let changes =
+                    followed.on_heartbeat(self.now, sender, (round, is_complete), changes);
+                let Some(changes) = changes else {
+                    return Some(SleepMessage::OutOfSequence { round });
+                };
+                changes.into_iter().for_each(|(log, point)| self.follow(log, peer, point));
+                let refused = self.idle.followed.take_refused(peer);
+                return Some(SleepMessage::Reply { round, refused });
+            }
+            SleepMessage::Reply { round, refused } => (round, Some(refused)),
+            SleepMessage::OutOfSequence { round } => (round, None),
+        };
+        if self.idle.led.on_answer(sender, round, refused.is_some()) {
+            for log in refused.into_iter().flatten() {
+                sometimes!(SleepRefused);
+                self.touch(log);
+            }
+        }
+        self.hear_member(peer, self.now);
+        self.idle.led.take_absent(peer).into_iter().for_each(|log| self.wake_soon(log));
+        None
+    }
+
+    /// Tells the replica of `log` that its `leader` sleeps at `point`, or has woken.
+    fn follow(&mut self, log: LogId, leader: NodeId, point: Option<SleepPoint>) {
+        let now = self.now;
+        let Some(shard) = self.all.get_mut(&log) else {
+            return point.into_iter().for_each(|_| self.idle.followed.refuse(log, leader));
+        };
+        let raft = shard.log_mut();
+        let before = (raft.leader(), raft.commit());
+        if before.0 == Some(leader) {
+            raft.leader_fell_silent(now);
+        }
+        match point {
+            Some(point) if raft.follow_sleeper(now, leader, point) => {
+                self.idle.followed.accept(log, leader, point);
+            }
+            Some(_) => self.idle.followed.refuse(log, leader),
+            None => {}
+        }
+        if !raft.follows_sleeper() || before != (raft.leader(), raft.commit()) || !shard.is_idle() {
+            shard.observe_log(now);
+            self.wake_soon(log);
+        }
+    }
+
+    fn hear_member(&mut self, member: NodeId, at: Time) {
+        for log in self.idle.led.hear(member, at) {
+            self.change_log(log, |raft| raft.set_member_silent(member, None));
+        }
+    }
+
+    /// Changes the replica of a shard without waking it.
+    fn change_log(&mut self, log: LogId, change: impl FnOnce(&mut Raft)) {
+        if let Some(shard) = self.all.get_mut(&log) {
+            change(shard.log_mut());
+        }
+    }
+
+    /// The shard that is to receive a Raft message, unless that needs no handling.
+    pub(crate) fn recipient(
+        &mut self,
+        log: LogId,
+        from: NodeId,
+        message: &Message,
+    ) -> Option<&mut Shard> {
+        let (now, shard) = (self.now, self.all.get_mut(&log)?);
+        if shard.is_idle() && shard.log().is_routine_reply(from, message) {
+            self.hear_member(from, now);
+            return None;
+        }
+        if shard.is_idle() && !shard.log().is_leader() {
+            // Its election timeout may have expired unnoticed, and the sender may be a candidate.
+            shard.paused(now);
+        }
+        self.touch(log)
+    }
+
+    /// Reports that the last link to `peer` has closed.
+    pub(crate) fn on_peer_lost(&mut self, peer: NodeId) {
+        let now = self.now;
+        let led = self.idle.followed.on_lost(peer);
+        for log in led.iter().filter(|log| !self.awake.contains(log)) {
+            self.all.get_mut(log).into_iter().for_each(|shard| shard.link_lost(now, peer));
+        }
+        self.idle.leaderless.extend(led);
+        self.each_awake_shard(|shard, now| shard.link_lost(now, peer));
+    }
+
+    /// Reports that `peer` has restarted, and may have lost the end of its logs.
+    pub(crate) fn on_peer_restarted(&mut self, peer: NodeId) {
+        let heard = self.idle.led.heard(peer);
+        for log in self.idle.led.on_restarted(peer) {
+            self.change_log(log, |raft| {
+                raft.set_member_silent(peer, Some(heard));
+                raft.restarted(peer);
+            });
+            self.wake_soon(log);
+        }
+        self.each_awake_shard(|shard, _| shard.restarted(peer));
+    }
+
+    /// Reports that this process was paused.
+    pub(crate) fn on_paused(&mut self) {
+        self.idle.led.discount_pause(self.now);
+        self.idle.followed.discount_pause(self.now);
+        self.each_awake_shard(|shard, now| shard.paused(now));
+    }
+
+    pub(crate) fn each_awake_shard(&mut self, mut f: impl FnMut(&mut Shard, Time)) {
+        let now = self.now;
+        for log in self.awake_logs() {
+            self.touch(log).into_iter().for_each(|shard| f(shard, now));
         }
     }
 }

@@ -1,6 +1,9 @@
 //! The registry of local shard copies, with their timers and the set that an input has affected.
 
+mod followed;
 mod idle;
+mod led;
+mod wake_queue;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,9 +11,11 @@ use std::sync::Arc;
 use quorate_cluster::LogBatch;
 
 use self::idle::IdleShards;
+pub(crate) use self::wake_queue::Reason;
 use crate::backup::Stamp;
 use crate::configuration::MAIN;
 use crate::ids::{LogId, NodeId, Term};
+use crate::node::NodeConfig;
 use crate::shard::{BacklogLimits, Shard};
 use crate::space::{Disks, SpaceLevel};
 use crate::time::Time;
@@ -33,6 +38,8 @@ pub(crate) struct ShardRegistry {
     /// Shards affected by the current input.
     touched: DirtyLogs,
     next_leader_tasks: Option<Time>,
+    /// The leaders' tasks are not brought forward beyond this time.
+    earliest_leader_tasks: Time,
     /// The last reported leader and term of each shard.
     owners: BTreeMap<LogId, Leadership>,
     /// The wall-clock time of the current input, if this node backs up its shards.
@@ -48,6 +55,10 @@ pub(crate) struct ShardRegistry {
 }
 
 impl ShardRegistry {
+    pub(crate) fn new(config: &NodeConfig, now: Time) -> Self {
+        Self { idle: IdleShards::new(config), now, ..Self::default() }
+    }
+
     pub(crate) fn begin_input(&mut self, now: Time, wall: Option<Stamp>) {
         (self.now, self.wall) = (now, wall);
     }
@@ -57,13 +68,13 @@ impl ShardRegistry {
         self.wall
     }
 
-    /// Adds a shard, which starts awake.
+    /// Adds an idle shard, which wakes soon.
     pub(super) fn insert(&mut self, log: LogId, shard: Shard) {
         let previous = self.all.insert(log, Box::new(shard));
         assert!(previous.is_none(), "the shard is already open");
-        self.awake.insert(log);
-        self.touched.insert(log);
-        self.next_leader_tasks = Some(self.now);
+        self.idle.on_added(self.now);
+        self.wake_soon(log);
+        self.next_leader_tasks = Some(self.now.max(self.earliest_leader_tasks));
     }
 
     /// Removes a shard, but keeps its name.
@@ -73,7 +84,7 @@ impl ShardRegistry {
         self.owners.remove(&log);
         self.touched.remove(log);
         self.awake.remove(&log);
-        self.idle.remove(log);
+        self.idle.on_removed(log);
         self.clear_timer(log);
     }
 
@@ -91,20 +102,22 @@ impl ShardRegistry {
 
     pub(crate) fn next(&self) -> Option<Time> {
         let first = self.timers.first().map(|(at, _)| *at);
-        first.into_iter().chain(self.next_leader_tasks).chain(self.idle.next_tick()).min()
+        first.into_iter().chain(self.next_leader_tasks).chain(self.idle.next()).min()
     }
 
     /// Brings the shard leaders' tasks forward to `now`.
     pub(crate) fn schedule_leader_tasks(&mut self, now: Time) {
-        self.next_leader_tasks = self.next_leader_tasks.map(|at| at.min(now));
+        let soon = now.max(self.earliest_leader_tasks);
+        self.next_leader_tasks = self.next_leader_tasks.map(|at| at.min(soon));
     }
 
     pub(super) fn next_leader_tasks(&self) -> Option<Time> {
         self.next_leader_tasks
     }
 
-    /// Sets the time of the shard leaders' next tasks, if there is a shard.
-    pub(super) fn set_leader_tasks(&mut self, at: Time) {
+    /// Notes that the shard leaders' tasks run now, and next `at` a time if there is a shard.
+    pub(super) fn begin_leader_tasks(&mut self, at: Time) {
+        self.earliest_leader_tasks = self.now + self.pass_interval();
         self.next_leader_tasks = (!self.all.is_empty()).then_some(at);
     }
 
@@ -130,7 +143,7 @@ impl ShardRegistry {
         shard.set_backlog_limits(self.backlog);
         shard.set_disks(&self.disks);
         if shard.is_idle() {
-            shard.wake(self.now, self.idle.remove(log));
+            self.idle.wake(self.now, log, shard);
             self.awake.insert(log);
         }
         self.touched.insert(log);
@@ -148,8 +161,10 @@ impl ShardRegistry {
     }
 
     /// Borrows a shard without waking it. The caller must wake it if it has caused any work.
-    pub(super) fn bookkeeping(&mut self, log: LogId) -> Option<&mut Shard> {
-        self.all.get_mut(&log).map(AsMut::as_mut)
+    pub(crate) fn bookkeeping(&mut self, log: LogId) -> Option<&mut Shard> {
+        let shard = self.all.get_mut(&log)?;
+        self.idle.count_rounds(log, shard);
+        Some(shard)
     }
 
     /// Returns the next shard whose outputs must be collected. If its leader or term has changed since
@@ -157,6 +172,7 @@ impl ShardRegistry {
     pub(super) fn next_touched(&mut self) -> Option<(LogId, &mut Shard, Option<OwnerChange>)> {
         let log = self.touched.pop_first()?;
         let shard = self.all.get_mut(&log).expect("a removed shard is not touched");
+        self.idle.on_changed(log, shard.log());
         let leadership = shard.log().leader().map(|leader| (leader, shard.log().term()));
         let change = leadership.and_then(|now| {
             let before = self.owners.insert(log, now);
@@ -247,14 +263,6 @@ impl ShardRegistry {
     /// The leader of a shard's log according to the local copy.
     pub(crate) fn leader(&self, log: LogId) -> Option<NodeId> {
         self.all.get(&log)?.log().leader()
-    }
-
-    pub(crate) fn each_shard(&mut self, now: Time, mut f: impl FnMut(&mut Shard, Time)) {
-        for log in Vec::from_iter(self.all.keys().copied()) {
-            if let Some(shard) = self.touch(log) {
-                f(shard, now);
-            }
-        }
     }
 
     pub(crate) fn shard_batches(&mut self, now: Time, batches: &mut Vec<LogBatch>) {

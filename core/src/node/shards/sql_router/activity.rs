@@ -192,7 +192,7 @@ pub(super) fn reclaim_snapshot(cx: &mut Context, user: UserId) -> bool {
 }
 
 fn open_transactions(shards: &ShardRegistry) -> impl Iterator<Item = (LogId, OpenTransaction<'_>)> {
-    shards.iter().flat_map(|(log, shard)| shard.transactions().map(move |open| (log, open)))
+    shards.awake_shards().flat_map(|(log, shard)| shard.transactions().map(move |open| (log, open)))
 }
 
 fn abort(cx: &mut Context, transactions: impl IntoIterator<Item = TransactionId>, reason: &str) {

@@ -1,0 +1,225 @@
+//! The sleeping shards that this node leads, and the heartbeats that it sends for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::ids::{LinkId, LogId, NodeId};
+use crate::raft::SleepPoint;
+use crate::time::Time;
+use crate::wire::SleepMessage;
+
+/// One peer's part in the sleeping shards.
+#[derive(Default, Debug)]
+struct Member {
+    /// The shards in which it has the whole log, and sleeps too.
+    covered: BTreeMap<LogId, SleepPoint>,
+    /// Those in which it was inactive. They wake when it answers.
+    absent: BTreeSet<LogId>,
+    /// The changes of `covered` that have not been sent.
+    changes: BTreeMap<LogId, Option<SleepPoint>>,
+    /// The link that has had every round since a complete one, and the round whose reply is next.
+    sequence: Option<(LinkId, u64)>,
+    /// The last round that it has answered in sequence.
+    answered: u64,
+    heard: Time,
+    is_silent: bool,
+}
+
+/// The sleeping shards of a leader, by member.
+#[derive(Default, Debug)]
+pub(super) struct LedSleepers {
+    /// The last round that has begun.
+    round: u64,
+    /// The last round before each shard fell asleep.
+    since: BTreeMap<LogId, u64>,
+    members: BTreeMap<NodeId, Member>,
+}
+
+impl LedSleepers {
+    /// Adds a shard, with its other members and whether each is active.
+    pub(super) fn insert(
+        &mut self,
+        log: LogId,
+        point: SleepPoint,
+        members: impl Iterator<Item = (NodeId, bool)>,
+    ) {
+        let previous = self.since.insert(log, self.round);
+        assert!(previous.is_none(), "the shard is already asleep");
+        for (node, is_active) in members {
+            let member = self.members.entry(node).or_default();
+            if is_active {
+                member.covered.insert(log, point);
+                member.changes.insert(log, Some(point));
+            } else {
+                member.absent.insert(log);
+            }
+        }
+    }
+
+    /// Removes a shard that wakes or is dropped, if it is there.
+    pub(super) fn remove(&mut self, log: LogId) {
+        if self.since.remove(&log).is_none() {
+            return;
+        }
+        for member in self.members.values_mut() {
+            member.absent.remove(&log);
+            if member.covered.remove(&log).is_some() {
+                member.changes.insert(log, None);
+            }
+        }
+    }
+
+    /// Begins a round. Returns its heartbeats for the members that have a link.
+    pub(super) fn begin_round(
+        &mut self,
+        link_to: impl Fn(NodeId) -> Option<LinkId>,
+    ) -> Vec<(LinkId, SleepMessage)> {
+        self.round += 1;
+        self.members.retain(|_, it| it.covered.len() + it.absent.len() + it.changes.len() > 0);
+        let round = self.round;
+        let heartbeat = |(node, member): (&NodeId, &mut Member)| {
+            let (changes, link) = (std::mem::take(&mut member.changes), link_to(*node));
+            member.sequence.take_if(|(known, _)| Some(*known) != link);
+            let (link, is_complete) = (link?, member.sequence.is_none());
+            member.sequence.get_or_insert((link, round));
+            let changes = match is_complete {
+                true => member.covered.iter().map(|(log, point)| (*log, Some(*point))).collect(),
+                false => changes.into_iter().collect(),
+            };
+            Some((link, SleepMessage::Heartbeat { round, is_complete, changes }))
+        };
+        self.members.iter_mut().filter_map(heartbeat).collect()
+    }
+
+    /// Handles the answer to a heartbeat: a reply if `is_accepted`. Returns whether it counts. The
+    /// shards that it refuses must then wake at once.
+    pub(super) fn on_answer(
+        &mut self,
+        (link, peer): (LinkId, NodeId),
+        round: u64,
+        is_accepted: bool,
+    ) -> bool {
+        let Some(member) = self.members.get_mut(&peer) else { return false };
+        let Some((_, next)) = member.sequence.filter(|it| it.0 == link && it.1 <= round) else {
+            return false;
+        };
+        // A missing reply may have refused any shard.
+        let is_in_sequence = is_accepted && round == next && round <= self.round;
+        member.sequence = is_in_sequence.then_some((link, round + 1));
+        if is_in_sequence {
+            member.answered = round;
+        }
+        is_in_sequence
+    }
+
+    /// Records that `peer` has responded `at` a time. If it was silent, returns its shards.
+    pub(super) fn hear(&mut self, peer: NodeId, at: Time) -> Vec<LogId> {
+        let Some(member) = self.members.get_mut(&peer).filter(|it| at >= it.heard) else {
+            return Vec::new();
+        };
+        member.heard = at;
+        match std::mem::take(&mut member.is_silent) {
+            true => member.covered.keys().copied().collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// When `peer` last responded.
+    pub(super) fn heard(&self, peer: NodeId) -> Time {
+        self.members.get(&peer).map_or(Time::ZERO, |member| member.heard)
+    }
+
+    /// Keeps a pause of this process from counting as silence of the members.
+    pub(super) fn discount_pause(&mut self, now: Time) {
+        self.members.values_mut().filter(|it| !it.is_silent).for_each(|it| it.heard = now);
+    }
+
+    /// The members that have just been silent for longer than `timeout`, each with one of its shards.
+    pub(super) fn take_silent(&mut self, now: Time, timeout: Duration) -> Vec<(NodeId, LogId)> {
+        let mut found = Vec::new();
+        for (node, member) in &mut self.members {
+            if now.since(member.heard) > timeout && !std::mem::replace(&mut member.is_silent, true)
+            {
+                found.extend(member.covered.keys().map(|log| (*node, *log)));
+            }
+        }
+        found
+    }
+
+    /// Takes the shards that fell asleep without `peer`.
+    pub(super) fn take_absent(&mut self, peer: NodeId) -> BTreeSet<LogId> {
+        self.members.get_mut(&peer).map(|it| std::mem::take(&mut it.absent)).unwrap_or_default()
+    }
+
+    /// Makes a restarted `peer` absent from all its shards, and returns them.
+    pub(super) fn on_restarted(&mut self, peer: NodeId) -> Vec<LogId> {
+        let Some(member) = self.members.get_mut(&peer) else { return Vec::new() };
+        member.absent.extend(std::mem::take(&mut member.covered).into_keys());
+        member.sequence = None;
+        member.absent.iter().copied().collect()
+    }
+
+    /// The arguments of [`Raft::count_shared_rounds`](crate::raft::Raft::count_shared_rounds), if the
+    /// shard is asleep.
+    pub(super) fn rounds(&self, log: LogId) -> Option<(u64, impl Fn(NodeId) -> Option<u64>)> {
+        let since = *self.since.get(&log)?;
+        let answered = move |node| {
+            let member = self.members.get(&node).filter(|it| it.covered.contains_key(&log))?;
+            member.answered.checked_sub(since).filter(|round| *round > 0)
+        };
+        Some((self.round - since, answered))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Index, Term};
+
+    const PEER: (LinkId, NodeId) = (LinkId(1), NodeId(2));
+    const POINT: SleepPoint = SleepPoint { term: Term(1), index: Index(1) };
+
+    fn with_sleeper() -> LedSleepers {
+        let mut led = LedSleepers::default();
+        led.insert(LogId(1), POINT, [(PEER.1, true)].into_iter());
+        led
+    }
+
+    /// Begins a round. Returns whether its heartbeat is complete, and the number of its changes.
+    fn send(led: &mut LedSleepers) -> (bool, usize) {
+        match &led.begin_round(|_| Some(PEER.0))[..] {
+            [(_, SleepMessage::Heartbeat { is_complete, changes, .. })] => {
+                (*is_complete, changes.len())
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn answered(led: &LedSleepers, log: u64) -> Option<u64> {
+        led.rounds(LogId(log)).and_then(|(_, answered)| answered(PEER.1))
+    }
+
+    #[test]
+    fn reply_after_a_lost_one_confirms_nothing() {
+        let led = &mut with_sleeper();
+        assert_eq!([send(led), send(led), send(led)], [(true, 1), (false, 0), (false, 0)]);
+        assert!(led.on_answer(PEER, 1, true));
+        assert!(!led.on_answer(PEER, 3, true));
+        assert_eq!(answered(led, 1), Some(1));
+        assert_eq!(send(led), (true, 1));
+        assert!(led.on_answer(PEER, 4, true));
+        assert_eq!(answered(led, 1), Some(4));
+    }
+
+    #[test]
+    fn round_from_before_a_shard_fell_asleep_does_not_count_for_it() {
+        let led = &mut with_sleeper();
+        send(led);
+        led.insert(LogId(2), POINT, [(PEER.1, true)].into_iter());
+        send(led);
+        assert!(led.on_answer(PEER, 1, true));
+        assert_eq!(answered(led, 2), None);
+        assert!(led.on_answer(PEER, 2, true));
+        assert_eq!(answered(led, 2), Some(1));
+    }
+}
