@@ -33,6 +33,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Only this many of the most recently used copies get [`IDLE_TIMEOUT`], and only as many as fit in
 /// a third of the limit on open files.
 const RECENT_COPIES: u64 = 24;
+/// While more copies than this may have open files, one that the core opens is closed again at once. A
+/// node that starts opens all of them.
+const OPENED_COPIES_MAX: usize = 128;
 /// The idle timeout of the other copies, and of those with a pending vacuum.
 const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -201,12 +204,15 @@ impl Engines {
                 engine.readers.interrupt(id);
                 None
             }
-            kind => {
-                if let EngineCallKind::Open { generation, .. } = kind {
-                    copy.path = files.copy(log, generation).into();
+            EngineCallKind::Open { generation, .. } => {
+                copy.path = files.copy(log, generation).into();
+                let job = engine.submit_write(WriterJob::Call(EngineCall { epoch, kind }));
+                match self.open.len() > OPENED_COPIES_MAX {
+                    true => job.or(copy.suspend()),
+                    false => job,
                 }
-                engine.submit_write(WriterJob::Call(EngineCall { epoch, kind }))
             }
+            kind => engine.submit_write(WriterJob::Call(EngineCall { epoch, kind })),
         }
     }
 
@@ -241,9 +247,7 @@ impl Engines {
             if !is_due || lock(&copy.engine.queue).is_scheduled {
                 return None;
             }
-            copy.suspend_requested = true;
-            copy.engine.is_suspended.store(false, Ordering::SeqCst);
-            copy.engine.submit_write(WriterJob::Suspend)
+            copy.suspend()
         };
         (0..).zip(open).filter_map(suspend).collect()
     }
@@ -275,6 +279,13 @@ impl Drop for Engines {
 }
 
 impl CopyEntry {
+    /// Has the files closed after the calls that are queued.
+    fn suspend(&mut self) -> Option<Job> {
+        self.suspend_requested = true;
+        self.engine.is_suspended.store(false, Ordering::SeqCst);
+        self.engine.submit_write(WriterJob::Suspend)
+    }
+
     fn new(log: LogId, shared: &Arc<Shared>, files: &CopyFiles, spooler: &Spooler) -> Self {
         let (closing, worker) = (Arc::<AtomicBool>::default(), Arc::<Mutex<_>>::default());
         let spooler = spooler.for_shard(log);

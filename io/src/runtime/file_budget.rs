@@ -83,7 +83,9 @@ impl Drop for FilePermit<'_> {
 impl FileBudget {
     pub(super) fn register(&self, user: Weak<dyn FileUser>) {
         let mut users = lock(&self.users);
-        users.retain(|user| user.strong_count() > 0);
+        if users.len() == users.capacity() {
+            users.retain(|user| user.strong_count() > 0);
+        }
         users.push(user);
     }
 
