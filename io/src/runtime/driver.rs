@@ -345,6 +345,7 @@ impl Driver {
             NodeRequest::Stats(reply_tx) => {
                 _ = reply_tx.send(self.node.stats(self.clock.now(), self.transport.traffic()));
             }
+            NodeRequest::Process(reply_tx) => _ = reply_tx.send(self.node.process()),
             NodeRequest::Usage(reply_tx) => {
                 _ = reply_tx.send(UsageProbe::new(&self.node, self.data.clone()));
             }

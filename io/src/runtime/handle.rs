@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::Either;
-use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::{Fault, Work};
 use quorate_core::node::{Condition, Departure, LocalPeers, NotReady, QuorumLoss, ReadyFor};
-use quorate_core::sql::{Request, Response};
+use quorate_core::sql::ServerProcess;
+use quorate_core::sql::{Request, Response, ServerProcess};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Command, CommandReply, LogId, NodeId, Status, StopReason, Term};
@@ -63,6 +63,7 @@ pub(super) enum NodeRequest {
     Readiness(ReadyFor, Option<String>, oneshot::Sender<Result<(), NotReady>>),
     QuorumLoss(Departure, oneshot::Sender<Option<QuorumLoss>>),
     Stats(oneshot::Sender<NodeStats>),
+    Process(oneshot::Sender<ServerProcess>),
     Usage(oneshot::Sender<UsageProbe>),
     Command(Box<Command>, oneshot::Sender<CommandReply>),
     Snapshot { database: String, shard: String, reply_tx: oneshot::Sender<SnapshotResult> },
@@ -214,6 +215,14 @@ impl Handle {
     /// [`Stopped`] if the node has stopped.
     pub async fn stats(&self) -> Result<NodeStats, Stopped> {
         self.request(NodeRequest::Stats).await
+    }
+
+    /// Returns the node's id and incarnation. Unlike the status, it takes constant time.
+    ///
+    /// # Errors
+    /// The node has stopped.
+    pub async fn process(&self) -> Result<ServerProcess, Stopped> {
+        self.request(NodeRequest::Process).await
     }
 
     /// Returns the size and lag of this node's copies, and the free disk space.

@@ -108,13 +108,13 @@ pub(super) async fn serve(
         Ok(principal) => principal,
         Err((reason, permanent)) => return Ok(refuse(&mut writer, &reason, permanent).await?),
     };
-    let Ok(status) = app.handle.status().await else { return Ok(()) };
+    let Ok(process) = app.handle.process().await else { return Ok(()) };
     // A client that cannot run SQL must not make the server buffer large messages.
     let may_query = app.check(&principal, Need::Admin) != Err(Denial::Anonymous);
     let bytes_max = if may_query { REQUEST_BYTES_MAX } else { SMALL_BYTES_MAX };
     let incoming = incoming.switch_to::<ToServer>(bytes_max);
     let mut connection = ClientConnection::new(app.clone(), principal, layouts);
-    wire::frame(&client::greeting(status.process), &mut connection.out);
+    wire::frame(&client::greeting(process), &mut connection.out);
     let _client_guard = app.client_metrics.track_connection();
     connection.run(incoming, writer, stop_rx).await
 }
