@@ -16,6 +16,9 @@ pub(crate) use self::sections::Screen;
 use crate::api::view::{LogView, ServerHealth, ServerView, StatusView};
 use crate::output::terminal::printable;
 
+/// The header names at most this many databases.
+const DATABASES_NAMED: usize = 20;
+
 /// Maximum number of conditions shown with the same code.
 const SIMILAR_SHOWN: usize = 5;
 
@@ -67,7 +70,12 @@ fn write_summary(text: &mut String, view: &StatusView) {
     let _ =
         writeln!(text, "node {name} ({node}), {state}{start}, log {commit}/{last} in term {term}");
     if !view.databases.is_empty() {
-        let _ = writeln!(text, "databases: {}", view.databases.join(", "));
+        let (named, others) = view.databases.split_at(view.databases.len().min(DATABASES_NAMED));
+        let more = match others.len() {
+            0 => String::new(),
+            count => format!(" and {count} more; see `quorate db list`"),
+        };
+        let _ = writeln!(text, "databases: {}{more}", named.join(", "));
     }
     text.extend(view.backup.as_ref().map(backup::summary));
 }
