@@ -323,7 +323,6 @@ impl Raft {
             durable: Index::ZERO,
             term_start: last.next(),
             round: 0,
-            round_before_sleep: 0,
             reads: Reads::default(),
             transfer: None,
             unsent: true,

@@ -240,8 +240,6 @@ struct LeaderState {
     term_start: Index,
     /// The latest heartbeat round sent.
     round: u64,
-    /// The latest round when the log last fell asleep.
-    round_before_sleep: u64,
     reads: Reads,
     transfer: Option<Transfer>,
     /// Whether the next flush has new entries or a new commit index to send.

@@ -52,7 +52,7 @@ impl Raft {
     }
 
     /// Puts a quiescent leader to sleep. Returns each other member, with the time of its last response
-    /// if it is active. Only the active ones may be told the [`SleepPoint`].
+    /// if it is active. Only the active ones may be told the [`SleepPoint`]. A heartbeat round begins.
     ///
     /// [`Raft::wake`] must precede any input that can cause work.
     pub fn fall_asleep(&mut self, now: Time) -> (SleepPoint, Vec<(NodeId, Option<Time>)>) {
@@ -66,7 +66,7 @@ impl Raft {
             self.set_member_silent(*member, None);
         }
         if let RoleState::Leader(leading) = &mut self.role_state {
-            leading.round_before_sleep = leading.round;
+            leading.round += 1;
         }
         (SleepPoint { term: self.term, index: self.commit }, members)
     }
@@ -82,17 +82,20 @@ impl Raft {
         }
     }
 
-    /// On a sleeping leader: counts the shared heartbeats as rounds of this log. `sent` have begun since
-    /// it fell asleep. `answered` gives the last of them that a member has answered in this term.
-    pub fn count_shared_rounds(&mut self, sent: u64, answered: impl Fn(NodeId) -> Option<u64>) {
-        let RoleState::Leader(leading) = &mut self.role_state else { return };
-        leading.round = leading.round_before_sleep + sent;
-        for (member, progress) in &mut leading.progress {
-            if let Some(round) = answered(*member) {
-                assert!((1..=sent).contains(&round), "the round was not part of this sleep");
-                progress.round = progress.round.max(leading.round_before_sleep + round);
-            }
+    /// On a sleeping leader: records which members `have_answered`, in this term, a shared heartbeat that
+    /// was sent after the current round began. If that confirms the round, begins the next one and
+    /// returns true.
+    pub fn advance_shared_round(&mut self, have_answered: impl Fn(NodeId) -> bool) -> bool {
+        let RoleState::Leader(leading) = &mut self.role_state else { return false };
+        let round = leading.round;
+        for (_, progress) in leading.progress.iter_mut().filter(|(it, _)| have_answered(**it)) {
+            progress.round = round;
         }
+        let is_confirmed = self.is_round_confirmed(round);
+        if let RoleState::Leader(leading) = &mut self.role_state {
+            leading.round += u64::from(is_confirmed);
+        }
+        is_confirmed
     }
 
     /// Resumes the timers of a replica whose caller has not run them. `heard` gives the last answer of

@@ -215,6 +215,11 @@ impl Host for ShardHost {
             Notice::StateChanged => self.shards.wake_all(),
             Notice::Paused => self.shards.on_paused(),
             Notice::Keepalive => {
+                // The voucher for a damaged peer needs a confirmed round of every log.
+                let mut infos = cluster.view().links.all.values().filter_map(|it| it.info.as_ref());
+                if infos.any(|info| info.damaged) {
+                    self.shards.advance_rounds();
+                }
                 let own = self.inspector(cluster).own_conditions(None);
                 self.monitor.update(context!(self, cluster), own);
             }

@@ -75,7 +75,7 @@ const KNOBS: &[Knob] = knobs! {
     node.outgoing_uploads_max: [1],
     node.incoming_transfers_max: [1],
     node.catch_up_rounds_max: [0, 1],
-    node.awake_shards_max: [1, 2],
+    node.woken_shards_max: [1, 2],
     node.stats_collections_max: [1, 2],
     node.stats_waiters_max: [1, 2],
     node.backup_uploads_max: [1, 2],

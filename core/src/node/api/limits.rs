@@ -32,9 +32,9 @@ pub struct NodeLimits {
     /// After this many rounds a copy counts as caught up, even if it applies no faster than the
     /// leader writes.
     pub catch_up_rounds_max: u32,
-    /// While this many shards are awake, an idle one that no request or message needs waits for its
-    /// turn; at least 1.
-    pub awake_shards_max: usize,
+    /// Maximum number of shards that are awake because of an event that concerns many, such as the loss
+    /// of a server; at least 1. The others wait for their turn, unless a request or message needs them.
+    pub woken_shards_max: usize,
     /// Maximum number of concurrent collections of the cluster's statistics.
     pub stats_collections_max: usize,
     /// Maximum number of requests that wait for this node's own statistics.
@@ -64,7 +64,7 @@ impl Default for NodeLimits {
             outgoing_uploads_max: 128,
             incoming_transfers_max: 4,
             catch_up_rounds_max: 10,
-            awake_shards_max: 512,
+            woken_shards_max: 128,
             stats_collections_max: 16,
             stats_waiters_max: 64,
             backup_uploads_max: 16,

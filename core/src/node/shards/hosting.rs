@@ -270,7 +270,7 @@ impl ShardHost {
             candidates.into_iter().flatten().find(|node| Some(*node) != lost) != Some(self.id)
         });
         leaderless.into_iter().for_each(|log| self.shards.wake_for(log, Reason::Election));
-        self.shards.wake_waiting(0);
+        self.shards.wake_waiting();
     }
 
     /// For each shard that this node leads: reconciles its membership with the configuration, and

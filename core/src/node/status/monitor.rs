@@ -29,7 +29,7 @@ type Key = (&'static str, Subject);
 const NO_OWNER: &str = "shard_no_owner";
 
 /// The number of idle shards that are checked per keepalive interval.
-const CHECKED_IN_TURN: usize = 256;
+const CHECKED_IN_TURN: usize = 128;
 
 /// How long a delayed condition must last before it is listed.
 fn delay(cx: &View) -> Duration {

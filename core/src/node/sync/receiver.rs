@@ -273,7 +273,9 @@ impl Receiver {
     }
 
     pub(super) fn begin_transfers(&mut self, cx: &mut Context, reports: &Reports) {
-        (self.next, self.earliest) = (cx.now + CHECK_INTERVAL, cx.now + cx.shards.pass_interval());
+        // The check also finds the shards that can make way for waiting ones.
+        let interval = if cx.shards.has_waiting() { CHECK_INTERVAL / 4 } else { CHECK_INTERVAL };
+        (self.next, self.earliest) = (cx.now + interval, cx.now + cx.shards.pass_interval());
         self.local_backoffs.retain(|_, (until, _)| *until > cx.now);
         let (member, me) = (cx.accepts_requests(), cx.id());
         let mut needing = BTreeSet::new();

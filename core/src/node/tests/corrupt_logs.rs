@@ -185,3 +185,17 @@ fn damaged_node_does_not_deny_a_newer_database() {
     let reply = world.query(2, "newer", Op::Read(Consistency::Local), select_all());
     assert_matches!(reply, Reply::Failed(RequestError::Unavailable(_)));
 }
+
+#[test]
+fn sleeping_shard_vouches_for_a_damaged_node_that_has_no_copy_of_it() {
+    let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1"]));
+    let log = log(&world, 0, "demo");
+    world.kill(2);
+    corrupt_log(&mut world, 2, LogId::CONFIGURATION, 0);
+    world.start(2);
+    world.block(2, 0);
+    world.run(SECOND * 3);
+    assert!(world.shard(0, log).is_idle());
+    world.heal();
+    world.wait(SECOND * 5, |w| has_rejoined(w, 2));
+}

@@ -31,13 +31,13 @@ fn create_numbered(world: &mut World, number: usize) {
 
 /// Three nodes with idle databases, after the file cleanups that follow their creation.
 fn idle_cluster() -> World {
-    idle_cluster_with(NodeLimits::default().awake_shards_max)
+    idle_cluster_with(NodeLimits::default().woken_shards_max)
 }
 
-fn idle_cluster_with(awake_shards_max: usize) -> World {
+fn idle_cluster_with(woken_shards_max: usize) -> World {
     let mut world = cluster(3, &Defaults::default());
     for at in 0..3 {
-        world[at].config.node_limits.awake_shards_max = awake_shards_max;
+        world[at].config.node_limits.woken_shards_max = woken_shards_max;
         world.restart(at);
     }
     world.run(SECOND * 3);
@@ -148,15 +148,18 @@ fn sleeping_owner_that_has_lost_its_followers_confirms_no_round() {
     let is_confirmed_within = |world: &mut World, time| {
         let shards = &mut world[0].node.as_mut().unwrap().host.shards;
         let round = shards.bookkeeping(log).unwrap().log().next_round().unwrap();
-        world.run(time);
+        for _ in 0..2 {
+            world[0].node.as_mut().unwrap().host.shards.advance_rounds();
+            world.run(time / 2);
+        }
         let shard = world[0].node.as_mut().unwrap().host.shards.bookkeeping(log).unwrap();
         assert!(shard.is_idle());
         shard.log().is_round_confirmed(round)
     };
-    assert!(is_confirmed_within(&mut world, SECOND / 4));
+    assert!(is_confirmed_within(&mut world, SECOND * 2 / 5));
     (1..3).for_each(|other| world.block(other, 0));
     world.run(STEP * 10);
-    assert!(!is_confirmed_within(&mut world, SECOND / 4));
+    assert!(!is_confirmed_within(&mut world, SECOND * 2 / 5));
 }
 
 #[test]

@@ -29,8 +29,6 @@ use crate::wire::SleepMessage;
 /// many heartbeat intervals.
 const REVISIT_TICKS: u64 = 256;
 const REVISITS_PER_TICK: usize = 2;
-/// However many shards are awake, this fraction (1/n) of the limit wakes per heartbeat interval.
-const WAKE_MIN_DIVISOR: usize = 16;
 /// A pass over the awake shards is not repeated within a millisecond for every so many of them.
 const SHARDS_PER_MILLISECOND: usize = 64;
 
@@ -58,14 +56,13 @@ struct Pace {
     heartbeat: Duration,
     election_min: Duration,
     election_max: Duration,
-    awake_max: usize,
 }
 
 impl IdleShards {
     pub(super) fn new(config: &NodeConfig) -> Self {
         let crate::Timings { heartbeat, election_min, election_max, .. } = config.timings;
-        let awake_max = config.node_limits.awake_shards_max;
-        Self { pace: Pace { heartbeat, election_min, election_max, awake_max }, ..Self::default() }
+        let waking = WakeQueue::new(config.node_limits.woken_shards_max);
+        Self { waking, pace: Pace { heartbeat, election_min, election_max }, ..Self::default() }
     }
 
     pub(super) fn next(&self) -> Option<Time> {
@@ -81,7 +78,7 @@ impl IdleShards {
     pub(super) fn wake(&mut self, now: Time, log: LogId, shard: &mut Shard) {
         shard.wake(now, |member| self.led.heard(member));
         self.led.remove(log);
-        self.waking.remove(log);
+        self.waking.cancel(log);
     }
 
     /// Must follow every change to a shard, before the next shared heartbeat is answered.
@@ -94,14 +91,13 @@ impl IdleShards {
     pub(super) fn on_removed(&mut self, log: LogId) {
         self.led.remove(log);
         self.followed.retract(log);
-        self.waking.remove(log);
+        self.waking.cancel(log);
+        self.waking.release(log);
     }
 
-    /// Brings the heartbeat rounds of a sleeping leader up to date.
-    pub(super) fn count_rounds(&self, log: LogId, shard: &mut Shard) {
-        if let Some((sent, answered)) = self.led.rounds(log) {
-            shard.log_mut().count_shared_rounds(sent, answered);
-        }
+    /// Lets the shared heartbeats confirm the rounds of a sleeping leader.
+    pub(super) fn advance_round(&mut self, log: LogId, shard: &mut Shard) {
+        self.led.advance_round(log, |answered| shard.log_mut().advance_shared_round(answered));
     }
 }
 
@@ -131,18 +127,18 @@ impl ShardRegistry {
         Duration::from_millis((self.awake.len() / SHARDS_PER_MILLISECOND) as u64)
     }
 
-    /// Includes a shard in the periodic work again: at once, unless too many are awake.
+    /// Includes a shard in the periodic work again: at once, unless too many have been woken so.
     pub(crate) fn wake_soon(&mut self, log: LogId) {
         self.wake_for(log, Reason::Upkeep);
     }
 
     pub(crate) fn wake_for(&mut self, log: LogId, reason: Reason) {
-        let has_room = self.backlog() < self.idle.pace.awake_max;
-        if has_room || self.is_awake(log) {
+        if self.is_awake(log) {
             self.touch(log);
         } else if self.all.contains_key(&log) {
-            sometimes!(ShardWaitsToWake);
             self.idle.waking.push(log, reason);
+            self.wake_waiting();
+            sometimes!(!self.is_awake(log), ShardWaitsToWake);
         }
     }
 
@@ -155,12 +151,16 @@ impl ShardRegistry {
         std::mem::take(&mut self.idle.leaderless)
     }
 
-    /// Wakes as many of the waiting shards as there is room for, but `at_least` so many.
-    pub(crate) fn wake_waiting(&mut self, at_least: usize) {
-        for _ in 0..self.idle.pace.awake_max.saturating_sub(self.awake.len()).max(at_least) {
-            let Some(log) = self.idle.waking.pop() else { return };
+    /// Wakes as many of the waiting shards as there is room for.
+    pub(crate) fn wake_waiting(&mut self) {
+        while let Some(log) = self.idle.waking.admit() {
             self.touch(log);
         }
+    }
+
+    /// Whether a shard waits for others to become idle.
+    pub(crate) fn has_waiting(&self) -> bool {
+        self.idle.waking.len() > 0
     }
 
     /// Looks for shards that have become idle, once the outputs of this input are collected.
@@ -183,6 +183,7 @@ impl ShardRegistry {
         for log in Vec::from_iter(found.map(|(log, _)| log)) {
             let Some(shard) = self.all.get_mut(&log) else { continue };
             shard.become_idle();
+            self.idle.waking.release(log);
             if shard.log().is_leader() {
                 let (point, members) = shard.log_mut().fall_asleep(now);
                 let active = members.iter().map(|(member, heard)| (*member, heard.is_some()));
@@ -222,7 +223,7 @@ impl ShardRegistry {
             self.change_log(log, |raft| raft.set_member_silent(member, Some(heard)));
             self.wake_soon(log);
         }
-        self.wake_waiting(pace.awake_max.div_ceil(WAKE_MIN_DIVISOR));
+        self.idle.waking.tick();
         (self.idle.led.begin_round(link_to), self.revisit())
     }
 
@@ -353,6 +354,11 @@ impl ShardRegistry {
             self.wake_soon(log);
         }
         self.each_awake_shard(|shard, _| shard.restarted(peer));
+    }
+
+    /// Lets the heartbeat rounds of all sleeping leaders advance.
+    pub(crate) fn advance_rounds(&mut self) {
+        self.all.iter_mut().for_each(|(log, shard)| self.idle.advance_round(*log, shard));
     }
 
     /// Reports that this process was paused.

@@ -30,7 +30,7 @@ struct Member {
 pub(super) struct LedSleepers {
     /// The last round that has begun.
     round: u64,
-    /// The last round before each shard fell asleep.
+    /// For each shard, the last round before its log's own current one began.
     since: BTreeMap<LogId, u64>,
     members: BTreeMap<NodeId, Member>,
 }
@@ -159,15 +159,19 @@ impl LedSleepers {
         member.absent.iter().copied().collect()
     }
 
-    /// The arguments of [`Raft::count_shared_rounds`](crate::raft::Raft::count_shared_rounds), if the
-    /// shard is asleep.
-    pub(super) fn rounds(&self, log: LogId) -> Option<(u64, impl Fn(NodeId) -> Option<u64>)> {
-        let since = *self.since.get(&log)?;
-        let answered = move |node| {
-            let member = self.members.get(&node).filter(|it| it.covered.contains_key(&log))?;
-            member.answered.checked_sub(since).filter(|round| *round > 0)
-        };
-        Some((self.round - since, answered))
+    /// If the shard is asleep, calls `advance` as for
+    /// [`Raft::advance_shared_round`](crate::raft::Raft::advance_shared_round).
+    pub(super) fn advance_round(
+        &mut self,
+        log: LogId,
+        advance: impl FnOnce(&dyn Fn(NodeId) -> bool) -> bool,
+    ) {
+        let Some(since) = self.since.get_mut(&log) else { return };
+        let has_answered =
+            |member: &Member| member.answered > *since && member.covered.contains_key(&log);
+        if advance(&|node| self.members.get(&node).is_some_and(has_answered)) {
+            *since = self.round;
+        }
     }
 }
 
@@ -195,20 +199,26 @@ mod tests {
         }
     }
 
-    fn answered(led: &LedSleepers, log: u64) -> Option<u64> {
-        led.rounds(LogId(log)).and_then(|(_, answered)| answered(PEER.1))
+    /// Whether the peer has answered the shard's current round, in which case the next one begins.
+    fn confirms(led: &mut LedSleepers, log: u64) -> bool {
+        let mut has_answered = false;
+        led.advance_round(LogId(log), |answered| {
+            has_answered = answered(PEER.1);
+            has_answered
+        });
+        has_answered
     }
 
     #[test]
     fn reply_after_a_lost_one_confirms_nothing() {
         let led = &mut with_sleeper();
-        assert_eq!([send(led), send(led), send(led)], [(true, 1), (false, 0), (false, 0)]);
-        assert!(led.on_answer(PEER, 1, true));
-        assert!(!led.on_answer(PEER, 3, true));
-        assert_eq!(answered(led, 1), Some(1));
+        assert_eq!([send(led), send(led)], [(true, 1), (false, 0)]);
+        assert!(!led.on_answer(PEER, 2, true));
+        assert!(!confirms(led, 1));
         assert_eq!(send(led), (true, 1));
-        assert!(led.on_answer(PEER, 4, true));
-        assert_eq!(answered(led, 1), Some(4));
+        assert!(led.on_answer(PEER, 3, true));
+        assert!(confirms(led, 1));
+        assert!(!confirms(led, 1), "the next round needs a later heartbeat");
     }
 
     #[test]
@@ -218,8 +228,8 @@ mod tests {
         led.insert(LogId(2), POINT, [(PEER.1, true)].into_iter());
         send(led);
         assert!(led.on_answer(PEER, 1, true));
-        assert_eq!(answered(led, 2), None);
+        assert!(!confirms(led, 2));
         assert!(led.on_answer(PEER, 2, true));
-        assert_eq!(answered(led, 2), Some(1));
+        assert!(confirms(led, 2));
     }
 }

@@ -160,10 +160,11 @@ impl ShardRegistry {
         self.touches
     }
 
-    /// Borrows a shard without waking it. The caller must wake it if it has caused any work.
+    /// Borrows a shard without waking it. The caller must wake it if it has caused any work. The
+    /// heartbeat rounds of a sleeping leader advance only here.
     pub(crate) fn bookkeeping(&mut self, log: LogId) -> Option<&mut Shard> {
         let shard = self.all.get_mut(&log)?;
-        self.idle.count_rounds(log, shard);
+        self.idle.advance_round(log, shard);
         Some(shard)
     }
 

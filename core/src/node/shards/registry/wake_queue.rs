@@ -1,8 +1,14 @@
-//! The idle shards that have work, in the order in which they wake.
+//! Admits idle shards that have work, as fast as the earlier ones finish theirs.
+//!
+//! A fixed rate would overload a slow node, whose missed heartbeats would then wake more shards.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::ids::LogId;
+
+/// Per heartbeat interval, this fraction (1/n) of the places is freed although its shards are awake.
+/// They may be in use, or have no quorum.
+const EXPIRY_DIVISOR: usize = 64;
 
 /// Why a shard has to wake. The most urgent is first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -19,9 +25,17 @@ pub(super) struct WakeQueue {
     members: BTreeMap<LogId, Reason>,
     /// By reason. May hold shards that have been removed since.
     order: [VecDeque<LogId>; 2],
+    /// The shards that have left the queue and are still awake.
+    admitted: BTreeSet<LogId>,
+    admitted_max: usize,
 }
 
 impl WakeQueue {
+    pub(super) fn new(admitted_max: usize) -> Self {
+        Self { admitted_max, ..Self::default() }
+    }
+
+    /// The number of shards that wait.
     pub(super) fn len(&self) -> usize {
         self.members.len()
     }
@@ -33,12 +47,31 @@ impl WakeQueue {
         }
     }
 
-    pub(super) fn remove(&mut self, log: LogId) {
+    /// Takes a shard out of the queue.
+    pub(super) fn cancel(&mut self, log: LogId) {
         self.members.remove(&log);
     }
 
-    pub(super) fn pop(&mut self) -> Option<LogId> {
+    /// The next shard to wake, if there is a place for it.
+    pub(super) fn admit(&mut self) -> Option<LogId> {
+        if self.admitted.len() >= self.admitted_max {
+            return None;
+        }
         let next = || self.order.iter_mut().find_map(VecDeque::pop_front);
-        std::iter::from_fn(next).find(|log| self.members.remove(log).is_some())
+        let log = std::iter::from_fn(next).find(|log| self.members.remove(log).is_some())?;
+        self.admitted.insert(log);
+        Some(log)
+    }
+
+    /// Frees the place of a shard that has no more work.
+    pub(super) fn release(&mut self, log: LogId) {
+        self.admitted.remove(&log);
+    }
+
+    /// Call once per heartbeat interval.
+    pub(super) fn tick(&mut self) {
+        for _ in 0..self.admitted_max.div_ceil(EXPIRY_DIVISOR) {
+            self.admitted.pop_first();
+        }
     }
 }
