@@ -1,14 +1,13 @@
 //! The interface through which the rest of the process sends requests to a running node and follows
 //! its changes.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::Either;
+use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::{Fault, Work};
 use quorate_core::node::{Condition, Departure, LocalPeers, NotReady, QuorumLoss, ReadyFor};
-use quorate_core::sql::ServerProcess;
 use quorate_core::sql::{Request, Response, ServerProcess};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
