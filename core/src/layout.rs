@@ -11,6 +11,13 @@ pub fn from_config(
     config: &Configuration,
     owner_of: impl Fn(LogId) -> Option<(NodeId, Term)>,
 ) -> Layout {
+    let shards = config.shards().map(|it| shard(it, owner_of(it.shard.log))).collect();
+    Layout { shards, ..without_shards(config) }
+}
+
+/// The rest of the layout.
+#[must_use]
+pub fn without_shards(config: &Configuration) -> Layout {
     let server = |node: NodeId| {
         let server = &config.servers[&node];
         LayoutServer {
@@ -24,25 +31,20 @@ pub fn from_config(
     };
     let mut servers: Vec<LayoutServer> = config.servers.keys().copied().map(server).collect();
     servers.sort_by(|a, b| a.name.cmp(&b.name));
-    let shard = |shard: ShardRef<'_>| {
-        let owner = owner_of(shard.shard.log);
-        LayoutShard {
-            database: shard.database_name.to_owned(),
-            id: shard.database.id,
-            name: shard.name.to_owned(),
-            log: shard.shard.log,
-            owner: owner.map(|(node, _)| node),
-            term: owner.map(|(_, term)| term).unwrap_or_default(),
-            is_linearizable: shard.reads_are_linearizable(),
-            copies: shard.shard.copies.iter().map(|(node, status)| (*node, *status)).collect(),
-        }
-    };
-    let shards = config.shards().map(shard).collect();
-    Layout {
-        cluster: Some(config.cluster),
-        version: config.version,
-        servers,
-        shards,
-        is_sender_impaired: false,
+    Layout { cluster: Some(config.cluster), version: config.version, servers, ..Layout::default() }
+}
+
+/// The entry of one shard, whose `owner` leads in the given term.
+#[must_use]
+pub fn shard(shard: ShardRef<'_>, owner: Option<(NodeId, Term)>) -> LayoutShard {
+    LayoutShard {
+        database: shard.database_name.to_owned(),
+        id: shard.database.id,
+        name: shard.name.to_owned(),
+        log: shard.shard.log,
+        owner: owner.map(|(node, _)| node),
+        term: owner.map(|(_, term)| term).unwrap_or_default(),
+        is_linearizable: shard.reads_are_linearizable(),
+        copies: shard.shard.copies.iter().map(|(node, status)| (*node, *status)).collect(),
     }
 }

@@ -91,7 +91,7 @@ paths:
       x-role: monitor
       x-scope: visible
       responses:
-        "200": { description: "Server-sent `layout` events, whose data is as for `/layout`. If `Accept` names `text/event-stream`, a `wait` event replaces an error that may pass.", content: { text/event-stream: {} } }
+        "200": { description: "Server-sent `layout` events, whose data is as for `/layout`, and `changes` events, which list only the databases that have changed, and in `dropped` those that are gone. If `Accept` names `text/event-stream`, a `wait` event replaces an error that may pass.", content: { text/event-stream: {} } }
         default: { $ref: "#/components/responses/Error" }
   /metrics:
     get:

@@ -62,7 +62,42 @@ pub struct LayoutShard {
     pub copies: Vec<(NodeId, CopyStatus)>,
 }
 
+/// The difference between a server's layout and the last one that it sent on the connection.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LayoutChanges {
+    /// The databases that were created, changed or dropped.
+    pub databases: BTreeSet<String>,
+    /// The new layout, with the shards of only those databases.
+    pub layout: Layout,
+}
+
 impl Layout {
+    /// What turns `older` into this layout.
+    #[must_use]
+    pub fn changes_since(&self, older: &Self) -> LayoutChanges {
+        let missing_in = |other: &Self, shard: &LayoutShard| {
+            other.shard(&shard.database, Some(&shard.name)) != Some(shard)
+        };
+        let new = self.shards.iter().filter(|shard| missing_in(older, shard));
+        let old = older.shards.iter().filter(|shard| missing_in(self, shard));
+        let databases: BTreeSet<String> = new.chain(old).map(|it| it.database.clone()).collect();
+        let shards = self.shards.iter().filter(|it| databases.contains(&it.database));
+        let layout =
+            Self { servers: self.servers.clone(), shards: shards.cloned().collect(), ..*self };
+        LayoutChanges { databases, layout }
+    }
+
+    /// The layout that results from `changes` to this one.
+    #[must_use]
+    pub fn with_changes(self, changes: LayoutChanges) -> Self {
+        let LayoutChanges { databases, mut layout } = changes;
+        let unchanged = self.shards.into_iter().filter(|it| !databases.contains(&it.database));
+        layout.shards.extend(unchanged);
+        // The stable sort merges the two sorted runs in linear time.
+        layout.shards.sort_by(|a, b| (&a.database, &a.name).cmp(&(&b.database, &b.name)));
+        layout
+    }
+
     /// Merges a layout received from a server, and returns whether anything changed.
     ///
     /// The higher configuration version wins, and for each shard the owner with the higher term. A

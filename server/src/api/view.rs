@@ -287,7 +287,11 @@ fn quorum(status: &Status) -> QuorumView {
     }
 }
 
-fn shards(configuration: &Configuration, layout: &Layout) -> Vec<LayoutShard> {
+fn shards(
+    configuration: &Configuration,
+    layout: &Layout,
+    databases: &[String],
+) -> Vec<LayoutShard> {
     let shard = |shard: ShardRef<'_>| {
         let owner = layout.owners.get(&shard.shard.log);
         let copy = |(node, status): (&NodeId, &CopyStatus)| LayoutCopy {
@@ -302,7 +306,7 @@ fn shards(configuration: &Configuration, layout: &Layout) -> Vec<LayoutShard> {
             copies: shard.shard.copies.iter().map(copy).collect(),
         }
     };
-    configuration.shards().map(shard).collect()
+    databases.iter().flat_map(|name| configuration.shards_of(name)).map(shard).collect()
 }
 
 /// The response of `/layout`: the cluster topology for clients.
@@ -320,6 +324,9 @@ pub(crate) struct LayoutView {
     /// The servers, sorted by name.
     pub(crate) servers: Vec<LayoutServer>,
     pub(crate) databases: Vec<String>,
+    /// In a `changes` event: the databases that no longer exist.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) dropped: Vec<String>,
     /// Owner and copies of each shard.
     pub(crate) shards: Vec<LayoutShard>,
     /// The incomplete copies.
@@ -370,6 +377,17 @@ pub(crate) struct LayoutServer {
 impl LayoutView {
     /// Builds the view from the cluster configuration and the node's current layout.
     pub(crate) fn of(configuration: &Configuration, layout: &Layout) -> Self {
+        Self::of_changes(configuration, layout, configuration.databases.keys().cloned())
+    }
+
+    /// The same with only the `changed` databases, which may have been dropped.
+    pub(crate) fn of_changes(
+        configuration: &Configuration,
+        layout: &Layout,
+        changed: impl IntoIterator<Item = String>,
+    ) -> Self {
+        let (databases, dropped): (Vec<_>, Vec<_>) =
+            changed.into_iter().partition(|name| configuration.databases.contains_key(name));
         let view = |(id, server): (&NodeId, &Server)| LayoutServer {
             id: id.to_string(),
             name: server.name.clone(),
@@ -390,8 +408,9 @@ impl LayoutView {
             coordinator: layout.coordinator.map(|c| c.to_string()),
             term: layout.term.0,
             servers,
-            databases: configuration.databases.keys().cloned().collect(),
-            shards: shards(configuration, layout),
+            shards: shards(configuration, layout, &databases),
+            databases,
+            dropped,
             copies: incomplete_copies(configuration, &layout.copies, &[]),
         }
     }
@@ -407,6 +426,7 @@ impl LayoutView {
             coordinator: self.coordinator.clone(),
             servers: self.servers.clone(),
             databases: databases.cloned().collect(),
+            dropped: self.dropped.iter().filter(|name| visible.includes(name)).cloned().collect(),
             shards: shards.cloned().collect(),
             copies: copies.cloned().collect(),
             ..*self

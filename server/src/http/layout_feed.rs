@@ -1,8 +1,10 @@
-//! Broadcasts layout changes to `/events` subscribers, and serializes each at most once.
+//! Broadcasts layout changes to `/events` subscribers, and serializes a whole layout at most once.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
+use imbl::ordmap::DiffItem;
 use quorate_core::configuration::Configuration;
 use quorate_io::runtime::{Handle, Layout};
 use tokio::sync::{broadcast, watch};
@@ -35,6 +37,47 @@ impl LayoutUpdate {
             visible => json(&view.restricted_to(&visible)).into(),
         }
     }
+
+    /// The changes since `sent` as `principal` may see them, unless it needs the whole layout.
+    pub(crate) fn changes_for(&self, principal: &Principal, sent: &Self) -> Option<String> {
+        let databases = changed_databases(principal, &sent.layout, &self.layout)?;
+        let view = LayoutView::of_changes(&self.configuration, &self.layout, databases);
+        serde_json::to_string(&view.restricted_to(&principal.visibility(Some(&self.configuration))))
+            .ok()
+    }
+}
+
+/// The databases that `principal` may see and whose shards or owners differ in two layouts. `None` if
+/// the others may look different too. The time depends only on the size of the difference.
+pub(crate) fn changed_databases(
+    principal: &Principal,
+    old: &Layout,
+    new: &Layout,
+) -> Option<BTreeSet<String>> {
+    let (before, after) = old.configuration.as_deref().zip(new.configuration.as_deref())?;
+    let visible = principal.visibility(Some(after));
+    let has_same_rights = match (principal.visibility(Some(before)), visible) {
+        (Visibility::All, Visibility::All) => true,
+        _ => (&before.users, &before.signed_tokens) == (&after.users, &after.signed_tokens),
+    };
+    let has_same_names = before.servers.iter().all(|(node, it)| after.name_of(*node) == it.name);
+    if before.cluster != after.cluster || !has_same_rights || !has_same_names {
+        return None;
+    }
+    let elected = old.owners.diff(&new.owners).filter_map(|item| {
+        let (DiffItem::Add(log, _)
+        | DiffItem::Remove(log, _)
+        | DiffItem::Update { new: (log, _), .. }) = item;
+        Some(after.shard_of(*log)?.database_name)
+    });
+    let configured = after.databases.changes_since(&before.databases).into_iter().map(|it| it.name);
+    Some(
+        configured
+            .chain(elected)
+            .filter(|name| visible.includes(name))
+            .map(str::to_owned)
+            .collect(),
+    )
 }
 
 /// The latest layout and a channel of its changes.

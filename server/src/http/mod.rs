@@ -56,7 +56,7 @@ mod body;
 pub(crate) mod body_timeout;
 mod fast_path;
 mod header_timeout;
-mod layout_feed;
+pub(crate) mod layout_feed;
 mod repoll;
 pub(crate) mod request_body;
 pub(crate) mod routes;

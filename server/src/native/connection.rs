@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::layouts::{LayoutFrames, LayoutReceiver, LayoutVersion};
+use super::layouts::{LayoutReceiver, LayoutVersion};
 use super::progress::ProgressRelay;
 use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::admission::{MeteredReader, budget, request_bytes_max};
@@ -159,7 +159,6 @@ struct ClientConnection {
     needs_flush: bool,
     /// The layout last sent to the client.
     sent: Arc<LayoutVersion>,
-    sent_frames: LayoutFrames,
     /// When data last arrived from the client.
     last_read: Instant,
     /// Bytes of the next message that had arrived at the last check.
@@ -181,7 +180,6 @@ impl ClientConnection {
             backlog_bytes: 0,
             needs_flush: false,
             sent: Arc::default(),
-            sent_frames: LayoutFrames::default(),
             last_read: Instant::now(),
             partial_bytes: 0,
             last_write: Instant::now(),
@@ -214,14 +212,8 @@ impl ClientConnection {
                     if !self.reauthorize(&mut writer).await? {
                         return Ok(());
                     }
-                    let (frames, sent) = (newest.frames_for(&self.principal), &self.sent_frames);
-                    if frames.layout != sent.layout {
-                        self.out.extend_from_slice(&frames.layout);
-                    }
-                    if frames.copies != sent.copies {
-                        self.out.extend_from_slice(&frames.copies);
-                    }
-                    (self.sent, self.sent_frames) = (newest, frames);
+                    newest.write_since(&self.sent, &self.principal, &mut self.out);
+                    self.sent = newest;
                 }
             }
             if close_deadline.is_some() && self.out.is_empty() && in_flight.is_empty() {

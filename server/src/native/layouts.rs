@@ -1,63 +1,87 @@
-//! Encodes the cluster layout and copy status at most once per change, for all native clients.
+//! Encodes the cluster layout, its changes and the copy status for native clients.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use quorate_client::wire;
-use quorate_core::client::{Layout, ToClient};
+use quorate_core::client::{Layout, LayoutChanges, ToClient};
+use quorate_core::configuration::{Configuration, ShardRef};
+use quorate_core::layout;
 use quorate_io::runtime;
 use quorate_io::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::auth::{Principal, Visibility};
-
-/// The latest layout and copy status, as encoded frames.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct LayoutFrames {
-    /// The layout. Empty until the node has joined a cluster.
-    pub(super) layout: Bytes,
-    /// The incomplete copies. Empty if there has never been one.
-    pub(super) copies: Bytes,
-}
+use crate::http::layout_feed::changed_databases;
 
 /// One version of the layout.
 #[derive(Debug, Default)]
 pub(super) struct LayoutVersion {
     current: runtime::Layout,
     on_loopback: bool,
-    /// Whether this or an earlier version has listed an incomplete copy.
-    has_listed_copies: bool,
-    /// Built on first use, because they list every shard and often there is no client.
-    layout: OnceLock<Option<Layout>>,
-    frames: OnceLock<LayoutFrames>,
+    /// Built on first use, because often there is no client.
+    without_shards: OnceLock<Layout>,
+    /// The frame with every shard.
+    whole: OnceLock<Bytes>,
 }
 
 impl LayoutVersion {
-    /// The frames that `principal` may see.
-    pub(super) fn frames_for(&self, principal: &Principal) -> LayoutFrames {
-        match principal.visibility(self.current.configuration.as_deref()) {
-            Visibility::All => self.frames.get_or_init(|| self.encode(&Visibility::All)).clone(),
-            visible => self.encode(&visible),
+    /// Appends the frames that take `principal` from the version `sent` to this one.
+    pub(super) fn write_since(&self, sent: &Self, principal: &Principal, out: &mut BytesMut) {
+        let Some(config) = self.current.configuration.as_deref() else { return };
+        let visible = principal.visibility(Some(config));
+        let whole = || {
+            let shards = config.shards().filter(|it| visible.includes(it.database_name));
+            let mut frame = BytesMut::new();
+            wire::frame(&ToClient::Layout(self.with_shards(config, shards)), &mut frame);
+            frame.freeze()
+        };
+        match changed_databases(principal, &sent.current, &self.current) {
+            Some(databases) => {
+                let layout =
+                    self.with_shards(config, databases.iter().flat_map(|it| config.shards_of(it)));
+                if !databases.is_empty() || sent.without_shards.get() != Some(&layout) {
+                    wire::frame(&ToClient::LayoutChanges(LayoutChanges { databases, layout }), out);
+                }
+            }
+            None if matches!(visible, Visibility::All) => {
+                out.extend_from_slice(self.whole.get_or_init(whole))
+            }
+            None => out.extend_from_slice(&whole()),
+        }
+        let copies_of = |version: &Self| {
+            let config = version.current.configuration.as_deref();
+            let visible = principal.visibility(config);
+            let mut copies = version.current.copies.clone();
+            copies.retain(|(log, ..)| {
+                config
+                    .and_then(|it| it.shard_of(*log))
+                    .is_some_and(|it| visible.includes(it.database_name))
+            });
+            copies
+        };
+        let copies = copies_of(self);
+        if copies != copies_of(sent) {
+            wire::frame(&ToClient::Copies(copies), out);
         }
     }
 
-    fn encode(&self, visible: &Visibility<'_>) -> LayoutFrames {
-        let (mut frames, mut copies) = (LayoutFrames::default(), self.current.copies.clone());
-        let whole = self.layout.get_or_init(|| layout(&self.current, self.on_loopback));
-        let shards = whole.iter().flat_map(|whole| &whole.shards);
-        let shards = Vec::from_iter(shards.filter(|it| visible.includes(&it.database)).cloned());
-        if !matches!(visible, Visibility::All) {
-            copies.retain(|(log, ..)| shards.iter().any(|shard| shard.log == *log));
-        }
-        if let Some(whole) = whole {
-            let servers = whole.servers.clone();
-            frames.layout = frame(&ToClient::Layout(Layout { servers, shards, ..*whole }));
-        }
-        // An empty list only needs to be sent to replace another.
-        if self.has_listed_copies {
-            frames.copies = frame(&ToClient::Copies(copies));
-        }
-        frames
+    fn with_shards<'a>(
+        &self,
+        config: &Configuration,
+        shards: impl Iterator<Item = ShardRef<'a>>,
+    ) -> Layout {
+        let runtime::Layout { owners, local_peers, is_impaired, .. } = &self.current;
+        let rest = self.without_shards.get_or_init(|| {
+            let mut rest =
+                Layout { is_sender_impaired: *is_impaired, ..layout::without_shards(config) };
+            for server in rest.servers.iter_mut().filter(|_| self.on_loopback) {
+                server.address = server.address.or(local_peers.client_address(server.node));
+            }
+            rest
+        });
+        let shards = shards.map(|it| layout::shard(it, owners.get(&it.shard.log).copied()));
+        Layout { shards: shards.collect(), ..rest.clone() }
     }
 }
 
@@ -68,35 +92,9 @@ pub(super) type LayoutReceiver = watch::Receiver<Arc<LayoutVersion>>;
 /// every client is local and also receives the loopback ports of other servers.
 pub(super) fn spawn_publisher(handle: Handle, on_loopback: bool) -> LayoutReceiver {
     let (sender, layouts) = watch::channel(Arc::default());
-    let mut has_listed_copies = false;
     tokio::spawn(handle.follow_layout(move |current| {
-        has_listed_copies |= !current.copies.is_empty();
-        let (current, (layout, frames)) = (current.clone(), Default::default());
-        sender.send_replace(Arc::new(LayoutVersion {
-            current,
-            on_loopback,
-            has_listed_copies,
-            layout,
-            frames,
-        }));
+        let version = LayoutVersion { current: current.clone(), on_loopback, ..Default::default() };
+        sender.send_replace(Arc::new(version));
     }));
     layouts
-}
-
-fn layout(current: &runtime::Layout, on_loopback: bool) -> Option<Layout> {
-    let owner_of = |log| current.owners.get(&log).copied();
-    let mut layout = quorate_core::layout::from_config(current.configuration.as_ref()?, owner_of);
-    layout.is_sender_impaired = current.is_impaired;
-    if on_loopback {
-        for server in &mut layout.servers {
-            server.address = server.address.or(current.local_peers.client_address(server.node));
-        }
-    }
-    Some(layout)
-}
-
-fn frame(message: &ToClient) -> Bytes {
-    let mut frame = BytesMut::new();
-    wire::frame(message, &mut frame);
-    frame.freeze()
 }

@@ -28,6 +28,8 @@ struct ProxyLayoutView {
     version: u64,
     servers: Vec<ProxyServerView>,
     databases: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    dropped: Vec<String>,
     shards: Vec<LayoutShard>,
 }
 
@@ -69,8 +71,20 @@ impl ProxyLayoutView {
             version: layout.version.0,
             servers: layout.servers.iter().map(server).collect(),
             databases,
+            dropped: Vec::new(),
             shards: layout.shards.iter().map(shard).collect(),
         }
+    }
+
+    /// The changes since `sent`, unless a server that other shards may name has gone or was renamed.
+    fn of_changes(layout: &Layout, sent: &Layout) -> Option<Self> {
+        let has_same_names = sent.servers.iter().all(|it| layout.name_of(it.node) == it.name);
+        let changes = (has_same_names && layout.cluster == sent.cluster)
+            .then(|| layout.changes_since(sent))?;
+        let view = Self::of(&changes.layout);
+        let dropped =
+            changes.databases.into_iter().filter(|it| view.databases.binary_search(it).is_err());
+        Some(Self { dropped: dropped.collect(), ..view })
     }
 }
 
@@ -110,10 +124,15 @@ pub(super) async fn events(
     let subscriber =
         EventSubscriber { _client: client, view, shutdown, last_sent: None, _permit: permit };
     let events = stream::unfold(subscriber, |mut subscriber| async move {
+        let sent = subscriber.last_sent.clone();
         let layout = subscriber.next().await?;
+        let (name, view) = match sent.and_then(|sent| ProxyLayoutView::of_changes(&layout, &sent)) {
+            Some(changes) => ("changes", changes),
+            None => ("layout", ProxyLayoutView::of(&layout)),
+        };
         // Serializing a view cannot fail.
-        let json = serde_json::to_string(&ProxyLayoutView::of(&layout)).unwrap_or_default();
-        Some((layout_event(layout.version.0, &json), subscriber))
+        let json = serde_json::to_string(&view).unwrap_or_default();
+        Some((layout_event(name, layout.version.0, &json), subscriber))
     });
     sse_response(events)
 }

@@ -211,7 +211,7 @@ impl From<&ToClient> for MessageInfo {
         Self::of(match message {
             ToClient::Welcome { .. } => 32,
             ToClient::Refused { .. } => 33,
-            ToClient::Layout(_) => 34,
+            ToClient::Layout(_) | ToClient::LayoutChanges(_) => 34,
             ToClient::Reply { .. } => 35,
             ToClient::Progress(_) => 36,
             ToClient::Pong(_) => 37,

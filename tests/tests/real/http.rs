@@ -206,3 +206,28 @@ fn client_that_never_reads_responses_is_disconnected() {
     }
     assert!(node.view().is_ok());
 }
+
+#[test]
+fn events_after_the_first_list_only_the_databases_that_have_changed() {
+    let lab = Lab::loopback();
+    let node = lab.cluster(1).remove(0);
+    let change = |todo, name| {
+        node.post_ok("/admin/db", &serde_json::json!({ "todo": todo, "name": name })).expect(todo);
+    };
+    ["kept", "gone"].into_iter().for_each(|name| change("create", name));
+    eventually("the layout is settled", Duration::from_secs(30), || {
+        let (_, layout) = node.get("/layout")?;
+        let shards = layout["shards"].as_array().ok_or("no shards")?;
+        let is_owned = shards.len() == 2 && shards.iter().all(|it| it["owner"].is_string());
+        if is_owned { Ok(()) } else { Err(layout.to_string()) }
+    });
+    // Each change is at least one event, so the stream cannot run short.
+    let events = node.events(6, || {
+        change("drop", "gone");
+        ["a", "b", "c", "d"].into_iter().for_each(|name| change("create", name));
+    });
+    let events = events.expect("events");
+    assert_eq!(events[0].1["databases"], serde_json::json!(["gone", "kept"]));
+    let drop = events.iter().find(|(_, data)| data["dropped"] == serde_json::json!(["gone"]));
+    assert_eq!(drop.expect("the drop").1["shards"], serde_json::json!([]));
+}

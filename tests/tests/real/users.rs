@@ -241,7 +241,7 @@ fn event_stream_ends_when_its_token_is_revoked_or_expires() {
     std::io::Read::read_to_end(stream, &mut received).expect("the stream ends");
     let received = String::from_utf8_lossy(&received);
     assert_eq!(
-        received.matches("event: layout").count(),
+        received.matches("event: ").count(),
         1,
         "only the initial layout may be sent: {received}"
     );

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::limits::ClientLimits;
 use crate::copy_report::CopyReport;
-use crate::layout::Layout;
+use crate::layout::{Layout, LayoutChanges};
 use crate::{Request, Response, ServerProcess};
 
 /// Identifies a connection to a server. Assigned by the client and never reused.
@@ -123,7 +123,7 @@ pub enum ToClient {
         /// Whether other servers are expected to reject the client too.
         permanent: bool,
     },
-    /// The current cluster layout. Sent after the welcome and on every change.
+    /// The current cluster layout. Sent after the welcome, and may replace [`ToClient::LayoutChanges`].
     Layout(Layout),
     /// Status of the copies that are not healthy, by log and server. Sent when the set changes, and
     /// every second while a sync makes progress. Until the first such message, the server knows of
@@ -140,6 +140,8 @@ pub enum ToClient {
     Progress(u64),
     /// Response to [`ToServer::Ping`].
     Pong(u64),
+    /// The layout has changed.
+    LayoutChanges(LayoutChanges),
 }
 
 /// An input to the client state machine.

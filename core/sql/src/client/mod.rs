@@ -48,7 +48,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 use crate::TransactionId;
 use crate::copy_report::CopyReport;
 
-pub use crate::layout::{Layout, LayoutServer, LayoutShard};
+pub use crate::layout::{Layout, LayoutChanges, LayoutServer, LayoutShard};
 pub use api::{
     ClientConfig, ConnectionId, Event, Input, Output, Strategy, TicketId, ToClient, ToServer,
 };
@@ -187,6 +187,7 @@ impl Client {
             ToClient::Welcome { server } => self.on_welcome(id, server),
             ToClient::Refused { reason, permanent } => self.on_refused(id, reason, permanent),
             ToClient::Layout(layout) => self.on_layout(id, layout),
+            ToClient::LayoutChanges(changes) => self.on_layout_changes(id, changes),
             ToClient::Copies(copies) => self.on_copy_reports(id, copies),
             ToClient::Reply { id: wire_id, response } => self.on_response(id, wire_id, response),
             ToClient::Progress(wire_id) => self.on_request_progress(id, wire_id),

@@ -1,7 +1,7 @@
 //! The server side of a client connection, as a pure state machine.
 //!
-//! A connection starts with the [`greeting`] and the layout. The layout is resent whenever it
-//! changes; a slow client gets only the latest one.
+//! A connection starts with the [`greeting`] and the layout. Its changes follow, and a slow
+//! client gets several as one.
 //!
 //! # Invariants
 //!

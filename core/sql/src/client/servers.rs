@@ -12,7 +12,7 @@ use super::api::{ConnectionId, Event, Output, Strategy, ToServer};
 use super::connections::Connection;
 use super::{Client, backoff};
 use crate::copy_report::CopyReport;
-use crate::layout::Layout;
+use crate::layout::{Layout, LayoutChanges};
 use crate::{ServerProcess, ShardId};
 
 /// Maximum number of times that the interval between probes of a degraded server doubles.
@@ -358,6 +358,12 @@ impl Client {
                 self.requests_lost(id, None);
             }
         }
+    }
+
+    pub(super) fn on_layout_changes(&mut self, id: ConnectionId, changes: LayoutChanges) {
+        let Some(connection) = self.servers.connections.get_mut(&id) else { return };
+        let layout = std::mem::take(&mut connection.layout).with_changes(changes);
+        self.on_layout(id, layout);
     }
 
     /// Handles a layout from a server. It is ignored if the current server belongs to a different

@@ -1,4 +1,4 @@
-//! `GET /events`: streams each version of the layout as server-sent events.
+//! `GET /events`: streams the layout and its changes as server-sent events.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ struct EventSubscriber {
     changes: broadcast::Receiver<Arc<LayoutUpdate>>,
     /// The current layout, to be sent first. Set on subscription and after lagging.
     next: Option<Arc<LayoutUpdate>>,
+    sent: Option<Arc<LayoutUpdate>>,
     /// Releases the subscriber slot on drop.
     _permit: OwnedSemaphorePermit,
 }
@@ -44,10 +45,13 @@ pub(crate) async fn serve(
     let events =
         stream::unfold((subscriber, principal), |(mut subscriber, principal)| async move {
             let update = subscriber.next_for(&principal).await?;
-            Some((
-                layout_event(update.configuration.version.0, &update.json_for(&principal)),
-                (subscriber, principal),
-            ))
+            let (version, sent) = (update.configuration.version.0, subscriber.sent.take());
+            let event = match sent.and_then(|sent| update.changes_for(&principal, &sent)) {
+                Some(json) => layout_event("changes", version, &json),
+                None => layout_event("layout", version, &update.json_for(&principal)),
+            };
+            subscriber.sent = Some(update);
+            Some((event, (subscriber, principal)))
         });
     sse_response(events)
 }
@@ -57,7 +61,7 @@ impl EventSubscriber {
         // Subscribe before reading the current state, so that no change is missed.
         let changes = app.layout_feed.changes();
         let next = app.layout_feed.newest();
-        Self { app, changes, next, _permit: permit }
+        Self { app, changes, next, sent: None, _permit: permit }
     }
 
     /// Returns the next layout, or `None` once `principal` has lost access: its token was revoked
@@ -100,8 +104,8 @@ impl EventSubscriber {
     }
 }
 
-pub(crate) fn layout_event(version: u64, json: &str) -> Event {
-    Event::default().event("layout").id(version.to_string()).data(json)
+pub(crate) fn layout_event(name: &str, version: u64, json: &str) -> Event {
+    Event::default().event(name).id(version.to_string()).data(json)
 }
 
 /// Sends `events` as server-sent events, with keep-alive comments in between.

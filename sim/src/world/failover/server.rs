@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use quorate_core::client::{
-    ConnectionId, Input as ClientInput, Layout, Service, ServiceAction, ToClient, ToServer,
-    greeting,
+    ConnectionId, Input as ClientInput, Layout, LayoutChanges, Service, ServiceAction, ToClient,
+    ToServer, greeting,
 };
 use quorate_core::engine::Work;
 use quorate_core::sql::{Op, Reply, RequestError, Response, ShardId};
@@ -90,6 +90,9 @@ impl World {
             return;
         }
         let (welcome, layout) = (greeting(node.process()), node.layout());
+        // All connections get the same changes, so they must have had the same layout.
+        self.mark_layout_stale(host);
+        self.push_layout(host);
         let limits = self.plan.failover.as_ref().map(|plan| plan.service_limits);
         if let Some(state) = self.host_connections(host) {
             state.services.insert(conn, Service::new(limits.unwrap_or_default()));
@@ -280,10 +283,13 @@ impl World {
         if layout == state.last_layout {
             return;
         }
-        state.last_layout.clone_from(&layout);
-        if let Some(layout) = layout {
-            self.send_to_clients(host, &ToClient::Layout(layout));
-        }
+        let before = std::mem::replace(&mut state.last_layout, layout.clone());
+        let Some(layout) = layout else { return };
+        let message = match before {
+            Some(before) => ToClient::LayoutChanges(layout.changes_since(&before)),
+            None => ToClient::Layout(layout),
+        };
+        self.send_to_clients(host, &message);
     }
 
     /// Pushes a node's reports of unhealthy copies to its clients.
@@ -365,8 +371,10 @@ impl World {
             ToClient::Reply { response, .. } => response.shard,
             _ => None,
         };
-        if let (ToClient::Layout(layout), Some(client)) =
-            (&message, &failover.apps[app_index].client)
+        if let (
+            ToClient::Layout(layout) | ToClient::LayoutChanges(LayoutChanges { layout, .. }),
+            Some(client),
+        ) = (&message, &failover.apps[app_index].client)
         {
             let known = client.layout();
             if known.cluster == layout.cluster && layout.version < known.version {
