@@ -73,6 +73,7 @@ impl SessionModel {
     /// base.
     pub(super) fn with_requests_of(mut self, other: &Self) -> Self {
         self.intents.clone_from(&other.intents);
+        self.issued_ids.clone_from(&other.issued_ids);
         self.acknowledged.clone_from(&other.acknowledged);
         self
     }
@@ -90,7 +91,7 @@ impl SessionModel {
     /// Applies the session records of a committed entry. Reports:
     /// - `executed-without-session`: a request was executed in an expired or evicted session.
     /// - `request-executed-twice`: a request was executed before.
-    /// - `unsent-request-executed`: no client sent the request.
+    /// - `unsent-request-executed`: no client sent the request, although a client has its session.
     /// - `operation-applied-twice`: the operation was already applied by a different request.
     pub(super) fn apply_records(&mut self, at: Position, records: &SessionRecords) -> CheckResult {
         let mut sum = self.checksum_at(at.index);
@@ -160,6 +161,10 @@ impl SessionModel {
             return Err(Violation::new("request-executed-twice", detail));
         }
         let Some(intent) = self.intents.get(&request) else {
+            // A node that has become the owner uses its own session without any packet.
+            if self.issued_ids.iter().all(|id| id.key() != executed.key) {
+                return Ok(());
+            }
             let detail =
                 format!("request {request:?} was executed at index {index}, but no client sent it");
             return Err(Violation::new("unsent-request-executed", detail));
