@@ -23,7 +23,9 @@ impl Inspector<'_> {
         let reachable = config.servers.keys().copied().filter(is_reachable).collect();
         let selected = database.into_iter().flat_map(|name| config.shards_of(name));
         let mut logs = self.shards.awake_logs();
-        logs.extend(self.monitor.watched(config).chain(selected.map(|shard| shard.shard.log)));
+        // A shard that waits to wake may lack an owner, but the first request would elect one.
+        logs.extend(self.monitor.watched(config).filter(|log| !self.shards.is_waiting(*log)));
+        logs.extend(selected.map(|shard| shard.shard.log));
         logs.sort_unstable();
         logs.dedup();
         for shard in logs.into_iter().filter_map(|log| config.shard_of(log)) {

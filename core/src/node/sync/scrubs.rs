@@ -72,34 +72,26 @@ impl Scrubs {
         verify: &mut Verifications,
     ) {
         let Some(limits) = cx.node_config.shards else { return };
-        let (now, me) = (cx.now, cx.id());
+        let now = cx.now;
+        self.demands.retain(|log, _| cx.shards.shard(*log).is_some());
         // A changed report wakes its shard.
         let logs: BTreeSet<LogId> =
             cx.shards.awake_logs().into_iter().chain(self.demands.keys().copied()).collect();
         let mut due = Vec::new();
         for log in logs {
-            if !cx.shards.shard(log).is_some_and(|local| local.log().is_established_leader()) {
-                self.demands.remove(&log);
-                continue;
+            if cx.shards.is_awake(log) {
+                self.review(cx, (receiver, reports), log);
             }
-            let report = |node: NodeId| match node == me {
-                true => receiver.own_report(now, cx.shards, log),
-                false => reports.report(log, node).filter(|_| cx.is_connected(node)).cloned(),
-            };
-            let copies = participants(cx, log).into_iter().filter_map(|n| Some((n, report(n)?)));
-            let copies: Vec<(NodeId, CopyReport)> = copies.collect();
-            let hold = is_owner_in_doubt(&copies);
-            if cx.shards.shard(log).is_some_and(|local| local.holds_writes() != hold) {
-                cx.shards.touch(log).into_iter().for_each(|local| local.hold_writes(now, hold));
-            }
-            let Some(demand) = self.update(log, &copies) else { continue };
+            let Some(demand) = self.demands.get_mut(&log) else { continue };
             let pace = demand.pace();
             match verify.pace(log) {
                 Some(Pace::Background) if pace == Pace::Urgent => due.push((Time::ZERO, log, pace)),
                 Some(_) => demand.last = Some((demand.last.map_or(now, |(began, _)| began), now)),
                 None => {
                     let at = demand.due(verify.was_conclusive(log), limits.scrub_interval);
-                    due.extend((at <= now).then_some((at, log, pace)));
+                    // Shards that wait to wake may have no owner.
+                    let may_begin = pace == Pace::Urgent || !cx.shards.has_waiting();
+                    due.extend((at <= now && may_begin).then_some((at, log, pace)));
                 }
             }
         }
@@ -118,18 +110,37 @@ impl Scrubs {
         }
     }
 
-    /// Records the reports of a shard's reachable copies. Returns its demand, if it has one.
-    fn update(&mut self, log: LogId, copies: &[(NodeId, CopyReport)]) -> Option<&mut Demand> {
+    /// Updates the demand of a shard from the reports of its copies.
+    fn review(&mut self, cx: &mut Context, (receiver, reports): (&Receiver, &Reports), log: LogId) {
+        let (now, me) = (cx.now, cx.id());
+        if !cx.shards.shard(log).is_some_and(|local| local.log().is_established_leader()) {
+            self.demands.remove(&log);
+            return;
+        }
+        let report = |node: NodeId| match node == me {
+            true => receiver.own_report(now, cx.shards, log),
+            false => reports.report(log, node).filter(|_| cx.is_connected(node)).cloned(),
+        };
+        let copies = participants(cx, log).into_iter().filter_map(|n| Some((n, report(n)?)));
+        let copies: Vec<(NodeId, CopyReport)> = copies.collect();
+        let hold = is_owner_in_doubt(&copies);
+        if cx.shards.shard(log).is_some_and(|local| local.holds_writes() != hold) {
+            cx.shards.touch(log).into_iter().for_each(|local| local.hold_writes(now, hold));
+        }
+        self.update(log, &copies);
+    }
+
+    /// Records the reports of a shard's reachable copies.
+    fn update(&mut self, log: LogId, copies: &[(NodeId, CopyReport)]) {
         if copies.iter().all(|(_, report)| report.trust.wants.is_none()) {
             self.demands.remove(&log);
-            return None;
+            return;
         }
         let new = Demand { situation: Vec::new(), is_new: true, last: None, pause: PAUSE_MIN };
         let demand = self.demands.entry(log).or_insert(new);
         let situation: Vec<_> = copies.iter().map(|(node, report)| (*node, report.trust)).collect();
         demand.is_new |= demand.situation != situation;
         demand.situation = situation;
-        Some(demand)
     }
 }
 

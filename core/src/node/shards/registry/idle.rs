@@ -30,7 +30,9 @@ use crate::wire::SleepMessage;
 const REVISIT_TICKS: u64 = 256;
 const REVISITS_PER_TICK: usize = 2;
 /// A pass over the awake shards is not repeated within a millisecond for every so many of them.
-const SHARDS_PER_MILLISECOND: usize = 64;
+const SHARDS_PER_MILLISECOND: usize = 8;
+/// So many do not count, so that a few busy shards delay nothing.
+const SHARDS_FREE: usize = 32;
 
 /// The idle shards, and the timer that they share.
 #[derive(Default, Debug)]
@@ -124,7 +126,9 @@ impl ShardRegistry {
 
     /// The least time between two passes over the awake shards, which bounds their share of a core.
     pub(crate) fn pass_interval(&self) -> Duration {
-        Duration::from_millis((self.awake.len() / SHARDS_PER_MILLISECOND) as u64)
+        Duration::from_millis(
+            (self.awake.len().saturating_sub(SHARDS_FREE) / SHARDS_PER_MILLISECOND) as u64,
+        )
     }
 
     /// Includes a shard in the periodic work again: at once, unless too many have been woken so.
@@ -158,7 +162,12 @@ impl ShardRegistry {
         }
     }
 
-    /// Whether a shard waits for others to become idle.
+    /// Whether this shard has work, and waits for its turn.
+    pub(crate) fn is_waiting(&self, log: LogId) -> bool {
+        self.idle.waking.contains(log)
+    }
+
+    /// Whether any shard waits for others to become idle.
     pub(crate) fn has_waiting(&self) -> bool {
         self.idle.waking.len() > 0
     }

@@ -118,7 +118,8 @@ impl ShardRegistry {
     /// Notes that the shard leaders' tasks run now, and next `at` a time if there is a shard.
     pub(super) fn begin_leader_tasks(&mut self, at: Time) {
         self.earliest_leader_tasks = self.now + self.pass_interval();
-        self.next_leader_tasks = (!self.all.is_empty()).then_some(at);
+        self.next_leader_tasks =
+            (!self.all.is_empty()).then_some(at.max(self.earliest_leader_tasks));
     }
 
     pub(super) fn set_name(&mut self, log: LogId, database: &str, shard: &str) {

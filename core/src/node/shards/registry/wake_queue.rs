@@ -40,6 +40,10 @@ impl WakeQueue {
         self.members.len()
     }
 
+    pub(super) fn contains(&self, log: LogId) -> bool {
+        self.members.contains_key(&log)
+    }
+
     pub(super) fn push(&mut self, log: LogId, reason: Reason) {
         if self.members.get(&log).is_none_or(|known| reason < *known) {
             self.members.insert(log, reason);
