@@ -181,7 +181,9 @@ impl Replicas for ShardHost {
     }
 
     fn stall(&self) -> Stall {
-        let stalls = self.shards.awake_shards().map(|(_, shard)| shard.copy().stall(self.now));
+        // A node that starts opens its copies faster than its workers can.
+        let open = self.shards.awake_shards().filter(|(_, shard)| shard.is_open());
+        let stalls = open.map(|(_, shard)| shard.copy().stall(self.now));
         stalls.max_by_key(|stall| (stall.unexplained, stall.total)).unwrap_or_default()
     }
 

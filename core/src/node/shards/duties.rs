@@ -19,7 +19,7 @@ const REQUEST_HISTORY_RETRIES: u32 = 64;
 const UPDATES_MAX: usize = 4096;
 /// An update waits this long for each shard that may have another, so that they share an entry.
 const DELAY_PER_SHARD: Duration = Duration::from_millis(2);
-const DELAY_MAX: Duration = Duration::from_secs(5);
+const DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The request for a new status of one of a shard's copies.
 #[derive(Clone, Copy, Debug)]
