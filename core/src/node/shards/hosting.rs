@@ -214,13 +214,13 @@ impl ShardHost {
             sqlite_versions: &self.sqlite_versions,
         };
         let policy = inputs.policy_of(shard);
-        if self.shards.shard(log).is_some_and(|local| *local.policy() != policy) {
+        if self.shards.shard(log).is_some_and(|it| !it.is_idle() || *it.policy() != policy) {
             self.shards.wake_soon(log);
-            if let Some(local) = self.shards.bookkeeping(log) {
-                local.set_policy(now, policy);
-                // The shard may have to wait for its turn.
-                self.permits.set(log, local.read_permit());
-            }
+        }
+        // An idle shard may have to wait for its turn.
+        if let Some(local) = self.shards.bookkeeping(log) {
+            local.set_policy(now, policy);
+            self.permits.set(log, local.read_permit());
         }
     }
 

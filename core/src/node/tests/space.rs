@@ -244,3 +244,13 @@ fn refused_writes_of_sessions_do_not_fill_the_disk() {
     }
     assert_eq!(world.shard(0, log).log().last_index(), last);
 }
+
+#[test]
+fn idle_shard_learns_that_its_disk_has_room_again() {
+    let (mut world, log) = on_small_disks(1, &Settings::default());
+    leave_free(&mut world, 0, RESERVE / 8);
+    world.run(SECOND * 3);
+    assert!(world.shard(0, log).is_idle() && has_condition(&world, 0, "shard_out_of_space"));
+    world[0].small_disk = Some(SmallDisk::default());
+    world.wait(SECOND * 2, |w| !has_condition(w, 0, "shard_out_of_space"));
+}

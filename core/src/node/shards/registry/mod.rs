@@ -165,6 +165,7 @@ impl ShardRegistry {
     /// heartbeat rounds of a sleeping leader advance only here.
     pub(crate) fn bookkeeping(&mut self, log: LogId) -> Option<&mut Shard> {
         let shard = self.all.get_mut(&log)?;
+        shard.set_disks(&self.disks);
         self.idle.advance_round(log, shard);
         Some(shard)
     }
@@ -193,7 +194,7 @@ impl ShardRegistry {
         &self.disks
     }
 
-    /// Each shard sees a change when it is next touched.
+    /// Each shard sees a change when it is next borrowed in order to change it.
     pub(crate) fn disks_mut(&mut self) -> &mut Disks {
         Arc::make_mut(&mut self.disks)
     }
