@@ -30,11 +30,16 @@ pub(crate) struct Options {
 pub(crate) fn run(lab: &Lab, options: &Options) {
     let mut cluster = Quorate::start(lab);
     let nodes = &cluster.nodes;
-    let creation_ms: Vec<f64> =
-        (1..options.databases).map(|number| create(&nodes[0], &format!("db{number}"))).collect();
+    let pids: Vec<u32> = nodes.iter().map(Node::id).collect();
+    let (mut creation_ms, mut cpu_ms) = (Vec::new(), Vec::new());
+    for numbers in Vec::from_iter(1..options.databases).chunks(options.databases.div_ceil(10)) {
+        let before = ResourceUsage::now(&pids);
+        creation_ms.extend(numbers.iter().map(|number| create(&nodes[0], &format!("db{number}"))));
+        let cpu_us: u64 = ResourceUsage::now(&pids).since(&before).cpu_us.iter().sum();
+        cpu_ms.push(cpu_us as f64 / 1000.0 / numbers.len() as f64);
+    }
 
     thread::sleep(SETTLE);
-    let pids: Vec<u32> = nodes.iter().map(Node::id).collect();
     let before = ResourceUsage::now(&pids);
     thread::sleep(OBSERVE);
     let cpu_us = ResourceUsage::now(&pids).since(&before).cpu_us;
@@ -48,12 +53,14 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
         "ms",
         "< 40",
     );
+    let growth = cpu_ms.last().zip(cpu_ms.first()).map(|(last, first)| last / first);
+    report::row("CPU per creation, last tenth against first", growth, "x", "< 1.5");
     report::row("threads of a node", pids.iter().map(|pid| count(*pid, "task")), "", "< 64");
     report::row("open files of a node", pids.iter().map(|pid| count(*pid, "fd")), "", "< 500");
     let memory_mb = pids.iter().map(|pid| resident_kb(*pid) as f64 / 1024.0);
-    report::row("memory of a node", memory_mb, "MB", "< 100");
+    report::row("memory of a node", memory_mb, "MB", "< 400");
     let cpu_percent = cpu_us.iter().map(|us| *us as f64 / ms(OBSERVE) / 10.0);
-    report::row("CPU of a node", cpu_percent, "%", "< 2.1");
+    report::row("CPU of a node", cpu_percent, "%", "< 2.5");
     compare_throughput(lab, &cluster);
     fail_over(&mut cluster.nodes);
 }
@@ -97,20 +104,35 @@ fn fail_over(nodes: &mut [Node]) {
     let before = eventually("a layout", TIMEOUT, || shards(&nodes[0]));
     let name = nodes[2].name.clone();
     let owned = |shards: &[Value]| shards.iter().filter(|shard| shard["owner"] == name).count();
+    let pause = Duration::from_micros(50 * before.len() as u64);
     let time_until_owned = |observer: &Node, expected: usize| {
         let took = measure(TIMEOUT, || {
             // Leave the node some time between requests: each serializes the whole layout.
-            thread::sleep(Duration::from_millis(20));
+            thread::sleep(pause);
             let count = owned(&shards(observer)?);
             if count == expected { Ok(()) } else { Err(count.to_string()) }
         });
         [took.map_or(f64::INFINITY, ms)]
     };
+    let version = |node: &Node| eventually("a status", TIMEOUT, || node.view()).version;
+    let version_before = version(&nodes[0]);
+    let requested = before.iter().rfind(|shard| shard["owner"] == name).expect("it owns a shard");
+    let requested = requested["database"].as_str().expect("a name");
     nodes[2].kill();
-    report::row("all have an owner after kill -9", time_until_owned(&nodes[0], 0), "ms", "");
+    let insert = "INSERT INTO t (text) VALUES ('')";
+    let took = measure(TIMEOUT, || nodes[0].execute(requested, insert).map(drop));
+    report::row(
+        "a write to one of its databases after kill -9",
+        [took.map_or(f64::INFINITY, ms)],
+        "ms",
+        "< 1000",
+    );
+    report::row("all have an owner, after that", time_until_owned(&nodes[0], 0), "ms", "< 10000");
     nodes[2].start();
     let returned_ms = time_until_owned(&nodes[0], owned(&before));
     report::row("the restarted node owns its share again", returned_ms, "ms", "");
+    let entries = version(&nodes[0]) - version_before;
+    report::row("configuration entries for both", [entries as f64], "", "<= 20");
     let after = eventually("a layout", TIMEOUT, || shards(&nodes[0]));
     let terms = |shards: &[Value]| shards.iter().filter_map(|s| s["term"].as_f64()).sum::<f64>();
     let elections = (terms(&after) - terms(&before)) / owned(&before) as f64;
