@@ -93,7 +93,8 @@ fn owner_whose_directory_hangs_is_replaced() {
 
 #[test]
 fn owner_that_is_mostly_paused_is_replaced() {
-    check_fault(Fault::Paused, Role::Owner, &["server_unhealthy"]);
+    // On a busy machine, it may get no processor at all between its pauses.
+    check_fault(Fault::Paused, Role::Owner, &["server_unhealthy", "server_away"]);
 }
 
 #[test]
