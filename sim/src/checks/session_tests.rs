@@ -65,6 +65,7 @@ fn detects_request_executed_twice() {
 #[test]
 fn detects_operation_applied_twice_and_unsent_request() {
     let mut sessions = opened();
+    sessions.check_new_session(ID).expect("a client gets the session");
     sessions.record_send((ID.key(), 9), intent(101), 0);
     sessions.apply_records(at(5), &execution(1, 0, &Ok(rows()))).expect("once");
     assert_violates(
