@@ -221,12 +221,20 @@ fn oversized_statistics_are_rejected() {
     let NodeStats { owned, followers, traffic, .. } = stats();
     let at_limit = || NodeStats {
         activity: Vec::new(),
-        owned: owned.iter().cycle().take(4096).cloned().collect(),
+        owned: owned
+            .iter()
+            .cycle()
+            .take(quorate_core::configuration::Configuration::LOGS_MAX)
+            .cloned()
+            .collect(),
         followers: followers.iter().cycle().take(64).copied().collect(),
         traffic: traffic.iter().cycle().take(64).cloned().collect(),
     };
     assert!(!refused(at_limit()));
-    assert!(refused(NodeStats { owned: vec![owned[0].clone(); 4097], ..at_limit() }));
+    assert!(refused(NodeStats {
+        owned: vec![owned[0].clone(); quorate_core::configuration::Configuration::LOGS_MAX + 1],
+        ..at_limit()
+    }));
     assert!(refused(NodeStats { followers: vec![followers[0]; 65], ..at_limit() }));
     assert!(refused(NodeStats { traffic: vec![traffic[0].clone(); 65], ..at_limit() }));
 }
