@@ -92,10 +92,10 @@ impl World {
             // Only a single server can bring its databases along, and only under unused names.
             let is_taken = |name: &&String| {
                 other.servers.len() > 1
-                    || main.databases.contains_key(*name)
+                    || main.databases.contains_key(name)
                     || configs
                         .iter()
-                        .any(|it| it.cluster < other.cluster && it.databases.contains_key(*name))
+                        .any(|it| it.cluster < other.cluster && it.databases.contains_key(name))
             };
             if let Some(name) = other.databases.keys().find(is_taken) {
                 return Some((other, drop(name)));

@@ -61,7 +61,7 @@ impl ShardDuties {
     }
 
     /// The next command with new statuses of copies, if one is due.
-    pub(crate) fn take_copy_updates(&mut self, cx: &Context) -> Option<ConfigCommand> {
+    pub(crate) fn take_copy_updates(&mut self, cx: &mut Context) -> Option<ConfigCommand> {
         let (unsent, since) = &mut self.unsent;
         let shards = u32::try_from(cx.shards.backlog()).unwrap_or(u32::MAX);
         // The next run of the leaders' tasks may be a heartbeat interval away.
