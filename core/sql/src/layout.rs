@@ -72,7 +72,7 @@ pub struct LayoutChanges {
 }
 
 impl Layout {
-    /// What turns `older` into this layout.
+    /// The changes from `older` to this layout.
     #[must_use]
     pub fn changes_since(&self, older: &Self) -> LayoutChanges {
         let missing_in = |other: &Self, shard: &LayoutShard| {

@@ -1117,7 +1117,7 @@ impl Shard {
         self.is_idle
     }
 
-    /// Enters the idle state, in which a shard records what it is told but makes no progress. The shard
+    /// Enters the idle state, in which a shard records its inputs but makes no progress. The shard
     /// must be quiescent.
     pub(crate) fn become_idle(&mut self) {
         self.is_idle = true;

@@ -78,7 +78,7 @@ impl ShardDuties {
         Some(ConfigCommand::SetCopies(updates.collect()))
     }
 
-    /// Whether a request for the current revision of the shard is on its way.
+    /// Whether a request for the current revision of the shard is in flight.
     fn awaits_update(&self, shard: ShardRef<'_>) -> bool {
         self.copy_requests.get(&shard.shard.log).is_some_and(|it| it.revised == shard.shard.revised)
     }
