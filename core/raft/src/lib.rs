@@ -919,8 +919,8 @@ impl Raft {
     /// an election or a pause, even without a response.
     fn counts_as_active(&self, now: Time, member: NodeId) -> bool {
         let is_recent = |p: &Progress| {
-            // The first reply takes a round trip, whereas later ones follow each other.
-            let pace = if p.has_responded { 1 } else { self.election_pace().min(2) };
+            // The first reply takes a round trip. Later ones follow each other, except around a sleep.
+            let pace = if p.has_responded { self.pace } else { self.election_pace() }.min(2);
             p.is_asleep || now.since(p.last_active) <= self.settings.election_max * pace
         };
         self.is_leader()

@@ -104,7 +104,9 @@ impl Raft {
         if let RoleState::Leader(leading) = &mut self.role_state {
             for (member, progress) in leading.progress.iter_mut().filter(|(_, it)| it.is_asleep) {
                 progress.is_asleep = false;
-                progress.last_active = progress.last_active.max(heard(*member));
+                // On slow links, the first reply needs most of the time that a member is given.
+                let since = if self.pace > 1 { now } else { heard(*member) };
+                progress.last_active = progress.last_active.max(since);
             }
         } else if self.election_deadline < now {
             // The other voters may wake at the same time.

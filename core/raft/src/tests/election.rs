@@ -387,3 +387,22 @@ fn pre_candidate_that_has_given_way_does_not_wait_a_whole_timeout() {
     net.tick(C);
     assert_eq!(net.raft(C).role(), Role::PreCandidate);
 }
+
+#[test]
+fn on_slow_links_a_woken_leader_waits_a_round_trip_for_its_first_replies() {
+    for (pace, waits) in [(1, false), (4, true)] {
+        let mut net = Net::with_leader(&[A, B, C], &[]);
+        net.run(1000);
+        net.with(A, |raft, now| {
+            raft.set_pace(pace);
+            raft.fall_asleep(now);
+            raft.wake(now, |_| now);
+        });
+        net.isolate(A);
+        for leads in [waits, false] {
+            net.advance_clock(ELECTION_MAX_MS * 3 / 2);
+            net.tick(A);
+            assert_eq!(net.raft(A).is_leader(), leads, "pace {pace}");
+        }
+    }
+}

@@ -211,9 +211,10 @@ impl ShardRegistry {
 /// Heartbeats and failures.
 impl ShardRegistry {
     /// Notices the peers that have fallen silent. Once per heartbeat interval, returns the shared
-    /// heartbeats to send and the shards to revisit.
+    /// heartbeats to send and the shards to revisit. `election_pace` is as for [`Raft::set_pace`].
     pub(crate) fn tick_idle_shards(
         &mut self,
+        election_pace: u32,
         link_to: impl Fn(NodeId) -> Option<LinkId>,
     ) -> (Vec<(LinkId, SleepMessage)>, Vec<LogId>) {
         let (now, pace) = (self.now, self.idle.pace);
@@ -226,7 +227,9 @@ impl ShardRegistry {
             return Default::default();
         }
         self.idle.next_tick = (!self.all.is_empty()).then(|| now.after_multiple(pace.heartbeat));
-        for (member, log) in self.idle.led.take_silent(now, pace.election_max) {
+        // The first reply to a shared heartbeat takes a round trip.
+        let timeout = pace.election_max * election_pace.clamp(1, 2);
+        for (member, log) in self.idle.led.take_silent(now, timeout) {
             sometimes!(IdleShardPeerSilent);
             let heard = self.idle.led.heard(member);
             self.change_log(log, |raft| raft.set_member_silent(member, Some(heard)));
