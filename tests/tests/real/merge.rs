@@ -20,13 +20,15 @@ fn two_empty_clusters_of_the_same_group_merge() {
     for node in dissolved {
         let id = &merged.server(&node.name).expect("a server").id;
         let before = if merged.cluster == one.cluster { &other } else { &one };
-        assert_ne!(
-            Some(id),
-            before.server(&node.name).map(|s| &s.id),
-            "a server of the dissolved cluster must get a new id"
-        );
-        let archived = std::fs::read_dir(node.data.join("backup/clusters"))
-            .expect("the old state is archived");
-        assert_eq!(archived.count(), 1);
+        let former_id = &before.server(&node.name).expect("a server").id;
+        assert_ne!(id, former_id, "a server of the dissolved cluster must get a new id");
+        // On a busy machine, nodes that start together may each found a cluster and then merge, so
+        // there can be archives of other identities.
+        let archives = std::fs::read_dir(node.data.join("backup/clusters")).expect("the archives");
+        let formats = archives.map(|it| {
+            std::fs::read_to_string(it.expect("an archive").path().join("FORMAT")).expect("FORMAT")
+        });
+        let archived = formats.filter(|it| it.contains(&format!("node {former_id}")));
+        assert_eq!(archived.count(), 1, "{}", node.log());
     }
 }
