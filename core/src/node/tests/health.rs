@@ -137,6 +137,21 @@ fn elections_settle_when_a_round_trip_exceeds_their_timeout() {
 }
 
 #[test]
+fn shard_keeps_its_owner_through_sleep_when_a_round_trip_exceeds_the_election_timeout() {
+    let (mut world, log, ..) = settled();
+    (0..3).for_each(|at| world[at].link_latency = Duration::from_millis(240));
+    world.run(SECOND * 15);
+    let owner = owner(&world, log);
+    let before = term(&world, owner, log);
+    for key in 1..4 {
+        assert_done(&write(&mut world, owner, insert(key)));
+        world.wait(SECOND * 30, |w| !w.node(owner).host.shards.is_awake(log));
+        world.run(SECOND * 5);
+    }
+    assert_eq!(term(&world, owner, log), before);
+}
+
+#[test]
 fn slow_links_are_noticed_although_a_peer_has_restarted_since() {
     let (mut world, _, slow, restarted) = settled();
     world.kill(restarted);
