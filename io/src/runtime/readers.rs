@@ -151,8 +151,7 @@ impl Readers {
 
     pub(super) fn dequeue(&self) -> Option<Query> {
         let mut queue = lock(&self.queue);
-        // Each query of a user with too many long ones takes a while to be refused.
-        let is_first = |query: &Query| !tenant::is_at_limit(query.transaction.caller.as_deref());
+        let is_first = |query: &Query| !tenant::must_yield(query.transaction.caller.as_deref());
         let next = queue.queries.iter().position(is_first);
         let query = queue.queries.remove(next.unwrap_or(0));
         queue.consumers -= usize::from(query.is_none());

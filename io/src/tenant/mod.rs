@@ -27,7 +27,7 @@ pub(crate) use self::memory::account_memory;
 pub use self::memory::{set_sql_memory_limit, sql_memory_limit, sql_memory_used};
 use self::turns::Query;
 pub use self::turns::long_queries;
-pub(crate) use self::turns::{is_at_limit, note_work};
+pub(crate) use self::turns::{must_yield, note_work};
 use crate::lock;
 use crate::sqlite::StatementWatch;
 

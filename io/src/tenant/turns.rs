@@ -5,6 +5,9 @@
 //! queries then have to wait, each turn ends with a rest, which limits them to a third of the cores.
 //! Turns go round among the users, and among the queries of each.
 //!
+//! Many short queries take as much as a long one. So while several users are active, all queries of
+//! a [busy](Backlog) user are long from their start.
+//!
 //! A query cannot give up its turn, or become long, within one call of an SQL function. So a user's
 //! queries also [compute](computing_max) on a limited number of threads, whether or not they have
 //! been cancelled. A further query is long from its start, and gets no turn until one of them stops.
@@ -36,12 +39,16 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// For how long users count as active.
 const ACTIVE_FOR: Duration = Duration::from_millis(500);
+/// A user becomes busy once its queries have run for this much longer than a quarter of the time.
+const BUSY_AFTER: Duration = Duration::from_millis(100);
+const BUSY_DIVISOR: u32 = 4;
 /// Each long query takes a thread and a connection.
 pub(super) const LONG_QUERIES_MAX: u64 = 256;
 
 static SCHEDULE: Mutex<Schedule> = Mutex::new(Schedule {
     queries: BTreeMap::new(),
     short: Vec::new(),
+    backlogs: BTreeMap::new(),
     last_number: 0,
     shared_until: None,
 });
@@ -65,21 +72,23 @@ pub(super) fn computing_max() -> usize {
 
 /// Records that a user is running a statement.
 pub(crate) fn note_work(caller: Option<&Caller>) {
-    if long_queries() > 0 {
-        note_user(caller.map(Caller::name));
-    }
+    note_user(caller.map(Caller::name));
 }
 
 fn note_user(name: Option<&str>) {
     let user = BuildHasherDefault::<DefaultHasher>::new().hash_one(name);
-    if LAST_USER.swap(user, Ordering::Relaxed) != user {
+    if LAST_USER.load(Ordering::Relaxed) != user {
+        LAST_USER.store(user, Ordering::Relaxed);
         HAS_OTHER_USER.store(true, Ordering::Relaxed);
     }
 }
 
-/// Whether another long query of this user would be refused.
-pub(crate) fn is_at_limit(caller: Option<&Caller>) -> bool {
-    long_queries() >= LONG_QUERIES_MAX / 2 && !has_room(&Tenant::of(caller))
+/// Whether a query of this user should let those of others go first: it would have to wait for a turn,
+/// or be refused, which also takes a while.
+pub(crate) fn must_yield(caller: Option<&Caller>) -> bool {
+    let is_busy = |it: &Caller| lock(&SCHEDULE).is_busy(it.name(), Instant::now());
+    long_queries() > 0 && caller.is_some_and(is_busy)
+        || long_queries() >= LONG_QUERIES_MAX / 2 && !has_room(&Tenant::of(caller))
 }
 
 fn has_room(tenant: &Tenant) -> bool {
@@ -92,10 +101,28 @@ struct Schedule {
     queries: BTreeMap<u64, LongQuery>,
     /// The caller of each running query that is not long, unless it has an admin token.
     short: Vec<Arc<Caller>>,
+    /// By user. Empty ones are removed when another is added.
+    backlogs: BTreeMap<String, Backlog>,
     /// Numbers both queries and turns.
     last_number: u64,
     /// Until when several users count as active.
     shared_until: Option<Instant>,
+}
+
+/// A leaky bucket of the time that a user's queries have taken, kept as the time when it is empty.
+#[derive(Clone, Copy)]
+struct Backlog(Instant);
+
+impl Backlog {
+    fn add(&mut self, time: Duration, now: Instant) {
+        // The limit lets a user that has stopped recover within a second.
+        let limit = now + 2 * BUSY_AFTER * BUSY_DIVISOR;
+        self.0 = limit.min(self.0.max(now) + time * BUSY_DIVISOR);
+    }
+
+    fn is_full(self, now: Instant) -> bool {
+        self.0 > now + BUSY_AFTER * BUSY_DIVISOR
+    }
 }
 
 struct LongQuery {
@@ -119,6 +146,18 @@ impl Schedule {
         self.computing().filter(|name| *name == user).count() < computing_max()
     }
 
+    fn is_busy(&self, user: &str, now: Instant) -> bool {
+        self.backlogs.get(user).is_some_and(|backlog| backlog.is_full(now))
+    }
+
+    fn charge(&mut self, user: &str, time: Duration, now: Instant) {
+        if !self.backlogs.contains_key(user) {
+            self.backlogs.retain(|_, backlog| backlog.0 > now);
+            self.backlogs.insert(user.to_owned(), Backlog(now));
+        }
+        self.backlogs.get_mut(user).into_iter().for_each(|backlog| backlog.add(time, now));
+    }
+
     /// Forgets a short query that has ended or become long.
     fn remove_short(&mut self, caller: &Arc<Caller>) {
         let was_at_limit = !self.queries.is_empty() && !self.may_compute(caller.name());
@@ -130,12 +169,16 @@ impl Schedule {
         }
     }
 
-    fn is_shared(&self, now: Instant) -> bool {
+    /// Whether several users are active.
+    fn is_shared(&mut self, now: Instant) -> bool {
+        if HAS_OTHER_USER.swap(false, Ordering::Relaxed) {
+            self.shared_until = Some(now + ACTIVE_FOR);
+        }
         self.shared_until.is_some_and(|until| now < until)
     }
 
     /// For how long a query keeps its turn without using it.
-    fn rest_after_turn(&self, number: u64) -> Option<Duration> {
+    fn rest_after_turn(&mut self, number: u64) -> Option<Duration> {
         let (began, now) = (self.queries.get(&number)?.turn?, Instant::now());
         let is_contended = self.queries.values().any(|query| query.turn.is_none());
         (is_contended && self.is_shared(now)).then(|| ((now - began) / 2).min(POLL_INTERVAL))
@@ -144,9 +187,6 @@ impl Schedule {
     /// Gives the free turns to the queries that have waited longest.
     fn assign_turns(&mut self) {
         let now = Instant::now();
-        if HAS_OTHER_USER.swap(false, Ordering::Relaxed) {
-            self.shared_until = Some(now + ACTIVE_FOR);
-        }
         let turns = if self.is_shared(now) { crate::cores().div_ceil(2) } else { crate::cores() };
         let began = self.queries.values().filter_map(|query| query.turn);
         for _ in began.filter(|began| now - *began < OVERDUE_AFTER).count()..turns {
@@ -179,12 +219,14 @@ pub(super) struct Query {
     number: Option<u64>,
     /// Its entry among the short queries, while it has one.
     short: Option<Arc<Caller>>,
+    /// Its user and the start of its first statement.
+    charged: Option<(Arc<Caller>, Instant)>,
 }
 
 impl Query {
     pub(super) fn new(watch: Arc<StatementWatch>) -> Self {
         let next_check = Instant::now() + MEASURED_AFTER;
-        Self { watch, next_check, cpu_time: None, number: None, short: None }
+        Self { watch, next_check, cpu_time: None, number: None, short: None, charged: None }
     }
 
     /// Counts the query against the threads of `caller`. Returns false if it must wait for a turn.
@@ -192,8 +234,10 @@ impl Query {
         if self.short.is_some() || self.number.is_some() {
             return true;
         }
-        let mut schedule = lock(&SCHEDULE);
-        if schedule.may_compute(caller.name()) {
+        let (mut schedule, now) = (lock(&SCHEDULE), Instant::now());
+        self.charged = Some((Arc::clone(caller), now));
+        let takes_turns = schedule.is_shared(now) && schedule.is_busy(caller.name(), now);
+        if schedule.may_compute(caller.name()) && !takes_turns {
             schedule.short.push(Arc::clone(caller));
             self.short = Some(Arc::clone(caller));
         }
@@ -268,6 +312,9 @@ fn register(tenant: Arc<Tenant>) -> Option<u64> {
 impl Drop for Query {
     fn drop(&mut self) {
         self.leave_short();
+        if let Some((caller, started)) = &self.charged {
+            lock(&SCHEDULE).charge(caller.name(), started.elapsed(), Instant::now());
+        }
         let Some(number) = self.number else { return };
         let mut schedule = lock(&SCHEDULE);
         if let Some(query) = schedule.queries.remove(&number) {
@@ -275,5 +322,22 @@ impl Drop for Query {
             add(&LONG_QUERIES, -1);
         }
         schedule.assign_turns();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_is_busy_while_its_queries_take_over_a_quarter_of_the_time() {
+        let (start, period) = (Instant::now(), Duration::from_millis(10));
+        for (query_ms, is_busy) in [(2, false), (3, true), (300, true)] {
+            let (mut backlog, end) = (Backlog(start), start + period * 1000);
+            (1..=1000)
+                .for_each(|n| backlog.add(Duration::from_millis(query_ms), start + period * n));
+            assert_eq!(backlog.is_full(end), is_busy, "{query_ms} ms");
+            assert!(!backlog.is_full(end + Duration::from_secs(1)));
+        }
     }
 }

@@ -22,6 +22,9 @@ const LONG_QUERY: &str =
 /// Passes a value of 120 MB through 40 steps.
 const LARGE_QUERY: &str = "WITH RECURSIVE n(i, data) AS (VALUES (1, randomblob(120000000)) \
     UNION ALL SELECT i + 1, data FROM n WHERE i < 40) SELECT max(length(data)) FROM n";
+/// Takes a few milliseconds.
+const SHORT_QUERY: &str = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n \
+    WHERE i < 15000) SELECT count(*) FROM n";
 /// The number of the noisy tenant's queries of each kind.
 const QUERIES: usize = 32;
 const IDLE_TRANSACTIONS: usize = 500;
@@ -42,6 +45,9 @@ pub(crate) struct Options {
     /// The nodes' --sql-memory, in megabytes
     #[arg(long, default_value_t = 1000)]
     sql_memory: u32,
+    /// Let 32 clients of the noisy tenant run short queries, beside one client of the other
+    #[arg(long)]
+    short: bool,
 }
 
 pub(crate) fn run(lab: &Lab, options: &Options) {
@@ -57,7 +63,11 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
         add_token(node, name, "bench")
     });
     let duration = Duration::from_secs(options.seconds);
-    let mut clients = connect(node, &quiet, CLIENTS);
+    let (clients, noise, target) = match options.short {
+        true => (1, &[SHORT_QUERY][..], "at least 30"),
+        false => (CLIENTS, &[LONG_QUERY, LARGE_QUERY][..], "at least 40"),
+    };
+    let mut clients = connect(node, &quiet, clients);
     let (errors, refusals, resident_before) = (Cell::new(0), Cell::new(0), resident_kb(node.id()));
     let mut measure_all = async || {
         let mut rates = Vec::new();
@@ -70,10 +80,10 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
     let terms_before = terms(node);
     for _ in 0..options.rounds {
         let alone = block_on(measure_all());
-        let mut connections = connect(node, &noisy, 2 * QUERIES);
+        let mut connections = connect(node, &noisy, noise.len() * QUERIES);
         block_on(open_transactions(&mut connections[0]));
         let beside = block_on(async {
-            let queries = connections.iter_mut().zip([LONG_QUERY, LARGE_QUERY].iter().cycle());
+            let queries = connections.iter_mut().zip(noise.iter().cycle());
             let noise = join_all(queries.map(|(http, sql)| repeat(http, sql, &refusals)));
             let measured = std::pin::pin!(async {
                 tokio::time::sleep(HEAD_START).await;
@@ -98,7 +108,7 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
         report::row(&format!("{name}, alone"), pairs().map(|pair| pair.0), "/s", "");
         report::row(&format!("{name}, beside the noisy tenant"), pairs().map(|it| it.1), "/s", "");
         let shares = pairs().map(|(alone, beside)| 100.0 * beside / alone);
-        report::row(&format!("{name}, share of the rate alone"), shares, "%", "at least 40");
+        report::row(&format!("{name}, share of the rate alone"), shares, "%", target);
     }
     report::row("errors of the quiet tenant", [errors.get().into()], "", "0");
     report::row("elections", [(terms(node) - terms_before) as f64], "", "0");
