@@ -3,6 +3,7 @@
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::time::{Duration, Instant};
 
 use libmimalloc_sys::{
     mi_free, mi_malloc, mi_malloc_aligned, mi_realloc_aligned, mi_zalloc_aligned,
@@ -27,6 +28,34 @@ impl Allocator {
         if crate::memory::available().is_some_and(|bytes| bytes < crate::memory::AMPLE_BYTES) {
             // SAFETY: `mallopt` takes the allocator's lock, and affects only later allocations.
             unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, 256 * 1024) };
+        }
+    }
+}
+
+/// Returns the free pages of the system allocator while the process is nearly idle. Its arenas
+/// otherwise keep what SQLite and large requests have freed (malloc_trim(3)).
+#[derive(Default)]
+pub(crate) struct IdleTrimmer {
+    /// The start of the current period, and the CPU time of the process until then.
+    period: Option<(Instant, Duration)>,
+}
+
+impl IdleTrimmer {
+    const PERIOD: Duration = Duration::from_secs(10);
+
+    /// Takes the CPU time of the process so far. May block each arena briefly.
+    pub(crate) fn on_usage(&mut self, cpu_time: Duration) {
+        let (start, before) = *self.period.get_or_insert((Instant::now(), cpu_time));
+        if start.elapsed() < Self::PERIOD {
+            return;
+        }
+        self.period = None;
+        if cpu_time.saturating_sub(before) < Self::PERIOD / 10 {
+            // SAFETY: `malloc_trim` takes the allocator's locks, and touches only free blocks.
+            #[cfg(all(target_os = "linux", target_env = "gnu"))]
+            unsafe {
+                libc::malloc_trim(0)
+            };
         }
     }
 }

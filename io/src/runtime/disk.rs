@@ -15,6 +15,7 @@ use quorate_core::{ClusterInput, Input};
 use tokio::sync::mpsc;
 
 use super::usage::ProcessMeter;
+use crate::allocator::IdleTrimmer;
 use crate::log_store::Store;
 use crate::snapshot::CopyFiles;
 
@@ -81,9 +82,10 @@ impl DiskMonitor {
             }
         };
         let measure = move || {
-            let mut meter = ProcessMeter::default();
+            let (mut meter, mut trimmer) = (ProcessMeter::default(), IdleTrimmer::default());
             for round in (0..ROUNDS_PER_USAGE).cycle().take_while(|_| !inputs.is_closed()) {
                 let usage = (round == 0).then(|| meter.measure()).flatten();
+                usage.iter().for_each(|usage| trimmer.on_usage(usage.processor));
                 let usage = usage.map(|usage| ClusterInput::Usage(usage).into());
                 usage.into_iter().chain(gauge.measure()).for_each(|input| _ = inputs.send(input));
                 std::thread::sleep(MEASUREMENT_INTERVAL);
