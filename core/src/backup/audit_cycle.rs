@@ -15,6 +15,8 @@ use crate::time::Time;
 
 /// A request costs as much as this many bytes of [`BackupSettings::audit_bytes`].
 const REQUEST_BYTES: u64 = 64 << 10;
+/// A shard that is not written is audited at least this often, if its budget allows.
+const UNCHANGED_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The delay after a failure doubles this many times.
 const DOUBLINGS_MAX: u32 = 6;
 /// The owner audits by itself once its peers have declined this many times each.
@@ -68,6 +70,8 @@ pub(crate) struct AuditCycle {
     lane: Lane,
     due: Time,
     next_listing: Time,
+    /// The claim that the last audit has confirmed, and when it is checked again if it stays the same.
+    confirmed: Option<((SnapshotName, Index), Time)>,
     /// The audit in flight, and the peer that runs it.
     running: Option<(Audit, Option<NodeId>)>,
     /// An audit that a peer has failed and that the owner has yet to repeat.
@@ -87,6 +91,7 @@ impl AuditCycle {
             lane,
             due,
             next_listing: due,
+            confirmed: None,
             running,
             complaint,
             failure,
@@ -100,9 +105,10 @@ impl AuditCycle {
         self.failure.as_ref()
     }
 
-    /// When the next audit is due. `None` while one is in flight.
-    pub(super) fn due(&self) -> Option<Time> {
-        self.running.is_none().then_some(self.due)
+    /// When the next audit of `claim` is due. `None` while one is in flight.
+    pub(super) fn due(&self, claim: (SnapshotName, Index)) -> Option<Time> {
+        let unchanged = self.confirmed.filter(|(confirmed, _)| *confirmed == claim);
+        self.running.is_none().then(|| unchanged.map_or(self.due, |(_, due)| due.max(self.due)))
     }
 
     /// The audit in flight.
@@ -156,6 +162,7 @@ impl AuditCycle {
         budget: AuditBudget,
     ) -> Option<Loss> {
         let ((audit, peer), complaint) = (self.running.take()?, self.complaint.take());
+        self.confirmed = None;
         let Some(outcome) = outcome else {
             self.declines = self.declines.saturating_add(1);
             self.due = now + budget.settings.interval;
@@ -165,7 +172,7 @@ impl AuditCycle {
         let failure = match (outcome, peer, complaint) {
             (Ok(Verdict::Intact { objects, bytes }), _, None) => {
                 let cost = bytes.saturating_add(objects.saturating_mul(REQUEST_BYTES));
-                self.pass(now, audit.depth, cost, budget);
+                self.pass(now, audit, cost, budget);
                 return None;
             }
             (Ok(Verdict::Intact { .. }), _, Some((_, server, reason))) => {
@@ -188,8 +195,13 @@ impl AuditCycle {
         self.fail(now, failure, &budget.settings)
     }
 
-    fn pass(&mut self, now: Time, depth: AuditDepth, cost: u64, budget: AuditBudget) {
-        let settings = &budget.settings;
+    fn pass(&mut self, now: Time, audit: Audit, cost: u64, budget: AuditBudget) {
+        let (settings, depth) = (&budget.settings, audit.depth);
+        // Unchanged shards take turns, so that their cost does not depend on their number. A probe
+        // leaves the segments unchecked.
+        let in_turn = now + budget.period(1, 1).min(UNCHANGED_PERIOD_MAX);
+        self.confirmed =
+            (depth > AuditDepth::Probe).then_some(((audit.snapshot, audit.end), in_turn));
         (self.failure, self.failures) = (None, 0);
         self.due = match depth {
             AuditDepth::Content => now + budget.period(cost, settings.audit_bytes),
@@ -239,11 +251,12 @@ mod tests {
         outcome: AuditOutcome,
     ) -> (Option<NodeId>, Duration) {
         let snapshot = *catalog(&[2], &[], &[]).snapshots.first().unwrap();
-        let now = cycle.due().unwrap();
-        let (_, auditor) = cycle.begin(now, (snapshot, Index(5)), peers);
+        let claim = (snapshot, Index(5));
+        let now = cycle.due(claim).unwrap();
+        let (_, auditor) = cycle.begin(now, claim, peers);
         let budget = AuditBudget { settings: BackupSettings::default(), shards: 1 };
         cycle.end(now, NodeId(1), outcome, budget);
-        (auditor, cycle.due().unwrap().since(now))
+        (auditor, cycle.due(claim).unwrap().since(now))
     }
 
     #[test]

@@ -67,7 +67,8 @@ pub struct BackupSettings {
     /// The backup counts as failing once the store has left a request unanswered for this long.
     /// Snapshots, their pruning and audits are exempt, because their size has no limit.
     pub store_patience: Duration,
-    /// The time between two audits of a shard.
+    /// The time between two audits of a shard that is being written. The others of a node take turns,
+    /// one per interval.
     pub audit_interval: Duration,
     /// How many of a node's audits per interval list the segments. The others only probe.
     pub audit_listings: u64,

@@ -92,9 +92,9 @@ impl Archiver {
 
     /// Since when an audit has been due, if one can start now.
     pub(crate) fn audit_due(&self, now: Time, lane: Lane) -> Option<Time> {
-        let due = self.cycle(lane).due().filter(|due| *due <= now)?;
+        let due = self.cycle(lane).due(self.claim()?).filter(|due| *due <= now)?;
         let is_pointless = lane == Lane::Content && self.cycle(Lane::Presence).failure().is_some();
-        self.claim().filter(|_| !is_pointless).map(|_| due)
+        (!is_pointless).then_some(due)
     }
 
     /// Starts an audit. Returns it with the one of `peers` that runs it, or `None` for this node.
