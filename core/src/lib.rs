@@ -60,6 +60,7 @@ pub mod budget;
 pub mod engine;
 pub mod feed;
 pub mod layout;
+pub mod load;
 pub mod node;
 mod packet_kind;
 mod recover;

@@ -9,6 +9,7 @@ use thiserror::Error;
 use crate::activity::Activity;
 use crate::configuration::Configuration;
 use crate::ids::{LogId, NodeId, Term};
+use crate::load::ShardLoad;
 use crate::packet_kind::PacketKind;
 use crate::raft::Latency;
 
@@ -25,6 +26,22 @@ pub struct NodeStats {
     /// The node's requests and transactions, if they were asked for; at most
     /// [`Activity::COUNT_MAX`].
     pub activity: Vec<Activity>,
+    /// The requests of the node's clients, if they were asked for; at most
+    /// [`Configuration::LOGS_MAX`].
+    pub load: Vec<ShardLoad>,
+}
+
+/// What is collected besides the basic statistics.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StatsDetail {
+    /// Nothing.
+    Basic,
+    /// [`NodeStats::activity`].
+    Activity,
+    /// [`NodeStats::load`] of all shards, without statements.
+    Load,
+    /// [`NodeStats::load`] of the database with this name, with its statements.
+    Statements(String),
 }
 
 impl NodeStats {
@@ -37,6 +54,7 @@ impl NodeStats {
             && self.followers.len() <= Self::PEERS_MAX
             && self.traffic.len() <= Self::PEERS_MAX
             && self.activity.len() <= Activity::COUNT_MAX
+            && self.load.len() <= Configuration::LOGS_MAX
     }
 }
 

@@ -8,7 +8,7 @@ use quorate_core::configuration::{Addresses, ConfigCommand, Configuration};
 use quorate_core::raft::{Body, Entry, Latency, Message, Payload, Snapshot};
 use quorate_core::shard::{Ballot, HashUnavailable, Verdict, VerifyMark, VerifyStep};
 use quorate_core::sql::{Op, RequestError, Statements};
-use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
+use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, StatsDetail, Traffic};
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::ClusterPacket;
 use quorate_core::wire::*;
@@ -23,6 +23,7 @@ fn address() -> SocketAddr {
 fn samples() -> Vec<Packet> {
     let addresses = Addresses { node: address(), client: Some(address()), http: None };
     let hello = Hello {
+        zone: Some("rome".to_owned()),
         name: "n1".to_owned(),
         incarnation: Incarnation::new(3, 99),
         recent: vec![Incarnation::new(1, 8), Incarnation::new(3, 9)],
@@ -52,10 +53,11 @@ fn samples() -> Vec<Packet> {
             writes: 41,
         }),
         Packet::Cluster(ClusterPacket::Alive {
+            missed: Default::default(),
             heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }],
         }),
         Packet::Cluster(ClusterPacket::Request { id: 4, request }),
-        Packet::StatsRequest { id: 300, with_activity: true },
+        Packet::StatsRequest { id: 300, detail: StatsDetail::Statements("demo".into()) },
         Packet::StatsResponse { id: 300, stats: Box::new(stats()) },
     ]
 }
@@ -78,6 +80,7 @@ fn stats() -> NodeStats {
         followers: vec![(NodeId(7), latency)],
         traffic: vec![(NodeId(7), traffic)],
         activity: Vec::new(),
+        load: Vec::new(),
     }
 }
 
@@ -221,6 +224,7 @@ fn oversized_statistics_are_rejected() {
     let NodeStats { owned, followers, traffic, .. } = stats();
     let at_limit = || NodeStats {
         activity: Vec::new(),
+        load: Vec::new(),
         owned: owned
             .iter()
             .cycle()
@@ -272,7 +276,10 @@ fn oversized_input_is_rejected() {
 #[test]
 fn oversized_lists_are_rejected() {
     let heard = vec![LastHeard { node: NodeId(3), age_ms: 12 }; 257];
-    let decoded = decode_packet(&encode_packet(&Packet::Cluster(ClusterPacket::Alive { heard })));
+    let decoded = decode_packet(&encode_packet(&Packet::Cluster(ClusterPacket::Alive {
+        heard,
+        missed: Default::default(),
+    })));
     assert_eq!(decoded, Err(WireError::ListTooLong));
 }
 

@@ -7,6 +7,7 @@ info:
     Every node serves this API. `x-role` is the least role that an operation needs, on the whole cluster
     unless it has an `x-scope`. With `database`, a role on that database is enough, and without one the
     database appears not to exist. With `visible`, the response is limited to the caller's databases.
+    With `own`, an admin of some databases may use the operation for those.
     Responses may gain fields in later releases. The libSQL routes (`/db/{db}/v1` to `/v3`, and WebSocket) follow the Hrana
     specification and are not described here. Nor is sqld's first HTTP API (`POST /db/{db}` and
     `GET /db/{db}/version`, also without `/db/{db}`).
@@ -284,6 +285,17 @@ paths:
                   lsn: { type: integer }
                   time: { type: string }
         default: { $ref: "#/components/responses/Error" }
+  /db/{db}/usage:
+    get:
+      summary: The size, quota and load of a database, with its costliest statements
+      x-role: admin
+      x-scope: database
+      parameters: [$ref: "#/components/parameters/db"]
+      responses:
+        "200":
+          description: The report.
+          content: { application/json: { schema: { $ref: "#/components/schemas/Usage" } } }
+        default: { $ref: "#/components/responses/Error" }
   /db/{db}/backup:
     get:
       summary: Download this node's copy of a shard
@@ -315,9 +327,12 @@ paths:
     post:
       summary: Create a database from a SQLite file
       x-role: admin
+      x-scope: own
       parameters:
         - { name: db, in: path, required: true, schema: { type: string }, example: imported }
         - { name: config, in: query, description: The database configuration as JSON text., schema: { type: string } }
+        - { name: copies, in: query, description: Overrides its `copies`., schema: { type: integer } }
+        - { name: zone, in: query, description: Overrides its `zone`., schema: { type: string } }
       requestBody: { required: true, content: { application/vnd.sqlite3: {} } }
       responses:
         "200": { $ref: "#/components/responses/Restored" }
@@ -326,6 +341,7 @@ paths:
     post:
       summary: Describe what a change of a database would do
       x-role: admin
+      x-scope: own
       requestBody: { $ref: "#/components/requestBodies/DatabaseChange" }
       responses:
         "200":
@@ -346,7 +362,29 @@ paths:
     post:
       summary: Create, change or drop a database
       x-role: admin
+      x-scope: own
       requestBody: { $ref: "#/components/requestBodies/DatabaseChange" }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/db/recover:
+    post:
+      summary: Continue a shard that has lost its quorum from one of its copies
+      description: Writes that did not reach that copy are lost. It is refused while the shard has a quorum.
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [name]
+              properties:
+                name: { type: string }
+                shard: { type: string }
+                from: { type: string, description: The server whose copy is kept. The default has applied most. }
+                stopped: { $ref: "#/components/schemas/Strings", description: Confirms that these servers are stopped. It must name all that are away and have a copy. }
+            example: { name: demo, stopped: [n2, n3] }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
@@ -364,7 +402,7 @@ paths:
               required: [server, todo]
               properties:
                 server: { type: string, description: Name or ID. }
-                todo: { enum: [remove, set-master, set-replica, set-static, set-dynamic] }
+                todo: { enum: [remove, leave, set-master, set-replica, set-static, set-dynamic] }
             example: { server: n1, todo: set-static }
       responses:
         "200": { $ref: "#/components/responses/Change" }
@@ -462,6 +500,7 @@ paths:
     get:
       summary: The running statements and open transactions of the cluster
       x-role: admin
+      x-scope: own
       responses:
         "200":
           description: The activity, oldest first.
@@ -487,10 +526,21 @@ paths:
                         holds_lock: { type: boolean }
                         sql: { type: string, description: The first 500 bytes of its current statements. }
         default: { $ref: "#/components/responses/Error" }
+  /admin/usage:
+    get:
+      summary: The size, quota and load of each database
+      x-role: admin
+      x-scope: own
+      responses:
+        "200":
+          description: The report, without statements.
+          content: { application/json: { schema: { $ref: "#/components/schemas/Usage" } } }
+        default: { $ref: "#/components/responses/Error" }
   /admin/cancel:
     post:
       summary: End a statement or a transaction, and wait up to 10 s for that
       x-role: admin
+      x-scope: own
       requestBody:
         required: true
         content:
@@ -616,6 +666,11 @@ components:
               todo: { enum: [create, configure, set-owner, set-offline, drop] }
               name: { type: string }
               config: { type: string, description: "For `create` and `configure`: OrientDB's JSON format, as text." }
+              like: { type: string, description: For `create` without `config`; the database whose configuration it gets. }
+              placement:
+                type: object
+                description: For `create`; overrides these keys of the configuration.
+                properties: { copies: { type: integer, minimum: 0, maximum: 64 }, zone: { type: string } }
               drop: { $ref: "#/components/schemas/Strings", description: "For `configure`: shards to drop with their data." }
               shown: { $ref: "#/components/schemas/PlannedChanges", description: "For `configure`: refuse unless the preview is still accurate." }
               shard: { type: string, description: For `set-owner` and `set-offline`. }
@@ -689,6 +744,34 @@ components:
   schemas:
     Strings: { type: array, items: { type: string } }
     OptionalString: { type: [string, "null"] }
+    Usage:
+      type: object
+      required: [shards, statements, unanswered]
+      properties:
+        unanswered: { $ref: "#/components/schemas/Strings", description: Servers whose requests are missing. }
+        shards:
+          type: array
+          description: The one that has taken most time first.
+          items:
+            type: object
+            properties:
+              database: { type: string }
+              shard: { type: string }
+              used_bytes: { type: [integer, "null"], description: What counts against the quota; null if no copy answered in time. }
+              quota_bytes: { type: [integer, "null"] }
+              requests: { type: integer }
+              errors: { type: integer }
+              time_us: { type: integer, description: The sum of the latencies. }
+        statements:
+          type: array
+          description: At most 32, the costliest first.
+          items:
+            type: object
+            properties:
+              sql: { type: string, description: The first 300 bytes without literals. }
+              requests: { type: integer }
+              errors: { type: integer }
+              time_us: { type: integer }
     Role: { enum: [monitor, reader, writer, admin] }
     Grants:
       type: object
@@ -757,6 +840,10 @@ components:
         tie_breaker: { type: boolean }
         answering: { type: boolean }
         heard_ms: { type: [integer, "null"] }
+        zone: { $ref: "#/components/schemas/OptionalString" }
+        copies: { type: integer, description: The number of copies that are placed on it. }
+        arriving: { type: integer, description: How many of them the cluster is moving or rebuilding there. }
+        leaving: { type: [integer, "null"], description: "If it is leaving, the number of copies that have yet to move." }
     Copy:
       type: object
       required: [database, shard, server, status, lsn, state]

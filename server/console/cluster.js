@@ -90,7 +90,8 @@ function serverRow({ status, role }, server) {
   const shards = status.shards ?? [];
   const owned = shards.filter(({ owner }) => owner === server.name).length;
   const notes = [server.answering && "this node", server.coordinator && "coordinator",
-    server.tie_breaker && status.quorum.tie_breaker_counts && "tie-breaker"];
+    server.tie_breaker && status.quorum.tie_breaker_counts && "tie-breaker", server.zone && `zone ${server.zone}`,
+    server.arriving > 0 && `${server.arriving} arriving`, server.leaving !== null && `leaving: ${server.leaving} to move`];
   const link = server.http && !server.answering ? `${location.protocol}//${server.http}/` : null;
   return h("tr", { "data-server": server.name },
     h("th", { scope: "row" }, h("a", { href: link }, server.name)),

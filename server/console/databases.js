@@ -47,7 +47,7 @@ function shardRow({ status, role }, row) {
     h("td", { class: tone, title: row.why }, survives),
     h("td", { class: "number" }, sizeOf(row, role)),
     status.servers.map((server) => copyCell(status, row, server.name)),
-    h("td", { class: "actions" }, role === "admin" && isLocal && [button("backup", "Back up"), button("resync", "Resync")]));
+    h("td", { class: "actions" }, role === "admin" && [button("backup", "Back up"), isLocal && button("resync", "Resync")]));
 }
 
 export function renderDatabases(overview) {

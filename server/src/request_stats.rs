@@ -1,4 +1,4 @@
-//! Latency and error metrics of SQL requests, and the slow-query log.
+//! Latency and error metrics of SQL requests, the load of each database, and the slow-query log.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use quorate_core::configuration::Caller;
 use quorate_core::engine::Work;
+use quorate_core::load::Load;
 use quorate_core::sql::{Consistency, Op, Request, Response};
 use quorate_io::metrics::latency_histogram;
 use quorate_io::runtime::{Handle, Stopped};
@@ -52,10 +53,8 @@ impl RequestStats {
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> impl Future<Output = Result<Response, Stopped>> {
         let (kind, start) = (kind_index(&request.op), Instant::now());
-        let summary = self.slow_after.map(|_| {
-            let (database, sql) = (request.database.clone(), &request.transaction);
-            (database, sql.caller.clone(), SqlSummary::of(sql))
-        });
+        let work = &request.transaction;
+        let summary = (request.database.clone(), work.caller.clone(), SqlSummary::of(work));
         // The duration of such a read is mostly the wait for a change.
         let is_timed = !matches!(
             request.op,
@@ -63,26 +62,30 @@ impl RequestStats {
         );
         node.sql_with_progress(request, on_progress).inspect_ok(move |response| {
             if is_timed {
-                self.record(kind, start, summary, response);
+                self.record(node, kind, start, summary, response);
             }
         })
     }
 
     fn record(
         &self,
+        node: &Handle,
         kind: usize,
         start: Instant,
-        summary: Option<(String, Option<Arc<Caller>>, SqlSummary)>,
+        (database, caller, sql): (String, Option<Arc<Caller>>, SqlSummary),
         response: &Response,
     ) {
         let elapsed = start.elapsed();
         self.seconds_by_kind[kind].observe(elapsed.as_secs_f64());
         let code = response.reply.error().map(errors::code);
-        if let Some((database, caller, sql)) = summary.filter(|_| Some(elapsed) >= self.slow_after)
-        {
+        let sql = sql.redacted();
+        if let Some(shard) = response.shard {
+            let text = if sql.is_empty() { &format!("({})", KINDS[kind]) } else { &sql };
+            node.record_load(shard.log, text, Load::of_request(elapsed, code.is_some()));
+        }
+        if self.slow_after.is_some_and(|limit| elapsed >= limit) {
             self.slow.inc();
-            let (ms, sql) = (elapsed.as_millis(), sql.redacted());
-            let by = caller.as_deref().map(Caller::name);
+            let (ms, by) = (elapsed.as_millis(), caller.as_deref().map(Caller::name));
             warn!(?database, by, kind = KINDS[kind], ms, error = code, ?sql, "slow query");
         }
         if let Some(code) = code {

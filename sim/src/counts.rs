@@ -132,6 +132,8 @@ counts! {
     DissolutionsForImport = "dissolutions-for-import",
     /// An imported database file became the copy of a shard.
     Imports = "imports",
+    /// Shards that continued from one copy, under a new log.
+    ShardRecoveries = "shard-recoveries",
     /// A written shard was archived by a server that met another cluster during start-up.
     ArchivedAtStartup = "archived-at-startup",
     /// A shard of a never-written database was archived.

@@ -52,6 +52,8 @@ pub(crate) enum RngStream {
     Feed = 62,
     /// The plan of the dense profile.
     Dense = 63,
+    /// Zones and numbers of copies.
+    Placement = 70,
     /// The plan of the repair profile.
     Repair = 64,
     /// The plan of the liveness profile.

@@ -95,7 +95,7 @@ impl Cluster {
                 self.witness.save(&mut self.persist);
             }
             self.review_links(host);
-            self.detector.send_keepalives(context!(self));
+            self.detector.send_keepalives(context!(self), host);
             self.close_timed_out_links(host);
             self.review_health(host);
             self.duplicates.close_old(context!(self));

@@ -372,7 +372,9 @@ impl Cluster {
                     host.receive(self, log, peer, message);
                 }
             }
-            Packet::Alive { heard } => self.detector.record_report(peer, &heard, self.now),
+            Packet::Alive { heard, missed } => {
+                self.detector.record_report(peer, &heard, missed, self.now)
+            }
             Packet::Probe { report, padding } => {
                 self.health.on_probe(context!(self), (link, peer), report, !padding.is_empty())
             }

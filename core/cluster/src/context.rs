@@ -169,6 +169,7 @@ impl<'a> View<'a> {
             Some(Committed { cluster, term: raft.term_at(index)?, index })
         });
         Hello {
+            zone: self.config.join.zone.clone(),
             name: self.name(),
             incarnation: self.identity.incarnation(),
             recent: self.identity.incarnations[count.saturating_sub(Hello::RECENT_MAX)..].to_vec(),

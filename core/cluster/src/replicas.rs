@@ -58,6 +58,11 @@ pub trait Replicas {
         false
     }
 
+    /// Whether the disk of this node or of a peer has room for further copies.
+    fn has_room(&self, _node: NodeId) -> bool {
+        true
+    }
+
     /// The longest stall of any replica's storage.
     fn stall(&self) -> Stall {
         Stall::default()

@@ -32,6 +32,7 @@ pub mod storage;
 pub mod time;
 
 mod change;
+mod close;
 mod election;
 mod fetch;
 mod latency;
@@ -286,6 +287,8 @@ pub struct Raft {
     is_leader_asleep: bool,
     election_deadline: Time,
     abstains: bool,
+    /// See [`Raft::abandon`].
+    is_abandoned: bool,
     campaigns: u64,
     /// See [`Raft::set_pace`].
     pace: u32,
@@ -348,6 +351,7 @@ impl Raft {
             is_leader_asleep: false,
             election_deadline: now,
             abstains: damaged,
+            is_abandoned: false,
             campaigns: 0,
             pace: 1,
             yielded_in: Term::default(),
@@ -386,6 +390,9 @@ impl Raft {
     /// A node with an empty log ignores vote requests: it does not know whether it is a voter, or
     /// what it may have acknowledged before.
     pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
+        if self.is_abandoned {
+            return;
+        }
         if self.abstains {
             let from_leader = matches!(message.body, Body::Heartbeat { .. } | Body::Append { .. });
             if from_leader && message.term >= self.term {
@@ -643,7 +650,7 @@ impl Raft {
 
     fn compact_through(&mut self, index: Index, data: Bytes) {
         // A damaged log keeps all that is left of it, for a recovery.
-        if index <= self.log.snapshot().index || self.abstains {
+        if index <= self.log.snapshot().index || self.abstains || self.is_abandoned {
             return;
         }
         assert!(index <= self.commit, "only committed entries are compacted");

@@ -54,6 +54,12 @@ impl Log {
         log
     }
 
+    /// The snapshot, the entries after it, and the placeholders among them. All must be in memory.
+    pub(super) fn into_parts(self) -> (Snapshot, Vec<Entry>, BTreeSet<Index>) {
+        assert_eq!(self.window_start(), self.snapshot.index.next(), "entries are only on disk");
+        (self.snapshot, self.window.into(), self.lost)
+    }
+
     /// Marks entries in the window as placeholders.
     pub(super) fn set_lost(&mut self, lost: BTreeSet<Index>) {
         assert!(lost.iter().all(|index| self.offset(*index).is_some()), "a placeholder is missing");

@@ -170,6 +170,18 @@ marks! {
     ReaderKeptItsSnapshot = "reader-kept-its-snapshot",
     /// A transaction does not wait for a claim, because its holder waits for the transaction.
     ClaimDeadlock = "claim-deadlock",
+    /// Copies move while a server counts as lost.
+    LostCopyReplaced = "lost-copy-replaced",
+    /// A server that is leaving has no copies left that the cluster has placed.
+    ServerEmptied = "server-emptied",
+    /// An unreachable dynamic server stays, because a shard has no quorum without it.
+    RemovalDeferred = "removal-deferred",
+    /// A server deletes a copy that has moved away.
+    CopyReleased = "copy-released",
+    /// A shard is placed again on a server that has deleted its copy.
+    ReleasedCopyReturns = "released-copy-returns",
+    /// The survivor of a shard's recovery applies entries that it did not know to be committed.
+    UncommittedEntriesRecovered = "uncommitted-entries-recovered",
     /// An idle shard wakes because its leader or a follower has stopped sending heartbeats.
     IdleShardPeerSilent = "idle-shard-peer-silent",
     /// An idle shard with work has to wait, because too many are awake.

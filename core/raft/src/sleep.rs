@@ -105,7 +105,8 @@ impl Raft {
             for (member, progress) in leading.progress.iter_mut().filter(|(_, it)| it.is_asleep) {
                 progress.is_asleep = false;
                 // On slow links, the first reply needs most of the time that a member is given.
-                let since = if self.pace > 1 { now } else { heard(*member) };
+                let grace = self.settings.election_max * u32::from(self.pace > 1);
+                let since = now.min(heard(*member) + grace);
                 progress.last_active = progress.last_active.max(since);
             }
         } else if self.election_deadline < now {
@@ -125,6 +126,7 @@ impl Raft {
     /// that. Returns false and changes nothing unless this replica is in that term and has that entry.
     pub fn follow_sleeper(&mut self, now: Time, leader: NodeId, point: SleepPoint) -> bool {
         let is_current = !self.abstains
+            && !self.is_abandoned
             && self.term == point.term
             && self.log.term_at(point.index) == Some(point.term);
         if is_current {

@@ -100,6 +100,8 @@ pub enum Standing {
     Disputed,
     /// It is wrong, and must be replaced.
     Outvoted,
+    /// The shard has moved away, and the files are deleted or about to be.
+    Released,
 }
 
 /// One change to the persistent state.
@@ -258,6 +260,18 @@ impl Window {
 }
 
 impl RecoveredLog {
+    /// Whether the copy was given up, and the log is kept only for its term, vote and last position.
+    #[must_use]
+    pub fn is_released(&self) -> bool {
+        self.trust.standing == Standing::Released
+    }
+
+    /// The copy whose files should exist.
+    #[must_use]
+    pub fn live_copy(&self) -> Option<Generation> {
+        self.copy.filter(|_| !self.is_released())
+    }
+
     /// The live copy and what is known about it.
     #[must_use]
     pub fn copy_record(&self) -> Option<(Generation, CopyTrust)> {

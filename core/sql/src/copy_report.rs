@@ -14,6 +14,15 @@ pub struct CopyReport {
     pub trust: TrustReport,
 }
 
+impl CopyReport {
+    /// The last report about a copy that has been deleted.
+    #[must_use]
+    pub fn absent() -> Self {
+        let state = CopyState::NeedsSnapshot(String::new());
+        Self { applied: Index::ZERO, state, trust: TrustReport::default() }
+    }
+}
+
 /// The state of a copy, as reported by the node that holds it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyState {

@@ -351,7 +351,9 @@ pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8
     if !rows.exists()? {
         return Ok(encode(&None::<Page>, Vec::new()));
     }
-    let (start, end) = (find_entry(rows, Some(0))?.position(), find_entry(rows, None)?.position());
+    let (base, head) = (find_entry(rows, Some(0))?, find_entry(rows, None)?);
+    let (start, end) = (base.position(), head.position());
+    let feed_bytes = head.header.total_bytes.saturating_sub(base.header.total_bytes);
     let (mut records, mut bytes) = (Vec::new(), 0);
     if let Some(after) = after.filter(|after| (start.sequence()..end.sequence()).contains(after)) {
         rows.scan(after.cast_signed() + 1, &mut |StoredRow { key, header, body }| {
@@ -360,7 +362,7 @@ pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8
             bytes < PAGE_BYTES
         })?;
     }
-    Ok(encode(&Some(Page { start, end, records }), Vec::new()))
+    Ok(encode(&Some(Page { start, end, records, feed_bytes }), Vec::new()))
 }
 
 /// Reads the [`FeedHead`] from a table that exists.

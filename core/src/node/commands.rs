@@ -40,17 +40,18 @@ impl ShardHost {
             Command::Merge { into } => pass(ClusterCommand::Merge { into }),
             Command::Change(command) => pass(ClusterCommand::Change(command.into())),
             Command::RemoveServer { server } => pass(change(server, OperatorChange::Remove)),
+            Command::Leave { server } => pass(change(server, OperatorChange::Leave)),
+            Command::AskDonor { donor, log, message } => {
+                self.copies.downloads.ask(context!(self, cluster), id, (donor, log), message)
+            }
             Command::SetRole { server, role } => pass(change(server, OperatorChange::Role(role))),
             Command::SetRegistration { server, registration } => {
                 pass(change(server, OperatorChange::Registration(registration)))
             }
             // Allowed in every state: it is read-only, and most useful when the cluster is
             // unhealthy.
-            Command::CollectStats { timeout } => {
-                self.stats.collect(context!(self, cluster), id, timeout, false)
-            }
-            Command::CollectActivity { timeout } => {
-                self.stats.collect(context!(self, cluster), id, timeout, true)
+            Command::CollectStats { timeout, detail } => {
+                self.stats.collect(context!(self, cluster), id, timeout, detail)
             }
             Command::Cancel { server, id: activity } => {
                 if server == self.id {

@@ -17,6 +17,7 @@ use super::shards::imports::Imports;
 use super::shards::owner_commands::OwnerCommands;
 use super::shards::pending::PendingLogs;
 use super::shards::registry::ShardRegistry;
+use super::shards::release::Releases;
 use super::shards::sql_router::{SqlRouter, sql_context};
 use super::shards::sqlite_versions::SqliteVersions;
 use super::space::SpaceManager;
@@ -47,6 +48,7 @@ pub(super) struct ShardHost {
     pub(super) shards: ShardRegistry,
     pub(super) pending: PendingLogs,
     pub(super) imports: Imports,
+    pub(super) releases: Releases,
     pub(super) permits: PermitPublisher,
     pub(super) duties: ShardDuties,
     pub(super) sql: SqlRouter,
@@ -75,6 +77,7 @@ impl ShardHost {
             shards,
             pending: PendingLogs::default(),
             imports: Imports::default(),
+            releases: Releases::default(),
             permits: PermitPublisher::default(),
             duties: ShardDuties::default(),
             sql: SqlRouter::default(),
@@ -178,6 +181,10 @@ impl Replicas for ShardHost {
 
     fn is_disk_full(&self) -> bool {
         self.shards.space_level(self.id) == SpaceLevel::Exhausted
+    }
+
+    fn has_room(&self, node: NodeId) -> bool {
+        self.shards.space_level(node) == SpaceLevel::Ample
     }
 
     fn stall(&self) -> Stall {
@@ -308,6 +315,11 @@ impl Host for ShardHost {
         self.run_shards(cluster);
         let cx = context!(self, cluster);
         self.space.drive(cx);
+        // A recovery commits entries without a quorum, which neither clients nor the backup may see.
+        for log in self.imports.sources() {
+            self.backups.finish(cx, log);
+            self.sql.on_shard_dropped(cx, log);
+        }
         self.imports.drive(cx);
         self.copies.dropped.retry_archiving(cx);
         self.run_copies(cluster);
@@ -343,7 +355,7 @@ impl Host for ShardHost {
             self.space.next(),
             self.backups.next(),
             self.barriers.next(),
-            (!self.shards.is_empty()).then(|| self.copies.next()).flatten(),
+            self.copies.next(!self.shards.is_empty()),
         ];
         deadlines.into_iter().flatten().min()
     }

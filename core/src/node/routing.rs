@@ -13,6 +13,7 @@ use super::shards::sql_router::sql_context;
 use crate::engine::Work;
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::shard::Shard;
+use crate::transfer::CopyMessage;
 use crate::wire::{self, Packet};
 
 impl ShardHost {
@@ -41,12 +42,12 @@ impl ShardHost {
             Input::DiskSpace(space) => self.on_disk_space(cluster, space, false),
             Input::SpaceReclaimed(space) => self.on_disk_space(cluster, space, true),
             Input::Backup(result) => self.backups.on_result(context!(self, cluster), result),
-            Input::Traffic { traffic } => {
+            Input::Traffic { traffic, load } => {
                 let mut stats = self.inspector(cluster).stats(self.now, traffic);
                 if self.stats.needs_activity() {
                     stats.activity = self.sql.activity(self.now, &self.shards);
                 }
-                self.stats.on_traffic(context!(self, cluster), &stats);
+                self.stats.on_traffic(context!(self, cluster), &stats, &load);
             }
         }
     }
@@ -102,6 +103,12 @@ impl ShardHost {
                     context!(self, cluster)
                         .send_packet(link, &Packet::Sleep { cluster: id, message });
                 }
+            }
+            Packet::Copy { log, message: CopyMessage::AskRelease, .. } => {
+                self.on_release_asked(cluster, log, peer)
+            }
+            Packet::Copy { log, message: CopyMessage::Release { term, last }, .. } => {
+                self.on_released(cluster, log, (term, last))
             }
             Packet::Copy { log, message, .. } => self.copies.on_message(
                 context!(self, cluster),
@@ -173,8 +180,8 @@ impl ShardHost {
             Packet::BarrierReached { id } => {
                 self.barriers.confirm(self.now, CommandId(id), peer);
             }
-            Packet::StatsRequest { id, with_activity } => {
-                self.stats.on_request(context!(self, cluster), (link, peer), id, with_activity)
+            Packet::StatsRequest { id, detail } => {
+                self.stats.on_request(context!(self, cluster), (link, peer), id, detail)
             }
             Packet::Cancel(id) if view!(self, cluster).is_server(peer) => {
                 self.sql.cancel_activity(context!(self, cluster), id)

@@ -438,7 +438,7 @@ impl Default for ShardLimits {
     fn default() -> Self {
         Self {
             queue_max: 4096,
-            batch_max: 256,
+            batch_max: 1024,
             batch_time: Duration::from_millis(50),
             entry_bytes_max: SqlLimits::default().effect_bytes,
             run_chunk_bytes: 256 * 1024,

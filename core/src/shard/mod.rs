@@ -1091,6 +1091,30 @@ impl Shard {
             && self.copy.is_durable_through(last)
     }
 
+    /// [Abandons](Raft::abandon) the log, and brings the copy up to its end. Returns whether the copy's
+    /// file has all that it can get.
+    pub(crate) fn salvage(&mut self, now: Time) -> bool {
+        sometimes!(self.raft.commit() < self.raft.last_index(), UncommittedEntriesRecovered);
+        self.raft.abandon();
+        (self.env.sealed, self.env.policy.online) = (true, false);
+        self.observe_log(now);
+        self.copy.is_durable_through(self.raft.commit()) || self.broken().is_some()
+    }
+
+    /// Whether closing the shard would interrupt a request, or lose what is left of a damaged log.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.raft.is_leader()
+            || self.raft.abstains()
+            || self.copy.is_busy()
+            || self.reads.has_pending()
+            || !(self.transactions.is_empty() && self.replies.is_empty())
+    }
+
+    /// The replica of a shard that has been closed.
+    pub(crate) fn into_log(self) -> Raft {
+        self.raft
+    }
+
     // The idle state
 
     /// Whether the copy is healthy and current, and has no work that time alone would make due.

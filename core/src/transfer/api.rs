@@ -181,6 +181,15 @@ pub enum CopyMessage {
         /// The staged file.
         stage: StageId,
     },
+    /// Former member to the shard's masters: asks whether it may delete its copy.
+    AskRelease,
+    /// Leader to former member: the shard needs neither its vote nor its data.
+    Release {
+        /// The leader's term.
+        term: Term,
+        /// The last index of the leader's log.
+        last: Index,
+    },
 }
 
 /// Selects staged files to delete.
@@ -314,12 +323,14 @@ pub enum CopyCall {
         /// The live copy of each log.
         copies: Vec<(LogId, Generation)>,
     },
-    /// Durably installs a copy that this machine held under its previous node ID, before its
-    /// cluster was dissolved. Leaves the source unchanged and is idempotent. Answered by
-    /// [`CopyResult::Imported`].
+    /// Durably installs the copy of another log. Leaves the source unchanged and is idempotent.
+    /// Answered by [`CopyResult::Imported`].
     Import {
-        /// Identifies the source copy in the dissolved cluster.
+        /// Identifies the source copy.
         origin: ImportOrigin,
+        /// Its generation, if it is one of this node's. Otherwise this machine held it under its
+        /// previous node ID, before its cluster was dissolved.
+        live: Option<Generation>,
         /// The log position to record in the copy.
         at: Position,
         /// The copy's complete metadata.
@@ -336,6 +347,8 @@ pub enum CopyCall {
     },
     /// Deletes staged files. Not answered.
     Unstage(StageSelector),
+    /// Deletes all files of a shard that has moved away. Not answered.
+    Discard,
     /// Durably removes everything except the live copy. Other generations are archived, or deleted
     /// if they were never complete. Partially received data is deleted unless a transfer is in
     /// progress. Idempotent. Answered by [`CopyResult::CleanedUp`].

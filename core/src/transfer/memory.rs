@@ -148,6 +148,12 @@ impl MemoryFiles {
                 self.staged.retain(|stage, _| !selector.covers(*stage));
                 None
             }
+            CopyCall::Discard => {
+                self.generations.clear();
+                self.staged.clear();
+                self.incoming = None;
+                None
+            }
             CopyCall::Cleanup { live, receiving, name } => {
                 let result = self.cleanup(live, receiving, &name);
                 Some(CopyResult::CleanedUp { live, result })

@@ -20,8 +20,8 @@ use crate::time::Time;
 const WINDOW_INITIAL: usize = 12;
 /// The adaptive window shrinks no further than this.
 const WINDOW_MIN: usize = 4;
-/// The window is sized to the number of chunks that arrive in this time. Other traffic on the link
-/// therefore waits about this long, or 1.5 times as long while the window grows.
+/// The window is sized to the number of chunks that arrive in a round trip plus this time. Other
+/// traffic on the link therefore waits about this long, and longer while the window grows.
 const WINDOW_SPAN: Duration = Duration::from_millis(50);
 /// A donor that sends nothing for this long is replaced.
 const DONOR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,6 +103,8 @@ struct Fetching {
     window: usize,
     arrived: usize,
     since: Time,
+    /// How long the first chunk took, which no other delayed.
+    round_trip: Option<Duration>,
 }
 
 impl Fetching {
@@ -110,13 +112,14 @@ impl Fetching {
     fn adapt_window(&mut self, now: Time, window_max: usize) {
         self.arrived += 1;
         let (elapsed, full) = (now.since(self.since), self.arrived >= self.window);
-        if elapsed < WINDOW_SPAN && !full {
+        let span = WINDOW_SPAN + *self.round_trip.get_or_insert(now.since(self.began));
+        if elapsed < span && !full {
             return;
         }
         // Allow 1.5 times the chunks that arrive in one span, so that the window grows until the
         // link is saturated.
         let nanos = elapsed.as_nanos().max(1);
-        let in_span = WINDOW_SPAN.as_nanos().saturating_mul(self.arrived as u128) / nanos;
+        let in_span = span.as_nanos().saturating_mul(self.arrived as u128) / nanos;
         let in_span = usize::try_from(in_span).unwrap_or(usize::MAX).min(window_max);
         self.window = (in_span + in_span / 2).max(WINDOW_MIN).min(window_max);
         (self.arrived, self.since) = (0, now);
@@ -305,6 +308,7 @@ impl SnapshotReceiver {
                     began: now,
                     window: WINDOW_INITIAL.min(self.window_max),
                     arrived: 0,
+                    round_trip: None,
                     since: now,
                 });
                 self.fetch(now);

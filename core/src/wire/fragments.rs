@@ -68,7 +68,10 @@ mod tests {
 
     #[test]
     fn only_sql_may_be_fragmented() {
-        let other = encode_packet(&Packet::Cluster(ClusterPacket::Alive { heard: Vec::new() }));
+        let other = encode_packet(&Packet::Cluster(ClusterPacket::Alive {
+            heard: Vec::new(),
+            missed: [].into(),
+        }));
         assert_eq!(Reassembly::default().add(&other, true), Err(WireError::Malformed));
     }
 }

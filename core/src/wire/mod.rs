@@ -21,7 +21,7 @@ use crate::node::Condition;
 use crate::shard::{Ballot, VerifyMark, VerifyStep};
 use crate::space::{DiskSpace, SpaceLevel};
 use crate::sql::{Op, Statements};
-use crate::stats::NodeStats;
+use crate::stats::{NodeStats, StatsDetail};
 use crate::transfer::{CopyMessage, CopyReport};
 use crate::versions::SqliteVersion;
 
@@ -115,8 +115,8 @@ pub enum Packet {
     StatsRequest {
         /// Echoed in the response.
         id: u64,
-        /// Whether [`NodeStats::activity`] is needed.
-        with_activity: bool,
+        /// What is needed besides the basic statistics.
+        detail: StatsDetail,
     },
     /// The response to a [`Packet::StatsRequest`].
     StatsResponse {

@@ -11,6 +11,7 @@ use quorate_core::ClusterEvent;
 use quorate_core::ClusterInput;
 use quorate_core::configuration::Addresses;
 use quorate_core::engine::Work;
+use quorate_core::load::LoadTable;
 use quorate_core::shard::{self, EngineResponse};
 
 use quorate_core::sql::{Outcome, Request, Response, SqlError};
@@ -41,6 +42,7 @@ use crate::spool::Spooler;
 pub(super) struct SharedDriver {
     disk: Arc<DiskGauge>,
     pub(super) direct_reads: DirectReads,
+    pub(super) load: Arc<Mutex<LoadTable>>,
     /// `None` before the node runs and after it has stopped.
     driver: Mutex<Option<Driver>>,
     threads: OnceLock<(WorkerPool, StoreWaker)>,
@@ -93,8 +95,8 @@ impl Drop for UnflushedLinks {
 
 impl SharedDriver {
     pub(super) fn new(disk: Arc<DiskGauge>, direct_reads: DirectReads) -> Self {
-        let (driver, threads, changed) = Default::default();
-        Self { disk, direct_reads, driver, threads, changed }
+        let (load, driver, threads, changed) = Default::default();
+        Self { disk, direct_reads, load, driver, threads, changed }
     }
 
     pub(super) fn install(&self, driver: Driver) {
@@ -220,6 +222,7 @@ pub(super) struct Driver {
     pub(super) node: Node,
     pub(super) event_logger: EventLogger,
     pub(super) commit_timer: CommitTimer,
+    pub(super) load: Arc<Mutex<LoadTable>>,
     pub(super) data: PathBuf,
     pub(super) clock: Clock,
     pub(super) runtime: tokio::runtime::Handle,
@@ -482,7 +485,9 @@ impl Driver {
                 }
                 Output::ProbeStorage => self.disk_monitor.probe(),
                 Output::CountTraffic => {
-                    self.inputs.push_back(Input::Traffic { traffic: self.transport.traffic() });
+                    let load = crate::lock(&self.load).clone();
+                    self.inputs
+                        .push_back(Input::Traffic { traffic: self.transport.traffic(), load });
                 }
                 Output::Event(event) => self.handle_core_event(event, owners),
                 Output::Stop(reason) => {

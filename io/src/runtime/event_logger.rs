@@ -71,6 +71,9 @@ impl EventLogger {
                 "merging this single-server cluster into another; writes are paused until its \
                  databases are imported"
             ),
+            Event::CopyReleased { database, shard } => {
+                info!(%database, %shard, "shard has moved to other servers; deleting the local copy")
+            }
             Event::ShardImported { database, shard } => info!(%database, %shard, "shard imported"),
             Event::ImportFailed { database, shard, reason } => error!(
                 %database, %shard, %reason,

@@ -164,6 +164,7 @@ impl Runtime {
             node,
             event_logger,
             commit_timer: CommitTimer::default(),
+            load: Arc::clone(&shared.load),
             data,
             clock,
             runtime: tokio::runtime::Handle::current(),

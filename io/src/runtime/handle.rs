@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::future::Either;
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::{Fault, Work};
+use quorate_core::load::Load;
 use quorate_core::node::{Condition, Departure, LocalPeers, NotReady, QuorumLoss, ReadyFor};
 use quorate_core::sql::{Request, Response, ServerProcess};
 use quorate_core::stats::NodeStats;
@@ -263,6 +264,14 @@ impl Handle {
         match driver.direct_reads.run(&request) {
             Some(response) => Either::Left(std::future::ready(Ok(response))),
             None => Either::Right(Either::Left(driver.sql(request, Box::new(on_progress)).wait())),
+        }
+    }
+
+    /// Counts a client's request to the shard with this log. `sql` must contain no values.
+    pub fn record_load(&self, log: LogId, sql: &str, load: Load) {
+        let exists = |log| self.configuration().is_none_or(|it| it.shard_of(log).is_some());
+        if let Some(driver) = &*self.driver.borrow() {
+            crate::lock(&driver.load).record(log, sql, load, exists);
         }
     }
 

@@ -105,6 +105,7 @@ impl Transfers {
             | CopyCall::CheckRows { .. }
             | CopyCall::Import { .. }
             | CopyCall::Unstage(_)
+            | CopyCall::Discard
             | CopyCall::Cleanup { .. } => self.receivers.call(log, call),
         }
     }

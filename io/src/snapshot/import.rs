@@ -111,9 +111,9 @@ impl CopyFiles {
     pub fn import(
         &self,
         previous_node: &PreviousNodeCache,
-        (log, to): (LogId, Generation),
+        to: (LogId, Generation),
         origin: ImportOrigin,
-        (at, records): (Position, &[MetadataRecord]),
+        start: (Position, &[MetadataRecord]),
     ) -> Result<(), Fault> {
         let (path, live) = previous_node.lookup(&self.data, origin)?;
         let old_files = CopyFiles::new(&path);
@@ -121,24 +121,38 @@ impl CopyFiles {
             let dir = old_files.shard(origin.log);
             return Err(Fault::Missing(format!("a copy in {}", fault_path(&dir))));
         };
-        let from = old_files.copy(origin.log, live.generation);
+        self.adopt(&old_files.copy(origin.log, live.generation), live.last, to, start)
+    }
+
+    /// Durably installs the copy in the file `from` as generation `to` of `log`, at position `at`. The
+    /// copy may be open, and must contain entry `last` of its own log. Idempotent.
+    ///
+    /// # Errors
+    /// As for [`Self::import`].
+    pub fn adopt(
+        &self,
+        from: &Path,
+        last: Index,
+        (log, to): (LogId, Generation),
+        (at, records): (Position, &[MetadataRecord]),
+    ) -> Result<(), Fault> {
         if !from.exists() {
-            return Err(Fault::Missing(fault_path(&from).to_string()));
+            return Err(Fault::Missing(fault_path(from).to_string()));
         }
-        check_recoverable(&from)?;
+        check_recoverable(from)?;
         let shard = self.shard(log);
         let (temp_dir, target) =
             (shard.join(format!("{}{to}", staged::PLACING)), shard.join(to.to_string()));
         fresh_dir(&temp_dir)?;
-        let fits = self.ensure_space_for(log, &temp_dir, &from);
+        let fits = self.ensure_space_for(log, &temp_dir, from);
         // Keep checking, since other writers share the disk.
         let has_space = || archive_eviction::ensure_space(&self.data, None, &temp_dir, 0).is_ok();
         let copied = fits
-            .and_then(|()| snapshot_to(&from, &temp_dir.join(FILE), |_| has_space()))
+            .and_then(|()| snapshot_to(from, &temp_dir.join(FILE), |_| has_space()))
             .map_err(|fault| disk_space::check(&temp_dir, 0).err().unwrap_or(fault));
         let position = remove_on_error(&temp_dir, copied)?;
-        if position.index < live.last {
-            let (path, last) = (fault_path(&from), live.last);
+        if position.index < last {
+            let path = fault_path(from);
             return Err(Fault::Corrupt(format!(
                 "{path} is incomplete: it ends at entry {}, but its log ends at entry {last}",
                 position.index

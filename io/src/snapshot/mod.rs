@@ -148,6 +148,14 @@ impl CopyFiles {
         Ok(())
     }
 
+    /// Deletes all files of a shard that has moved away.
+    ///
+    /// # Errors
+    /// A file cannot be deleted.
+    pub fn discard(&self, log: LogId) -> Result<(), Fault> {
+        remove_dir(&self.shard(log))
+    }
+
     /// Archives all of a shard's generations except `live` under `name` (database and shard), and
     /// deletes any partly received copy unless `receiving`. If `live` is `None`, the shard's
     /// directory is removed.

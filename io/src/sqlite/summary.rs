@@ -37,7 +37,7 @@ impl SqlSummary {
 
 /// Joins statements, replaces their literals with `?` and removes their comments.
 fn redact(statements: &[String]) -> String {
-    let mut text = String::new();
+    let mut text = String::with_capacity(statements.iter().map(String::len).sum());
     for statement in statements {
         if !text.is_empty() {
             text.push_str("; ");

@@ -18,6 +18,8 @@ pub(crate) struct ChangeRequest {
 pub(crate) enum ServerAction {
     /// Remove it from the cluster.
     Remove,
+    /// Move its copies elsewhere, and then remove it.
+    Leave,
     SetMaster,
     SetReplica,
     /// Keep it as a member while it is down.

@@ -16,6 +16,12 @@ pub(crate) enum DatabaseRequest {
         /// to a copy on every server and a majority write quorum.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         config: Option<String>,
+        /// The database whose configuration is the default instead.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        like: Option<String>,
+        /// Overrides parts of that configuration.
+        #[serde(default, skip_serializing_if = "Placement::is_empty")]
+        placement: Placement,
     },
     /// Reconfigure a running database.
     Configure {
@@ -55,6 +61,49 @@ pub(crate) enum DatabaseRequest {
     },
     /// Drop a database on all servers, which archive its files.
     Drop { name: String },
+}
+
+/// The settings that decide where a database's copies are, as flags and in a request.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, clap::Args)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Placement {
+    /// Number of copies of each shard, which the cluster places and rebuilds; 0 for one on every
+    /// server
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=64))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) copies: Option<u8>,
+    /// Zone whose servers own the shards; "" for none
+    #[arg(long, value_name = "ZONE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) zone: Option<String>,
+}
+
+impl Placement {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Overwrites the settings that it has a value for.
+    pub(crate) fn apply_to(&self, copies: &mut Option<u8>, zone: &mut Option<String>) {
+        *copies = self.copies.or(*copies).filter(|copies| *copies > 0);
+        *zone = self.zone.clone().or(zone.take()).filter(|zone| !zone.is_empty());
+    }
+}
+
+/// The body of `/admin/db/recover`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RecoverRequest {
+    pub(crate) name: String,
+    /// Shard name. Defaults to `main`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shard: Option<String>,
+    /// The server whose copy is kept. Defaults to the one that has applied most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) from: Option<String>,
+    /// The servers that the operator has confirmed to be stopped.
+    #[serde(default)]
+    pub(crate) stopped: Vec<String>,
 }
 
 /// A database in the responses of `GET /db` and `GET /db/{db}`.

@@ -30,6 +30,10 @@ pub(crate) struct DbConfigJson {
     pub(crate) statement_timeout: Option<f64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) change_feed: Option<FeedJson>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) copies: Option<u8>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) zone: Option<String>,
     servers: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     data_centers: BTreeMap<String, DataCenterJson>,
@@ -77,7 +81,7 @@ struct ShardJson {
     read_your_writes: Option<bool>,
 }
 
-/// A quorum: a number, `majority` or `all`.
+/// A quorum: a number, `majority`, `all` or `localDataCenter`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum Quorum {
@@ -104,6 +108,9 @@ impl DbConfigJson {
         let wildcard = ShardRules {
             placements: Some(settings.placements.clone()),
             owner: settings.owner.clone(),
+            // `localDataCenter` takes its place at the top level.
+            write_quorum: Some(settings.write_quorum)
+                .filter(|it| settings.commits_in_zone && *it != QuorumRule::Majority),
             ..ShardRules::default()
         };
         let mut clusters: BTreeMap<String, ShardJson> =
@@ -114,7 +121,12 @@ impl DbConfigJson {
             auto_deploy: settings.auto_deploy,
             execution_mode: mode.to_owned(),
             read_quorum: quorum(settings.read_quorum),
-            write_quorum: quorum(settings.write_quorum),
+            write_quorum: match settings.commits_in_zone {
+                true => Quorum::Word("localDataCenter".to_owned()),
+                false => quorum(settings.write_quorum),
+            },
+            copies: settings.copies,
+            zone: settings.zone.clone(),
             read_your_writes: settings.read_your_writes,
             concurrent_transactions: settings.concurrent_transactions,
             max_size: settings.max_megabytes,

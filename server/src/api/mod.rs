@@ -10,5 +10,6 @@ pub(crate) mod db_config_json;
 pub(crate) mod maintenance;
 pub(crate) mod node_info;
 pub(crate) mod sql;
+pub(crate) mod usage;
 pub(crate) mod users;
 pub(crate) mod view;

@@ -2,6 +2,7 @@
 //!
 //! The node serializes these types and the CLI deserializes them. They must never contain secrets.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use quorate_core::configuration::{
@@ -124,6 +125,13 @@ pub(crate) struct ServerView {
     pub(crate) name: String,
     pub(crate) role: Role,
     pub(crate) registration: Registration,
+    pub(crate) zone: Option<String>,
+    /// The number of copies that are placed on it.
+    pub(crate) copies: usize,
+    /// How many of them the cluster is moving or rebuilding there.
+    pub(crate) arriving: usize,
+    /// If it is leaving: the number of copies that have yet to move elsewhere.
+    pub(crate) leaving: Option<usize>,
     /// Whether it is up.
     pub(crate) status: ServerHealth,
     /// Node-to-node address.
@@ -253,7 +261,15 @@ fn unserved(condition: &Condition) -> Option<UnservedShard> {
 }
 
 fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
+    let mut arriving: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for node in configuration.shards().flat_map(ShardRef::arrivals) {
+        *arriving.entry(node).or_default() += 1;
+    }
     let view = |(id, server): (&NodeId, &Server)| ServerView {
+        zone: server.zone.clone(),
+        copies: configuration.databases.copies_on(*id),
+        arriving: arriving.get(id).copied().unwrap_or(0),
+        leaving: server.is_leaving.then(|| configuration.movable_copies(*id)),
         id: id.to_string(),
         name: server.name.clone(),
         role: server.role,

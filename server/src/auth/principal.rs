@@ -19,6 +19,8 @@ pub(crate) enum Need<'a> {
     Inspect(&'a str),
     /// A role on a database.
     Database(&'a str, UserRole),
+    /// The admin role on some database. The handler must check the one that the request names.
+    SomeAdmin,
     /// The admin role on the whole cluster.
     Admin,
 }
@@ -28,7 +30,7 @@ impl<'a> Need<'a> {
     pub(super) fn database(self) -> Option<&'a str> {
         match self {
             Self::Inspect(database) | Self::Database(database, _) => Some(database),
-            Self::Identity | Self::Monitor | Self::Admin => None,
+            Self::Identity | Self::Monitor | Self::SomeAdmin | Self::Admin => None,
         }
     }
 
@@ -36,7 +38,7 @@ impl<'a> Need<'a> {
         match self {
             Self::Identity | Self::Monitor | Self::Inspect(_) => UserRole::Monitor,
             Self::Database(_, role) => role,
-            Self::Admin => UserRole::Admin,
+            Self::SomeAdmin | Self::Admin => UserRole::Admin,
         }
     }
 }
@@ -133,13 +135,16 @@ impl Principal {
             (Identity::AdminToken, _) => Some(UserRole::Admin),
             (Identity::PeerAdminToken(_), _) => Some(UserRole::Writer),
             (Identity::Local, _) if has_users(config) => return Err(Denial::Revoked),
-            (Identity::Local, Need::Database(..) | Need::Admin) => return Err(Denial::Anonymous),
+            (Identity::Local, Need::Database(..) | Need::SomeAdmin | Need::Admin) => {
+                return Err(Denial::Anonymous);
+            }
             (Identity::Local, _) => Some(UserRole::Monitor),
             (Identity::Caller(_), _) => {
                 let rights = self.rights(config).ok_or(Denial::Revoked)?;
                 match need.database() {
                     Some(database) => Some(rights.role_on(database).ok_or(Denial::Hidden)?),
                     None if need == Need::Identity => return Ok(()),
+                    None if need == Need::SomeAdmin && rights.administers_any() => return Ok(()),
                     None => rights.cluster_role(),
                 }
             }

@@ -85,10 +85,7 @@ fn format_activity(activity: &[ActivityView]) -> String {
     }
     let mut table = table(&["ID", "USER", "DATABASE", "AGE", "STATE", "LOCK", "SQL"]);
     for view in activity {
-        let database = match view.shard.as_str() {
-            MAIN => view.database.clone(),
-            shard => format!("{}/{shard}", view.database),
-        };
+        let database = full_name(&view.database, &view.shard);
         let age = format!("{}.{} s", view.age_ms / 1000, view.age_ms % 1000 / 100);
         let suffix = if view.transaction { " in transaction" } else { "" };
         let (state, sql) = (format!("{}{suffix}", view.state), one_line(&view.sql));
@@ -98,8 +95,13 @@ fn format_activity(activity: &[ActivityView]) -> String {
     format!("{table}\n")
 }
 
+/// The name of a shard as commands take it.
+pub(super) fn full_name(database: &str, shard: &str) -> String {
+    if shard == MAIN { database.to_owned() } else { format!("{database}/{shard}") }
+}
+
 /// Shortens a client's text, and keeps it from controlling the operator's terminal.
-fn one_line(sql: &str) -> String {
+pub(super) fn one_line(sql: &str) -> String {
     let words = sql.split(|c: char| c.is_whitespace() || c.is_control());
     let text = Vec::from_iter(words.filter(|word| !word.is_empty())).join(" ");
     match text.char_indices().nth(SQL_CHARS_MAX) {

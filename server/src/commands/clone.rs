@@ -5,7 +5,7 @@ use super::backups::working_dir;
 use super::database_file::DatabaseSource;
 use super::db_config::preview;
 use super::{commit_change, warn_if_pending};
-use crate::api::databases::{DatabaseRequest, DatabaseView};
+use crate::api::databases::{DatabaseRequest, DatabaseView, Placement};
 use crate::api_client::Client;
 use crate::cli::parse_database_name;
 use crate::exit::Failure;
@@ -15,15 +15,19 @@ use crate::exit::Failure;
 pub(super) fn create(
     client: &Client,
     name: &str,
-    config: Option<String>,
+    (config, placement): (Option<String>, &Placement),
     source: &str,
 ) -> Result<String, Failure> {
     let (source, None) = parse_database_name(source)? else {
         return Err(Failure::usage("--from-db takes a whole database, not a shard"));
     };
     let view: DatabaseView = client.get(&format!("/db/{source}"))?;
-    let config = config.or_else(|| Some(serde_json::json!(view.config.as_ref()?).to_string()));
-    let request = DatabaseRequest::Create { name: name.to_owned(), config };
+    let request = DatabaseRequest::Create {
+        like: Some(source.to_owned()),
+        name: name.to_owned(),
+        config,
+        placement: placement.clone(),
+    };
     preview(client, &request)?;
     let (dir, mut files, mut bytes) = (working_dir(None)?, Vec::new(), 0);
     for shard in view.shards.keys() {

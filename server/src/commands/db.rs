@@ -8,12 +8,13 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::database_file::DatabaseSource;
 use super::db_config::{ConfigArgs, SettingArgs};
+use super::usage::UsageArgs;
 use super::{clone, commit_change, db_config, print_warnings, warn_if_pending};
-use crate::api::databases::{DatabaseRequest, DatabaseView, Preview};
+use crate::api::databases::{DatabaseRequest, DatabaseView, Placement, Preview, RecoverRequest};
 use crate::api::sql::{SqlBody, SqlResponse};
 use crate::api::users::KeyRequest;
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
 use crate::output::{print, print_json, table, terminal};
@@ -34,6 +35,7 @@ pub(crate) enum Db {
     #[command(after_help = "\
 Examples:
   quorate db create demo
+  quorate db create tenant_a --copies 3
   quorate db create shop --from shop.sqlite
   sqlite3 shop.sqlite .dump | quorate db create shop --from -
   quorate db create shop_test --from-db shop
@@ -47,13 +49,14 @@ Examples:
         /// Fill the shard main from an SQLite database or SQL dump; - for standard input
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
-        /// Copy the content and settings of this database, which stays in use. The node must hold
-        /// a copy of each of its shards
+        /// Copy the content and settings of this database, which stays in use
         #[arg(long, value_name = "DB", conflicts_with = "from")]
         from_db: Option<String>,
         /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
         #[arg(long, value_enum, value_name = "on|off", default_value = "on", ignore_case = true)]
         foreign_keys: Switch,
+        #[command(flatten)]
+        placement: Placement,
         #[command(flatten)]
         settings: SettingArgs,
         #[command(flatten)]
@@ -85,12 +88,38 @@ Examples:
   quorate db config demo --concurrent-transactions on
   quorate db config demo --max-size 500 --statement-timeout 30
   quorate db config demo --change-feed on
+  quorate db config demo --copies 3 --zone rome
   quorate db config demo --drop notes --yes     drop a shard and archive its files
 
 Shards that are new in the file are created. Existing shards that the file omits are kept and use
 the \"*\" entry; only --drop removes a shard. Each server moves a dropped shard's files to
 backup/databases in its data directory and keeps them until another copy needs the disk space.")]
     Config(ConfigArgs),
+    /// Continue shards that have lost their quorum for good, each from one of its copies
+    #[command(after_help = "\
+Example:
+  quorate db recover shop world/client_usa --unsafe --stopped db2,db3
+
+The rest of the cluster keeps running. Writes that did not reach the surviving copy are lost.
+First make sure that the other servers with a copy are stopped: if they are only cut off, they keep
+acknowledging writes that nobody will see. When one of them returns, it archives its copy under
+backup/databases. If the whole cluster has lost its quorum, see `quorate recover --help`.")]
+    Recover {
+        /// DB or DB/SHARD [default shard: main]
+        #[arg(required = true)]
+        shards: Vec<String>,
+        /// Accept that acknowledged writes may be lost
+        #[arg(long = "unsafe")]
+        accept_unsafe: bool,
+        /// Confirm that these servers, which have the other copies, are stopped
+        #[arg(long, value_name = "SERVERS", value_delimiter = ',')]
+        stopped: Vec<String>,
+        /// The server whose copy is kept [default: the most recent copy]
+        #[arg(long, value_name = "SERVER")]
+        from: Option<String>,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Revoke all signed tokens that have been issued for a database
     #[command(after_help = "\
 Example:
@@ -104,6 +133,8 @@ The tokens of users are not affected.")]
         #[command(flatten)]
         target: Target,
     },
+    /// Show the size, quota, requests, errors and time of databases
+    Usage(UsageArgs),
     /// List databases, their shards and the status of each copy
     List {
         /// Print JSON
@@ -116,13 +147,29 @@ The tokens of users are not affected.")]
 
 pub(crate) fn run(args: &Db) -> Result<(), Failure> {
     match args {
-        Db::Create { name, db_config, from, from_db, foreign_keys, settings, target } => {
+        Db::Create {
+            name,
+            db_config,
+            from,
+            from_db,
+            foreign_keys,
+            placement,
+            settings,
+            target,
+        } => {
             let config = db_config.as_deref().map(read_text_file).transpose()?;
             let details = match (from, from_db) {
-                (Some(file), _) => create_from(target, name, config, file)?,
-                (_, Some(source)) => clone::create(&Client::find(target)?, name, config, source)?,
+                (Some(file), _) => create_from(target, name, (config, placement), file)?,
+                (_, Some(source)) => {
+                    clone::create(&Client::find(target)?, name, (config, placement), source)?
+                }
                 (None, None) => {
-                    let request = DatabaseRequest::Create { name: name.clone(), config };
+                    let request = DatabaseRequest::Create {
+                        like: None,
+                        name: name.clone(),
+                        config,
+                        placement: placement.clone(),
+                    };
                     let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
                     format!("(configuration version {version})")
                 }
@@ -156,12 +203,29 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             println!("dropped database {name} (configuration version {version})");
             Ok(())
         }
+        Db::Recover { accept_unsafe: false, .. } => Err(Failure::usage(
+            "recovery can lose acknowledged writes. If the other copies are lost for good, add \
+             --unsafe; see `quorate db recover --help`",
+        )),
+        Db::Recover { shards, stopped, from, target, .. } => {
+            let client = Client::find(target)?;
+            shards.iter().try_for_each(|full_name| {
+                let (name, shard) = parse_database_name(full_name)?;
+                let (name, shard) = (name.to_owned(), shard.map(str::to_owned));
+                let request =
+                    RecoverRequest { name, shard, from: from.clone(), stopped: stopped.clone() };
+                let version = commit_change(&client, "/admin/db/recover", &request)?;
+                println!("recovered {full_name} (configuration version {version})");
+                Ok(())
+            })
+        }
         Db::RevokeTokens { name, target } => {
             let request = KeyRequest::Revoke { database: name.clone() };
             let version = commit_change(&Client::find(target)?, "/admin/keys", &request)?;
             println!("revoked the signed tokens for {name} (configuration version {version})");
             Ok(())
         }
+        Db::Usage(args) => super::usage::run(args),
         Db::Config(args) => db_config::run(args),
         Db::List { json, target } => {
             let databases: Vec<DatabaseView> = Client::find(target)?.get("/db")?;
@@ -174,15 +238,18 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
 fn create_from(
     target: &Target,
     name: &str,
-    config: Option<String>,
+    (config, placement): (Option<String>, &Placement),
     file: &Path,
 ) -> Result<String, Failure> {
     /// Nodes accept 16 KiB of request line and headers.
     const PATH_BYTES_MAX: usize = 12 * 1024;
 
     let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-    let query = config.as_deref().map(|config| format!("?config={}", encode(config)));
-    let path = format!("/db/{}/import{}", encode(name), query.unwrap_or_default());
+    let copies = placement.copies.map(|copies| copies.to_string());
+    let params = [("config", &config), ("copies", &copies), ("zone", &placement.zone)];
+    let params =
+        params.iter().filter_map(|(key, it)| Some(format!("{key}={}", encode(it.as_ref()?))));
+    let path = format!("/db/{}/import?{}", encode(name), Vec::from_iter(params).join("&"));
     if path.len() > PATH_BYTES_MAX {
         return Err(Failure::usage(
             "the configuration is too long for --from; create the database, then run `quorate \
@@ -192,7 +259,12 @@ fn create_from(
     let source = DatabaseSource::open(file)?;
     let client = Client::find(target)?;
     // Catch an invalid request before reading a large dump.
-    let request = DatabaseRequest::Create { name: name.to_owned(), config };
+    let request = DatabaseRequest::Create {
+        like: None,
+        name: name.to_owned(),
+        config,
+        placement: placement.clone(),
+    };
     if let Preview::Refused { errors } = client.post("/admin/db/preview", &request)? {
         return Err(Failure::Refused(errors.join("\n")));
     }

@@ -8,7 +8,7 @@ use quorate_core::feed::FeedSettings;
 
 use super::commit_change;
 use super::db::{Switch, format_databases, read_text_file};
-use crate::api::databases::{ChangePlan, DatabaseRequest, DatabaseView, Preview};
+use crate::api::databases::{ChangePlan, DatabaseRequest, DatabaseView, Placement, Preview};
 use crate::api::db_config_json::FeedJson;
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
@@ -21,12 +21,14 @@ pub(crate) struct ConfigArgs {
     /// Database name
     name: String,
     /// New configuration, in OrientDB's JSON format
-    #[arg(long, value_name = "FILE", conflicts_with = "SettingArgs")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["SettingArgs", "Placement"])]
     file: Option<PathBuf>,
+    #[command(flatten)]
+    placement: Placement,
     #[command(flatten)]
     settings: SettingArgs,
     /// Drop this shard on all servers and archive its files. May be repeated
-    #[arg(long, value_name = "SHARD", conflicts_with = "SettingArgs")]
+    #[arg(long, value_name = "SHARD", conflicts_with_all = ["SettingArgs", "Placement"])]
     drop: Vec<String>,
     /// Show the changes without applying them
     #[arg(long, conflicts_with = "yes")]
@@ -51,7 +53,9 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
     let client = Client::find(&args.target)?;
     let config = match &args.file {
         Some(file) => Some(read_text_file(file)?),
-        None if !args.settings.is_empty() => Some(args.settings.changed_config(&client, name)?),
+        None if !(args.settings.is_empty() && args.placement.is_empty()) => {
+            Some(args.settings.changed_config(&client, name, &args.placement)?)
+        }
         None if args.drop.is_empty() => return show(&client, name, args.json),
         None => None,
     };
@@ -136,7 +140,12 @@ impl SettingArgs {
     }
 
     /// The database's current configuration as JSON, with these settings changed.
-    fn changed_config(&self, client: &Client, name: &str) -> Result<String, Failure> {
+    fn changed_config(
+        &self,
+        client: &Client,
+        name: &str,
+        placement: &Placement,
+    ) -> Result<String, Failure> {
         let config = client.get::<DatabaseView>(&format!("/db/{name}"))?.config;
         let mut config = config.ok_or_else(|| {
             Failure::Refused(format!("database {name} is still being imported; try again later"))
@@ -144,6 +153,7 @@ impl SettingArgs {
         if let Some(switch) = self.concurrent_transactions {
             config.concurrent_transactions = switch == Switch::On;
         }
+        placement.apply_to(&mut config.copies, &mut config.zone);
         config.max_size = self.max_size.or(config.max_size);
         config.statement_timeout = self.statement_timeout.or(config.statement_timeout);
         config.change_feed = self.changed_feed(config.change_feed.take());
@@ -152,7 +162,7 @@ impl SettingArgs {
 
     /// Changes the settings of a database that has just been created.
     pub(super) fn apply(&self, client: &Client, name: &str) -> Result<(), Failure> {
-        let config = Some(self.changed_config(client, name)?);
+        let config = Some(self.changed_config(client, name, &Placement::default())?);
         let (name, drop) = (name.to_owned(), BTreeSet::new());
         let request = DatabaseRequest::Configure { name, config, drop, shown: None };
         commit_change(client, "/admin/db", &request).map(|_| ())

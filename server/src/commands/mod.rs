@@ -25,6 +25,7 @@ pub(crate) mod start;
 pub(crate) mod status;
 pub(crate) mod stop;
 pub(crate) mod sync;
+mod usage;
 pub(crate) mod user;
 pub(crate) mod verify;
 

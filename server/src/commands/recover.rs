@@ -111,7 +111,7 @@ fn copy_positions(recovered: &Recovered, data: &Path) -> BTreeMap<LogId, Positio
     let files = CopyFiles::new(data);
     let mut copies = BTreeMap::new();
     for (log, state) in &recovered.logs {
-        let Some(generation) = state.copy else { continue };
+        let Some(generation) = state.live_copy() else { continue };
         match files.open(*log, generation) {
             Ok(copy) => _ = copies.insert(*log, copy.position()),
             Err(fault) => eprintln!("unreadable: the copy of shard log {}: {fault}", log.0),

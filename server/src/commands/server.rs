@@ -135,7 +135,7 @@ pub(crate) fn run(args: &Server) -> Result<(), Failure> {
     let request = ChangeRequest { server: server.clone(), todo: action };
     let version = commit_change(&Client::find(target)?, "/admin/server", &request)?;
     let outcome = match action {
-        ServerAction::Remove => "was removed from the cluster",
+        ServerAction::Remove | ServerAction::Leave => "was removed from the cluster",
         ServerAction::SetMaster => "is a master",
         ServerAction::SetReplica => "is a replica",
         ServerAction::SetStatic => "is static: it remains a member while it is down",

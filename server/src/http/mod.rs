@@ -35,6 +35,7 @@
 //! | `/admin/stop` | POST | admin | stop the node, unless that ends a quorum |
 //! | `/admin/activity` | GET | admin | list running statements and open transactions |
 //! | `/admin/cancel` | POST | admin | end one of them |
+//! | `/admin/usage`, `/db/{db}/usage` | GET | admin | size, quota and load of all databases, or of one with its statements |
 //! | `/admin/keys` | GET, POST | admin | list or change the keys of signed tokens; revoke such tokens |
 //! | `/users` | GET | admin | list users |
 //! | `/users` | POST | admin | change a user or create a token |
@@ -301,15 +302,24 @@ fn router(app: App) -> Router {
     let maintenance = Router::new()
         .route("/db/{db}/verify", post(routes::verify::verify))
         .route("/db/{db}/backup", get(routes::copies::backup))
+        .route("/db/{db}/usage", get(routes::usage::of_database))
         .route("/db/{db}/snapshot", post(routes::snapshot::snapshot))
         .route("/db/{db}/restore", post(routes::restore::restore))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
         .layer(require(|database| Need::Database(database, UserRole::Admin)));
-    let databases = Router::new()
+    let tenants = Router::new()
         .route("/admin/db", post(routes::databases::change))
         .route("/admin/db/preview", post(routes::databases::preview))
-        .route("/db/{db}/sync", post(routes::copies::sync))
         .route("/db/{db}/import", post(routes::import::import))
+        .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
+        .route("/admin/activity", get(routes::activity::list))
+        .route("/admin/usage", get(routes::usage::of_all))
+        .route("/admin/cancel", post(routes::activity::cancel))
+        .route_layer(middleware::from_fn(without_parameters))
+        .layer(require(|_| Need::SomeAdmin));
+    let databases = Router::new()
+        .route("/admin/db/recover", post(routes::recover::recover))
+        .route("/db/{db}/sync", post(routes::copies::sync))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
         .route("/admin/backup-recipients", post(routes::admin::set_backup_recipients))
         .route("/admin/restoration", post(routes::restoration::change))
@@ -320,15 +330,14 @@ fn router(app: App) -> Router {
         .route("/admin/archives", get(routes::admin::archives))
         .route("/admin/server", post(routes::admin::change))
         .route("/admin/tie-breakers", post(routes::admin::set_tie_breakers))
-        .route("/admin/activity", get(routes::activity::list))
-        .route("/admin/cancel", post(routes::activity::cancel))
         .route("/admin/keys", get(routes::keys::list).post(routes::keys::change))
         .route("/users", get(routes::users::list).post(routes::users::change))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .merge(databases)
         .route_layer(middleware::from_fn(without_parameters))
         .layer(require(|_| Need::Admin));
-    let managed = listings.merge(monitoring).merge(placement).merge(maintenance).merge(admin);
+    let managed =
+        listings.merge(monitoring).merge(placement).merge(maintenance).merge(tenants).merge(admin);
     let managed = managed.layer(middleware::from_fn_with_state(app.clone(), with_doubt));
     open.merge(managed.merge(query).merge(streams).merge(write)).with_state(app)
 }

@@ -143,13 +143,14 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         Command::SetRegistration { server: text, registration } => {
             server(text).is_some_and(|s| s.registration == *registration)
         }
+        Command::Leave { server: text } => server(text).is_some_and(|s| s.is_leaving),
         // These commands do not change the configuration.
         Command::Sync { .. }
+        | Command::AskDonor { .. }
         | Command::Compare { .. }
         | Command::Restore { .. }
         | Command::BackupSnapshot { .. }
         | Command::CollectStats { .. }
-        | Command::CollectActivity { .. }
         | Command::Cancel { .. }
         | Command::Barrier { .. }
         | Command::AnnounceStop { .. }

@@ -184,7 +184,8 @@ impl Checks {
             return Ok(()); // An ordinary full sync, not an import.
         };
         let is_initial_voter = bootstrap.first.incoming.voters.contains(&node);
-        if base.index > Index(1) || !is_initial_voter {
+        // `World::check_shard_recovery` covers a shard that continues from this node's own copy.
+        if base.index > Index(1) || !is_initial_voter || origin.node == node {
             return Ok(());
         }
         let violation = |invariant| {
@@ -210,6 +211,21 @@ impl Checks {
         let ledger = old.imported(cluster, log, base);
         self.shards.insert((cluster, log), ledger);
         self.carry_over_replies((origin.cluster, origin.log), (cluster, log));
+        Ok(())
+    }
+
+    /// Starts the ledger of a shard whose log begins after `base`, with the content that the log `from`
+    /// has at a position.
+    pub(crate) fn start_recovered_shard(
+        &mut self,
+        (cluster, log): ShardKey,
+        (from, at): (LogId, Position),
+        base: &Snapshot,
+    ) -> CheckResult {
+        let has_begun = self.shards.get(&(cluster, log)).is_some_and(|it| it.commit() > base.index);
+        ensure(!has_begun, "imported-twice", || format!("{log:?} is recovered again"))?;
+        let ledger = self.ledger_mut(cluster, from).recovered_at(at, log, base)?;
+        self.shards.insert((cluster, log), ledger);
         Ok(())
     }
 
@@ -365,7 +381,11 @@ pub(crate) fn masters(config: &Configuration, log: LogId) -> Option<BTreeSet<Nod
     let settings = &shard.database.settings;
     let placed = shard.servers().filter(|(_, server)| {
         let db_role = settings.roles.get(&server.name).or_else(|| settings.roles.get("*"));
-        server.role == Role::Master && db_role.is_none_or(|role| *role == Role::Master)
+        let listing = settings.data_centers.iter().find(|(_, names)| names.contains(&server.name));
+        let zone = listing.map(|(center, _)| center).or(server.zone.as_ref());
+        (!settings.commits_in_zone || zone == settings.zone.as_ref())
+            && server.role == Role::Master
+            && db_role.is_none_or(|role| *role == Role::Master)
     });
     Some(placed.map(|(id, _)| id).collect())
 }

@@ -65,6 +65,8 @@ pub(crate) struct Ledger {
     /// When each configuration was committed, in nanoseconds.
     times: Vec<u64>,
     removals: u64,
+    /// The survivor and the former log of each recovered shard.
+    pub salvaged: BTreeSet<(NodeId, LogId)>,
     /// The servers whose own request has removed them, each with its incarnation at that time.
     left: BTreeMap<NodeId, Option<Incarnation>>,
     /// Whether any node has advertised this cluster yet.
@@ -87,6 +89,7 @@ fn may_change_owners(command: &ConfigCommand) -> bool {
             | ConfigCommand::AddShard { .. }
             | ConfigCommand::DropShard { .. }
             | ConfigCommand::SetOwner { .. }
+            | ConfigCommand::RecoverShard { .. }
     )
 }
 
@@ -127,6 +130,7 @@ impl Ledger {
             history: Vec::new(),
             times: Vec::new(),
             removals: 0,
+            salvaged: BTreeSet::new(),
             left: BTreeMap::new(),
             announced: false,
         }
@@ -187,6 +191,21 @@ impl Ledger {
         ledger.content = self.content.imported_at(Position { index: base.index, term: base.term });
         ledger.initial_content = ledger.content.clone();
         ledger
+    }
+
+    /// The same with the content at `at`, whether that is committed or not.
+    pub(crate) fn recovered_at(
+        &self,
+        at: Position,
+        log: LogId,
+        base: &Snapshot,
+    ) -> Result<Self, Violation> {
+        let mut source = Self::new(self.cluster, self.log);
+        source.content = match at.index {
+            Index::ZERO => self.initial_content.clone(),
+            _ => self.content_at(at.index, at.term)?,
+        };
+        Ok(source.imported(self.cluster, log, base))
     }
 
     /// Whether the history continues another, after an unsafe recovery or an import.
@@ -400,11 +419,35 @@ impl Ledger {
                 {
                     self.record_removal(node, reason)?;
                 }
+                match &command {
+                    ConfigCommand::RecoverShard { log, survivor, .. } => {
+                        self.salvaged.insert((*survivor, *log));
+                    }
+                    ConfigCommand::Place(_) => self.check_copies_kept(&config)?,
+                    _ => {}
+                }
                 let archives = matches!(command, ConfigCommand::DissolveArchiving { .. });
                 return self.new_version(config, archives, now);
             }
         }
         Ok(())
+    }
+
+    /// Reports `copy-dropped-early` if a move has left a shard with fewer complete copies than it had
+    /// and than it asks for.
+    fn check_copies_kept(&self, after: &Configuration) -> CheckResult {
+        let complete = |config: &Configuration, log| {
+            let copies = config.shard_of(log).into_iter().flat_map(|it| it.shard.copies.values());
+            copies.filter(|status| status.is_complete()).count()
+        };
+        after.shards().try_for_each(|shard| {
+            let log = shard.shard.log;
+            let had = self.history.last().map_or(0, |before| complete(before, log));
+            let wanted = shard.database.settings.copies.map_or(had, usize::from);
+            ensure(complete(after, log) >= had.min(wanted), "copy-dropped-early", || {
+                format!("{log:?} had {had} complete copies, and has {:?}", shard.shard.copies)
+            })
+        })
     }
 
     fn new_version(&mut self, config: Configuration, archives: bool, now: u64) -> CheckResult {

@@ -37,7 +37,7 @@ pub(super) struct Campaign {
     /// Run only part i of n of the seeds, written `i/n` and counted from 1.
     #[arg(long, value_parser = shard, default_value = "1/1")]
     shard: (u64, u64),
-    /// Fault profile: crash, partition, disk, churn, client, transaction, dense, repair, liveness
+    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair, liveness
     /// or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,

@@ -29,7 +29,7 @@ struct Source {
 pub(super) struct RunSelector {
     #[command(flatten)]
     source: Source,
-    /// Fault profile: crash, partition, disk, churn, client, transaction, dense, repair, liveness
+    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair, liveness
     /// or swarm.
     #[arg(long, default_value = "swarm", conflicts_with = "case")]
     profile: Profile,
@@ -73,7 +73,7 @@ pub(super) struct Schedule {
     /// Seed of the run.
     #[arg(long)]
     seed: u64,
-    /// Fault profile: crash, partition, disk, churn, client, transaction, dense, repair, liveness
+    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair, liveness
     /// or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,

@@ -433,12 +433,12 @@ impl Directory {
 
     /// The content of a shard's live copy.
     pub(crate) fn live_copy(&self, log: LogId) -> Option<&MemoryEngine> {
-        self.volume.content((log, self.durable.logs.get(&log)?.copy?))
+        self.volume.content((log, self.durable.logs.get(&log)?.live_copy()?))
     }
 
     /// Whether the live copy of a shard is intact, or `None` if no live copy was ever recorded.
     pub(crate) fn has_intact_copy(&self, log: LogId) -> Option<bool> {
-        let live = self.durable.logs.get(&log)?.copy?;
+        let live = self.durable.logs.get(&log)?.live_copy()?;
         Some(self.volume.is_intact((log, live)))
     }
 }

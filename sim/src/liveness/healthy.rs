@@ -156,12 +156,19 @@ fn check_shard(
     let Some(ledger) = observation.ledgers.shard(config.cluster, log) else {
         return Err(format!("{log:?} ({}/{}) has not started", shard.database_name, shard.name));
     };
+    super::placement::misplacement(shard).map_or(Ok(()), Err)?;
     let members = shard.servers().map(|(id, _)| id).collect();
     let masters = masters(config, log).unwrap_or_default();
     check_log(ledger, config, servers, (&members, &masters), health)?;
     for server @ RunningServer { host, directory, .. } in servers {
         health.probes.push((*host, config.cluster, log));
         if !members.contains(&server.id()) {
+            let files = directory.volume.generations(log);
+            require!(
+                // A node leaves files alone if damage has erased its records of them.
+                files.is_empty() || !directory.durable.logs.contains_key(&log),
+                "host {host} keeps {files:?} of {log:?}, which has moved away"
+            );
             continue;
         }
         let status = shard.shard.copies.get(&server.id());

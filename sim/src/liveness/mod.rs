@@ -7,6 +7,7 @@
 pub(crate) mod electability;
 pub(crate) mod healthy;
 pub(crate) mod outages;
+mod placement;
 pub(crate) mod service;
 
 use std::collections::BTreeMap;

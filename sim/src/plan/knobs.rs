@@ -48,6 +48,7 @@ const KNOBS: &[Knob] = knobs! {
     raft.append_bytes_max: [1, 300, 2_000],
     raft.fetched_in_flight_max: [1, 2],
     raft.uncommitted_max: [1, 2, 8],
+    node.arrivals_max in cluster: [1],
     raft.batches_max: [1, 2, 8],
     raft.reads_max: [1],
     raft.past_memberships_max: [0, 1, 2],

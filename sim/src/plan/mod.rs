@@ -15,6 +15,7 @@ mod knobs;
 mod liveness;
 mod merges;
 mod partition_shapes;
+mod placement;
 mod profile;
 mod scenario;
 mod schedule;
@@ -182,6 +183,8 @@ pub struct Plan {
     pub cancels_work: bool,
     /// Whether an operator chooses other tie-breakers after each request.
     pub chooses_tie_breakers: bool,
+    /// Set if the cluster places the copies.
+    pub placement: Option<placement::PlacementPlan>,
     /// The hosts, including late starters and spares.
     pub hosts: Vec<HostPlan>,
     /// The timeouts and intervals of the nodes.
@@ -340,8 +343,11 @@ impl Plan {
             let mut rng = SimRng::new(seed ^ salt, RngStream::Plan);
             if rng.one_in(4) { rng.between(low, high) } else { 0 }
         };
+        let has_placement =
+            databases.is_some() && SimRng::new(!seed, RngStream::Placement).one_in(3);
         Self {
             seed,
+            placement: has_placement.then(|| placement::PlacementPlan::draw(seed, hosts.len())),
             excess_ppm,
             cancels_work: seed % 4 == 1,
             chooses_tie_breakers: seed % 5 == 3,
@@ -470,7 +476,7 @@ impl Plan {
         (plan.misplace_every_ms, plan.trigger_every_ms) = (0, 0);
         plan.snapshot_every_ms = 0;
         plan.workload = OperatorPlan::default();
-        (plan.cancels_work, plan.chooses_tie_breakers) = (false, false);
+        (plan.cancels_work, plan.chooses_tie_breakers, plan.placement) = (false, false, None);
         plan
     }
 }

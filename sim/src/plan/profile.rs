@@ -8,6 +8,7 @@ use quorate_core::shard::ShardLimits;
 use serde::{Deserialize, Serialize};
 
 use super::case::disable_random_fault;
+use super::placement::PlacementPlan;
 use super::{AppWorkload, DatabasePlan, FailoverPlan, FaultPlan, OperatorPlan, Plan};
 use crate::random::{RngStream, SimRng};
 
@@ -24,6 +25,8 @@ pub enum Profile {
     Disk,
     /// Servers that join, leave and change roles, and changes to databases.
     Churn,
+    /// The same, with databases whose copies the cluster places, and the recovery of shards.
+    Placement,
     /// Failover clients and the faults that affect them.
     Client,
     /// Contending transactions under crashes, partitions, restores and resyncs.
@@ -41,11 +44,12 @@ pub enum Profile {
 
 impl Profile {
     /// All profiles with their names.
-    pub const ALL: [(Self, &'static str); 10] = [
+    pub const ALL: [(Self, &'static str); 11] = [
         (Self::Crash, "crash"),
         (Self::Partition, "partition"),
         (Self::Disk, "disk"),
         (Self::Churn, "churn"),
+        (Self::Placement, "placement"),
         (Self::Client, "client"),
         (Self::Transaction, "transaction"),
         (Self::Dense, "dense"),
@@ -63,6 +67,12 @@ impl Profile {
             Self::Swarm | Self::Dense => return Plan::dense(seed),
             Self::Repair => return Plan::repair(seed),
             Self::Liveness => return Plan::liveness(seed),
+            Self::Placement => {
+                plan = Self::Churn.plan(seed);
+                plan.placement =
+                    plan.databases.as_ref().map(|_| PlacementPlan::draw(seed, plan.hosts.len()));
+                return plan;
+            }
             Self::Crash => "pause long-pause crash crash-at-write crash-many",
             Self::Partition => {
                 "partition one-way isolate datagrams-only streams-only slow-links reset"
@@ -129,6 +139,7 @@ impl Profile {
             | Self::Liveness
             | Self::Crash
             | Self::Churn
+            | Self::Placement
             | Self::Disk => {
                 &["loss", "doubles", "reordering", "mangling", "replays", "client-faults"]
             }

@@ -61,13 +61,21 @@ impl MemoryVolume {
         call: CopyCall,
         fault: Option<Fault>,
     ) -> Option<CopyResult> {
+        let source = match &call {
+            CopyCall::Import { origin, live: Some(live), .. } => {
+                let copy = (origin.log, *live);
+                Some(self.content(copy).filter(|_| self.is_intact(copy)).cloned())
+            }
+            CopyCall::Import { origin, .. } => self.former.get(&(origin.node, origin.log)).cloned(),
+            _ => None,
+        };
         let files = self.shards.entry(log).or_default();
         match (&call, fault) {
             (CopyCall::Import { .. }, Some(fault)) => {
                 Some(CopyResult::Imported { result: Err(fault) })
             }
-            (CopyCall::Import { origin, at, metadata, generation }, None) => {
-                let result = match self.former.get(&(origin.node, origin.log)) {
+            (CopyCall::Import { origin, at, metadata, generation, .. }, None) => {
+                let result = match &source {
                     Some(Some(source)) => {
                         files.clear_faults(*generation);
                         files.store.import(source, (*at, metadata), *generation);
@@ -213,7 +221,8 @@ impl Volume for MemoryVolume {
 
     fn successor(&self, state: &Recovered, _: &Identity) -> Box<dyn Volume> {
         let mut former = self.former.clone();
-        for copy in state.logs.iter().filter_map(|(log, stored)| Some((*log, stored.copy?))) {
+        for copy in state.logs.iter().filter_map(|(log, stored)| Some((*log, stored.live_copy()?)))
+        {
             let content = self.content(copy).filter(|_| self.is_intact(copy));
             former.insert((state.identity.node, copy.0), content.cloned());
         }

@@ -123,7 +123,7 @@ impl From<&Packet> for MessageInfo {
             Packet::Cluster(ClusterPacket::Raft { log, message, .. }) => {
                 summarize_raft_message(*log, message)
             }
-            Packet::Cluster(ClusterPacket::Alive { heard }) => {
+            Packet::Cluster(ClusterPacket::Alive { heard, .. }) => {
                 Self { count: Some(heard.len()), ..Self::of(17) }
             }
             Packet::Cluster(ClusterPacket::Probe { .. } | ClusterPacket::Echo) => Self::of(17),

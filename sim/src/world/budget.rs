@@ -115,6 +115,7 @@ impl World {
             BTreeSet::from_iter(self.directories().filter_map(|it| it.written_log.cluster));
         let is_importing = |config: &Configuration| {
             !config.reservations.is_empty()
+                || is_recovering(config)
                 || self.directories().any(|it| it.durable.identity.import.is_some())
         };
         let config = clusters.first().and_then(|cluster| self.checks.config(*cluster));
@@ -151,6 +152,9 @@ impl World {
         };
         if self.hosts.iter().any(|host| host.is_gone) && config.is_some_and(lacks_servers) {
             return self.exceed_budget("a new cluster that expects more servers than are left");
+        }
+        if self.has_lost_or_damaged && config.is_some_and(is_recovering) {
+            return self.exceed_budget("the recovery of a shard after a lasting fault");
         }
         let integrity = |node, log| self.integrity(node, log);
         if self.budget_exceeded_by.is_none()
@@ -280,6 +284,12 @@ fn outweighs(voters: impl Iterator<Item = Integrity>, wins_tie: bool) -> bool {
     let intact = voters.iter().filter(|it| **it == Integrity::Intact).count();
     let wins_tie = wins_tie && !voters.contains(&Integrity::Damaged);
     2 * intact + usize::from(wins_tie) > voters.len()
+}
+
+/// Whether a shard depends on one copy of its former log.
+fn is_recovering(config: &Configuration) -> bool {
+    let mut origins = config.shards().filter_map(|it| it.shard.bootstrap.as_ref()?.origin);
+    origins.any(|origin| origin.cluster == config.cluster)
 }
 
 fn logs_of(config: &Configuration) -> impl Iterator<Item = LogId> {

@@ -136,8 +136,10 @@ impl World {
         (log, generation): (LogId, Generation),
         trust: CopyTrust,
     ) -> CheckResult {
-        if trust.standing == Standing::Outvoted {
-            return self.check_outvoted(host, dir, log);
+        match trust.standing {
+            Standing::Outvoted => return self.check_outvoted(host, dir, log),
+            Standing::Released => return self.check_release((host, dir), log),
+            Standing::Sound | Standing::Disputed => {}
         }
         let directory = self.disks.get(dir);
         if !self.has_damaged_values()

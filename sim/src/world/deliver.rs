@@ -278,6 +278,12 @@ impl World {
             return Ok(());
         };
         let id = node.id();
+        let is_given_up = node.configuration().is_some_and(|config| config.is_dropped(log));
+        if is_given_up && !state.is_leader && self.is_salvaged(dir, log) {
+            // It commits without a quorum.
+            self.hosts[host].seen_shards.insert(log, state);
+            return Ok(());
+        }
         if state.term < seen.term || state.commit < seen.commit {
             let detail = format!("{id:?} regressed in {log:?} from {seen:?} to {state:?}");
             return Err(Violation::new("raft-state-regressed", detail));

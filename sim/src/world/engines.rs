@@ -368,7 +368,9 @@ impl World {
 
     /// Checks the open copy's content, sessions and shard name against the reference model.
     fn compare_copy(&mut self, host: usize, dir: DirId, log: LogId) -> CheckResult {
-        let Some(open) = self.open_generation(host, log) else { return Ok(()) };
+        // A salvaged copy is compared once it has become that of the new log.
+        let open = self.open_generation(host, log).filter(|_| !self.is_salvaged(dir, log));
+        let Some(open) = open else { return Ok(()) };
         let directory = self.disks.get(dir);
         let cluster = directory.written_log.cluster;
         let ledger = cluster.and_then(|cluster| self.checks.shard(cluster, log));

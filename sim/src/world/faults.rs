@@ -183,7 +183,7 @@ impl World {
     /// Selects one of the shards that have a copy on `host`.
     pub(super) fn select_log(&self, host: usize, which: usize) -> Option<LogId> {
         let logs = &self.disks.get(self.hosts[host].dir?).durable.logs;
-        let has_copy = |(log, stored): (&LogId, &RecoveredLog)| stored.copy.map(|_| *log);
+        let has_copy = |(log, stored): (&LogId, &RecoveredLog)| stored.live_copy().map(|_| *log);
         let logs: Vec<_> = logs.iter().filter_map(has_copy).collect();
         logs.get(which % logs.len().max(1)).copied()
     }
@@ -191,7 +191,7 @@ impl World {
     /// The live copy of a shard on `host`.
     pub(super) fn copy_of(&self, host: usize, log: LogId) -> Option<(DirId, LogId, Generation)> {
         let dir = self.hosts[host].dir?;
-        Some((dir, log, self.disks.get(dir).durable.logs.get(&log)?.copy?))
+        Some((dir, log, self.disks.get(dir).durable.logs.get(&log)?.live_copy()?))
     }
 
     /// Corrupts the file of a copy.
@@ -225,7 +225,9 @@ impl World {
         let room = self.measure(host).map_or(u64::MAX, DiskSpace::spare);
         let live_copies = self.disks.iter().flat_map(|(_, directory)| {
             let live = directory.durable.logs.iter();
-            live.filter_map(move |(log, stored)| Some((&directory.volume, (*log, stored.copy?))))
+            live.filter_map(move |(log, stored)| {
+                Some((&directory.volume, (*log, stored.live_copy()?)))
+            })
         });
         // A copy that was never written to has no shard name, so it would not count as misplaced.
         let fits = |copy: &MemoryEngine| {

@@ -197,7 +197,7 @@ impl World {
     /// Checks that the copy that a restart would open still exists.
     fn check_live_copy_exists(&self, host: usize, dir: DirId, log: LogId) -> CheckResult {
         let directory = self.disks.get(dir);
-        let live = directory.durable.logs.get(&log).and_then(|stored| stored.copy);
+        let live = directory.durable.logs.get(&log).and_then(|stored| stored.live_copy());
         let Some(live) = live else { return Ok(()) };
         if directory.volume.generations(log).contains(&live) {
             return Ok(());

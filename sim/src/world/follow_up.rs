@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::{
-    AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, Registration,
+    AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, Registration, Role,
     ServerStatus, Settings, ShardRef,
 };
 use quorate_core::{ClusterId, Command, DatabaseId, NodeId};
@@ -174,8 +174,14 @@ fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
         });
     }
     let masters = Vec::from_iter(shard.masters().map(|(_, server)| &server.name));
+    let staying = shard.config.masters().filter(|(_, it)| !it.is_leaving);
+    let staying =
+        staying.filter(|(_, it)| shard.database.configured_role(it) == Role::Master).count();
     if copies_needed(shard.write_quorum(), masters.len()) <= masters.len()
         && !masters.is_empty()
+        && shard
+            .servers()
+            .all(|(_, server)| !server.is_leaving || shard.wanted_copies() <= Some(staying))
         && shard.shard.owner.as_ref().is_none_or(|owner| masters.contains(&owner))
         && shard.missing_servers().next().is_none()
     {

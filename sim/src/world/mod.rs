@@ -31,6 +31,7 @@ mod leadership;
 mod operator;
 mod outputs;
 mod owner_commands;
+mod placement;
 mod poison;
 mod probes;
 mod process;

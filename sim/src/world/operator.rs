@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::configuration::{ConfigCommand, Configuration};
+use quorate_core::stats::StatsDetail;
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandId, CommandReply, ConfigVersion, DatabaseId, Input};
 
@@ -52,6 +53,7 @@ impl World {
         self.send_request(host, request)?;
         self.cancel_activity(host)?;
         self.choose_tie_breakers(host)?;
+        self.change_placement(host)?;
         self.rotate_backup_keys(host)
     }
 
@@ -75,7 +77,7 @@ impl World {
         // Follow each request with a statistics request and a barrier, as an operator checking the
         // result would.
         let timeout = Duration::from_millis(STATS_TIMEOUT_MS);
-        self.issue_command(host, Command::CollectStats { timeout })?;
+        self.issue_command(host, Command::CollectStats { timeout, detail: StatsDetail::Basic })?;
         if !self.hosts[host].is_up() {
             return Ok(());
         }
@@ -140,6 +142,11 @@ impl World {
         };
         let database = |number| format!("db{number}");
         Some(match request {
+            OperatorRequest::Remove(host)
+                if self.plan.placement.is_some() && !self.issued.len().is_multiple_of(3) =>
+            {
+                Command::Leave { server: server(host)? }
+            }
             OperatorRequest::Remove(host) => Command::RemoveServer { server: server(host)? },
             OperatorRequest::SetRole(host, role) => {
                 Command::SetRole { server: server(host)?, role }
@@ -190,8 +197,7 @@ impl World {
         };
         if let DatabaseRequest::Create(rules) | DatabaseRequest::Configure(rules, _) = &mut request
         {
-            let feed = self.plan.feed().and_then(|feed| feed.settings_of(self.issued.len()));
-            rules.settings.change_feed = feed;
+            self.complete_rules(node.configuration().map(AsRef::as_ref), rules);
         }
         Some(match request {
             DatabaseRequest::Create(rules) => {

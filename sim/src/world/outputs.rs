@@ -212,6 +212,7 @@ impl World {
             _ => None,
         });
         let cluster = new_cluster.unwrap_or(self.disks.get(dir).written_log.cluster);
+        let mut released = std::collections::BTreeSet::new();
         for op in &ops {
             let directory = self.disks.get(dir);
             if pre_vote {
@@ -234,6 +235,10 @@ impl World {
             if let StorageOp::Copy { log, generation, trust } = op {
                 self.check_copy_record((host, dir), (*log, *generation), *trust)?;
                 self.hosts[host].live_generations.insert(*log, *generation);
+                if trust.standing == quorate_core::Standing::Released {
+                    released.insert(*log);
+                    self.hosts[host].live_generations.remove(log);
+                }
             }
             if let StorageOp::Snapshot { log, snapshot, reset } = op {
                 let shadow = shard_log.and_then(|log| self.disks.get(dir).written(log));
@@ -242,7 +247,7 @@ impl World {
                     self.defer(DeferredCheck::Import(*log, Box::new(snapshot.clone())));
                 }
                 self.defer(DeferredCheck::SnapshotWritten(*log, snapshot.index, snapshot.term));
-                if shard_log.is_some() {
+                if shard_log.is_some() && !released.contains(log) {
                     self.check_compaction(host, dir, *log, snapshot.index, *reset)?;
                 }
             }
@@ -374,7 +379,7 @@ impl World {
             self.hosts.iter().filter_map(|host| Some(self.disks.get(host.dir?).node)).collect();
         let traffic = nodes.into_iter().map(|node| (node, Traffic::default())).collect();
         self.fingerprint.word(0x700 + process.host as u64);
-        self.deliver(process.host, Input::Traffic { traffic }, false)
+        self.deliver(process.host, Input::Traffic { traffic, load: Default::default() }, false)
     }
 
     /// Reads log entries from the current durable state and delivers them.
@@ -581,6 +586,7 @@ impl World {
                 DeferredCheck::Import(log, base) => {
                     let Some(cluster) = cluster else { continue };
                     self.checks.check_import(node, (cluster, log), &base)?;
+                    self.check_shard_recovery((host, dir), log, &base)?;
                 }
                 DeferredCheck::FirstEntry(log, first, term) => {
                     let Some(cluster) = cluster else { continue };

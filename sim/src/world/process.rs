@@ -195,7 +195,14 @@ impl World {
             seed_sources,
             multicast: host_state.plan.multicast,
             defaults: self.plan.defaults.clone(),
-            timings: self.plan.timings.clone(),
+            timings: quorate_core::Timings {
+                replace_after: self
+                    .plan
+                    .placement
+                    .as_ref()
+                    .map_or(self.plan.timings.replace_after, |it| it.replace_after),
+                ..self.plan.timings.clone()
+            },
             limits: Limits { window: self.window(), ..self.plan.limits },
 
             join: self.join_options(host),
@@ -218,6 +225,11 @@ impl World {
         JoinOptions {
             auto_archive: merges.auto_archive & bit != 0,
             targets: targets.collect(),
+            zone: self
+                .plan
+                .placement
+                .as_ref()
+                .and_then(|it| Some((*it.zones.get(host)?)?.to_owned())),
             ..JoinOptions::default()
         }
     }

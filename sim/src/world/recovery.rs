@@ -68,7 +68,7 @@ impl World {
         let boot = self.hosts[host].boot;
         let restart_at = self.now + self.rng.fault.between(1, 1_000) * MS;
         self.queue.push(restart_at, SimEvent::Start { host, boot });
-        let live = state.logs.iter().filter_map(|(log, state)| Some((*log, state.copy?)));
+        let live = state.logs.iter().filter_map(|(log, state)| Some((*log, state.live_copy()?)));
         let live: Vec<(LogId, Generation)> = live.collect();
         let volume = &self.disks.get(dir).volume;
         let position_of = |copy: (LogId, Generation)| {

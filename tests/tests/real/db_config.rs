@@ -200,10 +200,10 @@ fn ignored_parts_of_a_request_are_reported() {
     let nodes = with_database(&lab, 1);
     let (node, backup) = (&nodes[0], lab.path_string("backup.sqlite"));
     node.run_ok(&["backup", "demo", &backup]);
-    let config = r#"{"writeQuorom": "all", "writeQuorum": "localDataCenter",
-        "dataCenters": {"rome": {"servers": ["n1"]}}, "newNodeStrategy": "dynamic"}"#;
+    let config = r#"{"writeQuorom": "all", "newNodeStrategy": "dynamic",
+        "dataCenters": {"rome": {"writeQuorum": "all", "servers": ["n1"]}}}"#;
     let file = lab.file("config.json", config);
-    let warnings = ["writeQuorom: ignored", "localDataCenter", "newNodeStrategy is ignored"];
+    let warnings = ["writeQuorom: ignored", "commits by majority", "newNodeStrategy is ignored"];
     for source in [&["empty"][..], &["import", "--from", &backup], &["clone", "--from-db", "demo"]]
     {
         let create = [&["db", "create", "--db-config", &file], source].concat();

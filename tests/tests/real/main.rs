@@ -73,6 +73,7 @@ mod readme;
 mod rejoin;
 mod replication;
 mod restore;
+mod scaling;
 mod scenarios;
 mod sessions;
 mod shell;

@@ -163,6 +163,12 @@ def routes():
         for credentials, role in whole:
             assert attempt(credentials, OTHER)[0] == (200 if ROLES.index(role) >= needed else 403), role
         for credentials, role in scoped:
+            if operation.get("x-scope") == "own" and role == "admin":
+                # The examples name no database of this client. `scaling.rs` tries its own.
+                hidden = attempt(credentials, OTHER)
+                assert hidden == attempt(credentials, MISSING) and OTHER not in hidden[1], hidden
+                assert hidden[0] == (200 if path in ("/admin/activity", "/admin/cancel", "/admin/usage") else 403), hidden
+                continue
             is_allowed = needed == 0 or ROLES.index(role) >= needed and "x-scope" in operation
             status, text = attempt(credentials, "demo", is_allowed)
             assert status == (200 if is_allowed else 403) and OTHER not in text, (credentials, status, text)

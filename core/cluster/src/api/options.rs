@@ -81,6 +81,9 @@ pub struct Timings {
     pub election_max: Duration,
     /// A server that no voter has heard from for this long is considered unreachable.
     pub max_no_heartbeat: Duration,
+    /// After a server has been unreachable for this long, the databases with a number of copies
+    /// replace its copies.
+    pub replace_after: Duration,
     /// How long a new node searches for a cluster before it may bootstrap one.
     pub bootstrap_wait: Duration,
     /// How long a new node waits for a peer with a smaller id to bootstrap first.
@@ -117,6 +120,7 @@ impl Default for Timings {
             election_min: Duration::from_millis(300),
             election_max: Duration::from_millis(600),
             max_no_heartbeat: Duration::from_secs(5),
+            replace_after: Duration::from_secs(600),
             bootstrap_wait: Duration::from_millis(500),
             defer_wait: Duration::from_millis(1_500),
             announce_seeking: Duration::from_millis(100),
@@ -142,11 +146,13 @@ pub struct JoinOptions {
     pub role: Option<Role>,
     /// The registration to request after joining, unless the cluster lists this server by name.
     pub registration: Option<Registration>,
+    /// The server's [zone](crate::configuration::Server::zone).
+    pub zone: Option<String>,
 }
 
 impl Default for JoinOptions {
     fn default() -> Self {
-        Self { auto_archive: true, targets: Vec::new(), role: None, registration: None }
+        Self { auto_archive: true, targets: Vec::new(), role: None, registration: None, zone: None }
     }
 }
 
@@ -175,6 +181,8 @@ pub struct ClusterLimits {
     pub commands_max: usize,
     /// Maximum number of log entries with waiting requesters on the coordinator.
     pub awaited_entries_max: usize,
+    /// Maximum number of incomplete copies on a server to which the coordinator moves another.
+    pub arrivals_max: usize,
 }
 
 impl Default for ClusterLimits {
@@ -190,6 +198,7 @@ impl Default for ClusterLimits {
             sightings_max: 256,
             commands_max: 256,
             awaited_entries_max: 4096,
+            arrivals_max: 8,
         }
     }
 }

@@ -106,6 +106,12 @@ impl Rights<'_> {
         self.role(Grants::cluster_role).filter(|_| self.signed.is_none())
     }
 
+    /// Whether the caller may have the admin role on some database.
+    #[must_use]
+    pub fn administers_any(&self) -> bool {
+        self.role(|grants| grants.iter().map(|(_, role)| role).max()) == Some(UserRole::Admin)
+    }
+
     /// When the rights end, in Unix seconds. The adapter checks this, because it has the clock.
     #[must_use]
     pub fn expires(&self) -> Option<u64> {

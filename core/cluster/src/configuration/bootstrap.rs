@@ -33,7 +33,8 @@
 use std::collections::BTreeSet;
 
 use super::cluster::Configuration;
-use super::database::{Shard, ShardBootstrap};
+use super::database::{CopyStatus, ImportOrigin, Shard, ShardBootstrap};
+use super::placement;
 use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, VoterSet};
 
@@ -76,6 +77,23 @@ impl Configuration {
 }
 
 impl Shard {
+    /// Makes the log start from the content at `origin`, with `node` as its only initial voter. No copy
+    /// is available until it has initialized the log.
+    pub(super) fn start_from(
+        &mut self,
+        node: NodeId,
+        origin: ImportOrigin,
+        version: ConfigVersion,
+    ) {
+        if self.copies.insert(node, CopyStatus::NotAvailable).is_none() {
+            placement::insert(&mut self.placements, node);
+        }
+        self.copies.values_mut().for_each(|status| *status = CopyStatus::NotAvailable);
+        let bootstrap = ShardBootstrap::new(BTreeSet::from([node]), node, version);
+        self.bootstrap = Some(ShardBootstrap { origin: Some(origin), ..bootstrap });
+        self.revised = version;
+    }
+
     /// The log's first entry, if `node` must write it: see [`Configuration::logs_to_initialize`].
     #[must_use]
     pub fn first_entry(&self, node: NodeId, initialized_through: ConfigVersion) -> Option<Entry> {

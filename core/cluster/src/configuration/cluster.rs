@@ -162,13 +162,14 @@ impl Configuration {
         }
     }
 
-    /// The data centres in which any database lists the server.
+    /// The server's zone, and the data centres in which any database lists it.
     #[must_use]
     pub fn data_centers_of(&self, server: &str) -> Vec<String> {
+        let zone = self.by_name(server).and_then(|(_, server)| server.zone.as_ref());
         let all = self.databases.values().flat_map(|database| &database.settings.data_centers);
         let listing = all.filter(|(_, names)| names.iter().any(|name| name == server));
         let centers: std::collections::BTreeSet<&String> =
-            listing.map(|(center, _)| center).collect();
+            listing.map(|(center, _)| center).chain(zone).collect();
         centers.into_iter().cloned().collect()
     }
 

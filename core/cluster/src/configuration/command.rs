@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::{Configuration, Defaults};
 use super::database::CopyStatus;
+use super::placer::PlacementStep;
 use super::recipients::{RecipientKeys, RecipientSource};
 use super::rejection::Rejection;
 use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
@@ -37,6 +38,8 @@ pub enum OperatorChange {
     Role(Role),
     /// Register the server as static or dynamic.
     Registration(Registration),
+    /// Move the server's copies elsewhere, and then remove it.
+    Leave,
 }
 
 /// A new status for one copy.
@@ -305,6 +308,26 @@ pub enum ConfigCommand {
         /// The verdict.
         impairment: Option<Impairment>,
     },
+    /// Records the zone that a server was started with.
+    SetZone {
+        /// The server.
+        node: NodeId,
+        /// Its zone.
+        zone: Option<String>,
+    },
+    /// Adds and drops copies of the databases that have a number of them. Invalid steps are skipped.
+    Place(Vec<PlacementStep>),
+    /// Continues a shard that has lost its quorum from one copy, under a new log id. Writes that did
+    /// not reach that copy are lost.
+    RecoverShard {
+        /// The shard's current log.
+        log: LogId,
+        /// The server whose copy is kept.
+        survivor: NodeId,
+        /// The servers that the operator has confirmed to be stopped. They must include all
+        /// [`Configuration::absent_holders`].
+        stopped: BTreeSet<NodeId>,
+    },
 }
 
 impl ConfigCommand {
@@ -327,6 +350,7 @@ impl ConfigCommand {
                 | Self::DropShard { .. }
                 | Self::SetOwner { .. }
                 | Self::SetOffline { .. }
+                | Self::RecoverShard { .. }
                 | Self::User { .. }
                 | Self::Signing(_)
                 | Self::SetTieBreakers(_)
@@ -344,6 +368,7 @@ impl ConfigCommand {
             | Self::DropDatabase { .. }
             | Self::AddShard { .. }
             | Self::DropShard { .. }
+            | Self::RecoverShard { .. }
             | Self::User { .. }
             | Self::Restoration(_, RestorationStep::Finish(_))
             | Self::Signing(SigningChange::AddKey { .. } | SigningChange::DropKey { .. }) => true,
@@ -363,6 +388,7 @@ impl ConfigCommand {
                 | Self::SetRole { .. }
                 | Self::Operator { .. }
                 | Self::Join { .. }
+                | Self::SetZone { .. }
                 | Self::Reserve { .. }
                 | Self::User { .. }
                 | Self::Signing(_)

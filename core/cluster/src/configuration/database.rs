@@ -95,9 +95,32 @@ pub struct Settings {
     pub owner: Option<String>,
     /// `dataCenters`: server names by data centre. Clients prefer servers in their own.
     pub data_centers: BTreeMap<String, Vec<String>>,
+    /// `copies`: `<NEW_NODE>` stands not for all other servers, but for as many masters as make this
+    /// number. The cluster chooses them.
+    pub copies: Option<u8>,
+    /// `zone`: the zone whose servers are preferred as owners.
+    pub zone: Option<String>,
+    /// `localDataCenter`: only the masters in [`Self::zone`] vote.
+    pub commits_in_zone: bool,
 }
 
 impl Settings {
+    /// The voters that a database needs in its zone if it [commits there](Self::commits_in_zone).
+    pub const ZONE_VOTERS_MIN: usize = 3;
+
+    /// The data centre that lists `server`, or else its own zone.
+    #[must_use]
+    pub fn zone_of<'a>(&'a self, server: &'a Server) -> Option<&'a str> {
+        let listing = self.data_centers.iter().find(|(_, names)| names.contains(&server.name));
+        listing.map(|(center, _)| center).or(server.zone.as_ref()).map(String::as_str)
+    }
+
+    /// Whether `server` is in [`Self::zone`], or there is none.
+    #[must_use]
+    pub fn is_at_home(&self, server: &Server) -> bool {
+        self.zone.is_none() || self.zone_of(server) == self.zone.as_deref()
+    }
+
     /// Renames a server in the placement, the owner, the roles and the data centre lists.
     pub(super) fn rename_server(&mut self, from: &str, to: &str) {
         rename_in(&mut self.placements, from, to, PlacementRule::Server);
@@ -147,6 +170,9 @@ impl Default for Settings {
             placements: vec![PlacementRule::NewNode],
             owner: None,
             data_centers: BTreeMap::new(),
+            copies: None,
+            zone: None,
+            commits_in_zone: false,
         }
     }
 }
@@ -169,10 +195,19 @@ pub struct Database {
 }
 
 impl Database {
-    /// The role of `server` in this database: master only if both the cluster and the database say
-    /// so.
+    /// The role of `server` in this database: its [configured](Self::configured_role) one, unless the
+    /// database commits in another zone.
     #[must_use]
     pub fn role_of(&self, server: &Server) -> Role {
+        match self.settings.commits_in_zone && !self.settings.is_at_home(server) {
+            true => Role::Replica,
+            false => self.configured_role(server),
+        }
+    }
+
+    /// Master only if both the cluster and the database say so.
+    #[must_use]
+    pub fn configured_role(&self, server: &Server) -> Role {
         match server.role {
             Role::Replica => Role::Replica,
             Role::Master => role_of_name(&self.settings, &server.name),
@@ -192,7 +227,8 @@ pub enum PlacementEntry {
     /// A server listed by name. The entry stays while that server is away, removed or not yet
     /// joined.
     Named(String),
-    /// A server added through `<NEW_NODE>`. The entry is deleted when the server is removed.
+    /// A server added through `<NEW_NODE>`. The entry is deleted when the server is removed, or when
+    /// the cluster moves its copy.
     Joined(NodeId),
     /// The `<NEW_NODE>` marker. Joining servers are inserted before it.
     NewNode,
@@ -224,10 +260,11 @@ pub struct Shard {
     pub bootstrap: Option<ShardBootstrap>,
 }
 
-/// The location of an imported shard's content in the importer's former data directory.
+/// The location of a shard's initial content: in the importer's former data directory, or after the
+/// recovery of a shard, in the survivor's copy of the former log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ImportOrigin {
-    /// The dissolved source cluster.
+    /// The source cluster.
     pub cluster: ClusterId,
     /// The importer's id in the source cluster.
     pub node: NodeId,

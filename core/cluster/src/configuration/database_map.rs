@@ -14,7 +14,7 @@ use postcard::ser_flavors::Size;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::database::Database;
-use crate::ids::LogId;
+use crate::ids::{LogId, NodeId};
 
 /// The databases, sorted by name. It is encoded as a map from names to databases.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub struct DatabaseMap {
     by_log: OrdMap<LogId, Arc<(String, String)>>,
     /// The names, by their lowercase form.
     by_lowercase: OrdMap<String, Arc<str>>,
+    /// The number of copies on each server that has any.
+    copies: OrdMap<NodeId, usize>,
     /// The encoded size of all entries.
     bytes: usize,
 }
@@ -102,6 +104,12 @@ impl DatabaseMap {
         self.by_log.len()
     }
 
+    /// The number of copies that are placed on `node`.
+    #[must_use]
+    pub fn copies_on(&self, node: NodeId) -> usize {
+        self.copies.get(&node).copied().unwrap_or(0)
+    }
+
     /// The logs of the shards from `first` on, in ascending order.
     pub fn logs_from(&self, first: LogId) -> impl Iterator<Item = LogId> {
         self.by_log.range(first..).map(|(log, _)| *log)
@@ -140,6 +148,7 @@ impl DatabaseMap {
     pub(super) fn insert(&mut self, name: &str, database: Database) {
         let database = Arc::new(database);
         self.bytes += encoded_bytes(&(name, &database));
+        holders(&database).for_each(|node| *self.copies.entry(node).or_default() += 1);
         match self.by_name.insert(name.to_owned(), Arc::clone(&database)) {
             Some(before) => self.forget(name, &before, Some(&database)),
             None => _ = self.by_lowercase.insert(name.to_ascii_lowercase(), name.into()),
@@ -168,9 +177,20 @@ impl DatabaseMap {
 
     fn forget(&mut self, name: &str, before: &Database, after: Option<&Database>) {
         self.bytes -= encoded_bytes(&(name, before));
+        for node in holders(before) {
+            match self.copies_on(node) {
+                1 => self.copies.remove(&node),
+                count => self.copies.insert(node, count - 1),
+            };
+        }
         let change = DatabaseChange { name, before: Some(before), after };
         change.dropped_logs().for_each(|log| _ = self.by_log.remove(&log));
     }
+}
+
+/// The server of each copy in `database`.
+fn holders(database: &Database) -> impl Iterator<Item = NodeId> {
+    database.shards.values().flat_map(|shard| shard.copies.keys().copied())
 }
 
 /// The size of `value` on the wire and on disk.

@@ -10,7 +10,9 @@ use super::ownership::ShardRef;
 use super::placement;
 use super::rejection::{Rejection, check_server_name};
 use super::rules::{DatabaseRules, ShardRules};
-use super::validation::{ShardBuilder, Validation, check_settings, check_shard_name, shard_names};
+use super::validation::{
+    ShardBuilder, Validation, check_settings, check_shard_name, default_zone, shard_names,
+};
 use crate::ids::{DatabaseId, LogId, NodeId};
 
 pub(super) fn transition(
@@ -131,6 +133,11 @@ pub(super) fn build_database(
     validation: Validation,
 ) -> Result<(Database, LogId), Vec<Rejection>> {
     let mut problems: Vec<Rejection> = check_settings(&rules.settings).err().into_iter().collect();
+    if database.settings.commits_in_zone && database.settings.zone.is_none() {
+        // Ownership never leaves a zone unless the operator names another.
+        let before = config.databases.get(name).and_then(|it| it.settings.zone.clone());
+        database.settings.zone = before.or_else(|| default_zone(config, &database.settings));
+    }
     let mut names = shard_names(rules);
     names.extend(database.shards.keys().cloned());
     if let Err(problem) = check_shard_limits(config, name, names.len()) {

@@ -4,7 +4,10 @@ use super::cluster::{Absorption, Configuration, Defaults};
 use super::command::{Applied, ConfigCommand, change, server_mut};
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
-use super::{archiving, databases, import, merge, recipients, restoration, servers, users};
+use super::{
+    archiving, databases, import, merge, placer, recipients, restoration, servers, shard_recovery,
+    users,
+};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
@@ -88,6 +91,8 @@ fn initial_config(
         incarnation: Some(incarnation),
         replaces: None,
         impairment: None,
+        zone: None,
+        is_leaving: false,
     };
     Configuration {
         cluster,
@@ -135,6 +140,11 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         }
         ConfigCommand::SetImpairment { node, impairment } => {
             Ok(change(&mut server_mut(config, *node)?.impairment, *impairment))
+        }
+        ConfigCommand::SetZone { node, zone } => servers::set_zone(config, *node, zone.as_deref()),
+        ConfigCommand::Place(steps) => Ok(placer::apply_steps(config, steps)),
+        ConfigCommand::RecoverShard { log, survivor, stopped } => {
+            shard_recovery::recover(config, *log, *survivor, stopped)
         }
         ConfigCommand::Absorb { cluster } => merge::absorb(config, *cluster),
         ConfigCommand::WithdrawAbsorb { cluster } => match config.absorbed.get(cluster) {

@@ -22,14 +22,12 @@
 //! * *Capacity is reserved too.* The source no longer exists when the importer arrives, so the
 //!   reservation also holds a server slot and space in the configuration.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::cluster::{Absorption, Configuration};
 use super::command::Applied;
-use super::database::{
-    CopyStatus, ImportOrigin, PlacementRule, ShardBootstrap, rename_in, rename_owner, role_of_name,
-};
+use super::database::{ImportOrigin, PlacementRule, rename_in, rename_owner, role_of_name};
 use super::rejection::Rejection;
 use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 use super::rules::DatabaseRules;
@@ -154,7 +152,7 @@ pub(super) fn reserve(
     // Reject now whatever could fail when the importer joins, because its dissolution cannot be
     // undone.
     let mut trial = config.clone();
-    simulate_import(&mut trial, cluster, reservation.importer, reservation, Validation::Strict)?;
+    simulate_import(&mut trial, cluster, reservation.importer, reservation, Validation::Imported)?;
     super::merge::absorb(config, cluster)?;
     config.reservations.insert(cluster, reservation.clone());
     Ok(Applied::Changed)
@@ -256,6 +254,8 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
         }),
         replaces: None,
         impairment: None,
+        zone: None,
+        is_leaving: false,
     }
 }
 
@@ -336,6 +336,8 @@ fn create_imported_databases(
         let mut rules = database.rules.clone();
         rename(&mut rules, &reservation.name, name);
         ensure_placement(&mut rules, &database.logs, name);
+        // The importer has to vote, and its zone is not recorded yet.
+        rules.settings.commits_in_zone = false;
         databases::create(config, &database.name, database.id, &rules, validation)?;
         let version = config.version.next();
         let Some(mut created) = config.databases.get(&database.name).map(|it| (**it).clone())
@@ -344,13 +346,11 @@ fn create_imported_databases(
         };
         for (shard, log) in &database.logs {
             let Some(shard) = created.shards.get_mut(shard).map(Arc::make_mut) else { continue };
-            // No copy is available until the importer has initialized the log from its file.
-            shard.copies.values_mut().for_each(|status| *status = CopyStatus::NotAvailable);
-            assert!(shard.copies.contains_key(&node), "the shard must be placed on the importer");
-            let origin = Some(ImportOrigin { cluster, node: reservation.importer, log: *log });
-            let bootstrap = ShardBootstrap::new(BTreeSet::from([node]), node, version);
-            shard.bootstrap = Some(ShardBootstrap { origin, ..bootstrap });
-            shard.revised = version;
+            shard.start_from(
+                node,
+                ImportOrigin { cluster, node: reservation.importer, log: *log },
+                version,
+            );
         }
         config.databases.insert(&database.name, created);
     }

@@ -154,7 +154,8 @@ impl<'a> ShardRef<'a> {
 
     /// The online masters with an `ONLINE` copy, in order of preference as leader. The static owner
     /// comes first, then the first placement if it is named, then the rest in a rotation that
-    /// differs per log. Impaired servers come last, except the static owner.
+    /// differs per log. Servers outside the database's zone come after the others, and impaired ones
+    /// last, except the static owner.
     ///
     /// The order is stable: when a server goes away only its own shards move, and it gets exactly
     /// those back. The rotation uses [`Configuration::owner_slots`], which keeps the slots of
@@ -179,7 +180,9 @@ impl<'a> ShardRef<'a> {
             preferred.chain(rotated).filter(|id| eligible.remove(id)).collect();
         assert!(eligible.is_empty(), "every server must have an owner slot");
         order.sort_by_key(|id| {
-            self.config.servers[id].impairment.is_some() && !self.is_static_owner(*id)
+            let server = &self.config.servers[id];
+            let is_elsewhere = !self.database.settings.is_at_home(server);
+            (!self.is_static_owner(*id)).then_some((server.impairment.is_some(), is_elsewhere))
         });
         order
     }

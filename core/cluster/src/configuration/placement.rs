@@ -27,15 +27,22 @@ pub(super) fn resolve(place: &PlacementEntry, names: &ServerIndex) -> Option<Nod
     }
 }
 
-/// Expands `rules` to placement entries. The marker stands for all servers that are not named:
-/// first those in `before`, in that order, then the rest by join time.
+/// Adds `node` to a list that lacks it, before the marker if there is one.
+pub(super) fn insert(placements: &mut Vec<PlacementEntry>, node: NodeId) {
+    let marker = placements.iter().position(|place| *place == PlacementEntry::NewNode);
+    placements.insert(marker.unwrap_or(placements.len()), PlacementEntry::Joined(node));
+}
+
+/// Expands `rules` to placement entries. The marker stands for the servers that are not named and
+/// that `is_included` accepts: first those in `before`, in that order, then the rest by join time.
 pub(super) fn placements(
     config: &Configuration,
     rules: &[PlacementRule],
     before: &[PlacementEntry],
+    is_included: impl Fn(&NodeId) -> bool,
 ) -> Vec<PlacementEntry> {
     let named = |name: &str| rules.contains(&PlacementRule::Server(name.to_owned()));
-    let unnamed = config.servers.iter().filter(|(_, server)| !named(&server.name));
+    let unnamed = config.servers.iter().filter(|(id, it)| !named(&it.name) && is_included(id));
     let rank = |id: &NodeId| before.iter().position(|place| *place == PlacementEntry::Joined(*id));
     let mut joined: Vec<_> =
         unnamed.map(|(id, server)| (rank(id).unwrap_or(usize::MAX), server.joined, *id)).collect();
@@ -60,10 +67,10 @@ pub(super) fn placements(
 }
 
 /// Places a new server: it takes over its predecessor's entries and is inserted before every
-/// `<NEW_NODE>` marker.
+/// `<NEW_NODE>` marker, except in the databases that have a number of copies.
 pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
     let name = config.name_of(node);
-    change_shards(config, |shard| {
+    let place = |shard: &Shard, takes_every_server: bool| {
         let mut placements = shard.placements.clone();
         for place in &mut placements {
             if replaces.is_some_and(|old| *place == PlacementEntry::Joined(old)) {
@@ -73,12 +80,13 @@ pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Opt
         let listed = placements.iter().any(|p| {
             *p == PlacementEntry::Joined(node) || *p == PlacementEntry::Named(name.clone())
         });
-        if let Some(marker) = placements.iter().position(|place| *place == PlacementEntry::NewNode)
-            && !listed
-        {
-            placements.insert(marker, PlacementEntry::Joined(node));
+        if takes_every_server && !listed && placements.contains(&PlacementEntry::NewNode) {
+            insert(&mut placements, node);
         }
         (placements != shard.placements).then(|| Shard { placements, ..shard.clone() })
+    };
+    config.databases.update(|database| {
+        with_shards_changed(database, &mut |it| place(it, database.settings.copies.is_none()))
     });
     assign_owner_slot(config, node, replaces);
     reconcile(config);

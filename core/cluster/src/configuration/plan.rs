@@ -41,7 +41,8 @@ struct DesiredMembership<'a> {
     masters: BTreeMap<NodeId, bool>,
     /// The nodes that should receive the log, as learners unless they vote.
     admitted: BTreeSet<NodeId>,
-    /// Voters that lost their placement but keep voting until their replacements have caught up.
+    /// Voters that lost their placement, or are outside the new zone, but keep voting until their
+    /// replacements have caught up.
     lingering: BTreeSet<NodeId>,
     /// The masters that lingering voters wait for: those that will catch up without an operator.
     awaited: BTreeSet<NodeId>,
@@ -111,11 +112,10 @@ pub fn plan_shard(
     let admitted: BTreeSet<NodeId> = shard.servers().map(|(id, _)| id).filter(admitted).collect();
     let is_master = |id: &NodeId| {
         let server = shard.config.servers.get(id);
-        server.is_some_and(|server| shard.database.role_of(server) == Role::Master)
+        server.is_some_and(|server| shard.database.configured_role(server) == Role::Master)
     };
-    let placed: BTreeSet<NodeId> = shard.servers().map(|(id, _)| id).collect();
-    let lingering = membership.incoming.voters.difference(&placed).copied().filter(is_master);
-    let lingering = lingering.collect();
+    let former = membership.incoming.voters.iter().filter(|id| !masters.contains_key(id));
+    let lingering = former.copied().filter(is_master).collect();
     let is_expected =
         |id: &&NodeId| admitted.contains(id) && status(**id) != Some(CopyStatus::Offline);
     let awaited = masters.keys().filter(is_expected).copied().collect();

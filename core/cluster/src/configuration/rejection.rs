@@ -1,5 +1,6 @@
 //! The reasons for rejecting a configuration change.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -631,6 +632,92 @@ pub enum Rejection {
         /// The maximum number of keys.
         max: usize,
     },
+    /// The zone name is invalid.
+    #[error("'{name}' is not a zone name: 1 to 64 letters, digits, '-' and '_' are allowed")]
+    BadZoneName {
+        /// The name, truncated.
+        name: String,
+    },
+    /// A database has a number of copies, but leaves the cluster no choice of servers.
+    #[error(
+        "\"copies\" must be at least 1, and needs \"autoDeploy\" and <NEW_NODE> among the servers \
+         of \"*\"; omit that list to let the cluster choose all servers"
+    )]
+    CopiesNotApplicable,
+    /// A database asks for more copies than there are servers to hold them.
+    #[error(
+        "database '{database}' needs a master for each of its {copies} copies, and would have only \
+         {masters}; start {} more, or set \"copies\" to at most {masters}", .copies - .masters
+    )]
+    TooManyCopies {
+        /// The database.
+        database: String,
+        /// Its number of copies.
+        copies: usize,
+        /// The masters that are not leaving.
+        masters: usize,
+    },
+    /// A database that commits in one zone asks for too few copies.
+    #[error(
+        "database '{database}' has {copies} copies, but \"localDataCenter\" needs {needed} in one \
+         zone; set \"copies\" to at least {needed}, or \"writeQuorum\" to \"majority\""
+    )]
+    TooFewCopiesForZone {
+        /// The database.
+        database: String,
+        /// Its number of copies.
+        copies: usize,
+        /// The copies that its zone needs.
+        needed: usize,
+    },
+    /// A database's zone has too few masters.
+    #[error(
+        "{shard} needs {needed} of its masters in {}, but would have {}; start more \
+         servers with --zone, or choose another \"zone\" or \"writeQuorum\"",
+        .zone.as_ref().map_or("one zone".to_owned(), |zone| format!("zone '{zone}'")),
+        masters_by_zone(.zones)
+    )]
+    ZoneTooSmall {
+        /// The shard, as `DB/SHARD`.
+        shard: String,
+        /// The database's zone; `None` if no server has one.
+        zone: Option<String>,
+        /// The masters that it needs there.
+        needed: usize,
+        /// How many masters in each zone could hold the shard.
+        zones: BTreeMap<String, usize>,
+    },
+    /// A shard was to be recovered from a server that may not vote.
+    #[error(
+        "{server} is a replica, so {database}/{shard} cannot continue there; run `quorate server \
+         set-role {server} master` first"
+    )]
+    SurvivorIsReplica {
+        /// The server.
+        server: String,
+        /// The database.
+        database: String,
+        /// The shard.
+        shard: String,
+    },
+    /// The recovery of a shard was not confirmed for all copies that are away.
+    #[error(
+        "{database}/{shard} has copies on {0}, which may still be serving behind a partition; make \
+         sure that they are stopped, and confirm that with --stopped {0}", .servers.join(",")
+    )]
+    CopiesNotStopped {
+        /// The database.
+        database: String,
+        /// The shard.
+        shard: String,
+        /// The servers that are away and have a copy.
+        servers: Vec<String>,
+    },
+}
+
+fn masters_by_zone(zones: &BTreeMap<String, usize>) -> String {
+    let counts = Vec::from_iter(zones.iter().map(|(zone, count)| format!("{count} in '{zone}'")));
+    if counts.is_empty() { "none in any zone".to_owned() } else { counts.join(", ") }
 }
 
 impl Rejection {
@@ -647,4 +734,13 @@ pub fn check_server_name(name: &str) -> Result<(), Rejection> {
     let valid = (1..=64).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
     if valid { Ok(()) } else { Err(Rejection::BadName { name: name.chars().take(80).collect() }) }
+}
+
+/// Validates a zone name, which has the same form as a server name.
+///
+/// # Errors
+/// [`Rejection::BadZoneName`].
+pub fn check_zone_name(name: &str) -> Result<(), Rejection> {
+    check_server_name(name)
+        .map_err(|_| Rejection::BadZoneName { name: name.chars().take(80).collect() })
 }

@@ -93,6 +93,10 @@ pub struct Server {
     pub status: ServerStatus,
     /// Set while the server is unhealthy or on probation. A restart clears it.
     pub impairment: Option<Impairment>,
+    /// The group of servers that may fail together, such as a data centre.
+    pub zone: Option<String>,
+    /// Set while its copies move elsewhere, after which it is removed. A restart clears it.
+    pub is_leaving: bool,
     /// The server's network addresses.
     pub addresses: Addresses,
     /// The configuration version in which the server joined.

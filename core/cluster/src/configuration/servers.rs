@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::cluster::Configuration;
 use super::command::{Applied, change, server_mut};
 use super::merge::mark_absorbed;
-use super::rejection::{Rejection, check_server_name};
+use super::rejection::{Rejection, check_server_name, check_zone_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{ConfigCommand, OperatorChange, RemoveReason, ShardRef, import, placement, validation};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, NodeId};
@@ -90,6 +90,8 @@ pub(super) fn join(
         incarnation,
         replaces,
         impairment: None,
+        zone: None,
+        is_leaving: false,
     };
     config.servers.insert(node, server);
     placement::add_server(config, node, replaces);
@@ -121,7 +123,7 @@ pub(super) fn set_status(
 fn record_incarnation(server: &mut Server, incarnation: Option<Incarnation>) -> Applied {
     let newer = newer(server.incarnation, incarnation);
     if newer != server.incarnation {
-        server.impairment = None;
+        (server.impairment, server.is_leaving) = (None, false);
     }
     change(&mut server.incarnation, newer)
 }
@@ -145,11 +147,43 @@ pub(super) fn apply_operator_change(
     }
     match requested {
         OperatorChange::Remove => remove(config, node, RemoveReason::Operator),
+        OperatorChange::Leave => begin_leave(config, node),
         OperatorChange::Role(role) => set_role(config, node, role),
         OperatorChange::Registration(registration) => {
             Ok(change(&mut server_mut(config, node)?.registration, registration))
         }
     }
+}
+
+/// Marks a server as leaving, if the others can take its copies and it can then be removed.
+fn begin_leave(config: &mut Configuration, node: NodeId) -> Result<Applied, Rejection> {
+    check_master_remains(config, node)?;
+    let applied = change(&mut server_mut(config, node)?.is_leaving, true);
+    for shard in config.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
+        match shard.wanted_copies() {
+            Some(_) => validation::check_copies(shard)?,
+            None => check_master_copy_remains_in(shard, node)?,
+        }
+        if shard.database.settings.commits_in_zone && shard.masters().any(|(id, _)| id == node) {
+            validation::check_zone(shard)?;
+        }
+    }
+    Ok(applied)
+}
+
+/// Sets a server's zone, unless a shard that commits in its old zone would lose its last master.
+pub(super) fn set_zone(
+    config: &mut Configuration,
+    node: NodeId,
+    zone: Option<&str>,
+) -> Result<Applied, Rejection> {
+    zone.map_or(Ok(()), check_zone_name)?;
+    let zone = zone.map(str::to_owned);
+    let moved = Server { zone, ..server_mut(config, node)?.clone() };
+    let mut demoting = config.shards().filter(|it| it.database.role_of(&moved) == Role::Replica);
+    demoting.try_for_each(|shard| check_master_copy_remains_in(shard, node))?;
+    drop(demoting);
+    Ok(change(server_mut(config, node)?, moved))
 }
 
 /// Sets a server's role. A promotion also overrides replica roles in the databases' settings.
@@ -172,7 +206,7 @@ pub(super) fn set_role(
     let mut promoted = Applied::Unchanged;
     config.databases.update(|database| {
         let mut database =
-            (database.role_of(&server) == Role::Replica).then(|| database.clone())?;
+            (database.configured_role(&server) == Role::Replica).then(|| database.clone())?;
         database.settings.roles.insert(server.name.clone(), Role::Master);
         promoted = Applied::Changed;
         Some(database)
@@ -211,7 +245,17 @@ impl Configuration {
     /// its shards has a complete copy elsewhere.
     #[must_use]
     pub fn is_auto_removable(&self, node: NodeId) -> bool {
-        check_master_remains(self, node).is_ok() && check_complete_copy_remains(self, node).is_ok()
+        self.is_auto_removable_with(node, |_| true)
+    }
+
+    /// The same, counting only the copies on servers for which `is_up` holds.
+    pub(crate) fn is_auto_removable_with(
+        &self,
+        node: NodeId,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        check_master_remains(self, node).is_ok()
+            && check_complete_copy_remains(self, node, is_up).is_ok()
     }
 
     /// Rejects an operator command that would remove the only server known to hold a shard's data,
@@ -242,10 +286,14 @@ impl Configuration {
 
 /// Rejects automatically removing a server that may hold the only complete copy of a shard. Once
 /// removed, it could return only as a new server without data, so it is recorded as away instead.
-fn check_complete_copy_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
+fn check_complete_copy_remains(
+    config: &Configuration,
+    node: NodeId,
+    is_up: impl Fn(NodeId) -> bool,
+) -> Result<(), Rejection> {
     for shard in config.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
         let mut others = shard.shard.copies.iter().filter(|(id, _)| **id != node);
-        if !others.any(|(_, status)| status.is_complete()) {
+        if !others.any(|(id, status)| status.is_complete() && is_up(*id)) {
             return Err(last_copy(shard, node));
         }
     }
@@ -254,18 +302,20 @@ fn check_complete_copy_remains(config: &Configuration, node: NodeId) -> Result<(
 
 /// Rejects a change that would leave a shard without a master that has a complete copy.
 fn check_master_copy_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
-    for shard in config.shards() {
-        if import::is_pending_importer(shard.shard, node) {
-            return Err(last_copy(shard, node));
-        }
-        let is_master = shard.masters().any(|(id, _)| id == node);
-        let Some(status) = shard.shard.copies.get(&node).filter(|_| is_master) else { continue };
-        let mut others = shard.masters().filter(|(id, _)| *id != node).peekable();
-        let alone = others.peek().is_none();
-        let complete = |id: &NodeId| shard.shard.copies.get(id).is_some_and(|c| c.is_complete());
-        if (status.is_complete() || alone) && !others.any(|(id, _)| complete(&id)) {
-            return Err(last_copy(shard, node));
-        }
+    config.shards().try_for_each(|shard| check_master_copy_remains_in(shard, node))
+}
+
+fn check_master_copy_remains_in(shard: ShardRef<'_>, node: NodeId) -> Result<(), Rejection> {
+    if import::is_pending_importer(shard.shard, node) {
+        return Err(last_copy(shard, node));
+    }
+    let is_master = shard.masters().any(|(id, _)| id == node);
+    let Some(status) = shard.shard.copies.get(&node).filter(|_| is_master) else { return Ok(()) };
+    let mut others = shard.masters().filter(|(id, _)| *id != node).peekable();
+    let alone = others.peek().is_none();
+    let complete = |id: &NodeId| shard.shard.copies.get(id).is_some_and(|c| c.is_complete());
+    if (status.is_complete() || alone) && !others.any(|(id, _)| complete(&id)) {
+        return Err(last_copy(shard, node));
     }
     Ok(())
 }
@@ -296,7 +346,7 @@ pub(super) fn remove(
     match reason {
         RemoveReason::Operator => check_master_copy_remains(config, node)?,
         RemoveReason::Unreachable | RemoveReason::Left => {
-            check_complete_copy_remains(config, node)?
+            check_complete_copy_remains(config, node, |_| true)?
         }
     }
     remove_entry(config, node);

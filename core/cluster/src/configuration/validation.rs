@@ -1,6 +1,7 @@
 //! Validates the rules of a database, and builds its shards from them.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster::Configuration;
 use super::database::{
@@ -8,10 +9,10 @@ use super::database::{
     Settings, Shard, ShardBootstrap, WILDCARD, role_of_name,
 };
 use super::ownership::ShardRef;
-use super::placement;
-use super::rejection::{Rejection, check_server_name};
+use super::rejection::{Rejection, check_server_name, check_zone_name};
 use super::rules::{DatabaseRules, ShardRules};
 use super::server::{Role, ServerStatus};
+use super::{placement, placer};
 use crate::ids::{LogId, NodeId};
 
 /// The names of the shards that `rules` define, always including [`MAIN`].
@@ -43,7 +44,26 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Rejection> {
     });
     let listed = settings.data_centers.values().flatten();
     let names = roles.chain(placements).chain(&settings.owner).chain(listed);
-    names.chain(settings.data_centers.keys()).try_for_each(|name| check_server_name(name))
+    names.chain(settings.data_centers.keys()).try_for_each(|name| check_server_name(name))?;
+    let is_chosen = settings.auto_deploy && settings.placements.contains(&PlacementRule::NewNode);
+    if settings.copies.is_some_and(|copies| copies == 0 || !is_chosen) {
+        return Err(Rejection::CopiesNotApplicable);
+    }
+    settings.zone.as_deref().map_or(Ok(()), check_zone_name)
+}
+
+/// The zone in which a database commits if its rules name none: that of its static owner or of its
+/// first named server, or else the one with most masters.
+pub(super) fn default_zone(config: &Configuration, settings: &Settings) -> Option<String> {
+    let first = settings.placements.iter().find_map(|place| match place {
+        PlacementRule::Server(name) => Some(name),
+        PlacementRule::NewNode => None,
+    });
+    let named = settings.owner.as_ref().or(first).and_then(|name| config.by_name(name));
+    let zones = || config.masters().filter_map(|(_, server)| settings.zone_of(server));
+    let largest =
+        zones().min_by_key(|zone| (Reverse(zones().filter(|it| it == zone).count()), *zone));
+    named.and_then(|(_, server)| settings.zone_of(server)).or(largest).map(str::to_owned)
 }
 
 /// How strictly rules are validated.
@@ -51,6 +71,9 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Rejection> {
 pub(super) enum Validation {
     /// All checks apply.
     Strict,
+    /// For the databases of a cluster that merges into this one. Its other servers join later, so
+    /// there may be too few for the number of copies, or none in the zone.
+    Imported,
     /// The rules were accepted when an import was reserved. Role changes since then do not
     /// invalidate them, just as for an existing database.
     AlreadyAccepted,
@@ -91,9 +114,12 @@ impl ShardBuilder<'_> {
         let inherited = settings.owner.as_ref().filter(|_| rules.placements.is_none());
         let old_placements = before.map(|shard| shard.placements.as_slice()).unwrap_or_default();
         let version = self.config.version.next();
+        let is_included = |node: &NodeId| {
+            settings.copies.is_none() || before.is_some_and(|it| it.copies.contains_key(node))
+        };
         let mut built = Shard {
             log,
-            placements: placement::placements(self.config, placements, old_placements),
+            placements: placement::placements(self.config, placements, old_placements, is_included),
             owner: None,
             write_quorum: rules.write_quorum,
             read_quorum: rules.read_quorum,
@@ -102,11 +128,19 @@ impl ShardBuilder<'_> {
             revised: before.map_or(version, |shard| shard.revised),
             bootstrap: before.and_then(|shard| shard.bootstrap.clone()),
         };
+        if before.is_none() {
+            for node in placer::initial_servers(self.view(shard, &built)) {
+                placement::insert(&mut built.placements, node);
+            }
+        }
+        if self.validation == Validation::Strict {
+            self.check_copies_and_zone(self.view(shard, &built), rules)?;
+        }
         self.check_placement(self.view(shard, &built))?;
         if let Some(owner) = rules.owner.as_ref().or(inherited) {
             self.set_owner(shard, &mut built, owner)?;
         }
-        if self.validation == Validation::Strict {
+        if self.validation != Validation::AlreadyAccepted {
             check_quorums(self.view(shard, &built), 0)?;
         }
         match before {
@@ -114,6 +148,30 @@ impl ShardBuilder<'_> {
             None => self.bootstrap_log(shard, &mut built)?,
         }
         Ok(built)
+    }
+
+    /// Checks only what changes, so that a database can get other settings and further shards while
+    /// the cluster lacks servers.
+    fn check_copies_and_zone(
+        &self,
+        shard: ShardRef<'_>,
+        rules: &ShardRules,
+    ) -> Result<(), Rejection> {
+        fn voters(it: &Settings) -> impl PartialEq {
+            (it.commits_in_zone, it.copies, &it.placements, &it.roles, &it.data_centers)
+        }
+        let old = self.config.databases.get(self.name).map(|it| &it.settings);
+        let new = &self.database.settings;
+        if old.is_none_or(|old| old.copies != new.copies) {
+            check_copies(shard)?;
+        }
+        let may_change_voters = |old| rules.placements.is_some() || voters(old) != voters(new);
+        if old
+            .is_none_or(|old| old.zone != new.zone || new.commits_in_zone && may_change_voters(old))
+        {
+            check_zone(shard)?;
+        }
+        Ok(())
     }
 
     fn view<'s>(&'s self, name: &'s str, shard: &'s Shard) -> ShardRef<'s> {
@@ -159,7 +217,7 @@ impl ShardBuilder<'_> {
             Some((_, server)) => self.database.role_of(server),
             None => role_of_name(&self.database.settings, owner),
         };
-        if role == Role::Replica && self.validation == Validation::Strict {
+        if role == Role::Replica && self.validation != Validation::AlreadyAccepted {
             let owner = owner.to_owned();
             return Err(Rejection::OwnerIsReplica { database, shard: shard_name, owner });
         }
@@ -191,6 +249,43 @@ impl ShardBuilder<'_> {
     }
 }
 
+/// Checks that the cluster has enough servers for the shard's number of copies.
+pub(super) fn check_copies(shard: ShardRef<'_>) -> Result<(), Rejection> {
+    let masters = shard.config.servers.values().filter(|server| shard.accepts(server)).count();
+    match shard.wanted_copies() {
+        Some(copies) if copies > masters => {
+            Err(Rejection::TooManyCopies { database: shard.names().0, copies, masters })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the database's zone has enough masters that the shard is, or can be, placed on.
+pub(super) fn check_zone(shard: ShardRef<'_>) -> Result<(), Rejection> {
+    let settings = &shard.database.settings;
+    let needed = match settings.commits_in_zone {
+        true => Settings::ZONE_VOTERS_MIN,
+        false => usize::from(settings.zone.is_some()),
+    };
+    let database = shard.database_name.to_owned();
+    if let Some(copies) = shard.wanted_copies().filter(|copies| *copies < needed) {
+        return Err(Rejection::TooFewCopiesForZone { database, copies, needed });
+    }
+    let mut zones: BTreeMap<String, usize> = BTreeMap::new();
+    for (node, server) in shard.config.servers.iter().filter(|(_, it)| shard.accepts(it)) {
+        if let Some(zone) = settings.zone_of(server)
+            && (shard.wanted_copies().is_some() || shard.servers().any(|(id, _)| id == *node))
+        {
+            *zones.entry(zone.to_owned()).or_default() += 1;
+        }
+    }
+    if settings.zone.as_ref().and_then(|zone| zones.get(zone)).unwrap_or(&0) >= &needed {
+        return Ok(());
+    }
+    let (shard, zone) = (format!("{database}/{}", shard.name), settings.zone.clone());
+    Err(Rejection::ZoneTooSmall { shard, zone, needed, zones })
+}
+
 /// Checks that a shard does not move from running masters to ones that are all away. Its copies
 /// could not follow, and would stop serving reads.
 fn check_move(from: ShardRef<'_>, to: ShardRef<'_>) -> Result<(), Rejection> {
@@ -206,13 +301,17 @@ fn check_move(from: ShardRef<'_>, to: ShardRef<'_>) -> Result<(), Rejection> {
 }
 
 /// Checks that each fixed quorum is within the number of masters the shard could have, minus
-/// `removed_masters`. A `<NEW_NODE>` marker allows any number.
+/// `removed_masters`. A `<NEW_NODE>` marker allows any number, or the database's number of copies.
 pub(super) fn check_quorums(shard: ShardRef<'_>, removed_masters: usize) -> Result<(), Rejection> {
     let settings = &shard.database.settings;
     let awaited =
         shard.missing_servers().filter(|name| role_of_name(settings, name) == Role::Master);
     let max_masters = match shard.shard.placements.contains(&PlacementEntry::NewNode) {
-        true => Configuration::SERVERS_MAX,
+        true => match shard.wanted_copies() {
+            Some(_) if settings.commits_in_zone => Settings::ZONE_VOTERS_MIN,
+            Some(copies) => copies,
+            None => Configuration::SERVERS_MAX,
+        },
         false => (shard.masters().count() + awaited.count()).saturating_sub(removed_masters),
     };
     let quorums = [("writeQuorum", shard.write_quorum()), ("readQuorum", shard.read_quorum())];

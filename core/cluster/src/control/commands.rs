@@ -325,6 +325,14 @@ impl Cluster {
                 self.coordinator.on_proposed(*node, index);
             }
         }
+        let (cx, requests) = (view!(self), &self.requests);
+        if let Some(command) = self.coordinator.reconcile_placement(cx, host)
+            && let Ok((Applied::Changed, Some(after))) = dry_run(cx, &command)
+            && reject_quorum_loss(cx, &command, &after, |it| requests.peer_is_leaving(cx, it))
+                .is_none()
+        {
+            propose(self.raft.as_mut(), &mut self.schedule, encode_command(&command));
+        }
         if let Some(change) = planned_change(view!(self), &self.requests)
             && let Some(raft) = &mut self.raft
         {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::placing::Placing;
 use super::requests::Requests;
 use crate::api::Event;
 use crate::configuration::{
@@ -18,6 +19,7 @@ use crate::lifecycle::state::State;
 use crate::marks::sometimes;
 use crate::peers::failure_detector::FailureDetector;
 use crate::raft::{MembershipChange, Raft};
+use crate::replicas::Replicas;
 use crate::schedule::Schedule;
 use crate::time::Time;
 use crate::wire::Hello;
@@ -40,6 +42,7 @@ pub(crate) struct CoordinatorState {
     next_transfer: Time,
     /// The commit index, membership index and configuration version at the last run.
     last_inputs: (Index, Index, ConfigVersion),
+    placing: Placing,
 }
 
 impl CoordinatorState {
@@ -100,8 +103,10 @@ impl CoordinatorState {
         let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat);
         let (_, since) = self.leader_since?;
         let voters = cx.raft.map(|r| r.membership().voters()).unwrap_or_default();
-        let reporters = voters.into_iter().filter(|v| *v != node);
-        let heard = detector.last_heard_by_any(node, reporters);
+        let last_heard = |node| {
+            detector.last_heard_by_any(node, voters.iter().copied().filter(|it| *it != node))
+        };
+        let heard = last_heard(node);
         let silent = now.since(heard.unwrap_or(Time::ZERO).max(since)) > limit;
         if !silent {
             self.away_since.remove(&node);
@@ -119,10 +124,28 @@ impl CoordinatorState {
             }
             _ => false,
         };
-        match due && config.is_auto_removable(node) {
+        // Servers that fail together are recorded as away one after the other.
+        let is_up = |other: NodeId| {
+            other == cx.id() || last_heard(other).is_some_and(|at| now.since(at) <= limit / 2)
+        };
+        let is_missed = due && detector.is_missed(cx, node);
+        sometimes!(is_missed, RemovalDeferred);
+        match due && !is_missed && config.is_auto_removable_with(node, is_up) {
             true => Some(remove),
             false => online.then_some(mark_away(node)),
         }
+    }
+
+    /// Proposes to move copies, or to remove a server that has none left and is leaving.
+    pub(super) fn reconcile_placement(
+        &mut self,
+        cx: &View,
+        replicas: &dyn Replicas,
+    ) -> Option<ConfigCommand> {
+        let away = self.away_since.iter().filter(|(node, _)| cx.is_server(**node));
+        let lost =
+            away.filter(|(_, since)| cx.now.since(**since) >= cx.config.timings.replace_after);
+        self.placing.next_command(cx, replicas, lost.map(|(node, _)| *node).collect())
     }
 
     /// Proposes the verdict on a server's health, if that has changed.
@@ -166,7 +189,7 @@ impl CoordinatorState {
         Some(successor)
     }
 
-    /// Updates the entry of a connected server whose recorded status, name or address is outdated.
+    /// Updates the entry of a connected server whose recorded status, name, address or zone is outdated.
     fn update_server_entry(
         &mut self,
         cx: &View,
@@ -191,7 +214,11 @@ impl CoordinatorState {
             || server.addresses != addresses
             || is_new_incarnation;
         let (status, addresses) = (ServerStatus::Online, Some(addresses));
-        outdated.then_some(ConfigCommand::SetStatus { node, status, addresses, incarnation })
+        match outdated {
+            true => Some(ConfigCommand::SetStatus { node, status, addresses, incarnation }),
+            false if server.zone == hello.zone => None,
+            false => Some(ConfigCommand::SetZone { node, zone: hello.zone.clone() }),
+        }
     }
 
     /// Reports a change of coordinator, and resets the state when this node gains or loses

@@ -5,5 +5,6 @@ mod commands;
 pub(crate) mod config_log;
 mod config_relay;
 pub(crate) mod coordinator;
+mod placing;
 mod request_checks;
 pub(crate) mod requests;

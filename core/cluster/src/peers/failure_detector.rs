@@ -1,14 +1,16 @@
 //! Failure detection: when each peer was last heard from, by this node and by other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::api::{Output, Timings};
-use crate::configuration::ServerStatus;
+use crate::configuration::{Registration, Server, ServerStatus};
 use crate::context::{Context, View};
 use crate::ids::NodeId;
+use crate::raft::Quorum;
+use crate::replicas::Replicas;
 use crate::time::Time;
 use crate::wire;
 use crate::wire::{HEARD_MAX, LastHeard, Packet};
@@ -24,6 +26,8 @@ pub(crate) struct FailureDetector {
     to_report: BTreeMap<NodeId, Time>,
     /// By reporter, then by node.
     by_others: BTreeMap<NodeId, BTreeMap<NodeId, Time>>,
+    /// By reporter, including this node: the dynamic servers without which a shard has no quorum.
+    missed: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 
 impl FailureDetector {
@@ -46,7 +50,14 @@ impl FailureDetector {
         reported.chain(self.last_heard(node)).max()
     }
 
-    pub(crate) fn record_report(&mut self, from: NodeId, heard: &[LastHeard], now: Time) {
+    pub(crate) fn record_report(
+        &mut self,
+        from: NodeId,
+        heard: &[LastHeard],
+        missed: BTreeSet<NodeId>,
+        now: Time,
+    ) {
+        self.missed.insert(from, missed);
         let reported = self.by_others.entry(from).or_default();
         for heard in heard {
             let age = Duration::from_millis(u64::from(heard.age_ms));
@@ -69,7 +80,39 @@ impl FailureDetector {
         &self.by_me
     }
 
-    pub(crate) fn send_keepalives(&mut self, cx: &mut Context) {
+    /// Whether a reachable server has a shard that lacks a quorum without `node`.
+    pub(crate) fn is_missed(&self, cx: &View, node: NodeId) -> bool {
+        let mut reporters = self.missed.iter().filter(|(_, missed)| missed.contains(&node));
+        reporters.any(|(reporter, _)| self.is_reachable(cx, *reporter))
+    }
+
+    /// The unreachable dynamic servers that vote in a local shard without a quorum.
+    fn missed_voters(&self, cx: &View, replicas: &dyn Replicas) -> BTreeSet<NodeId> {
+        let Some(config) = cx.cluster_config else { return BTreeSet::new() };
+        let is_up = |node: NodeId| self.is_reachable(cx, node);
+        let is_at_risk = |(node, it): &(&NodeId, &Server)| {
+            it.registration == Registration::Dynamic && !is_up(**node)
+        };
+        let mut at_risk =
+            BTreeSet::from_iter(config.servers.iter().filter(is_at_risk).map(|it| *it.0));
+        if at_risk.is_empty() {
+            return at_risk;
+        }
+        let mut missed = BTreeSet::new();
+        for (log, replica) in replicas.iter() {
+            // A replica that has lost its placement may not know the current voters.
+            let is_placed =
+                config.shard_of(log).is_some_and(|it| it.shard.copies.contains_key(&cx.id()));
+            let has_leader = replica.log.leader().is_some_and(|it| it != cx.id() && is_up(it));
+            let membership = replica.log.membership();
+            if is_placed && !has_leader && !Quorum::of(membership).is_met(is_up) {
+                missed.extend(at_risk.extract_if(.., |node| membership.is_voter(*node)));
+            }
+        }
+        missed
+    }
+
+    pub(crate) fn send_keepalives(&mut self, cx: &mut Context, replicas: &dyn Replicas) {
         let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat * 4);
         // Forget nodes that are not servers. First-hand entries stay until they are old.
         let keep = |node: &NodeId| cx.cluster_config.is_some_and(|c| c.servers.contains_key(node));
@@ -77,13 +120,25 @@ impl FailureDetector {
         self.to_report.retain(|node, _| self.by_me.contains_key(node));
         self.by_others.retain(|node, _| keep(node));
         self.by_others.values_mut().for_each(|reported| reported.retain(|node, _| keep(node)));
+        self.missed.retain(|node, _| keep(node));
+        let missed = self.missed_voters(cx, replicas);
+        self.missed.insert(cx.id(), missed.clone());
         let age_ms = |at: &Time| u32::try_from(now.since(*at).as_millis()).unwrap_or(u32::MAX);
         let heard =
             self.to_report.iter().map(|(node, at)| LastHeard { node: *node, age_ms: age_ms(at) });
         let heard = heard.take(HEARD_MAX).collect();
-        let bytes = Bytes::from(wire::encode_packet(&Packet::Alive { heard }));
+        let encode =
+            |heard, missed| Bytes::from(wire::encode_packet(&Packet::Alive { heard, missed }));
+        let (report, plain) = (encode(heard, missed), encode(Vec::new(), BTreeSet::new()));
+        // Sent to all, the reports would make the cluster's traffic cubic in its size. A node that
+        // knows no coordinator may yet reach it.
+        let coordinator = cx.raft.and_then(|raft| raft.leader());
         for link in cx.links.matching(|link| link.usable()) {
-            cx.out.push_back(Output::Packet(link, bytes.clone()));
+            let needs_report = coordinator.is_none_or(|node| node == cx.links.all[&link].peer);
+            cx.out.push_back(Output::Packet(
+                link,
+                if needs_report { &report } else { &plain }.clone(),
+            ));
         }
     }
 

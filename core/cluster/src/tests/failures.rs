@@ -225,6 +225,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
     for link in [first, second] {
         handle(&mut node, Some(Input::LinkUp { link, peer, dialed: None, same_host: true }));
         let hello = Hello {
+            zone: None,
             name: "other".to_owned(),
             incarnation: Incarnation::new(1, 5),
             recent: vec![Incarnation::new(1, 5)],

@@ -72,10 +72,13 @@ pub enum Packet {
         /// The sender's durable write count.
         writes: u64,
     },
-    /// A keepalive, which also reports the nodes that the sender has heard from.
+    /// A keepalive. Its lists are empty unless the receiver is the coordinator.
     Alive {
-        /// At most [`HEARD_MAX`] records.
+        /// The nodes that the sender has heard from; at most [`HEARD_MAX`].
         heard: Vec<LastHeard>,
+        /// The unreachable dynamic servers without which one of the sender's shards has no quorum; at
+        /// most [`HEARD_MAX`].
+        missed: BTreeSet<NodeId>,
     },
     /// A request to the coordinator. Gets one response, unless the link is lost.
     Request {
@@ -141,7 +144,7 @@ impl Packet {
     #[must_use]
     pub fn is_within_bounds(&self) -> bool {
         match self {
-            Self::Alive { heard } => heard.len() <= HEARD_MAX,
+            Self::Alive { heard, missed } => heard.len().max(missed.len()) <= HEARD_MAX,
             Self::Probe { report, .. } => report.peers.len() <= HEARD_MAX,
             Self::Logs { messages, .. } => messages.len() <= LOGS_MAX,
             Self::Witnessed { reports, .. } => {
@@ -149,7 +152,11 @@ impl Packet {
                     && reports.iter().all(|report| report.marks.len() <= PeerRecord::MARKS_MAX)
             }
             Self::Merge(message) => message.is_within_bounds(),
-            Self::Hello(hello) => hello.name.len() <= 64 && hello.recent.len() <= Hello::RECENT_MAX,
+            Self::Hello(hello) => {
+                hello.name.len() <= 64
+                    && hello.zone.as_ref().is_none_or(|zone| zone.len() <= 64)
+                    && hello.recent.len() <= Hello::RECENT_MAX
+            }
             Self::Request { request: CoordinatorRequest::Dissolve { addresses, .. }, .. } => {
                 addresses.len() <= 16
             }
@@ -178,6 +185,8 @@ pub struct LastHeard {
 pub struct Hello {
     /// The sender's name.
     pub name: String,
+    /// The zone that the sender was started with.
+    pub zone: Option<String>,
     /// The sender's current incarnation, which is already durable.
     pub incarnation: Incarnation,
     /// The sender's latest incarnations, oldest first and including the current one; at most

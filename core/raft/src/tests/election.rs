@@ -406,3 +406,21 @@ fn on_slow_links_a_woken_leader_waits_a_round_trip_for_its_first_replies() {
         }
     }
 }
+
+#[test]
+fn waking_on_slow_links_gives_a_silent_member_at_most_three_timeouts_in_all() {
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    net.run(1000);
+    let mut heard = Time::ZERO;
+    net.with(A, |raft, now| {
+        raft.set_pace(4);
+        raft.fall_asleep(now);
+        heard = now;
+    });
+    net.isolate(A);
+    net.advance_clock(ELECTION_MAX_MS * 2);
+    net.with(A, |raft, now| raft.wake(now, |_| heard));
+    net.advance_clock(ELECTION_MAX_MS + 1);
+    net.tick(A);
+    assert!(!net.raft(A).is_leader());
+}

@@ -8,7 +8,7 @@ use thiserror::Error;
 use super::event::{Event, decode_changes};
 use super::record::{Entry, Page};
 use super::{FeedPosition, FeedQuery, MalformedFeed};
-use crate::{Consistency, Op, Position, Reply, RequestError, SqlError, SqlErrorKind, Value};
+use crate::{Consistency, Op, Position, Reply, RequestError, SqlError, SqlErrorKind};
 
 /// After this many reads without events the owner is asked, in case the copy is cut off from it.
 const IDLE_READS_MAX: u8 = 5;
@@ -181,12 +181,7 @@ impl Cursor {
         let (is_confirmed, is_new) = (self.consistency == Consistency::Linearizable, self.is_new());
         // After an error, so that a cut-off copy does not appear to have caught up.
         (self.consistency, self.caught_up_at) = (Consistency::Linearizable, None);
-        let results = reply.into_rows()?;
-        let Some(Value::Blob(bytes)) = results.first().and_then(|it| it.rows.first()?.first())
-        else {
-            return Err(MalformedFeed.into());
-        };
-        let page: Option<Page> = postcard::from_bytes(bytes).map_err(MalformedFeed::from)?;
+        let page = Page::decode(&reply.into_rows()?)?;
         let had_position = self.position().is_some();
         let advanced = match (&page, self.start) {
             (Some(page), _) => self.advance(page),

@@ -23,7 +23,7 @@ pub use self::event::{
     TableColumn, decode_changes,
 };
 pub use self::filter::TableFilter;
-pub use self::record::FeedHead;
+pub use self::record::{FeedHead, Page};
 
 /// Whether `names` is empty or has `table`. Like SQLite, this ignores the case of ASCII letters.
 #[must_use]

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{FeedPosition, MalformedFeed};
+use crate::{Rows, Value};
 
 /// The small part of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -73,6 +74,21 @@ pub struct Page {
     pub end: FeedPosition,
     /// The key, header and body of each.
     pub records: Vec<(i64, Bytes, Bytes)>,
+    /// The size of all stored records.
+    pub feed_bytes: u64,
+}
+
+impl Page {
+    /// Decodes the result of [`FeedQuery::Page`](super::FeedQuery::Page). `None` if the copy has no feed.
+    ///
+    /// # Errors
+    /// `results` come from elsewhere.
+    pub fn decode(results: &[Rows]) -> Result<Option<Self>, MalformedFeed> {
+        match results.first().and_then(|it| it.rows.first()?.first()) {
+            Some(Value::Blob(bytes)) => Ok(postcard::from_bytes(bytes)?),
+            _ => Err(MalformedFeed),
+        }
+    }
 }
 
 /// The end of the feed in the state that a snapshot lists.

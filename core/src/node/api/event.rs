@@ -80,7 +80,14 @@ pub enum Event {
         /// The result for each copy.
         copies: Vec<CopyHash>,
     },
-    /// A shard from this node's former cluster was imported.
+    /// This node has deleted its copy of a shard that has moved to other servers.
+    CopyReleased {
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+    },
+    /// A shard from this node's former cluster was imported, or one was recovered from its copy.
     ShardImported {
         /// The database name.
         database: String,

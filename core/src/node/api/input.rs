@@ -8,11 +8,12 @@ use crate::backup::BackupResult;
 use crate::configuration::{ConfigCommand, Registration, Role};
 use crate::engine::Work;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, LogId, NodeId};
+use crate::load::LoadTable;
 use crate::raft::{Entry, ReadId, UnreadableEntry};
 use crate::shard::{EngineResponse, RequestId};
 use crate::space::DiskSpace;
 use crate::sql::{Reply, Request};
-use crate::stats::Traffic;
+use crate::stats::{StatsDetail, Traffic};
 use crate::transfer::CopyResult;
 use crate::wire::BarrierScope;
 
@@ -78,6 +79,8 @@ pub enum Input {
     Traffic {
         /// Traffic counters per peer.
         traffic: Vec<(NodeId, Traffic)>,
+        /// The requests of this node's clients. The adapter counts them, because it serves some reads.
+        load: LoadTable,
     },
     /// An operator command. It gets exactly one [`Output::Reply`](super::Output::Reply).
     Command {
@@ -109,6 +112,21 @@ pub enum Command {
     RemoveServer {
         /// The server's name or id.
         server: String,
+    },
+    /// Move the copies that the cluster has placed on a server elsewhere, and then remove it.
+    Leave {
+        /// The server's name or id.
+        server: String,
+    },
+    /// Send a message of the transfer protocol, in order to read another server's copy. A request or a
+    /// fetch gets [`CommandReply::Donor`](super::CommandReply::Donor); one per transfer may be pending.
+    AskDonor {
+        /// The server with the copy.
+        donor: NodeId,
+        /// The shard's log.
+        log: LogId,
+        /// The message.
+        message: crate::transfer::CopyMessage,
     },
     /// Make a server a master or a replica.
     SetRole {
@@ -168,11 +186,8 @@ pub enum Command {
     CollectStats {
         /// How long to wait for the servers to respond.
         timeout: Duration,
-    },
-    /// Like [`Command::CollectStats`], and includes each server's requests and transactions.
-    CollectActivity {
-        /// How long to wait for the servers to respond.
-        timeout: Duration,
+        /// What they add to their basic statistics.
+        detail: StatsDetail,
     },
     /// Ask a server to end a request or a transaction. The reply does not say whether it has.
     Cancel {

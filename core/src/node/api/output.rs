@@ -74,6 +74,8 @@ pub enum CommandReply {
     },
     /// The snapshot that [`Command::BackupSnapshot`](super::Command::BackupSnapshot) has stored.
     BackupSnapshot(SnapshotName),
+    /// The answer to [`Command::AskDonor`](super::Command::AskDonor).
+    Donor(crate::transfer::CopyMessage),
     /// The result of [`Command::CollectStats`](super::Command::CollectStats).
     Stats {
         /// The statistics of each server, including this node. At most

@@ -10,6 +10,7 @@ use super::cleanup::ARCHIVE_BACKOFF;
 use super::imports::is_uninitialized;
 use super::policy::PolicyInputs;
 use super::registry::Reason;
+use super::release::has_moved_away;
 use super::sql_router::sql_context;
 use crate::configuration::{Configuration, ShardRef};
 use crate::engine::Fault;
@@ -57,11 +58,13 @@ impl ShardHost {
     /// Forgets everything about shards and servers that `config` no longer lists.
     fn close_dropped_shards(&mut self, cluster: &mut Cluster, config: &Configuration) {
         let was_dropped = |log: &LogId| config.is_dropped(*log);
-        for log in Vec::from_iter(self.shards.logs().filter(was_dropped)) {
-            self.forget_shard(cluster, log);
-        }
-        for log in self.imports.cancel(was_dropped) {
+        for log in [self.imports.cancel(was_dropped), self.releases.forget(was_dropped)].concat() {
             self.drop_log(cluster, log);
+        }
+        let is_obsolete =
+            |log: &LogId| was_dropped(log) && self.imports.sources().all(|it| it != *log);
+        for log in Vec::from_iter(self.shards.logs().filter(is_obsolete)) {
+            self.forget_shard(cluster, log);
         }
         // These shards were dropped while this node was down.
         for log in Vec::from_iter(self.pending.recovered().keys().copied().filter(was_dropped)) {
@@ -113,10 +116,20 @@ impl ShardHost {
         // A server that lost its placement keeps voting until the shard's log has committed its
         // exclusion.
         let on_disk = self.pending.recovered().contains_key(&log);
-        if !shard.shard.copies.contains_key(&me) && first.is_none() && !on_disk {
+        let is_placed = shard.shard.copies.contains_key(&me);
+        if !is_placed && first.is_none() && !on_disk {
             return;
         }
         self.shards.set_name(log, shard.database_name, shard.name);
+        if self.pending.recovered().get(&log).is_some_and(|it| it.is_released() && !it.damaged)
+            && let Some(stored) = self.pending.take_recovered(log)
+        {
+            self.releases.add_recovered(context!(self, cluster), log, stored);
+        }
+        if self.releases.contains(log) {
+            let stored = is_placed.then(|| self.releases.take(log)).flatten();
+            return stored.into_iter().for_each(|stored| self.open_shard(cluster, log, stored));
+        }
         if self.shards.shard(log).is_some()
             || self.pending.is_initializing(log)
             || self.imports.contains(log)
@@ -131,7 +144,13 @@ impl ShardHost {
                     && may_initialize
                     && recovered.as_ref().is_none_or(is_uninitialized) =>
             {
-                self.imports.add(self.now, log, first, origin);
+                self.imports.add(view!(self, cluster), log, first, origin);
+                if origin.node == me
+                    && let Some(source) = self.pending.take_recovered(origin.log)
+                {
+                    self.shards.set_name(origin.log, shard.database_name, shard.name);
+                    self.open_shard(cluster, origin.log, source);
+                }
             }
             (Some(recovered), _) => self.open_shard(cluster, log, recovered),
             (None, _) if !may_initialize => {}
@@ -145,12 +164,20 @@ impl ShardHost {
 
     /// Closes the copy of a dropped shard. Its log id is never reused.
     fn forget_shard(&mut self, cluster: &mut Cluster, log: LogId) {
+        self.close_shard(cluster, log);
+        self.drop_log(cluster, log);
+    }
+
+    /// Takes a shard out of service on this node, and ends the tasks that need it.
+    pub(super) fn close_shard(&mut self, cluster: &mut Cluster, log: LogId) -> Shard {
         self.backups.finish(context!(self, cluster), log);
-        self.shards.remove(log);
+        let shard = self.shards.remove(log);
         self.permits.set(log, None);
         self.out.push_back(Output::CloseEngine { log });
         self.sql.on_shard_dropped(context!(self, cluster), log);
-        self.drop_log(cluster, log);
+        let ended = [self.restores.forget(log), self.verifications.forget(log)];
+        self.complete_owner_tasks(cluster, ended.into_iter().flatten());
+        shard
     }
 
     /// Writes the first entry of a shard's log. The entry is identical on all initial voters and
@@ -168,8 +195,16 @@ impl ShardHost {
     }
 
     pub(crate) fn on_shard_log_initialized(&mut self, cluster: &mut Cluster, log: LogId) {
-        let Some((recovered, early)) = self.pending.finish_initializing(log) else { return };
         let Some(config) = cluster.view().latest_config().cloned() else { return };
+        if self.releases.on_durable(context!(self, cluster), log) {
+            // The shard may have returned in the meantime.
+            return self.open_shards(cluster, || config.shard_of(log).into_iter());
+        }
+        let Some((recovered, early)) = self.pending.finish_initializing(log) else { return };
+        if let Some(source) = self.imports.finish(log).filter(|it| self.shards.shard(*it).is_some())
+        {
+            self.forget_shard(cluster, source);
+        }
         if let Some(shard) = config.shard_of(log) {
             self.open_shard(cluster, log, recovered);
             self.refresh_policy(cluster, shard);
@@ -312,6 +347,7 @@ impl ShardHost {
                 return true;
             };
             !self.copies.is_settled(cx, shards, log)
+                || has_moved_away(cx, shard)
                 || local.log().is_leader()
                     && (self.duties.has_requests(cx, shards, &self.copies, shard)
                         || cluster.planned_change(shard, local.log(), false).is_some())
@@ -463,8 +499,6 @@ impl ShardHost {
     pub(crate) fn drop_log(&mut self, cluster: &mut Cluster, log: LogId) {
         let name = self.shards.name_of(log);
         self.copies.drop_copies(context!(self, cluster), log);
-        let ended = [self.restores.forget(log), self.verifications.forget(log)];
-        self.complete_owner_tasks(cluster, ended.into_iter().flatten());
         self.shards.forget_name(log);
         let drop_index = cluster.view().raft.map(|raft| raft.applied()).unwrap_or_default();
         self.copies.dropped.insert(log, drop_index, name);

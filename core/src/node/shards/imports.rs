@@ -1,4 +1,5 @@
-//! Installs the shards that this node brings from its former cluster, after it has joined.
+//! Starts the logs that begin with existing content: those of the shards that this node brings from its
+//! former cluster, and of a shard that is recovered from this node's copy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,32 +19,54 @@ use crate::transfer::CopyCall;
 
 const IMPORT_BACKOFF: Duration = Duration::from_secs(3);
 
+/// How often a recovery checks whether the surviving copy has applied its log.
+const SALVAGE_INTERVAL: Duration = Duration::from_millis(20);
+
 const IMPORTED_GENERATION: Generation = Generation(1);
 
-/// The shards that this node has yet to import from its former data directory.
+/// The shards that this node has yet to import.
 #[derive(Default, Debug)]
-pub(crate) struct Imports(BTreeMap<LogId, Import>);
+pub(crate) struct Imports {
+    pending: BTreeMap<LogId, Import>,
+    /// For each recovered shard, its former log. That stays open until the new one is durable.
+    sources: BTreeMap<LogId, LogId>,
+}
 
 #[derive(Debug)]
 struct Import {
     first_entry: Entry,
     origin: ImportOrigin,
+    /// The entry of the configuration log at which this node learned of the import.
+    ordered_at: Index,
     /// When to start the file import; `None` while it is in flight.
     due: Option<Time>,
 }
 
 impl Imports {
-    pub(super) fn add(&mut self, now: Time, log: LogId, first_entry: Entry, origin: ImportOrigin) {
-        self.0.insert(log, Import { first_entry, origin, due: Some(now) });
+    pub(super) fn add(&mut self, cx: &View, log: LogId, first_entry: Entry, origin: ImportOrigin) {
+        let ordered_at = cx.raft.map(|raft| raft.applied()).unwrap_or_default();
+        self.pending.insert(log, Import { first_entry, origin, ordered_at, due: Some(cx.now) });
+        self.sources.extend((origin.node == cx.id()).then_some((log, origin.log)));
+    }
+
+    /// The logs whose local copies a recovery needs.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = LogId> {
+        self.sources.values().copied()
+    }
+
+    /// Notes that `log` is durable. Returns the former log, if it was recovered from one.
+    pub(super) fn finish(&mut self, log: LogId) -> Option<LogId> {
+        self.sources.remove(&log)
     }
 
     pub(super) fn contains(&self, log: LogId) -> bool {
-        self.0.contains_key(&log)
+        self.pending.contains_key(&log)
     }
 
     /// Gives up the imports of the logs that match `filter`, and returns those logs.
     pub(super) fn cancel(&mut self, filter: impl Fn(&LogId) -> bool) -> Vec<LogId> {
-        self.0.extract_if(.., |log, _| filter(log)).map(|(log, _)| log).collect()
+        self.sources.retain(|log, _| !filter(log));
+        self.pending.extract_if(.., |log, _| filter(log)).map(|(log, _)| log).collect()
     }
 
     /// Starts the file imports that are due.
@@ -52,24 +75,37 @@ impl Imports {
     /// from a backup may not know that the import already happened and was followed by more writes.
     /// The shard's own log would not detect that, because this node is its only initial voter.
     pub(crate) fn drive(&mut self, cx: &mut Context) {
-        if self.0.is_empty() || cx.state != State::Member {
+        if self.pending.is_empty() || cx.state != State::Member {
             return;
         }
         let now = cx.now;
         let origin = cx.cluster_config.map(|config| config.origin);
-        for (log, import) in self.0.iter_mut().filter(|(_, i)| i.due.is_some_and(|d| d <= now)) {
+        for (log, import) in
+            self.pending.iter_mut().filter(|(_, i)| i.due.is_some_and(|d| d <= now))
+        {
+            let mut live = None;
+            if let Some(source) = self.sources.get(log) {
+                // After a restart, the former log must not rejoin its peers with the forced commits.
+                let is_durable = cx.persist.commit() >= import.ordered_at;
+                let local = cx.shards.touch(*source).filter(|_| is_durable);
+                live = local.and_then(|it| it.salvage(now).then(|| it.generation())?);
+                if live.is_none() {
+                    import.due = Some(now + SALVAGE_INTERVAL);
+                    continue;
+                }
+            }
             import.due = None;
             let at = Position { index: import.first_entry.index, term: import.first_entry.term };
             let identity = origin.map(|origin| CopyIdentity::new(origin, *log).to_record());
             let metadata = identity.into_iter().collect();
             let (origin, generation) = (import.origin, IMPORTED_GENERATION);
-            let call = CopyCall::Import { origin, at, metadata, generation };
+            let call = CopyCall::Import { origin, live, at, metadata, generation };
             cx.out.push_back(Output::Copy { log: *log, call });
         }
     }
 
     pub(crate) fn next(&self, cx: &View) -> Option<Time> {
-        let due = self.0.values().filter_map(|import| import.due).min();
+        let due = self.pending.values().filter_map(|import| import.due).min();
         due.filter(|_| cx.state == State::Member)
     }
 
@@ -82,14 +118,14 @@ impl Imports {
         result: Result<(), engine::Fault>,
     ) {
         let (database, shard) = cx.shards.name_of(log);
-        let Some(import) = self.0.get_mut(&log) else { return };
+        let Some(import) = self.pending.get_mut(&log) else { return };
         if let Err(fault) = result {
             import.due = Some(cx.view.now + IMPORT_BACKOFF);
             let reason = fault.to_string();
             cx.emit(Event::ImportFailed { database, shard, reason });
             return;
         }
-        let Some(Import { first_entry, .. }) = self.0.remove(&log) else { return };
+        let Some(Import { first_entry, .. }) = self.pending.remove(&log) else { return };
         init_log_from_import(cx, pending, log, first_entry);
         cx.emit(Event::ShardImported { database, shard });
     }

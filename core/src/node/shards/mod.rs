@@ -11,6 +11,7 @@ pub(crate) mod owner_commands;
 pub(crate) mod pending;
 mod policy;
 pub(crate) mod registry;
+pub(crate) mod release;
 pub(crate) mod sql_router;
 pub(crate) mod sqlite_versions;
 pub(crate) mod stuck;

@@ -28,7 +28,9 @@ impl PolicyInputs<'_> {
     pub(super) fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
         // By an outdated order of preference, the successor would hand the shard straight back.
-        let stays = self.cluster.is_config_outdated() && shard.shard.owner.is_none();
+        // If round trips exceed the election timeout, a handover would stop writes for seconds.
+        let stays = (self.cluster.is_config_outdated() || self.cluster.election_pace() > 2)
+            && shard.shard.owner.is_none();
         let rank = |node: &NodeId| (self.rank(shard, *node), stays && *node != self.cx.id());
         let settings = &shard.database.settings;
         let quota_bytes = settings.max_megabytes.map(|size| u64::from(size) * 1_000_000);

@@ -221,7 +221,7 @@ pub struct MissingVoters {
     pub departed: usize,
     /// Whether the return of the unreachable servers would restore the quorum.
     pub may_return: bool,
-    /// The server to recover if they do not return, and the short id of the cluster. `None` if this
-    /// node cannot tell, or if the advice for the whole cluster applies.
-    pub recovery: Option<(String, String)>,
+    /// The server whose copy to recover if they do not return. `None` if this node cannot tell, or if
+    /// the advice for the whole cluster applies.
+    pub recovery: Option<String>,
 }

@@ -238,7 +238,7 @@ impl ShardCheck<'_> {
             damaged: self.names(missing().filter(|voter| self.reachable.contains(voter))),
             departed: missing().filter(|voter| !is_server(voter)).count(),
             may_return: is_quorum(&|voter| can_vote(voter) || is_unreachable(&voter)),
-            recovery: survivor.map(|(.., node)| (config.name_of(node), config.cluster.short())),
+            recovery: survivor.map(|(.., node)| config.name_of(node)),
         }
     }
 

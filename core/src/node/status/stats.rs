@@ -7,10 +7,11 @@ use std::time::Duration;
 use super::inspector::Inspector;
 use crate::ClusterError;
 use crate::ids::{CommandId, LinkId, NodeId};
+use crate::load::LoadTable;
 use crate::node::context::Context;
 use crate::node::{CommandError, CommandReply, Output};
 use crate::raft::Latency;
-use crate::stats::{NodeStats, OwnedShard, StatsUnavailable, Traffic};
+use crate::stats::{NodeStats, OwnedShard, StatsDetail, StatsUnavailable, Traffic};
 use crate::time::Time;
 use crate::wire::Packet;
 
@@ -36,9 +37,7 @@ pub(crate) struct StatsCollector {
     last_id: u64,
     collections: BTreeMap<u64, StatsCollection>,
     /// Requesters that all get a response when the adapter delivers the traffic counters.
-    waiters: Vec<StatsRequester>,
-    /// Whether one of them has asked for [`NodeStats::activity`].
-    needs_activity: bool,
+    waiters: Vec<(StatsRequester, StatsDetail)>,
 }
 
 impl StatsCollector {
@@ -53,7 +52,7 @@ impl StatsCollector {
         cx: &mut Context,
         id: CommandId,
         timeout: Duration,
-        with_activity: bool,
+        detail: StatsDetail,
     ) {
         if self.collections.len() >= cx.node_config.node_limits.stats_collections_max {
             cx.reply(id, CommandReply::Failed(CommandError::Cluster(ClusterError::Busy)));
@@ -68,7 +67,8 @@ impl StatsCollector {
         for node in servers.copied().filter(|node| *node != me) {
             match cx.links.usable(node) {
                 Some(link) => {
-                    cx.send_packet(link, &Packet::StatsRequest { id: number, with_activity });
+                    let detail = detail.clone();
+                    cx.send_packet(link, &Packet::StatsRequest { id: number, detail });
                     collection.waiting.insert(node, Some(link));
                 }
                 None => {
@@ -77,7 +77,7 @@ impl StatsCollector {
             }
         }
         self.collections.insert(number, collection);
-        self.queue(cx, StatsRequester::Local(number), with_activity);
+        self.queue(cx, StatsRequester::Local(number), detail);
     }
 
     pub(crate) fn on_request(
@@ -85,20 +85,19 @@ impl StatsCollector {
         cx: &mut Context,
         (link, peer): (LinkId, NodeId),
         id: u64,
-        with_activity: bool,
+        detail: StatsDetail,
     ) {
         if cx.is_server(peer) {
-            self.queue(cx, StatsRequester::Peer { link, id }, with_activity);
+            self.queue(cx, StatsRequester::Peer { link, id }, detail);
         } else {
             cx.counters.messages_dropped += 1;
         }
     }
 
-    fn queue(&mut self, cx: &mut Context, requester: StatsRequester, with_activity: bool) {
-        self.needs_activity |= with_activity;
+    fn queue(&mut self, cx: &mut Context, requester: StatsRequester, detail: StatsDetail) {
         // Requests above the limit are dropped and time out at the requester.
         if self.waiters.len() < cx.node_config.node_limits.stats_waiters_max {
-            self.waiters.push(requester);
+            self.waiters.push((requester, detail));
             if self.waiters.len() == 1 {
                 cx.out.push_back(Output::CountTraffic);
             }
@@ -107,20 +106,27 @@ impl StatsCollector {
 
     /// Whether the next call of [`Self::on_traffic`] needs [`NodeStats::activity`].
     pub(crate) fn needs_activity(&self) -> bool {
-        self.needs_activity
+        self.waiters.iter().any(|(_, detail)| *detail == StatsDetail::Activity)
     }
 
     /// Responds to all waiting requesters now that the traffic counters are available.
-    pub(crate) fn on_traffic(&mut self, cx: &mut Context, stats: &NodeStats) {
-        self.needs_activity = false;
-        for requester in std::mem::take(&mut self.waiters) {
-            match requester {
-                StatsRequester::Local(number) => {
-                    self.on_response(cx, None, cx.id(), number, stats.clone())
+    pub(crate) fn on_traffic(&mut self, cx: &mut Context, stats: &NodeStats, load: &LoadTable) {
+        for (requester, detail) in std::mem::take(&mut self.waiters) {
+            let load = match (cx.cluster_config, detail) {
+                (Some(config), StatsDetail::Load) => {
+                    load.report(config.shards().map(|it| it.shard.log), false)
                 }
+                (Some(config), StatsDetail::Statements(name)) => {
+                    let shards = config.databases.get(&name).map(|it| it.shards.values());
+                    load.report(shards.into_iter().flatten().map(|shard| shard.log), true)
+                }
+                _ => Vec::new(),
+            };
+            let stats = NodeStats { load, ..stats.clone() };
+            match requester {
+                StatsRequester::Local(number) => self.on_response(cx, None, cx.id(), number, stats),
                 StatsRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
-                    let stats = Box::new(stats.clone());
-                    cx.send_packet(link, &Packet::StatsResponse { id, stats });
+                    cx.send_packet(link, &Packet::StatsResponse { id, stats: Box::new(stats) });
                 }
                 StatsRequester::Peer { .. } => {}
             }
@@ -186,7 +192,7 @@ impl Inspector<'_> {
             owned,
             followers: followers.take(peers_max).collect(),
             traffic: server_traffic.take(peers_max).collect(),
-            activity: Vec::new(),
+            ..NodeStats::default()
         }
     }
 }
@@ -200,10 +206,15 @@ mod tests {
     fn concurrent_requests_share_one_traffic_count() {
         let (mut node, mut collector) = (Fixture::new(), StatsCollector::default());
         for id in [1, 2] {
-            collector.collect(&mut node.context(), CommandId(id), Duration::from_secs(1), false);
+            collector.collect(
+                &mut node.context(),
+                CommandId(id),
+                Duration::from_secs(1),
+                StatsDetail::Basic,
+            );
         }
         assert!(matches!(node.outputs()[..], [Output::CountTraffic]));
-        collector.on_traffic(&mut node.context(), &NodeStats::default());
+        collector.on_traffic(&mut node.context(), &NodeStats::default(), &LoadTable::default());
         assert!(matches!(node.outputs()[..], [Output::Reply { .. }, Output::Reply { .. }]));
         assert_eq!(collector.next(), None);
     }
@@ -211,7 +222,12 @@ mod tests {
     #[test]
     fn a_server_that_misses_the_deadline_is_reported_as_late() {
         let (mut node, mut collector) = (Fixture::new(), StatsCollector::default());
-        collector.collect(&mut node.context(), CommandId(1), Duration::from_secs(1), false);
+        collector.collect(
+            &mut node.context(),
+            CommandId(1),
+            Duration::from_secs(1),
+            StatsDetail::Basic,
+        );
         node.now = collector.next().unwrap();
         collector.drive(&mut node.context());
         let late =

@@ -200,7 +200,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!("Start {}", servers.join(", ")),
         ),
         Cause::ShardNoQuorum { voters } => {
-            (unwritable(missing_voters(voters)), quorum_recovery(voters))
+            (unwritable(missing_voters(voters)), quorum_recovery(subject, voters))
         }
         Cause::ShardNoUsableCopy { unreachable } => (
             format!("{subject}: no reachable copy is complete and open"),
@@ -214,7 +214,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::ShardEntryLost { seen_by, entry, voters } => (
             unwritable(format!("no owner, and {seen_by} cannot read entry {entry} of its log")),
-            quorum_recovery(voters),
+            quorum_recovery(subject, voters),
         ),
         Cause::ShardNoOwner { seen_by, voters } => (
             unwritable(format!("{seen_by} reaches a quorum of its voters, but no owner")),
@@ -429,9 +429,6 @@ pub(super) fn run_on<'a>(subject: &'a Subject, cause: &'a Cause) -> Option<&'a s
         Cause::NoQuorum { details } => details.advice.as_ref()?.run_on(),
         Cause::JoinWithoutQuorum { advice } => advice.run_on(),
         Cause::Split { seen_by, .. } => Some(seen_by),
-        Cause::ShardNoQuorum { voters } | Cause::ShardEntryLost { voters, .. } => {
-            voters.recovery.as_ref().map(|(server, _)| &**server)
-        }
         _ => subject.server(),
     }
 }
@@ -453,14 +450,10 @@ fn missing_voters(voters: &MissingVoters) -> String {
     )
 }
 
-fn quorum_recovery(voters: &MissingVoters) -> String {
+fn quorum_recovery(subject: &Subject, voters: &MissingVoters) -> String {
     let start = format!("Start {}, or repair the network", voters.unreachable.join(", "));
-    let recover = |(server, cluster): &(String, String)| {
-        format!(
-            "stop all servers, run `quorate recover --unsafe --data DIR --confirm {cluster}` on \
-             {server} only, and start it again; then start the others once with `--new-identity`. \
-             Only the data on {server} is kept in service, so back up other shards first"
-        )
+    let recover = |server: &String| {
+        format!("run `quorate db recover {subject} --unsafe` to continue from the copy on {server}")
     };
     match (voters.may_return, voters.recovery.as_ref().map(recover)) {
         (true, None) => start,

@@ -3,6 +3,7 @@
 
 mod catch_up;
 mod donor;
+mod downloads;
 mod receiver;
 pub(crate) mod reports;
 pub(crate) mod restore;
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 use self::catch_up::CatchUpRounds;
 use self::donor::Exports;
+use self::downloads::Downloads;
 use self::receiver::Receiver;
 use self::reports::Reports;
 use self::restore::Restores;
@@ -40,6 +42,7 @@ pub(super) const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Copies {
     pub receiver: Receiver,
     pub exports: Exports,
+    pub downloads: Downloads,
     pub reports: Reports,
     pub dropped: DroppedLogs,
     pub rounds: CatchUpRounds,
@@ -47,8 +50,10 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    pub(super) fn next(&self) -> Option<Time> {
-        self.receiver.next().into_iter().chain(self.exports.next()).min()
+    /// The next deadline. Without `has_shards`, only a download can have one.
+    pub(super) fn next(&self, has_shards: bool) -> Option<Time> {
+        let own = self.receiver.next().into_iter().chain(self.exports.next());
+        own.filter(|_| has_shards).chain(self.downloads.next()).min()
     }
 
     pub(super) fn retain_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
@@ -126,6 +131,15 @@ impl Copies {
         self.receiver.forget(log);
     }
 
+    /// Cancels the transfers of a copy that has moved away, and tells the peers that it is gone.
+    pub(super) fn withdraw(&mut self, cx: &mut Context, log: LogId) {
+        self.receiver.stop_transfer(cx, log);
+        self.exports.close_exports(cx, log);
+        self.rounds.forget(log);
+        self.receiver.forget(log);
+        self.reports.withdraw(cx, log);
+    }
+
     /// Handles a transfer message. Only the current donor, servers of the cluster and voters of the
     /// log may send one.
     pub(super) fn on_message(
@@ -136,7 +150,7 @@ impl Copies {
         log: LogId,
         message: CopyMessage,
     ) {
-        let Copies { receiver, exports, .. } = self;
+        let Copies { receiver, exports, downloads, .. } = self;
         let is_donor = receiver.is_receiving_from(log, from);
         if !is_donor && !cx.is_server(from) && !cx.shards.votes_in(log, from) {
             // This node's configuration may be behind or lost. Silence would cost the peer a timeout.
@@ -159,8 +173,10 @@ impl Copies {
             | CopyMessage::Refused { .. }
             | CopyMessage::Chunk { .. } => {
                 receiver.on_message(cx.now, from, log, &message);
+                downloads.on_message(cx, from, &message);
                 restores.on_message(cx, from, log, message);
             }
+            CopyMessage::AskRelease | CopyMessage::Release { .. } => unreachable!("handled before"),
         }
     }
 
@@ -218,7 +234,11 @@ impl Copies {
         let is_server = config.servers.contains_key(&from);
         let (mut replies, mut busy_flips) = (Vec::new(), Vec::new());
         for (log, report) in copies {
-            if !is_server && report.state != CopyState::Healthy {
+            let is_placed =
+                config.shard_of(log).is_some_and(|it| it.shard.copies.contains_key(&from));
+            if !is_server && report.state != CopyState::Healthy
+                || !is_placed && report == CopyReport::absent()
+            {
                 // A removed server gets no snapshot, so it matters only as a possible donor.
                 self.reports.remove(log, from);
                 continue;

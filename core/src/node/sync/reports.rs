@@ -66,6 +66,14 @@ impl Reports {
         self.sent_reports.remove(&log);
     }
 
+    /// Reports that the local copy no longer exists, and stops reporting about it.
+    pub(super) fn withdraw(&mut self, cx: &mut Context, log: LogId) {
+        self.sent_reports.remove(&log);
+        if let Some(cluster) = cx.identity.known_cluster() {
+            send_reports(cx, cluster, &[(log, CopyReport::absent())], None);
+        }
+    }
+
     /// Stores a peer's report. Returns whether the copy became busy or stopped being busy.
     pub(super) fn insert(&mut self, log: LogId, node: NodeId, report: CopyReport) -> bool {
         let busy_flips = busy_changed(self.report(log, node), &report);

@@ -14,6 +14,7 @@ use crate::wire::Content;
 impl ShardHost {
     /// Advances transfers, starts those that are needed, and reports local copies to peers.
     pub(crate) fn run_copies(&mut self, cluster: &mut Cluster) {
+        self.copies.downloads.expire(context!(self, cluster));
         if self.shards.is_empty() && self.copies.exports.is_empty() {
             return;
         }
@@ -35,6 +36,7 @@ impl ShardHost {
         scrubs.run(cx, (receiver, reports), &mut self.verifications);
         receiver.clean_up_copy_files(cx);
         self.restores.sweep_stages(cx);
+        self.releases.ask(cx);
         self.broadcast_copy_reports(cluster);
         let copies = self.copies.incomplete_copies(view!(self, cluster), &self.shards);
         self.copies.reports.emit_transfer_progress(context!(self, cluster), copies);

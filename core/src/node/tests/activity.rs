@@ -47,7 +47,11 @@ pub(super) fn commit_as(
 
 /// The activity of the cluster, as the node `at` collects it.
 fn list(world: &mut World, at: usize) -> Vec<(NodeId, Activity)> {
-    let reply = world.call(at, SECOND * 2, Command::CollectActivity { timeout: SECOND });
+    let reply = world.call(
+        at,
+        SECOND * 2,
+        Command::CollectStats { timeout: SECOND, detail: crate::stats::StatsDetail::Activity },
+    );
     let CommandReply::Stats { servers } = reply else { panic!("{reply:?}") };
     let own = |(node, stats): (NodeId, Result<NodeStats, _>)| {
         stats.unwrap().activity.into_iter().map(move |activity| (node, activity))

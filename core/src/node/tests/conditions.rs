@@ -155,8 +155,8 @@ fn a_shard_whose_voters_were_replaced_names_the_server_to_recover() {
     world.run(SECOND * 15);
     for at in 0..5 {
         let report = await_condition(&mut world, at, "shard_no_quorum");
-        assert!(report.next_step.contains("quorate recover --unsafe"), "n{at}: {report}");
-        assert_eq!(report.run_on.as_deref(), Some("n0"), "n{at}: {report}");
+        let advice = "`quorate db recover demo/main --unsafe` to continue from the copy on n0";
+        assert!(report.next_step.contains(advice), "n{at}: {report}");
     }
 }
 

@@ -152,6 +152,21 @@ fn shard_keeps_its_owner_through_sleep_when_a_round_trip_exceeds_the_election_ti
 }
 
 #[test]
+fn shard_returns_to_its_preferred_owner_only_once_round_trips_are_short_again() {
+    let (mut world, log, preferred, other) = settled();
+    let latency = world[0].link_latency;
+    (0..3).for_each(|at| world[at].link_latency = Duration::from_millis(240));
+    world.run(SECOND * 15);
+    world.partition(&[preferred], &[other, (other + 1) % 3]);
+    world.wait(SECOND * 20, |w| (0..3).any(|at| at != preferred && w.leads(at, log)));
+    world.heal();
+    world.run(SECOND * 30);
+    assert!(!world.leads(preferred, log));
+    (0..3).for_each(|at| world[at].link_latency = latency);
+    world.wait(SECOND * 30, |w| w.leads(preferred, log));
+}
+
+#[test]
 fn slow_links_are_noticed_although_a_peer_has_restarted_since() {
     let (mut world, _, slow, restarted) = settled();
     world.kill(restarted);

@@ -43,6 +43,7 @@ mod lifecycle;
 mod merge;
 mod outdated;
 mod ownership;
+mod placement;
 mod progress;
 mod readiness;
 mod rejoin;

@@ -2,11 +2,16 @@
 //! never as zero.
 
 use super::*;
+use crate::stats::StatsDetail;
 
 type CollectedStats = Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>;
 
 fn collect(world: &mut World, at: usize) -> CollectedStats {
-    match world.call(at, SECOND * 2, Command::CollectStats { timeout: SECOND }) {
+    match world.call(
+        at,
+        SECOND * 2,
+        Command::CollectStats { timeout: SECOND, detail: StatsDetail::Basic },
+    ) {
         CommandReply::Stats { servers } => servers,
         other => panic!("{other:?}"),
     }
@@ -75,7 +80,8 @@ fn unreachable_and_silent_servers_are_reported_with_the_rest() {
 #[test]
 fn server_that_disconnects_during_collection_is_unreachable() {
     let mut world = three_servers();
-    let id = world.command(0, Command::CollectStats { timeout: SECOND * 60 });
+    let id = world
+        .command(0, Command::CollectStats { timeout: SECOND * 60, detail: StatsDetail::Basic });
     world.kill(1);
     world.kill(2);
     world.wait(SECOND * 5, |w| w[0].replies.contains_key(&id));
@@ -99,8 +105,11 @@ fn node_without_a_cluster_reports_only_itself() {
 fn too_many_concurrent_collections_are_rejected_as_busy() {
     let mut world = three_servers();
     world.block(1, 0);
-    let ids: Vec<_> =
-        (0..17).map(|_| world.command(0, Command::CollectStats { timeout: SECOND })).collect();
+    let ids: Vec<_> = (0..17)
+        .map(|_| {
+            world.command(0, Command::CollectStats { timeout: SECOND, detail: StatsDetail::Basic })
+        })
+        .collect();
     world.run(Duration::from_millis(1));
     let last = world[0].replies.get(&ids[16]);
     assert_eq!(last, Some(&CommandReply::Failed(CommandError::Cluster(ClusterError::Busy))));

@@ -274,10 +274,15 @@ impl Machine {
     fn import(
         &mut self,
         log: LogId,
-        origin: ImportOrigin,
+        (origin, live): (ImportOrigin, Option<Generation>),
         at: (Position, &[MetadataRecord]),
         to: Generation,
     ) -> Result<(), Fault> {
+        if let Some(live) = live {
+            let stored = self.files[&origin.log].generations[&live].clone();
+            self.files.entry(log).or_default().import(&stored, at, to);
+            return Ok(());
+        }
         let missing = || Fault::Missing("the archived file does not exist".to_owned());
         let (disk, files) = self.archived.get(&origin.node).ok_or_else(missing)?;
         let live = disk.logs.get(&origin.log).and_then(|stored| stored.copy).ok_or_else(missing)?;
@@ -540,6 +545,7 @@ impl World {
                 let peers =
                     (0..self.machines.len()).filter(|n| self.link_between(due.to, *n).is_some());
                 Input::Traffic {
+                    load: Default::default(),
                     traffic: peers.map(|n| (self.id(n), Traffic::default())).collect(),
                 }
             }
@@ -552,9 +558,9 @@ impl World {
                 let Some(answer) = self.machines[due.to].execute(log, &call) else { return };
                 Input::Engine { log, epoch: call.epoch, answer }
             }
-            WorldEvent::Copy(log, CopyCall::Import { origin, at, metadata, generation }) => {
+            WorldEvent::Copy(log, CopyCall::Import { origin, live, at, metadata, generation }) => {
                 let at = (at, metadata.as_slice());
-                let result = self.machines[due.to].import(log, origin, at, generation);
+                let result = self.machines[due.to].import(log, (origin, live), at, generation);
                 Input::Copy { log, answer: CopyResult::Imported { result } }
             }
             WorldEvent::Copy(log, call) => {

@@ -199,6 +199,13 @@ impl LocalCopy {
             && state.synced.index >= state.position.index
     }
 
+    /// Whether an engine call or a replacement is in progress.
+    pub(super) fn is_busy(&self) -> bool {
+        !self.apply_state.pending_calls.is_empty()
+            || !self.calls.is_empty()
+            || matches!(self.state, CopyState::Swapping(_) | CopyState::Restoring(_))
+    }
+
     /// Whether the copy is healthy and current, and has no engine call to make or to wait for.
     pub(super) fn is_quiescent(&self, raft: &Raft) -> bool {
         let state = &self.apply_state;

@@ -9,6 +9,7 @@ use crate::shard::environment::committed_term;
 use crate::shard::identity::CopyIdentity;
 use crate::shard::session::SessionTable;
 use crate::sql::Position;
+use crate::storage::Standing;
 use crate::time::Time;
 
 impl LocalCopy {
@@ -22,6 +23,10 @@ impl LocalCopy {
         let CopyState::Closed { until } = self.state else { return };
         if cx.env.now < until {
             return;
+        }
+        if self.trust.record().standing == Standing::Released {
+            let reason = "the copy was deleted when the shard moved away".to_owned();
+            return self.mark_broken(cx, Fault::Missing(reason));
         }
         let create = self.generation.is_none();
         let base = cx.raft.snapshot().index;

@@ -218,7 +218,7 @@ impl LocalCopy {
         let Some(generation) = self.generation.filter(|_| record != before) else { return false };
         cx.raft.record_copy(generation, record);
         match record.standing {
-            Standing::Sound => {}
+            Standing::Sound | Standing::Released => {}
             Standing::Disputed => {
                 sometimes!(CopyDisputed);
             }

@@ -20,10 +20,10 @@ const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
 const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
 #[rustfmt::skip]
-const KEYS: [&str; 16] = [
+const KEYS: [&str; 18] = [
     "autoDeploy", "executionMode", "readQuorum", "writeQuorum", "readYourWrites", "newNodeStrategy",
     "dataCenters", "servers", "clusters", "version", "autoRemoveOfflineServers", "owner",
-    "concurrentTransactions", "maxSize", "statementTimeout", "changeFeed",
+    "concurrentTransactions", "maxSize", "statementTimeout", "changeFeed", "copies", "zone",
 ];
 
 /// A JSON value with its path in the file.
@@ -36,22 +36,23 @@ struct Field<'a> {
 pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<DatabaseConfig> {
     let root = Field { file, path: String::new(), json };
     let mut config = DatabaseConfig { shards: BTreeMap::new(), ..DatabaseConfig::default() };
-    let mut local_dc_uses = Vec::new();
     for (name, field) in root.fields()? {
         match name {
             "autoDeploy" => config.auto_deploy = field.bool()?,
             "executionMode" => config.execution_mode = execution_mode(&field)?,
-            "readQuorum" => config.read_quorum = quorum(&field, &mut local_dc_uses, notes)?,
-            "writeQuorum" => config.write_quorum = quorum(&field, &mut local_dc_uses, notes)?,
+            "readQuorum" => config.read_quorum = quorum(&field, notes)?,
+            "writeQuorum" => config.write_quorum = quorum(&field, notes)?,
             "readYourWrites" => config.read_your_writes = field.bool()?,
             "concurrentTransactions" => config.concurrent_transactions = field.bool()?,
             "maxSize" => config.max_megabytes = limit(&field, 1.0, "whole megabytes")?,
             "statementTimeout" => config.statement_timeout_ms = limit(&field, 1000.0, "seconds")?,
             "changeFeed" => config.change_feed = change_feed(&field)?,
+            "copies" => config.copies = copies(&field)?,
+            "zone" => config.zone = zone(&field)?,
             "newNodeStrategy" => config.new_node_strategy = strategy(&field)?,
             "servers" => config.servers = roles(&field)?,
             "dataCenters" => config.data_centers = data_centers(&field, notes)?,
-            "clusters" => config.shards = shards(&field, &mut local_dc_uses, notes)?,
+            "clusters" => config.shards = shards(&field, notes)?,
             "version" => config.version = version(&field)?,
             "autoRemoveOfflineServers" => {
                 let value = field.integer().and_then(auto_remove_from_ms);
@@ -64,15 +65,7 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
             _ => note_unknown_key(name, &field, notes),
         }
     }
-    match local_dc_uses.into_iter().next() {
-        Some(location) if config.data_centers.is_empty() => Err(ConfigError::value(
-            location,
-            "localDataCenter",
-            "a number from 1 to 64, \"majority\" or \"all\" (\"localDataCenter\" requires \
-             \"dataCenters\")",
-        )),
-        _ => Ok(config),
-    }
+    Ok(config)
 }
 
 impl<'a> Field<'a> {
@@ -193,13 +186,21 @@ fn execution_mode(field: &Field<'_>) -> Result<ExecutionMode> {
     }
 }
 
-/// Parses a quorum. Uses of `localDataCenter` are collected in `local_dc_uses`, because they can be
-/// validated only after `dataCenters` has been read.
-fn quorum(
-    field: &Field<'_>,
-    local_dc_uses: &mut Vec<Location>,
-    notes: &mut Notes,
-) -> Result<QuorumRule> {
+fn copies(field: &Field<'_>) -> Result<Option<u8>> {
+    if matches!(field.json.kind, Kind::Null) {
+        return Ok(None);
+    }
+    let count = field.integer().and_then(|number| u8::try_from(number).ok());
+    let count =
+        count.filter(|count| (1..=Configuration::SERVERS_MAX).contains(&usize::from(*count)));
+    count.map(Some).ok_or_else(|| field.invalid_value("a number from 1 to 64"))
+}
+
+fn zone(field: &Field<'_>) -> Result<Option<String>> {
+    owner(field).map_err(|_| field.invalid_value("a zone name (1 to 64 letters, digits, - or _)"))
+}
+
+fn quorum(field: &Field<'_>, notes: &mut Notes) -> Result<QuorumRule> {
     if let Some(number) = field.integer() {
         if number == 0 {
             notes.warn(field.location(), "a quorum of 0 is treated as 1");
@@ -212,13 +213,7 @@ fn quorum(
     match field.keyword().as_deref() {
         Some("majority") => Ok(QuorumRule::Majority),
         Some("all") => Ok(QuorumRule::All),
-        Some("localdatacenter") => {
-            local_dc_uses.push(field.location());
-            let message = "\"localDataCenter\" is treated as \"majority\", of the masters of all \
-                           data centers";
-            notes.warn(field.location(), message);
-            Ok(QuorumRule::LocalDataCenter)
-        }
+        Some("localdatacenter") => Ok(QuorumRule::LocalDataCenter),
         _ => Err(field.invalid_value(QUORUM)),
     }
 }
@@ -256,10 +251,13 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
         for (key, value) in center.fields()? {
             match key {
                 "writeQuorum" => {
-                    parsed.write_quorum = quorum(&value, &mut Vec::new(), notes)?;
+                    parsed.write_quorum = quorum(&value, notes)?;
                     if parsed.write_quorum == QuorumRule::LocalDataCenter {
                         let expected = "a number from 1 to 64, \"majority\" or \"all\"";
                         return Err(value.invalid_value(expected));
+                    }
+                    if parsed.write_quorum != QuorumRule::Majority {
+                        notes.warn(value.location(), "ignored: a data center commits by majority");
                     }
                 }
                 "servers" => {
@@ -283,23 +281,12 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
         }
         centers.insert(name.to_owned(), parsed);
     }
-    if !centers.is_empty() {
-        notes.warn(
-            field.location(),
-            "used only to route clients to nearby servers; quorums count the masters of all data \
-             centers",
-        );
-    }
     Ok(centers)
 }
 
-fn shards(
-    field: &Field<'_>,
-    local_dc_uses: &mut Vec<Location>,
-    notes: &mut Notes,
-) -> Result<BTreeMap<String, ShardRules>> {
+fn shards(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String, ShardRules>> {
     let shard = |(name, shard): (&str, Field<'_>)| {
-        let rules = rules(&shard, local_dc_uses, notes)?;
+        let rules = rules(&shard, notes)?;
         let is_reserved = IGNORED_SHARD_NAMES.iter().any(|it| it.eq_ignore_ascii_case(name));
         if is_reserved && rules != ShardRules::default() {
             notes.warn(shard.location(), "ignored: this name is reserved, and no shard is created");
@@ -309,18 +296,22 @@ fn shards(
     field.fields()?.map(shard).collect()
 }
 
-fn rules(
-    shard: &Field<'_>,
-    local_dc_uses: &mut Vec<Location>,
-    notes: &mut Notes,
-) -> Result<ShardRules> {
+fn rules(shard: &Field<'_>, notes: &mut Notes) -> Result<ShardRules> {
     let mut rules = ShardRules::default();
     for (key, value) in shard.fields()? {
         match key {
             "servers" => rules.servers = placements(&value, notes)?,
             "owner" => rules.owner = owner(&value)?,
-            "writeQuorum" => rules.write_quorum = Some(quorum(&value, local_dc_uses, notes)?),
-            "readQuorum" => rules.read_quorum = Some(quorum(&value, local_dc_uses, notes)?),
+            "writeQuorum" => match quorum(&value, notes)? {
+                QuorumRule::LocalDataCenter => {
+                    return Err(value.invalid_value(
+                        "a number from 1 to 64, \"majority\" or \"all\" (\"localDataCenter\" is for \
+                         the top level, and applies to all shards)",
+                    ));
+                }
+                rule => rules.write_quorum = Some(rule),
+            },
+            "readQuorum" => rules.read_quorum = Some(quorum(&value, notes)?),
             "readYourWrites" => rules.read_your_writes = Some(value.bool()?),
             "hotAlignment" | "failureAvailableNodesLessQuorum" => {
                 notes.info(value.location(), OBSOLETE_NOTE)

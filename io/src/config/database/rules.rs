@@ -14,8 +14,7 @@ impl DatabaseConfig {
     ///
     /// `newNodeStrategy` and `autoRemoveOfflineServers` are not included. Membership does not
     /// depend on a database, so they are cluster-wide and come from the file of the node that
-    /// bootstraps the cluster ([`DatabaseConfig::defaults`]). `dataCenters` is used only to route
-    /// clients, and `localDataCenter` is treated as a majority of all masters.
+    /// bootstraps the cluster ([`DatabaseConfig::defaults`]).
     #[must_use]
     pub fn rules(&self) -> DatabaseRules {
         let empty = ShardRules::default();
@@ -24,6 +23,9 @@ impl DatabaseConfig {
         let data_centers = self.data_centers.iter();
         let settings = Settings {
             write_quorum: quorum(wildcard.write_quorum.unwrap_or(self.write_quorum)),
+            commits_in_zone: self.write_quorum == QuorumRule::LocalDataCenter,
+            copies: self.copies,
+            zone: self.zone.clone(),
             read_quorum: quorum(wildcard.read_quorum.unwrap_or(self.read_quorum)),
             read_your_writes: wildcard.read_your_writes.unwrap_or(self.read_your_writes),
             concurrent_transactions: self.concurrent_transactions,

@@ -31,12 +31,16 @@ pub struct DatabaseConfig {
     pub statement_timeout_ms: Option<u32>,
     /// `changeFeed` (off). A Quorate extension.
     pub change_feed: Option<quorate_core::feed::FeedSettings>,
+    /// `copies` (one on every server): the number of copies of each shard. A Quorate extension.
+    pub copies: Option<u8>,
+    /// `zone` (none): the zone of the owners. A Quorate extension.
+    pub zone: Option<String>,
     /// `newNodeStrategy` (static).
     pub new_node_strategy: Registration,
     /// `servers`: the role of each server by name, with `*` for all others (master). A server
     /// listed here is static.
     pub servers: BTreeMap<String, Role>,
-    /// `dataCenters`, by name. Clients prefer servers in their own data center.
+    /// `dataCenters`, by name. For this database, they override the zones of the servers.
     pub data_centers: BTreeMap<String, DataCenter>,
     /// `clusters`: the rules of each shard by name, with `*` for all others.
     pub shards: BTreeMap<String, ShardRules>,
@@ -56,8 +60,7 @@ pub enum QuorumRule {
     Majority,
     /// `all` masters.
     All,
-    /// `localDataCenter`: in OrientDB, a majority of the masters in the local data center. Quorate
-    /// treats it as `majority`.
+    /// `localDataCenter`: a majority of the masters in the owner's zone.
     LocalDataCenter,
 }
 
@@ -102,6 +105,8 @@ impl Default for DatabaseConfig {
             max_megabytes: None,
             statement_timeout_ms: None,
             change_feed: None,
+            copies: None,
+            zone: None,
             new_node_strategy: Registration::Static,
             servers: BTreeMap::from([("*".to_owned(), Role::Master)]),
             data_centers: BTreeMap::new(),

@@ -92,7 +92,7 @@ fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
     assert_eq!(europe.owner.as_deref(), Some("europe-1"));
     assert_eq!(europe.read_your_writes, Some(true));
     let noted = Vec::from_iter(notes.iter().map(|note| (note.level, note.location.path.as_str())));
-    assert_eq!(noted, [(Level::Warning, "writeQuorum"), (Level::Warning, "dataCenters")]);
+    assert_eq!(noted, [(Level::Warning, "dataCenters.austin.writeQuorum")]);
 }
 
 #[test]

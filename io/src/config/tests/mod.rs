@@ -93,7 +93,7 @@ const BROKEN: &[&str] = &[
      <NEW_NODE> or a server name (1 to 64 letters, digits, - or _)",
     "local-data-center.json:4: clusters.client.writeQuorum: invalid value \
      \"localDataCenter\"; expected a number from 1 to 64, \"majority\" or \"all\" \
-     (\"localDataCenter\" requires \"dataCenters\")",
+     (\"localDataCenter\" is for the top level, and applies to all shards)",
     "duplicate-key.json:4: writeQuorum: duplicate of the entry on line 2; remove one of them",
     "auto-remove.json:2: autoRemoveOfflineServers: invalid value \"-2\"; expected -1 (never), \
      0 (immediately) or a whole number of milliseconds",

@@ -19,6 +19,7 @@ fn traffic_to(peer: &Peer, other: u128) -> Traffic {
 
 fn alive() -> Bytes {
     encode_packet(&Packet::Cluster(ClusterPacket::Alive {
+        missed: Default::default(),
         heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }],
     }))
     .into()

@@ -318,8 +318,10 @@ async fn burst_of_large_responses_neither_closes_nor_blocks_the_link() {
     for _ in 0..40 {
         a.net.send(link_a, answer.clone());
     }
-    let alive =
-        Bytes::from(wire::encode_packet(&Packet::Cluster(ClusterPacket::Alive { heard: vec![] })));
+    let alive = Bytes::from(wire::encode_packet(&Packet::Cluster(ClusterPacket::Alive {
+        heard: vec![],
+        missed: [].into(),
+    })));
     a.net.send(link_a, alive.clone());
     let mut received = Vec::new();
     while received.len() < 41 {

@@ -12,10 +12,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
-use quorate_core::LogId;
 use quorate_core::engine::Fault;
 use quorate_core::shard::StageId;
 use quorate_core::transfer::{CopyCall, CopyResult};
+use quorate_core::{Index, LogId};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
@@ -226,7 +226,7 @@ impl Receiver {
             }
             let response = failure_response(call, fault.clone());
             if response.is_none() {
-                warn!(log = log.0, %fault, "cannot remove staged files");
+                warn!(log = log.0, %fault, "cannot remove unused files");
             }
             response
         })
@@ -287,10 +287,20 @@ impl Receiver {
                 files.unstage(log, *selector)?;
                 None
             }
-            CopyCall::Import { origin, at, metadata, generation } => {
-                let to = (log, *generation);
-                let result = files.import(&self.previous_node, to, *origin, (*at, metadata));
+            CopyCall::Import { origin, live, at, metadata, generation } => {
+                let (to, start) = ((log, *generation), (*at, &metadata[..]));
+                let result = match live {
+                    Some(live) => {
+                        files.adopt(&files.copy(origin.log, *live), Index::ZERO, to, start)
+                    }
+                    None => files.import(&self.previous_node, to, *origin, start),
+                };
                 Some(CopyResult::Imported { result })
+            }
+            CopyCall::Discard => {
+                transfers.clear();
+                files.discard(log)?;
+                None
             }
             CopyCall::CheckRows { link, live } => Some(CopyResult::RowsChecked {
                 link: *link,

@@ -88,7 +88,12 @@ pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     let dir = working_dir(None)?;
     let (file, _, point) = build(args, &reader, dir.path())?;
     if !exists {
-        let request = DatabaseRequest::Create { name: database.to_owned(), config: None };
+        let request = DatabaseRequest::Create {
+            like: None,
+            name: database.to_owned(),
+            config: None,
+            placement: Default::default(),
+        };
         commit_change(&client, "/admin/db", &request)?;
         eprintln!(
             "note: {database} was created with the default settings. Change them with `quorate db \

@@ -133,7 +133,12 @@ fn members(ports: &[u16]) -> String {
 /// for the console.
 pub(super) fn provision(nodes: &[NodeProcess]) -> Result<(Options, String), Failure> {
     let client = Client::find(&Target::for_data_dir(&nodes[0].data))?;
-    let request = DatabaseRequest::Create { name: DATABASE.to_owned(), config: None };
+    let request = DatabaseRequest::Create {
+        like: None,
+        name: DATABASE.to_owned(),
+        config: None,
+        placement: Default::default(),
+    };
     commit_change(&client, "/admin/db", &request)?;
     let add_user = |user: &str, role| {
         let request =

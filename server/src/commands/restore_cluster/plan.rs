@@ -58,7 +58,12 @@ pub(super) struct ShardPlan {
 impl DatabasePlan {
     pub(super) fn creation(&self) -> DatabaseRequest {
         let config = serde_json::json!(DbConfigJson::of(&self.rules, 0)).to_string();
-        DatabaseRequest::Create { name: self.name.clone(), config: Some(config) }
+        DatabaseRequest::Create {
+            like: None,
+            name: self.name.clone(),
+            config: Some(config),
+            placement: Default::default(),
+        }
     }
 }
 

@@ -158,6 +158,14 @@ pub(super) struct Membership {
     /// its current role, or the cluster's default]
     #[arg(long, env = "QUORATE_ROLE", ignore_case = true)]
     role: Option<Role>,
+    /// The group of servers that may fail together with this one, such as a data center. Databases
+    /// with `copies` spread over zones [default: none]
+    #[arg(long, env = "QUORATE_ZONE", value_name = "NAME", value_parser = zone)]
+    zone: Option<String>,
+    /// How long a server may be unreachable before databases with `copies` rebuild its copies
+    /// elsewhere. The coordinator's value counts, so pass it to all masters
+    #[arg(long, env = "QUORATE_REPLACE_AFTER", value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
+    pub(super) replace_after: std::time::Duration,
     /// How this server is registered when it joins. If it bootstraps the cluster, this is also the
     /// default for all later servers [default: the cluster's default, initially static]
     #[arg(long, env = "QUORATE_NEW_NODE_STRATEGY", value_name = "STRATEGY", ignore_case = true)]
@@ -181,6 +189,10 @@ fn address(text: &str) -> Result<PublicAddress, &'static str> {
     PublicAddress::parse(text).ok_or("expected HOST, HOST:PORT or [IPV6]:PORT")
 }
 
+fn zone(text: &str) -> Result<String, configuration::Rejection> {
+    configuration::check_zone_name(text).map(|()| text.to_owned())
+}
+
 impl Membership {
     pub(super) fn join_options(&self) -> JoinOptions {
         let role = self.role.map(|role| match role {
@@ -191,6 +203,12 @@ impl Membership {
             Strategy::Static => Registration::Static,
             Strategy::Dynamic => Registration::Dynamic,
         });
-        JoinOptions { auto_archive: !self.no_auto_archive, targets: Vec::new(), role, registration }
+        JoinOptions {
+            auto_archive: !self.no_auto_archive,
+            targets: Vec::new(),
+            role,
+            registration,
+            zone: self.zone.clone(),
+        }
     }
 }

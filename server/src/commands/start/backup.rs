@@ -43,7 +43,8 @@ pub(super) struct BackupArgs {
     /// How far back every point in time stays restorable [default: 7d]
     #[arg(long, env = "QUORATE_BACKUP_RETENTION", value_name = "DURATION", value_parser = duration)]
     backup_retention: Option<Duration>,
-    /// How often another server checks that each database's backup can be read [default: 30s]
+    /// How often another server checks that each database's backup can be read. Databases that are
+    /// not written take turns [default: 30s]
     #[arg(long, env = "QUORATE_BACKUP_AUDIT_INTERVAL", value_name = "DURATION",
         value_parser = duration)]
     backup_audit_interval: Option<Duration>,

@@ -84,7 +84,10 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         seed_sources: Vec::new(),
         multicast: settings.multicast.is_some(),
         defaults: settings.defaults.clone(),
-        timings: settings.timings.clone(),
+        timings: quorate_core::Timings {
+            replace_after: args.membership.replace_after,
+            ..settings.timings.clone()
+        },
         limits: raft_limits(),
 
         join: args.membership.join_options(),

@@ -9,13 +9,15 @@ use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};
 use quorate_core::activity::{Activity, ActivityId};
+use quorate_core::configuration::UserRole;
+use quorate_core::stats::StatsDetail;
 use quorate_core::{Command, NodeId};
 use serde_json::json;
 
 use super::databases::not_in_cluster;
 use super::status::{STATS_TIMEOUT, collect};
 use crate::api::activity::{ActivityList, ActivityView, CancelRequest, CancelResponse};
-use crate::auth::Principal;
+use crate::auth::{Need, Principal};
 use crate::http::body::JsonBody;
 use crate::http::{App, unavailable};
 
@@ -26,8 +28,11 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
 /// The cluster's activity, and the server and the local id of each entry.
 type Listing = (ActivityList, BTreeMap<String, (NodeId, ActivityId)>);
 
-pub(crate) async fn list(State(app): State<App>) -> Result<Json<ActivityList>, Response> {
-    Ok(Json(listing(&app).await?.0))
+pub(crate) async fn list(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+) -> Result<Json<ActivityList>, Response> {
+    Ok(Json(listing(&app, &principal).await?.0))
 }
 
 pub(crate) async fn cancel(
@@ -38,7 +43,7 @@ pub(crate) async fn cancel(
     let is_silent = |list: &ActivityList| {
         text.split_once(':').is_some_and(|(name, _)| list.unanswered.iter().any(|it| it == name))
     };
-    let (list, ids) = listing(&app).await?;
+    let (list, ids) = listing(&app, &principal).await?;
     let found = list.activity.iter().find(|view| view.id == text);
     let (user, database) = found.map(|view| (&view.user, &view.database)).unzip();
     let detail = json!({ "id": text, "user": user, "database": database });
@@ -51,7 +56,7 @@ pub(crate) async fn cancel(
     // The command is repeated, because the message to another server can be lost.
     while Instant::now() < deadline {
         app.handle.command(Command::Cancel { server, id }).await.map_err(unavailable)?;
-        let (list, ids) = listing(&app).await?;
+        let (list, ids) = listing(&app, &principal).await?;
         if !ids.contains_key(&text) && !is_silent(&list) {
             return Ok(Json(CancelResponse::Ended));
         }
@@ -60,8 +65,10 @@ pub(crate) async fn cancel(
     Ok(Json(CancelResponse::StillRunning))
 }
 
-async fn listing(app: &App) -> Result<Listing, Response> {
-    let servers = collect(app, Command::CollectActivity { timeout: STATS_TIMEOUT }).await?;
+/// Lists the work in the databases of which `principal` is an admin.
+async fn listing(app: &App, principal: &Principal) -> Result<Listing, Response> {
+    let command = Command::CollectStats { timeout: STATS_TIMEOUT, detail: StatsDetail::Activity };
+    let servers = collect(app, command).await?;
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let (mut activity, mut unanswered, mut ids) = (Vec::new(), Vec::new(), BTreeMap::new());
     for (node, stats) in servers {
@@ -72,6 +79,9 @@ async fn listing(app: &App) -> Result<Listing, Response> {
         };
         for Activity { id, log, user, age, state, holds_lock, sql } in stats.activity {
             let Some(shard) = config.shard_of(log) else { continue };
+            if app.check(principal, Need::Database(shard.database_name, UserRole::Admin)).is_err() {
+                continue;
+            }
             let text = format!("{server}:{id}");
             ids.insert(text.clone(), (node, id));
             activity.push(ActivityView {

@@ -36,6 +36,7 @@ pub(crate) async fn change(
     let register = |server, registration| Command::SetRegistration { server, registration };
     let command = match todo {
         ServerAction::Remove => Command::RemoveServer { server },
+        ServerAction::Leave => Command::Leave { server },
         ServerAction::SetMaster => Command::SetRole { server, role: Role::Master },
         ServerAction::SetReplica => Command::SetRole { server, role: Role::Replica },
         ServerAction::SetStatic => register(server, Registration::Static),

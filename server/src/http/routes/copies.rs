@@ -12,12 +12,13 @@ use futures_util::stream;
 use quorate_core::ClusterError;
 use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::sql::{Consistency, Position};
-use quorate_core::{Command, CommandError, CommandReply, Status, sql};
+use quorate_core::{Command, CommandError, CommandReply, Index, Status, sql};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
 use serde_json::json;
 
 use super::admin::change_response;
 use super::databases::not_in_cluster;
+use super::remote_copy::RemoteCopy;
 use super::sql::ShardParam;
 use crate::api::copy_status::{CopyStatusView, copy_views};
 use crate::api::maintenance::{SyncBody, SyncStarted};
@@ -99,7 +100,8 @@ pub(crate) fn snapshot_result<T>(
     }
 }
 
-/// Streams a snapshot of the node's copy of a shard. The `x-quorate-lsn` header gives its position.
+/// Streams a snapshot of the node's copy of a shard, or of another server's if it has none. The
+/// `x-quorate-lsn` header gives its position.
 pub(crate) async fn backup(
     State(app): State<App>,
     Path(database): Path<String>,
@@ -110,11 +112,23 @@ pub(crate) async fn backup(
         error_response(code, &format!("{problem}{}", holders_hint(&app, &database, &shard)))
     };
     let newest = catch_up(&app, &database, &shard).await;
-    let snapshot = match snapshot_result(app.handle.snapshot(&database, &shard).await) {
-        Ok(snapshot) => snapshot,
-        Err((code, problem)) => return reject(code, &problem),
+    let config = app.handle.configuration();
+    let listed = config.as_ref().and_then(|config| config.shard(&database, &shard));
+    let local = app.handle.snapshot(&database, &shard).await;
+    let has_copy = !matches!(local, Ok(Err(SnapshotError::NoLocalCopy)));
+    let (lsn, bytes, body) = match (snapshot_result(local), listed) {
+        (Ok(snapshot), _) => {
+            (snapshot.position().index.0, snapshot.bytes(), snapshot_body(snapshot))
+        }
+        (Err(_), Some(listed)) if !has_copy => {
+            let at_least = newest.map_or(Index::ZERO, |newest| newest.index);
+            match RemoteCopy::open(&app, listed, at_least).await {
+                Ok(copy) => (copy.index.0, copy.shape.bytes, copy.into_body()),
+                Err(problem) => return reject(StatusCode::SERVICE_UNAVAILABLE, &problem),
+            }
+        }
+        (Err((code, problem)), _) => return reject(code, &problem),
     };
-    let (lsn, bytes) = (snapshot.position().index.0, snapshot.bytes());
     let may_lack_writes = newest.is_none_or(|newest| lsn < newest.index.0);
     if lsn == 0 && may_lack_writes {
         // This is the state of a server that has lost its disk. An empty file must not replace a
@@ -129,7 +143,7 @@ pub(crate) async fn backup(
         (HeaderName::from_static("x-quorate-lsn"), lsn.to_string()),
         (HeaderName::from_static("x-quorate-may-lack-writes"), may_lack_writes.to_string()),
     ];
-    (headers, snapshot_body(snapshot)).into_response()
+    (headers, body).into_response()
 }
 
 /// Returns a message suffix that lists the servers with a non-empty copy of the shard.

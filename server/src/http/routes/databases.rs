@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::configuration::{
-    ConfigCommand, Configuration, DatabaseRules, MAIN, Rejection, ShardRef,
+    ConfigCommand, Configuration, DatabaseRules, MAIN, Rejection, ShardRef, UserRole,
 };
 use quorate_core::node::{Cause, Condition};
 use quorate_core::wire::BarrierScope;
@@ -22,7 +22,7 @@ use crate::api::admin::ChangeResponse;
 use crate::api::copy_status::copy_status;
 use crate::api::databases::{DatabaseRequest, DatabaseView, Preview, ShardView};
 use crate::api::db_config_json::DbConfigJson;
-use crate::auth::Principal;
+use crate::auth::{AuthRejection, Need, Principal};
 use crate::http::body::JsonBody;
 use crate::http::{App, error_response, unavailable};
 use crate::random::random_bytes;
@@ -47,7 +47,7 @@ pub(crate) async fn show(
     let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
     let view = views(&app, configuration, &status).into_iter().find(|view| view.name == name);
     let (Some(mut view), Some(existing)) = (view, configuration.databases.get(&name)) else {
-        return Err(error_response(StatusCode::NOT_FOUND, &unknown_database(&name).to_string()));
+        return Err(not_found(&name));
     };
     view.config = Some(DbConfigJson::of(&DatabaseRules::of(existing), configuration.version.0));
     Ok(Json(view).into_response())
@@ -55,6 +55,10 @@ pub(crate) async fn show(
 
 pub(crate) fn not_in_cluster() -> Response {
     unavailable("this node has not joined a cluster yet")
+}
+
+pub(super) fn not_found(name: &str) -> Response {
+    error_response(StatusCode::NOT_FOUND, &unknown_database(name).to_string())
 }
 
 fn unknown_database(name: &str) -> Rejection {
@@ -121,12 +125,48 @@ pub(crate) async fn change(
     commit(&app, &principal, request).await.map(Json).into_response()
 }
 
+/// Whether `request` is within the rights of an admin of some databases. Placement, quorums and limits
+/// stay with the cluster's admin.
+fn is_tenant_request(app: &App, principal: &Principal, request: &DatabaseRequest) -> bool {
+    let administers =
+        |name: &String| app.check(principal, Need::Database(name, UserRole::Admin)).is_ok();
+    match request {
+        DatabaseRequest::Create { name, config: None, like, placement } => {
+            administers(name) && like.iter().all(administers) && placement.is_empty()
+        }
+        DatabaseRequest::Configure { name, config: Some(config), drop, .. }
+            if administers(name) =>
+        {
+            let configuration = app.handle.configuration();
+            let current = configuration.as_ref().and_then(|it| it.databases.get(name));
+            let Some((current, mut new)) = current.zip(rules(config).ok()) else { return false };
+            new.settings.change_feed.clone_from(&current.settings.change_feed);
+            new.settings.concurrent_transactions = current.settings.concurrent_transactions;
+            drop.is_empty() && new == DatabaseRules::of(current)
+        }
+        DatabaseRequest::Drop { name } => administers(name),
+        _ => false,
+    }
+}
+
+fn authorize(
+    app: &App,
+    principal: &Principal,
+    request: &DatabaseRequest,
+) -> Result<(), AuthRejection> {
+    match is_tenant_request(app, principal, request) {
+        true => Ok(()),
+        false => app.authorize(principal, Need::Admin, || "a change of a database".to_owned()),
+    }
+}
+
 /// Commits a change and waits for it to take effect.
 pub(super) async fn commit(
     app: &App,
     principal: &Principal,
     request: DatabaseRequest,
 ) -> Result<ChangeResponse, Response> {
+    authorize(app, principal, &request).map_err(IntoResponse::into_response)?;
     app.auth.audit.action(principal, "database change requested", json!(request));
     let Some(configuration) = app.handle.configuration() else {
         return Err(not_in_cluster());
@@ -164,7 +204,8 @@ pub(super) async fn commit(
     }
     // A client that has previewed the change has seen them.
     let is_previewed = matches!(request, DatabaseRequest::Configure { shown: Some(_), .. });
-    let notes = preview::notes(&configuration, &request);
+    let mut notes = preview::notes(&configuration, &request);
+    notes.extend(preview::zone_risk(&configuration, &command));
     let scope = match request {
         DatabaseRequest::Create { name, .. }
         | DatabaseRequest::Configure { name, .. }
@@ -181,8 +222,12 @@ pub(super) async fn commit(
 
 pub(crate) async fn preview(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     JsonBody(request): JsonBody<DatabaseRequest>,
 ) -> Response {
+    if let Err(rejection) = authorize(&app, &principal, &request) {
+        return rejection.into_response();
+    }
     let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
     match command(&app, &configuration, &request) {
         Ok(command) => {
@@ -220,8 +265,12 @@ fn command(
     let invalid = |problem| RequestError::Invalid(StatusCode::BAD_REQUEST, problem);
     let parse = |text: &Option<String>| text.as_deref().map(rules).transpose().map_err(invalid);
     Ok(match request.clone() {
-        DatabaseRequest::Create { name, config } => {
-            let rules = Box::new(parse(&config)?.unwrap_or_else(|| app.rules.clone()));
+        DatabaseRequest::Create { name, config, like, placement } => {
+            like.as_deref().map(id).transpose()?;
+            let model = like.map(|name| DatabaseRules::of(&configuration.databases[&name]));
+            let mut rules =
+                Box::new(parse(&config)?.or(model).unwrap_or_else(|| app.rules.clone()));
+            placement.apply_to(&mut rules.settings.copies, &mut rules.settings.zone);
             let random = random_bytes().map_err(|error| {
                 RequestError::Invalid(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
             });

@@ -14,7 +14,7 @@ use tracing::warn;
 use super::databases;
 use super::restore::{self, RestoreParams};
 use crate::api::admin::ChangeResponse;
-use crate::api::databases::DatabaseRequest;
+use crate::api::databases::{DatabaseRequest, Placement};
 use crate::auth::Principal;
 use crate::http::{App, error_response, unavailable};
 
@@ -23,6 +23,9 @@ use crate::http::{App, error_response, unavailable};
 pub(crate) struct ImportParams {
     /// The database configuration as JSON text.
     config: Option<String>,
+    /// As in [`Placement`].
+    copies: Option<u8>,
+    zone: Option<String>,
 }
 
 pub(crate) async fn import(
@@ -33,7 +36,7 @@ pub(crate) async fn import(
     body: Body,
 ) -> Response {
     // A handler is cancelled when its client disconnects, but a task is not.
-    let task = tokio::spawn(create_and_restore(app, principal, name, params.config, body));
+    let task = tokio::spawn(create_and_restore(app, principal, name, params, body));
     task.await.unwrap_or_else(unavailable)
 }
 
@@ -41,10 +44,11 @@ async fn create_and_restore(
     app: App,
     principal: Principal,
     name: String,
-    config: Option<String>,
+    ImportParams { config, copies, zone }: ImportParams,
     body: Body,
 ) -> Response {
-    let create = DatabaseRequest::Create { name: name.clone(), config };
+    let placement = Placement { copies, zone };
+    let create = DatabaseRequest::Create { like: None, name: name.clone(), config, placement };
     let warnings = match databases::commit(&app, &principal, create).await {
         Ok(ChangeResponse::Done { warnings, .. }) => warnings,
         Ok(ChangeResponse::Refused { error }) => {

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use quorate_core::configuration;
-use quorate_core::configuration::{ConfigCommand, Configuration, DatabaseRules, ShardPresence};
+use quorate_core::configuration::{
+    ConfigCommand, Configuration, DatabaseRules, Settings, ShardPresence,
+};
 use quorate_core::sql::{Consistency, Reply, Value};
 use quorate_io::config::DatabaseConfig;
 
@@ -53,8 +55,38 @@ pub(crate) async fn preview(
         return Preview::Refused { errors };
     }
     let lost = lost(app, config, command).await;
-    let notes = notes(config, request);
+    let notes = notes(config, request).into_iter().chain(zone_risk(config, command)).collect();
     Preview::WouldDo(ChangePlan { moves: moves(config, command), lost, notes })
+}
+
+/// What the loss of its zone would cost a database that `command` makes commit there.
+pub(super) fn zone_risk(config: &Configuration, command: &ConfigCommand) -> Option<String> {
+    let (ConfigCommand::CreateDatabase { name, rules, .. }
+    | ConfigCommand::Configure { name, rules, .. }) = command
+    else {
+        return None;
+    };
+    let mut after = rules.settings.commits_in_zone.then(|| config.clone());
+    configuration::apply(&mut after, command).ok()?;
+    let after = after?;
+    let main = after.shard(name, configuration::MAIN)?;
+    let zone = main.database.settings.zone.as_ref()?;
+    let has_other_zone = after.servers.values().any(|it| !main.database.settings.is_at_home(it));
+    let has_copy_elsewhere = match main.wanted_copies() {
+        Some(copies) => has_other_zone && copies > Settings::ZONE_VOTERS_MIN,
+        None => main.servers().any(|(_, server)| !main.database.settings.is_at_home(server)),
+    };
+    Some(match has_copy_elsewhere {
+        true => format!(
+            "{name} commits within zone {zone}. If that zone is lost, so are the acknowledged writes \
+             that have not reached another zone, and each shard is down until you run `quorate db \
+             recover`"
+        ),
+        false => format!(
+            "{name} commits within zone {zone} and has no copy elsewhere. If that zone is lost, only \
+             a backup remains"
+        ),
+    })
 }
 
 /// Describes the data in the shards that `command` drops.

@@ -17,7 +17,7 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use quorate_core::ClusterError;
-use quorate_core::stats::{NodeStats, StatsUnavailable};
+use quorate_core::stats::{NodeStats, StatsDetail, StatsUnavailable};
 use quorate_core::{Command, CommandError, CommandReply, NodeId};
 use serde::Deserialize;
 
@@ -58,7 +58,9 @@ pub(super) async fn view(app: &App, sections: &StatsSections) -> Result<StatusVi
     if *sections == StatsSections::default() {
         return app.view().await;
     }
-    let servers = collect(app, Command::CollectStats { timeout: STATS_TIMEOUT }).await?;
+    let servers =
+        collect(app, Command::CollectStats { timeout: STATS_TIMEOUT, detail: StatsDetail::Basic })
+            .await?;
     // Read the local status after the responses, so that it is at least as new.
     let status = app.status().await?;
     let mut view = StatusView::new(&status, app.warnings.clone());

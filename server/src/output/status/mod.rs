@@ -77,6 +77,11 @@ fn write_summary(text: &mut String, view: &StatusView) {
         };
         let _ = writeln!(text, "databases: {}{more}", named.join(", "));
     }
+    // With a copy of everything on every server, the counts say nothing.
+    if view.servers.iter().any(|server| server.copies != view.servers[0].copies) {
+        let counts = view.servers.iter().map(|server| format!("{} {}", server.name, server.copies));
+        let _ = writeln!(text, "copies: {}", Vec::from_iter(counts).join(", "));
+    }
     text.extend(view.backup.as_ref().map(backup::summary));
 }
 
@@ -173,7 +178,12 @@ fn last_seen(server: &ServerView) -> String {
 fn marks(server: &ServerView) -> String {
     let marks =
         [server.coordinator.then_some("coordinator"), server.tie_breaker.then_some("tie-breaker")];
-    marks.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    let zone = server.zone.as_ref().map(|zone| format!("zone {zone}"));
+    let arriving = (server.arriving > 0).then(|| format!("{} arriving", server.arriving));
+    let leaving = server.leaving.map(|left| format!("leaving: {left} to move"));
+    let marks =
+        marks.map(|mark| mark.map(str::to_owned)).into_iter().chain([zone, arriving, leaving]);
+    marks.flatten().collect::<Vec<_>>().join(", ")
 }
 
 /// The first eight digits of an ID.

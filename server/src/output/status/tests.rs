@@ -13,6 +13,10 @@ const PIPE: Screen = Screen { width: None, colors: false };
 
 pub(super) fn server(name: &str, port: u16, status: ServerHealth) -> ServerView {
     ServerView {
+        zone: None,
+        copies: 0,
+        arriving: 0,
+        leaving: None,
         id: format!("{port:08}{:024}", 0),
         name: name.to_owned(),
         role: Role::Master,

@@ -415,3 +415,12 @@ fn config_space_is_kept_for_a_reserved_import() {
     assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }), "{rejection}");
     assert_eq!(after(&config, &importer_join("guest")).databases.len(), 10);
 }
+
+#[test]
+fn database_is_imported_before_the_servers_for_its_copies_and_zone_have_joined() {
+    let mut request = reservation((1, 1), &["shop"]);
+    let settings = &mut request.databases[0].rules.settings;
+    (settings.copies, settings.zone) = (Some(3), Some("west".into()));
+    let config = after(&after(&cluster(&["a"]), &reserve(&request)), &importer_join("guest"));
+    assert_eq!(config.databases["shop"].settings.copies, Some(3));
+}

@@ -9,6 +9,7 @@ mod databases;
 mod import;
 mod invariants;
 mod ownership;
+mod placer;
 mod plan;
 mod shard_plan;
 mod sharded;

@@ -78,14 +78,14 @@ impl ShardRegistry {
     }
 
     /// Removes a shard, but keeps its name.
-    pub(super) fn remove(&mut self, log: LogId) {
-        let closed = self.all.remove(&log);
-        assert!(closed.is_some(), "the shard is not open");
+    pub(super) fn remove(&mut self, log: LogId) -> Shard {
+        let closed = self.all.remove(&log).expect("the shard is open");
         self.owners.remove(&log);
         self.touched.remove(log);
         self.awake.remove(&log);
         self.idle.on_removed(log);
         self.clear_timer(log);
+        *closed
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -116,10 +116,9 @@ mod tests {
         traffic.sent[PacketKind::Entries as usize] = PacketCount { messages: 7, bytes: 900 };
         let (one, two) = (NodeId(1 << 120), NodeId(2 << 120));
         let stats = NodeStats {
-            activity: Vec::new(),
-            owned: Vec::new(),
             followers: vec![(one, latency), (two, Latency::default())],
             traffic: vec![(one, traffic)],
+            ..NodeStats::default()
         };
         let mut metrics = Metrics::new();
         peer_metrics(&mut metrics, None, &stats);

@@ -1,0 +1,232 @@
+//! Databases with a number of copies: where they start, how they move, and what is refused.
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn with_copies(copies: u8) -> DatabaseRules {
+    DatabaseRules {
+        settings: Settings { copies: Some(copies), ..Settings::default() },
+        ..DatabaseRules::default()
+    }
+}
+
+fn local(copies: Option<u8>) -> DatabaseRules {
+    let settings = Settings { copies, commits_in_zone: true, ..Settings::default() };
+    DatabaseRules { settings, ..DatabaseRules::default() }
+}
+
+/// Adds a static server for each letter of `zones`, which names its zone.
+fn grown(config: &Configuration, zones: &str) -> Configuration {
+    zones.chars().fold(config.clone(), |config, zone| {
+        let number = config.servers.len() as u128 + 1;
+        in_zone(&after(&config, &join(number, &format!("n{number}"))), number, zone)
+    })
+}
+
+fn in_zone(config: &Configuration, number: u128, zone: char) -> Configuration {
+    after(config, &ConfigCommand::SetZone { node: node(number), zone: Some(zone.into()) })
+}
+
+fn zoned(zones: &str) -> Configuration {
+    let first = in_zone(&bootstrapped(1, Defaults::default()), 1, zones.chars().next().unwrap());
+    grown(&first, &zones[1..])
+}
+
+/// Creates `count` databases whose logs have started.
+fn filled(config: &Configuration, count: u128, rules: &DatabaseRules) -> Configuration {
+    (0..count).fold(config.clone(), |config, number| {
+        let (name, id, rules) =
+            (format!("db{number}"), DatabaseId(number), Box::new(rules.clone()));
+        let config = after(&config, &ConfigCommand::CreateDatabase { name, id, rules });
+        let nodes = config.servers.keys().copied().collect();
+        after(&config, &ConfigCommand::LogInitialized { log: config.last_log, nodes })
+    })
+}
+
+fn prospects(config: &Configuration, lost: &[u128]) -> Prospects {
+    let online = config.servers.iter().filter(|(_, it)| it.status == ServerStatus::Online);
+    Prospects { lost: nodes(lost), receptive: online.map(|(node, _)| *node).collect() }
+}
+
+/// Runs the placer until it is done, as if every copy arrived. Returns the number of added copies too.
+fn settled(config: &Configuration, lost: &[u128]) -> (Configuration, usize) {
+    let (mut config, mut added) = (config.clone(), 0);
+    for _ in 0..1_000 {
+        let steps = plan_placement(&config, &prospects(&config, lost), 4);
+        if steps.is_empty() {
+            return (config, added);
+        }
+        added += steps.iter().filter(|step| step.kind == StepKind::Add).count();
+        config = after(&config, &ConfigCommand::Place(steps));
+        let arrivals =
+            config.shards().flat_map(|it| it.arrivals().map(move |node| (it.shard.log, node)));
+        let (status, observed_version) = (CopyStatus::Online, config.version);
+        let updates =
+            arrivals.map(|(log, node)| CopyUpdate { log, node, status, observed_version });
+        config = after(&config, &ConfigCommand::SetCopies(updates.collect()));
+    }
+    panic!("the copies keep moving");
+}
+
+fn loads(config: &Configuration) -> Vec<usize> {
+    config.servers.keys().map(|node| config.databases.copies_on(*node)).collect()
+}
+
+/// The sorted zones of each shard's servers.
+fn zones(config: &Configuration) -> BTreeSet<String> {
+    let of = |shard: ShardRef<'_>| {
+        let mut zones = Vec::from_iter(shard.servers().filter_map(|(_, it)| it.zone.clone()));
+        zones.sort();
+        zones.concat()
+    };
+    config.shards().map(of).collect()
+}
+
+fn leave(number: u128) -> ConfigCommand {
+    ConfigCommand::Operator { node: node(number), name: None, change: OperatorChange::Leave }
+}
+
+#[test]
+fn new_servers_get_an_equal_share_with_almost_no_needless_move() {
+    let config = grown(&filled(&zoned("aaa"), 300, &with_copies(3)), "aaaaaa");
+    assert_eq!(loads(&config), [300, 300, 300, 0, 0, 0, 0, 0, 0]);
+    let (config, added) = settled(&config, &[]);
+    assert_eq!(loads(&config), [100; 9]);
+    assert!(added <= 620, "{added} copies were added");
+}
+
+#[test]
+fn copies_spread_over_zones_before_they_even_out() {
+    let config = filled(&zoned("aaabbc"), 30, &with_copies(3));
+    assert_eq!(
+        (zones(&config), loads(&config)),
+        (["abc".into()].into(), vec![10, 10, 10, 15, 15, 30])
+    );
+    let (config, _) = settled(&grown(&filled(&zoned("aaa"), 30, &with_copies(3)), "bc"), &[]);
+    assert_eq!(zones(&config), ["abc".into()].into());
+}
+
+#[test]
+fn copy_is_replaced_only_once_its_server_is_lost_and_dropped_only_once_replaced() {
+    let config = after(&grown(&filled(&zoned("aaa"), 1, &with_copies(3)), "a"), &away(3));
+    assert_eq!(plan_placement(&config, &prospects(&config, &[]), 4), []);
+    let steps = plan_placement(&config, &prospects(&config, &[3]), 4);
+    let config = after(&config, &ConfigCommand::Place(steps));
+    assert_eq!(loads(&config), [1, 1, 1, 1]);
+    assert_eq!(plan_placement(&config, &prospects(&config, &[3]), 4), []);
+    let (log, observed_version) = (config.last_log, config.version);
+    let early = PlacementStep { log, node: node(1), kind: StepKind::Drop, observed_version };
+    assert_unchanged(&config, &ConfigCommand::Place(vec![early]));
+    let update = CopyUpdate { log, node: node(4), status: CopyStatus::Online, observed_version };
+    let config = after(&config, &ConfigCommand::SetCopies(vec![update]));
+    assert_eq!(loads(&settled(&config, &[3]).0), [1, 1, 0, 1]);
+}
+
+#[test]
+fn shard_without_a_quorum_stays_where_it_is() {
+    let config = grown(&filled(&zoned("aaa"), 1, &with_copies(3)), "aa");
+    let config = after(&after(&config, &away(2)), &away(3));
+    assert_eq!(plan_placement(&config, &prospects(&config, &[2, 3]), 4), []);
+}
+
+#[test]
+fn server_without_room_gets_no_copy() {
+    let config = grown(&filled(&zoned("aaa"), 8, &with_copies(3)), "a");
+    let prospects = Prospects { receptive: nodes(&[1, 2, 3]), ..Prospects::default() };
+    assert_eq!(plan_placement(&config, &prospects, 4), []);
+}
+
+#[test]
+fn server_leaves_only_if_the_others_can_hold_its_copies() {
+    let config = filled(&zoned("aaa"), 8, &with_copies(3));
+    let refusal = refused(&config, &leave(1)).to_string();
+    assert!(refusal.ends_with("start 1 more, or set \"copies\" to at most 2"), "{refusal}");
+    let (config, _) = settled(&after(&grown(&config, "a"), &leave(1)), &[]);
+    assert_eq!(loads(&config), [0, 8, 8, 8]);
+}
+
+#[test]
+fn database_on_every_server_shrinks_to_its_number_and_keeps_its_named_server() {
+    let config = after(&zoned("aaaaa"), &create(&DatabaseRules::default()));
+    let config = after(&config, &log_initialized(&config, MAIN, &[1, 2, 3, 4, 5]));
+    let mut rules = with_copies(1);
+    rules.settings.placements = places("n4 +");
+    let (config, added) = settled(&after(&config, &configure(&rules)), &[]);
+    assert_eq!((placed(&config, MAIN).as_str(), added), ("n4 +", 0));
+}
+
+#[test]
+fn only_the_masters_of_its_zone_vote_if_a_database_commits_there() {
+    let config = after(&zoned("abbbbc"), &create(&local(Some(4))));
+    assert_eq!(config.databases["demo"].settings.zone.as_deref(), Some("b"));
+    assert!(["abbb", "bbbc"].map(|it| BTreeSet::from([it.to_owned()])).contains(&zones(&config)));
+    let is_at_home = |node: &NodeId| config.servers[node].zone.as_deref() == Some("b");
+    assert_eq!(shard(&config, MAIN).candidates().iter().filter(|it| is_at_home(it)).count(), 3);
+    assert_eq!(shard(&config, MAIN).masters().count(), 3);
+    // A larger zone does not attract it.
+    let config = after(&grown(&config, "aaaaaa"), &configure(&local(Some(4))));
+    assert_eq!(config.databases["demo"].settings.zone.as_deref(), Some("b"));
+}
+
+#[test]
+fn impossible_copies_and_zones_are_refused_with_what_would_work() {
+    let mut elsewhere = with_copies(1);
+    elsewhere.settings.zone = Some("z".into());
+    let mut listed = with_copies(1);
+    listed.settings.placements = places("n1");
+    for (rules, advice) in [
+        (with_copies(5), "start 1 more, or set \"copies\" to at most 4"),
+        (local(Some(2)), "set \"copies\" to at least 3"),
+        (local(None), "needs 3 of its masters in zone 'a', but would have 2 in 'a', 2 in 'b'"),
+        (elsewhere, "needs 1 of its masters in zone 'z'"),
+        (listed, "omit that list"),
+    ] {
+        let refusal = refused(&zoned("aabb"), &create(&rules)).to_string();
+        assert!(refusal.contains(advice), "{refusal}");
+    }
+}
+
+#[test]
+fn recovery_needs_every_absent_copy_confirmed_and_leaves_a_lost_zone() {
+    let config = after(&zoned("aaab"), &create(&local(Some(4))));
+    let config = (1..4).fold(config, |config, number| after(&config, &away(number)));
+    let log = config.last_log;
+    let recover =
+        |stopped| ConfigCommand::RecoverShard { log, survivor: node(4), stopped: nodes(stopped) };
+    assert!(refused(&config, &recover(&[1, 2])).to_string().ends_with("--stopped n1,n2,n3"));
+    let config = after(&config, &recover(&[1, 2, 3]));
+    assert!(config.is_dropped(log));
+    assert_eq!(
+        (placed(&config, MAIN).as_str(), shard(&config, MAIN).masters().count()),
+        ("n4 +", 1)
+    );
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn placement_settles_with_every_zone_even(
+        (first, added) in ("[ab]{3,4}", "[abc]{0,5}"),
+        (copies, count) in (1..=3_u8, 1..40_u128),
+    ) {
+        let config = grown(&filled(&zoned(&first), count, &with_copies(copies)), &added);
+        let (config, _) = settled(&config, &[]);
+        prop_assert!(config.shards().all(|it| it.shard.copies.len() == usize::from(copies)));
+        for (one, a) in &config.servers {
+            for (other, _) in config.servers.iter().filter(|(_, b)| a.zone == b.zone) {
+                prop_assert!(config.databases.copies_on(*one) <= config.databases.copies_on(*other) + 1);
+            }
+        }
+    }
+}
+
+#[test]
+fn database_gets_another_shard_while_the_cluster_has_fewer_servers_than_copies() {
+    let config = filled(&zoned("aaa"), 1, &local(Some(3)));
+    let config = after(&config, &remove(3, RemoveReason::Operator));
+    let (name, shard, rules) = ("db0".to_owned(), "s2".to_owned(), Box::default());
+    let config = after(&config, &ConfigCommand::AddShard { name, id: DatabaseId(0), shard, rules });
+    assert_eq!(loads(&settled(&grown(&config, "a"), &[]).0), [2, 2, 2]);
+}

@@ -1,0 +1,37 @@
+//! Where the copies of a healthy cluster must have ended up.
+
+use quorate_core::NodeId;
+use quorate_core::configuration::{PlacementEntry, Role, Server, ShardRef};
+
+/// Describes what the cluster should still change about a shard that has a number of copies.
+pub(super) fn misplacement(shard: ShardRef<'_>) -> Option<String> {
+    let (config, settings, log) = (shard.config, &shard.database.settings, shard.shard.log);
+    let wanted = shard.wanted_copies()?;
+    let is_eligible = |server: &Server| {
+        !server.is_leaving && shard.database.configured_role(server) == Role::Master
+    };
+    let eligible = config.servers.iter().filter(|(_, server)| is_eligible(server));
+    let (holders, others): (Vec<_>, Vec<_>) =
+        eligible.partition(|(node, _)| shard.shard.copies.contains_key(node));
+    let is_movable = |node: NodeId| shard.shard.placements.contains(&PlacementEntry::Joined(node));
+    let movable = || holders.iter().filter(|(node, _)| is_movable(**node));
+    if holders.len() < wanted && !others.is_empty()
+        || holders.len() > wanted && movable().count() > 0
+    {
+        return Some(format!("{log:?} has {} copies instead of {wanted}", holders.len()));
+    }
+    if holders.len() != wanted {
+        return None;
+    }
+    let load =
+        |node: &NodeId| config.shards().filter(|it| it.shard.copies.contains_key(node)).count();
+    let in_zone =
+        |server| holders.iter().filter(|it| it.1.zone == Server::clone(server).zone).count();
+    let mut moves = movable().flat_map(|from| others.iter().map(move |to| (from, to)));
+    let (from, to) = moves.find(|((from, source), (to, target))| {
+        let is_spread = settings.zone.is_none() && in_zone(source) >= in_zone(target) + 2;
+        let is_even = source.zone == target.zone && load(from) >= load(to) + 2;
+        settings.data_centers.is_empty() && (is_spread || is_even)
+    })?;
+    Some(format!("the copy of {log:?} on {} belongs on {}", from.1.name, to.1.name))
+}

@@ -1,0 +1,260 @@
+//! Databases with a number of copies, in clusters that grow, shrink and lose servers.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, add_user_with_token, add_writer, eventually,
+    under_load,
+};
+use serde_json::{Value, json};
+
+const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY)";
+
+/// The servers of the status, by name.
+fn servers(node: &Node) -> Result<BTreeMap<String, Value>, String> {
+    let (_, status) = node.get("/status")?;
+    let servers = status["servers"].as_array().ok_or_else(|| status.to_string())?;
+    let named = |it: &Value| (it["name"].as_str().expect("a name").to_owned(), it.clone());
+    Ok(servers.iter().map(named).collect())
+}
+
+/// The copies of the shard `main`, with their statuses.
+fn copies(node: &Node, database: &str) -> BTreeMap<String, String> {
+    let (_, view) = node.get(&format!("/db/{database}")).expect("a response");
+    serde_json::from_value(view["shards"]["main"]["copies"].clone()).expect("the copies")
+}
+
+fn count(node: &Node, database: &str) -> Value {
+    node.query(database, "SELECT count(*) FROM t").expect("a result")[0][0].clone()
+}
+
+/// Waits until `nodes` hold all `total` copies, each within 10 % of an equal share, and no other files.
+fn await_shares(nodes: &[Node], total: usize, timeout: Duration) {
+    let began = Instant::now();
+    eventually("the copies are spread evenly", timeout, || {
+        let servers = servers(&nodes[0])?;
+        let of = |node: &Node, key| usize::try_from(servers.get(&node.name)?[key].as_u64()?).ok();
+        let files = |node: &Node| {
+            let entries = std::fs::read_dir(node.data.join("shards")).into_iter().flatten();
+            entries.flatten().filter(|it| it.path().is_dir()).count()
+        };
+        let shares = Vec::from_iter(
+            nodes.iter().map(|it| (of(it, "copies"), of(it, "arriving"), files(it))),
+        );
+        let is_settled = |(copies, arriving, files): &(Option<usize>, Option<usize>, usize)| {
+            (*copies, *arriving) == (Some(*files), Some(0))
+                && (files * nodes.len()).abs_diff(total) * 10 <= total
+        };
+        let placed: u64 = servers.values().filter_map(|it| it["copies"].as_u64()).sum();
+        let held: usize = shares.iter().map(|it| it.2).sum();
+        let is_done = shares.iter().all(is_settled) && held == total && placed == total as u64;
+        if is_done { Ok(()) } else { Err(format!("{placed} placed: {shares:?}")) }
+    });
+    println!("{} servers share {total} copies after {:.0?}", nodes.len(), began.elapsed());
+}
+
+/// Set `SCALING_DATABASES` to run it with more databases.
+#[test]
+fn cluster_grows_to_nine_servers_and_then_loses_four_without_a_failed_request() {
+    let databases = std::env::var("SCALING_DATABASES").map_or(30, |it| it.parse().unwrap());
+    let timeout = SETTLE_TIMEOUT * 3 + Duration::from_secs(databases as u64);
+    let lab = Lab::loopback();
+    let file = lab.file("db.json", r#"{ "copies": 3 }"#);
+    let mut nodes = lab.nodes_with(9, ["--db-config", &file, "--replace-after", "5s"]);
+    lab.start(&mut nodes[..3]);
+    for number in 0..databases {
+        let name = format!("db{number}");
+        let response = nodes[0].post_ok("/admin/db", &json!({ "todo": "create", "name": name }));
+        assert_eq!(response.unwrap()["outcome"], "done");
+        nodes[0].execute(&name, TABLE).unwrap();
+    }
+    // The clients use the first two servers, through other handles.
+    let (entries, written) = ([lab.node(1), lab.node(2)], AtomicUsize::new(0));
+    let write = |worker: usize, is_running: quorate_tests::Running<'_>| {
+        while is_running() {
+            let id = written.fetch_add(1, Ordering::Relaxed);
+            let insert = format!("INSERT INTO t VALUES ({id})");
+            entries[worker].execute(&format!("db{}", id % databases), &insert).unwrap();
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    };
+    under_load(2, write, || {
+        nodes[3..].iter_mut().for_each(Node::start);
+        await_shares(&nodes, databases * 3, timeout);
+        // One of the first three, and one of those that joined.
+        for at in [2, 7] {
+            nodes.remove(at).kill();
+            await_shares(&nodes, databases * 3, timeout);
+        }
+        for _ in 0..2 {
+            let mut leaver = nodes.pop().unwrap();
+            let mut stop = leaver.command(&["stop", "--leave"]);
+            let output = stop.output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            assert_eq!(leaver.exit_code(), 9, "{}", leaver.log());
+            await_shares(&nodes, databases * 3, timeout);
+        }
+    });
+    let written = written.into_inner();
+    for number in 0..databases {
+        let (name, node) = (format!("db{number}"), &nodes[number % nodes.len()]);
+        assert_eq!(count(node, &name), (number..written).step_by(databases).count(), "{name}");
+        node.run_ok(&["verify", &name]);
+    }
+}
+
+#[test]
+fn every_command_works_through_a_server_without_a_copy() {
+    let lab = Lab::loopback();
+    let nodes = lab.cluster(3);
+    nodes[0].run(&["db", "create", "d", "--copies", "4"]).assert(1, &["start 1 more", "at most 3"]);
+    nodes[0].run_ok(&["db", "create", "d", "--copies", "2", "--change-feed", "on"]);
+    let holders = copies(&nodes[0], "d");
+    let node = nodes.iter().find(|node| !holders.contains_key(&node.name)).expect("one has none");
+    node.run_ok(&["sql", "d", "CREATE TABLE t (id INTEGER PRIMARY KEY, b BLOB)"]);
+    node.run_ok(&["sql", "d", "INSERT INTO t VALUES (1, randomblob(900000))"]);
+    let file = lab.path_string("d.sqlite");
+    node.run_ok(&["backup", "d", &file]);
+    node.run_ok(&["db", "create", "clone", "--from-db", "d"]);
+    node.run_ok(&["db", "create", "loaded", "--from", &file, "--copies", "1"]);
+    assert_eq!(["clone", "loaded"].map(|name| copies(node, name).len()), [2, 1]);
+    node.run_ok(&["sql", "d", "DELETE FROM t"]);
+    node.run_ok(&["restore", "d", &file, "--yes"]);
+    assert_eq!(["d", "clone", "loaded"].map(|name| count(node, name)), [1, 1, 1]);
+    node.run_ok(&["verify", "d"]);
+    node.run(&["status", "--db", "d"]).assert(0, &["copies: n1"]);
+    assert_eq!(node.get("/db/d/changes").unwrap().0, 200);
+    assert_eq!(node.get("/overview").unwrap().1["shards"].as_array().unwrap().len(), 3);
+}
+
+#[test]
+fn shard_without_a_quorum_is_recovered_only_on_request_while_the_cluster_runs() {
+    let lab = Lab::loopback();
+    let mut nodes = lab.nodes_with(5, ["--replace-after", "0s"]);
+    lab.start(&mut nodes);
+    nodes[0].run_ok(&["db", "create", "all"]);
+    nodes[0].run_ok(&["db", "create", "p", "--copies", "3"]);
+    for sql in [TABLE, "INSERT INTO t VALUES (1)"] {
+        for name in ["all", "p"] {
+            nodes[0].execute(name, sql).unwrap();
+        }
+    }
+    let holders = copies(&nodes[0], "p");
+    nodes.sort_by_key(|node| holders.contains_key(&node.name));
+    let (running, lost) = nodes.split_at_mut(3);
+    let stopped = format!("{},{}", lost[0].name, lost[1].name);
+    let recover = ["db", "recover", "p", "--unsafe", "--stopped", &stopped];
+    running[0].run(&recover).assert(1, &["not known to have lost its quorum"]);
+    // The comparison waits until every copy has the row.
+    running[0].run_ok(&["verify", "p"]);
+    lost.iter_mut().for_each(Node::kill);
+
+    lab.wait_until(&running[0], "shows both as away", |view| view.with_status("AWAY").len() == 2);
+    eventually("the status names the way out", SETTLE_TIMEOUT, || {
+        let (_, status) = running[0].run(&["status"]);
+        if status.contains("quorate db recover p/main --unsafe") { Ok(()) } else { Err(status) }
+    });
+    assert_eq!(copies(&running[0], "p").len(), 3, "nothing is replaced without a quorum");
+    running[0].run(&recover[..3]).assert(2, &["--unsafe"]);
+    running[0].run(&recover[..4]).assert(1, &["--stopped"]);
+    running[0].run(&recover).assert(0, &["recovered p", &running[2].name]);
+    eventually("it is rebuilt", SETTLE_TIMEOUT, || match copies(&running[0], "p") {
+        copies if copies.values().filter(|status| *status == "ONLINE").count() == 3 => Ok(()),
+        copies => Err(format!("{copies:?}")),
+    });
+    for name in ["all", "p"] {
+        running[1].execute(name, "INSERT INTO t VALUES (2)").unwrap();
+        assert_eq!(count(&running[0], name), 2);
+    }
+
+    lost[0].start();
+    eventually("the old copy is archived", SETTLE_TIMEOUT, || {
+        let archives =
+            std::fs::read_dir(lost[0].data.join("backup/databases")).into_iter().flatten();
+        archives.flatten().next().map(drop).ok_or_else(|| lost[0].log())
+    });
+    assert_eq!(count(&lost[0], "p"), 2);
+}
+
+#[test]
+fn database_that_commits_in_its_zone_needs_no_other() {
+    let lab = Lab::loopback();
+    let zones = ["rome", "rome", "rome", "austin", "austin"].into_iter().enumerate();
+    let mut nodes = Vec::from_iter(zones.map(|(at, zone)| lab.node(at + 1).with(["--zone", zone])));
+    lab.start(&mut nodes);
+    eventually("all zones are recorded", SETTLE_TIMEOUT, || match servers(&nodes[4])? {
+        servers if servers.values().all(|it| it["zone"].is_string()) => Ok(()),
+        servers => Err(format!("{servers:?}")),
+    });
+    let file = lab.file("db.json", r#"{ "writeQuorum": "localDataCenter", "copies": 5 }"#);
+    let create = ["db", "create", "d", "--db-config", &file];
+    nodes[4]
+        .run(&[&create[..], &["--zone", "austin"]].concat())
+        .assert(1, &["2 in 'austin', 3 in 'rome'"]);
+    nodes[4].run(&create).assert(0, &["commits within zone rome", "quorate db recover"]);
+    nodes[4].execute("d", TABLE).unwrap();
+    // Two of five copies are a majority in the zone.
+    nodes[2..].iter_mut().for_each(Node::kill);
+    nodes[0].execute("d", "INSERT INTO t VALUES (1)").unwrap();
+}
+
+#[test]
+fn admin_of_a_prefix_manages_its_databases_but_not_their_limits() {
+    let lab = Lab::loopback();
+    let nodes = lab.cluster(1);
+    let node = &nodes[0];
+    node.run_ok(&["db", "create", "other"]);
+    add_writer(&nodes);
+    let token = add_user_with_token(node, "saas", "reader");
+    node.run_ok(&["user", "grant", "saas", "admin", "tenant_*"]);
+    let url = format!("http://{}", node.http().unwrap());
+    let run = |args: &[&str]| {
+        lab.run_with(1, &[args, &["--http", &url]].concat(), &[("QUORATE_TOKEN", &token)], "")
+    };
+    run(&["db", "create", "tenant_a", "--change-feed", "on"]).assert(0, &["created"]);
+    node.run_ok(&["db", "config", "tenant_a", "--max-size", "5", "--yes"]);
+    run(&["db", "create", "tenant_b", "--from-db", "tenant_a"]).assert(0, &["created"]);
+    assert_eq!(node.get("/db/tenant_b").unwrap().1["config"]["maxSize"], 5);
+    run(&["ps"]).assert(0, &[]);
+    let file = lab.file("db.json", "{}");
+    for refused in [
+        &["db", "create", "shop"][..],
+        &["db", "create", "tenant_c", "--copies", "1"],
+        &["db", "create", "tenant_c", "--db-config", &file],
+        &["db", "create", "tenant_c", "--from-db", "other"],
+        &["db", "config", "tenant_a", "--max-size", "0", "--yes"],
+        &["db", "drop", "other", "--yes"],
+    ] {
+        let (code, _, output) = run(refused);
+        assert!(code != 0 && output.contains("permission denied"), "{refused:?}: {output}");
+    }
+    run(&["db", "drop", "tenant_a", "--yes"]).assert(0, &["dropped"]);
+}
+
+#[test]
+fn usage_sums_the_requests_to_all_servers_and_measures_what_the_quota_counts() {
+    let lab = Lab::loopback();
+    let nodes = lab.cluster(2);
+    nodes[0].run_ok(&["db", "create", "idle"]);
+    nodes[0].run_ok(&["db", "create", "d", "--max-size", "5", "--change-feed", "on"]);
+    nodes[0].execute("d", "CREATE TABLE t (id INTEGER PRIMARY KEY, b)").unwrap();
+    for id in 0..10 {
+        let insert = format!("INSERT INTO t VALUES ({}, randomblob(300000))", id % 8);
+        assert_eq!(nodes[id % 2].execute("d", &insert).is_ok(), id < 8);
+    }
+    nodes[1].execute("d", "DELETE FROM t WHERE id > 3 AND b != 'secret'").unwrap();
+    nodes[0].run_ok(&["verify", "d"]);
+    let (_, report) = nodes[0].get("/db/d/usage").unwrap();
+    let (shard, statements) = (&report["shards"][0], report["statements"].as_array().unwrap());
+    assert!((1_200_000..1_400_000).contains(&shard["used_bytes"].as_u64().unwrap()), "{report}");
+    assert_eq!([&shard["quota_bytes"], &shard["errors"]], [5_000_000, 2], "{report}");
+    let insert =
+        statements.iter().find(|it| it["sql"] == "INSERT INTO t VALUES (?, randomblob(?))");
+    assert_eq!(insert.map(|it| it["requests"].clone()), Some(json!(10)), "{report}");
+    assert!(!report.to_string().contains("secret"));
+    nodes[1].run(&["db", "usage"]).assert(0, &["5.0 MB", "idle"]);
+    nodes[1].run(&["db", "usage", "d"]).assert(0, &["DELETE FROM t WHERE id > ? AND b != ?"]);
+    nodes[1].run(&["db", "usage", "missing"]).assert(1, &["missing"]);
+}
