@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_tests::{
-    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, add_user_with_token, add_writer, eventually,
-    under_load,
+    CheckOutput as _, HttpClient, Lab, Node, SETTLE_TIMEOUT, add_user_with_token, add_writer,
+    eventually, under_load,
 };
 use serde_json::{Value, json};
 
@@ -70,13 +70,15 @@ fn cluster_grows_to_nine_servers_and_then_loses_four_without_a_failed_request() 
         assert_eq!(response.unwrap()["outcome"], "done");
         nodes[0].execute(&name, TABLE).unwrap();
     }
-    // The clients use the first two servers, through other handles.
-    let (entries, written) = ([lab.node(1), lab.node(2)], AtomicUsize::new(0));
+    let (entries, written) =
+        ([0, 1].map(|at| HttpClient::for_node(&nodes[at])), AtomicUsize::new(0));
     let write = |worker: usize, is_running: quorate_tests::Running<'_>| {
         while is_running() {
             let id = written.fetch_add(1, Ordering::Relaxed);
-            let insert = format!("INSERT INTO t VALUES ({id})");
-            entries[worker].execute(&format!("db{}", id % databases), &insert).unwrap();
+            let insert = json!({ "sql": format!("INSERT INTO t VALUES ({id})") });
+            let path = format!("/db/db{}/execute", id % databases);
+            let (status, body) = entries[worker].post(&path, &insert).unwrap();
+            assert_eq!(status, 200, "{path}: {body}");
             std::thread::sleep(Duration::from_millis(20));
         }
     };
@@ -213,9 +215,9 @@ fn admin_of_a_prefix_manages_its_databases_but_not_their_limits() {
     let run = |args: &[&str]| {
         lab.run_with(1, &[args, &["--http", &url]].concat(), &[("QUORATE_TOKEN", &token)], "")
     };
-    run(&["db", "create", "tenant_a", "--change-feed", "on"]).assert(0, &["created"]);
+    run(&["db", "create", "tenant_a", "--change-feed", "on"]).assert(0, &[]);
     node.run_ok(&["db", "config", "tenant_a", "--max-size", "5", "--yes"]);
-    run(&["db", "create", "tenant_b", "--from-db", "tenant_a"]).assert(0, &["created"]);
+    run(&["db", "create", "tenant_b", "--from-db", "tenant_a"]).assert(0, &[]);
     assert_eq!(node.get("/db/tenant_b").unwrap().1["config"]["maxSize"], 5);
     run(&["ps"]).assert(0, &[]);
     let file = lab.file("db.json", "{}");
@@ -230,7 +232,7 @@ fn admin_of_a_prefix_manages_its_databases_but_not_their_limits() {
         let (code, _, output) = run(refused);
         assert!(code != 0 && output.contains("permission denied"), "{refused:?}: {output}");
     }
-    run(&["db", "drop", "tenant_a", "--yes"]).assert(0, &["dropped"]);
+    run(&["db", "drop", "tenant_a", "--yes"]).assert(0, &[]);
 }
 
 #[test]

@@ -146,7 +146,9 @@ def routes():
     operations = [(path, *item) for path, items in description["paths"].items() for item in items.items()]
     for path, method, operation in operations:
         print(method, path, flush=True)
-        content = operation.get("requestBody", {}).get("content", {})
+        request = operation.get("requestBody", {})
+        shared = description["components"]["requestBodies"].get(request.get("$ref", "").split("/")[-1])
+        content = (shared or request).get("content", {})
         body = content["application/json"]["example"] if "application/json" in content else None
         has_parameter = any(it.get("in") == "query" and it["name"] == "db" for it in operation.get("parameters", []))
 

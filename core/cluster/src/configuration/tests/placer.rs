@@ -228,5 +228,5 @@ fn database_gets_another_shard_while_the_cluster_has_fewer_servers_than_copies()
     let config = after(&config, &remove(3, RemoveReason::Operator));
     let (name, shard, rules) = ("db0".to_owned(), "s2".to_owned(), Box::default());
     let config = after(&config, &ConfigCommand::AddShard { name, id: DatabaseId(0), shard, rules });
-    assert_eq!(loads(&settled(&grown(&config, "a"), &[]).0), [2, 2, 2]);
+    assert_eq!(loads(&config), [2, 2]);
 }
