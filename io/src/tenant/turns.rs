@@ -236,7 +236,10 @@ impl Query {
         }
         let (mut schedule, now) = (lock(&SCHEDULE), Instant::now());
         self.charged = Some((Arc::clone(caller), now));
-        let takes_turns = schedule.is_shared(now) && schedule.is_busy(caller.name(), now);
+        // A short query must not be refused because there are too many long ones.
+        let takes_turns = long_queries() < LONG_QUERIES_MAX / 2
+            && schedule.is_shared(now)
+            && schedule.is_busy(caller.name(), now);
         if schedule.may_compute(caller.name()) && !takes_turns {
             schedule.short.push(Arc::clone(caller));
             self.short = Some(Arc::clone(caller));
