@@ -13,7 +13,7 @@ use crate::report::{self, ms};
 /// The creation time is reported for this many of the last databases.
 const TIMED: usize = 50;
 /// How long the nodes are left alone before they are observed, so that they close idle files.
-const SETTLE: Duration = Duration::from_secs(75);
+pub(crate) const SETTLE: Duration = Duration::from_secs(75);
 const OBSERVE: Duration = Duration::from_secs(30);
 const CLIENTS: u32 = 16;
 const ROUNDS: usize = 9;
@@ -83,7 +83,7 @@ fn compare_throughput(lab: &Lab, crowded: &Quorate) {
 }
 
 /// Creates a database and its first table, and returns the time that both took.
-fn create(node: &Node, name: &str) -> f64 {
+pub(crate) fn create(node: &Node, name: &str) -> f64 {
     let started = Instant::now();
     // The request fails if the coordinator changes. It may have been applied nevertheless.
     eventually("the database and its table exist", TIMEOUT, || {

@@ -12,6 +12,7 @@ mod overload;
 mod postgres;
 mod report;
 mod restore;
+mod scale;
 mod tenants;
 mod writers;
 
@@ -33,6 +34,8 @@ enum Command {
     Lifecycle(lifecycle::Options),
     /// Creation time, idle cost and failover of many databases
     Idle(idle::Options),
+    /// The cost of many servers, of distant sites and of idle backups, and memory after load
+    Scale(scale::Options),
     /// A large transaction, result and dump load compared with the `sqlite3` shell
     Large(large::Options),
     /// Reads, inserts and TPC-B compared with replicated PostgreSQL and plain SQLite
@@ -89,6 +92,7 @@ fn main() {
     match command {
         Command::Lifecycle(options) => lifecycle::run(&options),
         Command::Idle(options) => in_lab(|lab| idle::run(lab, &options)),
+        Command::Scale(options) => scale::run(&options),
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Postgres(options) => postgres::run(&options),
         Command::Builds(options) => postgres::builds::run(&options),

@@ -1,0 +1,199 @@
+//! `bench scale`: what servers, distance, idle backups and past load cost.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use clap::{Args, ValueEnum};
+use quorate_tests::{Lab, Node, S3_VARIABLES, eventually, start_seaweedfs};
+use serde_json::json;
+
+use crate::cluster::Quorate;
+use crate::{idle, in_lab, report, writers};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const ROUND_TRIP: Duration = Duration::from_millis(40);
+/// Amazon S3's prices in US dollars per million requests: for GET, and for PUT and LIST.
+const PRICES: [f64; 2] = [0.4, 5.0];
+const MONTH: Duration = Duration::from_secs(730 * 3600);
+
+#[derive(Args)]
+pub(crate) struct Options {
+    /// What to measure
+    #[arg(value_enum, required = true)]
+    parts: Vec<Part>,
+    /// The duration of the load before `memory`, and of the count of `backup`
+    #[arg(long, default_value_t = 120)]
+    seconds: u64,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Part {
+    /// The bytes that a write of three copies sends, among 3 and among 25 servers
+    Servers,
+    /// The write rate with 40 ms between the servers
+    Sites,
+    /// The S3 requests for 1,000 idle databases. Needs SeaweedFS from tests/install-cloud-tools.sh
+    Backup,
+    /// The memory of nodes that are idle again
+    Memory,
+}
+
+pub(crate) fn run(options: &Options) {
+    let duration = Duration::from_secs(options.seconds);
+    report::header();
+    for part in &options.parts {
+        match part {
+            Part::Servers => {
+                let [few, many] = [3, 25].map(bytes_per_write);
+                report::row("sent per write of 4 kB, 3 servers", [few / 1000.0], "kB", "");
+                report::row("with 25 servers", [many / few], "x", "at most 1.2");
+            }
+            Part::Sites => in_lab(sites),
+            Part::Backup => in_lab(|lab| idle_backup(lab, duration)),
+            Part::Memory => in_lab(|lab| memory(lab, duration)),
+        }
+    }
+}
+
+/// What the owner sends to other servers, without the traffic of an idle cluster.
+fn bytes_per_write(servers: usize) -> f64 {
+    const WRITES: u32 = 2000;
+    let lab = Lab::loopback();
+    let nodes = lab.cluster(servers);
+    nodes[0].run_ok(&["db", "create", "bench", "--copies", "3"]);
+    nodes[0].execute("bench", "CREATE TABLE t (data)").expect("a table");
+    let cluster = Quorate { nodes };
+    let owner = &cluster.nodes[cluster.leader()];
+    let sent = || {
+        let token = owner.admin_token();
+        let request = format!("GET /metrics HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n");
+        let text = owner.exchange(request.as_bytes(), TIMEOUT).expect("metrics");
+        let lines = text.lines().filter(|line| line.starts_with("quorate_peer_sent_bytes_total"));
+        lines.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum::<f64>()
+    };
+    let (before, started) = (sent(), Instant::now());
+    for _ in 0..WRITES {
+        owner.execute("bench", "INSERT INTO t VALUES (randomblob(4000))").expect("a write");
+    }
+    let (after, took) = (sent(), started.elapsed());
+    thread::sleep(took);
+    (after - before - (sent() - after)) / f64::from(WRITES)
+}
+
+fn sites(lab: &Lab) {
+    let nodes = (1..=3).map(|number| {
+        let (port, public) = (3000 + number, 4000 + number);
+        relay(public, port, ROUND_TRIP / 2, |_| ());
+        let (port, public) = (port.to_string(), format!("127.0.0.1:{public}"));
+        lab.node(number.into()).with(["--port", &port, "--advertise", &public])
+    });
+    let cluster = Quorate::start_with(lab, nodes.collect());
+    let owner = cluster.leader();
+    for (count, target) in [(1_u32, ""), (16, ""), (256, "at least 0.75"), (1024, "")] {
+        let connect = || (0..count).map(|_| cluster.writer(owner).expect("a connection")).collect();
+        let rates = (0..3).map(|_| writers::run_for(connect(), Duration::from_secs(3)).rate());
+        let shares = rates.map(|rate| rate * ROUND_TRIP.as_secs_f64() / f64::from(count));
+        report::row(&format!("{count} writers: writes per round trip each"), shares, "", target);
+    }
+}
+
+fn idle_backup(lab: &Lab, duration: Duration) {
+    /// The requests so far, in the classes of [`PRICES`].
+    static REQUESTS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
+    let _store = start_seaweedfs(lab);
+    relay(8334, 8333, Duration::ZERO, |bytes| {
+        let line = bytes.split(|byte| *byte == b'\r').next().unwrap_or_default();
+        let line = String::from_utf8_lossy(line);
+        if line.ends_with(" HTTP/1.1") {
+            let is_cheap = !line.contains("list-type=") && !line.starts_with('P');
+            REQUESTS[usize::from(!is_cheap)].fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    let mut nodes = lab.nodes_with(3, ["--backup-to", "s3://backups"]);
+    let variables = S3_VARIABLES.map(|(name, value)| format!("{name}={value}"));
+    let variables = variables.map(|variable| variable.replace(":8333", ":8334"));
+    nodes
+        .iter_mut()
+        .for_each(|node| node.launcher = [&["env".to_owned()], &variables[..]].concat());
+    let cluster = Quorate::start_with(lab, nodes);
+    (1..1000).for_each(|number| _ = idle::create(&cluster.nodes[0], &format!("db{number}")));
+    thread::sleep(idle::SETTLE * 2);
+    let count = || REQUESTS.each_ref().map(|count| count.swap(0, Ordering::Relaxed) as f64);
+    count();
+    thread::sleep(duration);
+    let monthly = count().map(|count| count * MONTH.div_duration_f64(duration) / 1e6);
+    report::row("GET requests a month", [monthly[0]], "million", "");
+    report::row("PUT and LIST requests a month", [monthly[1]], "million", "");
+    let cost = monthly[0] * PRICES[0] + monthly[1] * PRICES[1];
+    report::row("their price, without daily audits", [cost], "USD", "at most 17");
+}
+
+fn memory(lab: &Lab, duration: Duration) {
+    let cluster =
+        Quorate::start_with(lab, lab.nodes_with(3, ["--backup-to", &lab.path_string("b")]));
+    let report = |label, target| {
+        report::row(label, cluster.nodes.iter().map(anonymous_megabytes), "MB", target);
+    };
+    report("anonymous memory at first", "");
+    let started = Instant::now();
+    for node in (0..3).cycle().take_while(|_| started.elapsed() < duration) {
+        let connections = (0..16).map(|_| cluster.writer(node).expect("a connection")).collect();
+        writers::run_for(connections, Duration::from_secs(1));
+        let node = &cluster.nodes[node];
+        node.execute("bench", "REPLACE INTO t VALUES (0, hex(randomblob(500000)))").expect("a row");
+        node.query("bench", "SELECT * FROM t ORDER BY text").expect("rows");
+        node.execute("bench", "DELETE FROM t").expect("a deletion");
+    }
+    report("after the load", "");
+    thread::sleep(idle::SETTLE);
+    report("idle again", "at most 40");
+    eventually("the database is dropped", TIMEOUT, || {
+        cluster.nodes[0].post_ok("/admin/db", &json!({ "todo": "drop", "name": "bench" }))
+    });
+    thread::sleep(idle::SETTLE / 3);
+    report("without the database", "at most 40");
+}
+
+fn anonymous_megabytes(node: &Node) -> f64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", node.id())).expect("a process");
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("a line");
+    line.trim_end_matches("kB").trim().parse::<f64>().expect("a number") * 1.024 / 1000.0
+}
+
+/// Forwards connections from one loopback port to another, with `delay` in each direction. `inspect`
+/// sees each piece that a client sends. The threads end with the process.
+fn relay(from: u16, to: u16, delay: Duration, inspect: fn(&[u8])) {
+    let listener = TcpListener::bind(("127.0.0.1", from)).expect("a port");
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            if let Ok(server) = TcpStream::connect(("127.0.0.1", to)) {
+                forward(&client, &server, delay, inspect);
+                forward(&server, &client, delay, |_| ());
+            }
+        }
+    });
+}
+
+fn forward(from: &TcpStream, to: &TcpStream, delay: Duration, inspect: fn(&[u8])) {
+    let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().expect("a socket"));
+    _ = to.set_nodelay(true);
+    let (queue, queued) = mpsc::channel();
+    thread::spawn(move || {
+        let mut buffer = vec![0; 1 << 18];
+        while let Ok(length @ 1..) = from.read(&mut buffer) {
+            inspect(&buffer[..length]);
+            _ = queue.send((Instant::now() + delay, buffer[..length].to_vec()));
+        }
+    });
+    thread::spawn(move || {
+        _ = queued.into_iter().try_for_each(|(due, bytes)| {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            to.write_all(&bytes)
+        });
+        _ = to.shutdown(Shutdown::Both);
+    });
+}
