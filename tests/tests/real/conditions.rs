@@ -146,14 +146,10 @@ fn the_advice_for_a_shard_that_can_never_elect_an_owner_restores_it() {
     for node in &nodes {
         await_condition(node, "shard_no_quorum", "cannot elect one by itself");
     }
-    let advice = nodes[0].run(&["status", "--db"]).assert(0, &["` on n1 only"]);
+    let advice = nodes[0].run(&["status", "--db"]).assert(0, &["from the copy on n1"]);
     assert!(!advice.contains("election") && !advice.contains("server remove"), "{advice}");
 
-    nodes.iter_mut().for_each(Node::kill);
-    lab.run(1, &suggested(&advice, "recover")).assert(0, &[]);
-    nodes[0].start();
-    nodes[1..].iter_mut().for_each(|node| node.start_with(&["--new-identity"]));
-    lab.await_cluster(&nodes);
+    nodes[0].run_ok(&suggested(&advice, "db recover"));
     execute(&nodes[4], "d", "UPDATE t SET id = 2 WHERE id = 1");
     await_rows(&nodes, "d", "SELECT id FROM t", &json!([[2]]), SETTLE_TIMEOUT);
     await_healthy(&nodes);

@@ -268,8 +268,11 @@ fn acknowledged_entry_that_exists_nowhere_is_given_up_only_by_the_operator() {
     let mut nodes = with_copy_behind_the_log(&lab);
     corrupt_entry(&nodes[0], "mark-7");
     nodes[0].start();
-    let command = advised_recovery(&nodes[0], "n1");
-    recover(&mut nodes[0], &command);
+    eventually("the status names the recovery", SETTLE_TIMEOUT, || {
+        let (_, output) = nodes[0].run(&["status"]);
+        output.contains("`quorate db recover demo/main --unsafe`").then_some(()).ok_or(output)
+    });
+    nodes[0].run_ok(&["db", "recover", "demo/main", "--unsafe"]);
     await_insert(&nodes[0], 8, SETTLE_TIMEOUT);
     assert_eq!(ids(&nodes[0]), Ok((0..7).chain([8]).collect()));
 }
