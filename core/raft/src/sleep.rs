@@ -101,11 +101,13 @@ impl Raft {
     /// Resumes the timers of a replica whose caller has not run them. `heard` gives the last answer of
     /// each member to a shared heartbeat.
     pub fn wake(&mut self, now: Time, heard: impl Fn(NodeId) -> Time) {
+        // On slow links, the first reply needs most of the time that a member is given. With this, its
+        // silence is still noticed within three timeouts, although that is checked only per heartbeat.
+        let grace = self.settings.election_max.saturating_sub(self.settings.heartbeat * 2)
+            * u32::from(self.pace > 1);
         if let RoleState::Leader(leading) = &mut self.role_state {
             for (member, progress) in leading.progress.iter_mut().filter(|(_, it)| it.is_asleep) {
                 progress.is_asleep = false;
-                // On slow links, the first reply needs most of the time that a member is given.
-                let grace = self.settings.election_max * u32::from(self.pace > 1);
                 let since = now.min(heard(*member) + grace);
                 progress.last_active = progress.last_active.max(since);
             }

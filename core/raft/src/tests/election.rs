@@ -420,7 +420,7 @@ fn waking_on_slow_links_gives_a_silent_member_at_most_three_timeouts_in_all() {
     net.isolate(A);
     net.advance_clock(ELECTION_MAX_MS * 2);
     net.with(A, |raft, now| raft.wake(now, |_| heard));
-    net.advance_clock(ELECTION_MAX_MS + 1);
+    net.advance_clock(ELECTION_MAX_MS - 1);
     net.tick(A);
     assert!(!net.raft(A).is_leader());
 }
