@@ -342,7 +342,9 @@ impl<'a> Placer<'a> {
             // Without a quorum, the new copy would only occupy a place among the arrivals.
             let complete = shard.masters().filter(|(node, _)| shard.is_complete_on(*node));
             let away = shard.masters().filter(|(_, server)| server.status == ServerStatus::Away);
-            let may_have_quorum = complete.count() >= away.count().max(1);
+            // The former voters stay until a new zone has a complete copy.
+            let may_have_quorum = complete.count() >= away.count()
+                && shard.servers().any(|(node, _)| shard.is_complete_on(node));
             let to = self.best_target(shard, &counted, targets).filter(|_| may_have_quorum)?;
             let urgency = Urgency::Repair(wanted - counted.len());
             return Some(Addition { to, from: None, urgency });

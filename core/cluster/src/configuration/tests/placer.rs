@@ -230,3 +230,20 @@ fn database_gets_another_shard_while_the_cluster_has_fewer_servers_than_copies()
     let config = after(&config, &ConfigCommand::AddShard { name, id: DatabaseId(0), shard, rules });
     assert_eq!(loads(&config), [2, 2]);
 }
+
+#[test]
+fn shard_moves_to_its_zone_although_its_only_copy_there_is_removed_on_the_way() {
+    let mut rules = with_copies(2);
+    rules.settings.zone = Some("a".into());
+    let config = settled(&filled(&zoned("abbbb"), 1, &rules), &[]).0;
+    let holder = (2..=5).find(|number| config.databases.copies_on(node(*number)) == 1).unwrap();
+    let mut rules = Box::new(local(Some(3)));
+    rules.settings.zone = Some("b".into());
+    let (name, id, drop) = ("db0".to_owned(), DatabaseId(0), BTreeSet::new());
+    let config = after(&config, &ConfigCommand::Configure { name, id, rules, drop });
+    let change = OperatorChange::Registration(Registration::Dynamic);
+    let config =
+        after(&config, &ConfigCommand::Operator { node: node(holder), name: None, change });
+    let config = after(&config, &remove(holder, RemoveReason::Unreachable));
+    assert_eq!(zones(&settled(&config, &[]).0), ["bbb".to_owned()].into());
+}

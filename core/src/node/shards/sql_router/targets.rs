@@ -54,7 +54,10 @@ impl PendingSql {
         }
         let owner = self.owner_hint.or(cx.shards.leader(self.log)).filter(|node| *node != cx.id());
         // A master with an unusable copy may still be the leader, and can report the problem.
-        let masters = || shard.masters().map(|(node, _)| node);
+        // A shard has none while it moves to another zone.
+        let has_masters = shard.masters().next().is_some();
+        let others = || shard.servers().filter(move |_| !has_masters);
+        let masters = || shard.masters().chain(others()).map(|(node, _)| node);
         // An owner that this node does not hear is probably one that only a relay reaches.
         let guess = || {
             let relayed = masters().find_map(|node| Route::relayed(cx, node));
