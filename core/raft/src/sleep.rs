@@ -101,15 +101,19 @@ impl Raft {
     /// Resumes the timers of a replica whose caller has not run them. `heard` gives the last answer of
     /// each member to a shared heartbeat.
     pub fn wake(&mut self, now: Time, heard: impl Fn(NodeId) -> Time) {
-        // On slow links, the first reply needs most of the time that a member is given. With this, its
-        // silence is still noticed within three timeouts, although that is checked only per heartbeat.
-        let grace = self.settings.election_max.saturating_sub(self.settings.heartbeat * 2)
-            * u32::from(self.pace > 1);
         if let RoleState::Leader(leading) = &mut self.role_state {
+            let mut earliest: Option<Time> = None;
             for (member, progress) in leading.progress.iter_mut().filter(|(_, it)| it.is_asleep) {
                 progress.is_asleep = false;
-                let since = now.min(heard(*member) + grace);
-                progress.last_active = progress.last_active.max(since);
+                progress.last_active = progress.last_active.max(heard(*member));
+                earliest = earliest.into_iter().chain([progress.last_active]).min();
+            }
+            // On slow links, the first reply needs most of the time that a member is given. The bound
+            // does not move with `now`, because a shard may wake again and again.
+            if let Some(heard) = earliest.filter(|_| self.pace > 1) {
+                let (timeout, heartbeat) = (self.settings.election_max, self.settings.heartbeat);
+                let bound = heard + (timeout * 3).saturating_sub(heartbeat * 2);
+                leading.check_quorum = leading.check_quorum.max(bound);
             }
         } else if self.election_deadline < now {
             // The other voters may wake at the same time.

@@ -418,9 +418,15 @@ fn waking_on_slow_links_gives_a_silent_member_at_most_three_timeouts_in_all() {
         heard = now;
     });
     net.isolate(A);
-    net.advance_clock(ELECTION_MAX_MS * 2);
-    net.with(A, |raft, now| raft.wake(now, |_| heard));
-    net.advance_clock(ELECTION_MAX_MS - 1);
-    net.tick(A);
+    for _ in 0..6 {
+        net.advance_clock(ELECTION_MAX_MS / 2);
+        net.with(A, |raft, now| raft.wake(now, |_| heard));
+        net.tick(A);
+        net.with(A, |raft, now| {
+            if raft.is_leader() && raft.is_quiescent(now) {
+                heard = raft.fall_asleep(now).1.iter().filter_map(|it| it.1).fold(heard, Time::max);
+            }
+        });
+    }
     assert!(!net.raft(A).is_leader());
 }
