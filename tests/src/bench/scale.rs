@@ -50,7 +50,7 @@ pub(crate) fn run(options: &Options) {
             Part::Servers => {
                 let [few, many] = [3, 25].map(bytes_per_write);
                 report::row("sent per write of 4 kB, 3 servers", [few / 1000.0], "kB", "");
-                report::row("with 25 servers", [many / few], "x", "at most 1.2");
+                report::row("with 25 servers", [100.0 * many / few], "%", "at most 120");
             }
             Part::Sites => in_lab(sites),
             Part::Backup => in_lab(|lab| idle_backup(lab, duration)),
@@ -93,11 +93,16 @@ fn sites(lab: &Lab) {
     });
     let cluster = Quorate::start_with(lab, nodes.collect());
     let owner = cluster.leader();
-    for (count, target) in [(1_u32, ""), (16, ""), (256, "at least 0.75"), (1024, "")] {
+    for (count, target) in [(1_u32, ""), (16, ""), (256, "at least 75"), (1024, "")] {
         let connect = || (0..count).map(|_| cluster.writer(owner).expect("a connection")).collect();
         let rates = (0..3).map(|_| writers::run_for(connect(), Duration::from_secs(3)).rate());
-        let shares = rates.map(|rate| rate * ROUND_TRIP.as_secs_f64() / f64::from(count));
-        report::row(&format!("{count} writers: writes per round trip each"), shares, "", target);
+        let shares = rates.map(|rate| 100.0 * rate * ROUND_TRIP.as_secs_f64() / f64::from(count));
+        report::row(
+            &format!("{count} writers, against one write per round trip"),
+            shares,
+            "%",
+            target,
+        );
     }
 }
 
