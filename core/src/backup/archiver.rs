@@ -445,8 +445,9 @@ impl Archiver {
             && !self.losses.needs_listing()
     }
 
-    /// Forgets a failed snapshot or pruning once the backup is up to date without it.
-    pub(crate) fn cancel_maintenance(&mut self) {
+    /// Forgets a failed upload, snapshot or pruning once the backup is up to date without it.
+    pub(crate) fn cancel_retries(&mut self) {
+        self.upload.cancel_retry();
         self.maintenance.cancel_retry();
     }
 

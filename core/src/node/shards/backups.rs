@@ -356,7 +356,7 @@ impl Backups {
             archiver.track_commit(wall, shard.log(), watermarks_max);
             let is_up_to_date = archiver.is_up_to_date(now, wall, shard);
             if is_up_to_date {
-                archiver.cancel_maintenance();
+                archiver.cancel_retries();
             }
             if !shard.is_idle() || !is_up_to_date {
                 self.uploads.push(*log);

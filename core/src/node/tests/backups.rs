@@ -220,6 +220,24 @@ fn unreachable_store_holds_a_bounded_log_and_then_gets_a_new_snapshot() {
 }
 
 #[test]
+fn failed_upload_is_forgotten_once_a_snapshot_has_made_it_unnecessary() {
+    let (mut world, log) = backed_up(3, |machine| machine.keep_short_log().retain_bytes_max = 500);
+    let owner = owner(&world, log);
+    world.store.unreachable = true;
+    insert_keys(&mut world, owner, 0..2);
+    world.run(SECOND * 5);
+    insert_keys(&mut world, owner, 2..100);
+    world.run(SECOND * 30);
+    world.store.unreachable = false;
+    // A write follows the mark of the snapshot's comparison, so that the snapshot ends the log.
+    let last = world.shard(owner, log).log().last_index();
+    world.wait(SECOND * 60, |world| world.shard(owner, log).log().last_index() > last);
+    insert_keys(&mut world, owner, 100..101);
+    world.wait(SECOND * 60, |world| !has_condition(world, owner, "backup_failing"));
+    assert_eq!(world.store.keys_at(world.now).0, rows(0..101));
+}
+
+#[test]
 fn store_that_hangs_is_reported_until_it_answers() {
     reaches!(BackupStoreHangs);
     for keys in [0..0, 0..3] {
