@@ -430,3 +430,22 @@ fn waking_on_slow_links_gives_a_silent_member_at_most_three_timeouts_in_all() {
     }
     assert!(!net.raft(A).is_leader());
 }
+
+#[test]
+fn learner_that_answers_does_not_keep_a_woken_leader_on_slow_links() {
+    let mut net = Net::with_leader(&[A, B, C], &[D]);
+    net.run(1000);
+    net.with(A, |raft, now| {
+        raft.set_pace(4);
+        raft.fall_asleep(now);
+    });
+    net.isolate(A);
+    net.advance_clock(ELECTION_MAX_MS * 2);
+    net.with(A, |raft, now| {
+        [B, C].into_iter().for_each(|voter| raft.set_member_silent(voter, Some(Time::ZERO)));
+        raft.wake(now, |_| now);
+    });
+    net.advance_clock(ELECTION_MAX_MS);
+    net.tick(A);
+    assert!(!net.raft(A).is_leader());
+}
