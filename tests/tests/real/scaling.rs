@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorate_tests::{
     CheckOutput as _, HttpClient, Lab, Node, SETTLE_TIMEOUT, add_user_with_token, add_writer,
-    eventually, under_load,
+    await_verified, eventually, under_load,
 };
 use serde_json::{Value, json};
 
@@ -87,6 +87,10 @@ fn cluster_grows_to_nine_servers_and_then_loses_four_without_a_failed_request() 
         await_shares(&nodes, databases * 3, timeout);
         // One of the first three, and one of those that joined.
         for at in [2, 7] {
+            // A shard drops its former voter after the status has. Each comparison passes its log.
+            for number in (0..databases).cycle().take(2 * databases) {
+                await_verified(&nodes[0], &format!("db{number}"));
+            }
             nodes.remove(at).kill();
             await_shares(&nodes, databases * 3, timeout);
         }
