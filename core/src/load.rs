@@ -47,7 +47,7 @@ impl std::ops::AddAssign for Load {
     }
 }
 
-/// What one node has counted for a shard.
+/// The load of a shard, as counted by one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardLoad {
     /// The shard's log.

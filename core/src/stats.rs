@@ -31,7 +31,7 @@ pub struct NodeStats {
     pub load: Vec<ShardLoad>,
 }
 
-/// What is collected besides the basic statistics.
+/// The data to collect besides the basic statistics.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StatsDetail {
     /// Nothing.

@@ -115,7 +115,7 @@ pub enum Packet {
     StatsRequest {
         /// Echoed in the response.
         id: u64,
-        /// What is needed besides the basic statistics.
+        /// The data requested besides the basic statistics.
         detail: StatsDetail,
     },
     /// The response to a [`Packet::StatsRequest`].

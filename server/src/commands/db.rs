@@ -102,7 +102,7 @@ Example:
 
 The rest of the cluster keeps running. Writes that did not reach the surviving copy are lost.
 First make sure that the other servers with a copy are stopped: if they are only cut off, they keep
-acknowledging writes that nobody will see. When one of them returns, it archives its copy under
+acknowledging writes that are then lost. When one of them returns, it archives its copy under
 backup/databases. If the whole cluster has lost its quorum, see `quorate recover --help`.")]
     Recover {
         /// DB or DB/SHARD [default shard: main]

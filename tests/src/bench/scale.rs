@@ -22,7 +22,7 @@ const MONTH: Duration = Duration::from_secs(730 * 3600);
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// What to measure
+    /// The measurements to run
     #[arg(value_enum, required = true)]
     parts: Vec<Part>,
     /// The duration of the load before `memory`, and of the count of `backup`
@@ -59,7 +59,7 @@ pub(crate) fn run(options: &Options) {
     }
 }
 
-/// What the owner sends to other servers, without the traffic of an idle cluster.
+/// The bytes that the owner sends per write, without the traffic of an idle cluster.
 fn bytes_per_write(servers: usize) -> f64 {
     const WRITES: u32 = 2000;
     let lab = Lab::loopback();

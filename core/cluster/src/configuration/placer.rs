@@ -26,14 +26,14 @@ pub struct PlacementStep {
     pub log: LogId,
     /// The server whose copy is added or dropped.
     pub node: NodeId,
-    /// What happens to the copy.
+    /// Whether the copy is added or dropped.
     pub kind: StepKind,
     /// The configuration version that the step is based on. It is skipped if the shard's copies have
     /// changed since.
     pub observed_version: ConfigVersion,
 }
 
-/// What a [`PlacementStep`] does.
+/// The action of a [`PlacementStep`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StepKind {
     /// The server gets a copy.
@@ -42,7 +42,7 @@ pub enum StepKind {
     Drop,
 }
 
-/// What the coordinator knows about the servers, beyond the configuration.
+/// The state of the servers that only the coordinator knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Prospects {
     /// The servers that have been away for so long that their copies are replaced.

@@ -186,7 +186,7 @@ pub enum Command {
     CollectStats {
         /// How long to wait for the servers to respond.
         timeout: Duration,
-        /// What they add to their basic statistics.
+        /// The data that they add to their basic statistics.
         detail: StatsDetail,
     },
     /// Ask a server to end a request or a transaction. The reply does not say whether it has.

@@ -25,7 +25,7 @@ use crate::transfer::{CopyCall, CopyMessage};
 /// The logs whose copies this node has given up, and its requests to give up others.
 #[derive(Default, Debug)]
 pub(crate) struct Releases {
-    /// What storage holds of each log, and whether that is durable.
+    /// The stored state of each log, and whether it is durable.
     logs: BTreeMap<LogId, (RecoveredLog, bool)>,
     asked: BTreeMap<LogId, Time>,
 }

@@ -59,7 +59,7 @@ pub(crate) async fn preview(
     Preview::WouldDo(ChangePlan { moves: moves(config, command), lost, notes })
 }
 
-/// What the loss of its zone would cost a database that `command` makes commit there.
+/// The warning about the loss of a zone, if `command` makes a database commit there.
 pub(super) fn zone_risk(config: &Configuration, command: &ConfigCommand) -> Option<String> {
     let (ConfigCommand::CreateDatabase { name, rules, .. }
     | ConfigCommand::Configure { name, rules, .. }) = command

@@ -24,7 +24,7 @@ impl RemoteCopy {
     /// Asks the servers with a complete copy in turn for a snapshot that includes entry `at_least`.
     ///
     /// # Errors
-    /// What each of them answered.
+    /// The answer of each.
     pub(super) async fn open(
         app: &App,
         shard: ShardRef<'_>,
