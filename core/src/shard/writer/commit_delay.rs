@@ -13,7 +13,7 @@ use crate::time::Time;
 
 /// A batch waits at most this many times as long as the previous one took to replicate.
 const DELAY_FACTOR: u32 = 2;
-/// It waits longer than this only if that is at most half of the time, as between distant sites.
+/// It waits longer than this only if the replication took longer, as between distant sites.
 const DELAY_MAX: Duration = Duration::from_millis(10);
 /// The most batches that start without a delay after an unsuccessful one.
 const BACKOFF_MAX: u32 = 256;
@@ -36,7 +36,7 @@ impl CommitDelay {
     /// Starts a delay that lasts until `expected` writes are queued.
     pub(super) fn on_committed(&mut self, now: Time, expected: usize) {
         let round = now.since(self.proposed_at);
-        let delay = (round * DELAY_FACTOR).min(DELAY_MAX.max(round / 2));
+        let delay = (round * DELAY_FACTOR).min(DELAY_MAX.max(round));
         self.waiting = (self.skips == 0 && expected > 1).then_some((expected, now + delay));
         self.skips = self.skips.saturating_sub(1);
     }
@@ -89,7 +89,7 @@ mod tests {
     fn delay_grows_with_a_long_round_trip() {
         let (mut delay, now) = (CommitDelay::default(), Time::ZERO + ROUND * 80);
         delay.on_committed(now, 256);
-        assert_eq!(delay.deadline(now), Some(now + ROUND * 40));
+        assert_eq!(delay.deadline(now), Some(now + ROUND * 80));
     }
 
     #[test]
