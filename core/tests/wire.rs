@@ -100,6 +100,8 @@ fn bodies() -> Vec<Body> {
         Body::Heartbeat { commit: index, round: 7 },
         Body::HeartbeatReply { round: 7 },
         Body::TimeoutNow,
+        Body::AskStored { index: Index(3), term: Some(Term(2)) },
+        Body::Stored { index: Index(3) },
     ]
 }
 

@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 
 use super::progress::Progress;
-use super::{
-    ConfigVersion, Index, LeaderState, Membership, NodeId, Payload, Raft, RoleState, VoterSet,
-};
+use super::{ConfigVersion, Index, Membership, NodeId, Payload, Raft, RoleState, VoterSet};
 use crate::marks::sometimes;
 use crate::time::Time;
 
@@ -113,13 +111,11 @@ impl Raft {
         let mut members = membership.members();
         members.remove(&self.settings.node);
         let index = self.append_own(Payload::Membership(membership));
+        self.remember_progress();
         if let RoleState::Leader(leading) = &mut self.role_state {
-            // Removed members get no further messages; they learn of their removal from the cluster
-            // configuration. Keep their match index: they may still acknowledge earlier entries,
-            // which counts under the memberships in which they voted.
-            let LeaderState { progress, departed, .. } = &mut **leading;
-            departed.extend(progress.iter().map(|(member, progress)| (*member, progress.matched)));
-            departed.retain(|node, _| !members.contains(node) && self.log.knows_member(*node));
+            // Removed members get no further entries; they learn of their removal from the cluster
+            // configuration.
+            let progress = &mut leading.progress;
             progress.retain(|member, _| members.contains(member));
             for member in members {
                 progress.entry(member).or_insert_with(|| Progress::new(last, now));

@@ -1,6 +1,6 @@
 //! Leader election: terms, pre-votes, votes and leadership transfer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use rand_core::Rng as _;
 
@@ -319,7 +319,6 @@ impl Raft {
         self.leader_heard = Some(now);
         self.role_state = RoleState::Leader(Box::new(LeaderState {
             progress,
-            departed: BTreeMap::new(),
             durable: Index::ZERO,
             term_start: last.next(),
             round: 0,

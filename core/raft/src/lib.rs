@@ -47,6 +47,7 @@ mod read;
 mod repair;
 mod replication;
 mod sleep;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -232,9 +233,6 @@ enum RoleState {
 #[derive(Debug)]
 struct LeaderState {
     progress: BTreeMap<NodeId, Progress>,
-    /// Match indexes of removed members that appear in a remembered membership. That membership may
-    /// govern an entry that still waits for its write quorum.
-    departed: BTreeMap<NodeId, Index>,
     /// The leader's own durable index.
     durable: Index,
     /// The index of the leader's first entry in this term.
@@ -277,6 +275,7 @@ pub struct Raft {
     /// The durable index of the local log.
     durable_index: Index,
     fetches: fetch::Fetches,
+    stored: stored::Stored,
     /// Total size of all appended entries, including those recovered at startup.
     appended_bytes: u64,
     role_state: RoleState,
@@ -344,6 +343,7 @@ impl Raft {
             snapshot_needed: None,
             durable_index,
             fetches: fetch::Fetches::default(),
+            stored: stored::Stored::default(),
             appended_bytes,
             role_state: RoleState::Follower,
             leader: None,
@@ -407,10 +407,11 @@ impl Raft {
         if is_vote_request && self.log.last_index() == Index::ZERO {
             return;
         }
-        if message.term > self.term && !self.on_higher_term(now, from, &message) {
+        let has_term = !matches!(message.body, Body::AskStored { .. } | Body::Stored { .. });
+        if has_term && message.term > self.term && !self.on_higher_term(now, from, &message) {
             return;
         }
-        if message.term < self.term {
+        if has_term && message.term < self.term {
             if let Body::PreVoteReply { next, granted } = message.body {
                 // A pre-vote is granted from the voter's own term, which may be lower. It must
                 // count: that voter may never campaign, so nothing else would raise its term.
@@ -449,6 +450,8 @@ impl Raft {
             }
             Body::HeartbeatReply { round } => self.on_heartbeat_reply(now, from, round),
             Body::TimeoutNow => self.on_timeout_now(now, from),
+            Body::AskStored { index, term } => self.on_ask_stored(from, index, term),
+            Body::Stored { index } => self.on_stored(from, index),
         }
     }
 
@@ -898,20 +901,6 @@ impl Raft {
             let behind = last.0.saturating_sub(progress.matched.0);
             (*node, progress.latency.summary(now, behind))
         })
-    }
-
-    /// On the leader, the durable index of `member`, which may be the leader itself or a removed
-    /// member. Zero if unknown or on other nodes.
-    #[must_use]
-    pub fn durable_at(&self, member: NodeId) -> Index {
-        match &self.role_state {
-            RoleState::Leader(leading) if member == self.settings.node => leading.durable,
-            RoleState::Leader(leading) => {
-                let departed = || leading.departed.get(&member).copied();
-                self.matched(member).or_else(departed).unwrap_or_default()
-            }
-            _ => Index::ZERO,
-        }
     }
 
     /// On the leader, whether `member` has responded within an election timeout. True for the

@@ -122,6 +122,8 @@ marks! {
     InDoubtEntryCommitted = "in-doubt-entry-committed",
     /// An entry is committed on fewer copies than the write quorum requires, and reported as such.
     BelowQuorum = "committed-below-quorum",
+    /// A node confirms an entry to one that is not its leader, for the write quorum.
+    StoredEntryConfirmed = "stored-entry-confirmed",
     /// A copy belongs to another shard or has diverged from the log.
     CopyDiverged = "copy-diverged",
     /// A comparison finds that copies differ, and that no majority has applied the log.

@@ -162,12 +162,7 @@ impl Raft {
         if matched > last {
             return;
         }
-        let Some(progress) = leading.progress.get_mut(&from) else {
-            if let Some(departed_match) = leading.departed.get_mut(&from) {
-                *departed_match = matched.max(*departed_match);
-            }
-            return;
-        };
+        let Some(progress) = leading.progress.get_mut(&from) else { return };
         progress.mark_active(now);
         progress.on_appended(now, matched);
         progress.update_catch_up(now, self.commit);

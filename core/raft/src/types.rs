@@ -93,4 +93,16 @@ pub enum Body {
     },
     /// Instructs the target of a leadership transfer to campaign immediately.
     TimeoutNow,
+    /// Asks any node whether it has stored a committed entry. The message's term is ignored.
+    AskStored {
+        /// The entry's index.
+        index: Index,
+        /// Its term, unless the sender has compacted it.
+        term: Option<Term>,
+    },
+    /// Confirms an [`AskStored`](Body::AskStored). The message's term is ignored.
+    Stored {
+        /// The index from the question.
+        index: Index,
+    },
 }

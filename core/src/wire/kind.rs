@@ -42,7 +42,7 @@ impl PacketKind {
         match body.and_then(<[u8]>::first) {
             Some(0..=3 | 10) => Self::Elections,
             Some(4) => Self::Entries,
-            Some(5 | 6) => Self::Acknowledgements,
+            Some(5 | 6 | 11 | 12) => Self::Acknowledgements,
             Some(7) => Self::Copies,
             Some(8 | 9) => Self::Heartbeats,
             _ => Self::Unknown,
@@ -108,7 +108,10 @@ fn cluster_packet_kind(packet: &ClusterPacket) -> PacketKind {
             | Body::VoteReply { .. }
             | Body::TimeoutNow => PacketKind::Elections,
             Body::Append { .. } => PacketKind::Entries,
-            Body::Appended { .. } | Body::AppendRefused { .. } => PacketKind::Acknowledgements,
+            Body::Appended { .. }
+            | Body::AppendRefused { .. }
+            | Body::AskStored { .. }
+            | Body::Stored { .. } => PacketKind::Acknowledgements,
             Body::Install { .. } => PacketKind::Copies,
             Body::Heartbeat { .. } | Body::HeartbeatReply { .. } => PacketKind::Heartbeats,
         },

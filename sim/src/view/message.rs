@@ -21,7 +21,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The name and class index of each message kind, indexed by kind number.
-pub(super) const KINDS: [(&str, u8); 52] = [
+pub(super) const KINDS: [(&str, u8); 54] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -74,6 +74,8 @@ pub(super) const KINDS: [(&str, u8); 52] = [
     ("owner query", 4),
     ("owner answer", 4),
     ("shared heartbeat", 8),
+    ("stored?", 7),
+    ("stored", 7),
 ];
 
 /// The kind and key numbers of a message.
@@ -193,6 +195,8 @@ fn summarize_raft_message(log: LogId, message: &Message) -> MessageInfo {
         Body::Heartbeat { commit, .. } => (14, None, Some(*commit), None),
         Body::HeartbeatReply { .. } => (15, None, None, None),
         Body::TimeoutNow => (16, None, None, None),
+        Body::AskStored { index, .. } => (52, Some(*index), None, None),
+        Body::Stored { index } => (53, Some(*index), None, None),
     };
     MessageInfo { kind, log: Some(log), term: Some(message.term), index, commit, count }
 }

@@ -75,6 +75,8 @@ fn body(body: &Body) -> String {
         Body::Heartbeat { commit, round } => format!("Heartbeat {round}, commit {commit}"),
         Body::HeartbeatReply { round } => format!("HeartbeatReply {round}"),
         Body::TimeoutNow => "TimeoutNow".to_owned(),
+        Body::AskStored { index, .. } => format!("AskStored {index}"),
+        Body::Stored { index } => format!("Stored {index}"),
     }
 }
 

@@ -259,6 +259,22 @@ fn write_during_voter_removal_counts_the_removed_voter() {
 }
 
 #[test]
+fn former_owner_asks_the_voters_for_the_write_quorum() {
+    reaches!(StoredEntryConfirmed);
+    let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
+    let slow = world.other_than(owner);
+    let next = [A, B, C].into_iter().find(|node| ![owner, slow].contains(node)).unwrap();
+    world.isolate(slow);
+    let id = world.write_and_settle(owner, insert(1));
+    world.update_policy(|policy| policy.preferred = Some(next));
+    assert_eq!(world.owner_after(1000), next);
+    assert!(!world.replies.contains_key(&id), "{:?}", world.replies.get(&id));
+    world.cut.clear();
+    world.run(2000);
+    world.assert_done(id);
+}
+
+#[test]
 fn overwritten_entry_is_reported_as_not_applied() {
     reaches!(InDoubtEntryReplaced);
     let (mut world, owner) = World::with_owner(&[A, B, C]);

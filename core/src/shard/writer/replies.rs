@@ -95,16 +95,6 @@ impl Writer {
         if self.awaiting_quorum.is_empty() {
             return;
         }
-        if !cx.raft.is_leader() {
-            // Only the leader tracks replication progress, so the quorum cannot be confirmed now.
-            for wait in std::mem::take(&mut self.awaiting_quorum).into_values() {
-                let WriteBatch { at, results, .. } = wait.batch;
-                results
-                    .iter()
-                    .for_each(|result| self.fail(result.id, below_quorum_error(result, at)));
-            }
-            return;
-        }
         // Check every batch: one that waits for a failed server must not block a batch from a later
         // membership.
         let waits = self.awaiting_quorum.iter();
@@ -115,6 +105,14 @@ impl Writer {
         for index in replicated {
             if let Some(awaiting) = self.awaiting_quorum.remove(&index) {
                 self.actions.push_back(WriterAction::Acknowledge(awaiting.batch));
+            }
+        }
+        // Leadership and voters may have changed since. The answer for an entry covers those before it.
+        for (index, awaiting) in self.awaiting_quorum.iter().rev() {
+            for voter in awaiting.membership.voters() {
+                if cx.raft.durable_at(voter) < *index {
+                    cx.raft.ask_stored(cx.env.now, voter, *index);
+                }
             }
         }
     }
