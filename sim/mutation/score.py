@@ -63,7 +63,12 @@ MODEL_STATES = 6_000_000
 TESTED = ["quorate-raft", "quorate-cluster", "quorate-sql", "quorate-core", "quorate-sim"]
 
 # The fault profile for the mutants of a file. All others use "swarm".
-PROFILES = {"transactions.toml": "transaction", "storage.toml": "disk", "health.toml": "liveness"}
+PROFILES = {
+    "transactions.toml": "transaction",
+    "storage.toml": "disk",
+    "health.toml": "liveness",
+    "placement.toml": "placement",
+}
 
 # The body of a function that spans several lines, as rustfmt lays it out.
 FUNCTION = re.compile(
