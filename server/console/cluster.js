@@ -53,7 +53,8 @@ function tiles({ status, shards }) {
       `group ${status.group}, this node: ${status.state}`),
     tile("Coordinator", status.no_quorum || !coordinator ? ["no quorum", "bad"] : [coordinator.name, ""],
       `quorum: ${quorum.needed} of ${count(quorum.voters, "voter")}${tieBreak}`),
-    tile("Databases", [status.databases.length.toLocaleString("en"), ""], count(shards.length, "shard")),
+    tile("Databases", [status.databases.length.toLocaleString("en"), ""],
+      count(shards.length, "shard") + (status.moving > 0 ? `, ${status.moving} moving` : "")),
     shards.length === 0
       ? tile("Tolerates", ["–", "muted"], "no databases yet")
       : lowest < 0

@@ -45,6 +45,8 @@ pub(crate) struct StatusView {
     /// The cluster's servers, sorted by name.
     pub(crate) servers: Vec<ServerView>,
     pub(crate) databases: Vec<String>,
+    /// The number of shards whose copies are being moved or rebuilt, until their voters have changed.
+    pub(crate) moving: usize,
     /// The quorum of the configuration log.
     pub(crate) quorum: QuorumView,
     pub(crate) preferred_tie_breakers: Vec<String>,
@@ -197,6 +199,7 @@ impl StatusView {
             databases: configuration
                 .map(|c| c.databases.keys().cloned().collect())
                 .unwrap_or_default(),
+            moving: configuration.map_or(0, |c| c.shards().filter(|it| it.shard.is_moving).count()),
             quorum: quorum(status),
             preferred_tie_breakers: configuration
                 .map(|c| c.tie_breakers.clone())

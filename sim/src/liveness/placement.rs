@@ -23,6 +23,9 @@ pub(super) fn misplacement(shard: ShardRef<'_>) -> Option<String> {
     if holders.len() != wanted {
         return None;
     }
+    if shard.shard.is_moving && shard.shard.copies.values().all(|status| status.is_complete()) {
+        return Some(format!("the move of {log:?} has not been reported as ended"));
+    }
     let load =
         |node: &NodeId| config.shards().filter(|it| it.shard.copies.contains_key(node)).count();
     let in_zone =

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorate_tests::{
     CheckOutput as _, HttpClient, Lab, Node, SETTLE_TIMEOUT, add_user_with_token, add_writer,
-    await_verified, eventually, under_load,
+    eventually, under_load,
 };
 use serde_json::{Value, json};
 
@@ -50,14 +50,17 @@ fn await_shares(nodes: &[Node], total: usize, timeout: Duration) {
         let placed: u64 = servers.values().filter_map(|it| it["copies"].as_u64()).sum();
         let held: usize = shares.iter().map(|it| it.2).sum();
         let is_done = shares.iter().all(is_settled) && held == total && placed == total as u64;
-        if is_done { Ok(()) } else { Err(format!("{placed} placed: {shares:?}")) }
+        if !is_done {
+            return Err(format!("{placed} placed: {shares:?}"));
+        }
+        let moving = nodes[0].get("/status")?.1["moving"].clone();
+        if moving == 0 { Ok(()) } else { Err(format!("{moving} moving")) }
     });
     println!("{} servers share {total} copies after {:.0?}", nodes.len(), began.elapsed());
 }
 
 /// Set `SCALING_DATABASES` to run it with more databases.
 #[test]
-#[ignore = "known defect: on an overloaded machine, a write can fail with committed-below-quorum"]
 fn cluster_grows_to_nine_servers_and_then_loses_four_without_a_failed_request() {
     let databases = std::env::var("SCALING_DATABASES").map_or(30, |it| it.parse().unwrap());
     let timeout = SETTLE_TIMEOUT * 3 + Duration::from_secs(databases as u64);
@@ -88,10 +91,6 @@ fn cluster_grows_to_nine_servers_and_then_loses_four_without_a_failed_request() 
         await_shares(&nodes, databases * 3, timeout);
         // One of the first three, and one of those that joined.
         for at in [2, 7] {
-            // A shard drops its former voter after the status has. Each comparison passes its log.
-            for number in (0..databases).cycle().take(2 * databases) {
-                await_verified(&nodes[0], &format!("db{number}"));
-            }
             nodes.remove(at).kill();
             await_shares(&nodes, databases * 3, timeout);
         }
@@ -163,7 +162,10 @@ fn shard_without_a_quorum_is_recovered_only_on_request_while_the_cluster_runs() 
         let (_, status) = running[0].run(&["status"]);
         if status.contains("quorate db recover p/main --unsafe") { Ok(()) } else { Err(status) }
     });
-    assert_eq!(copies(&running[0], "p").len(), 3, "nothing is replaced without a quorum");
+    // A further copy is requested if one server is seen to fail before the other. It stays empty.
+    let mut placed = copies(&running[0], "p");
+    assert!(holders.keys().all(|it| placed.remove(it).is_some()), "a copy has been dropped");
+    assert!(placed.values().all(|status| status != "ONLINE"), "{placed:?}");
     running[0].run(&recover[..3]).assert(2, &["--unsafe"]);
     running[0].run(&recover[..4]).assert(1, &["--stopped"]);
     running[0].run(&recover).assert(0, &["recovered p", &running[2].name]);

@@ -317,6 +317,14 @@ pub enum ConfigCommand {
     },
     /// Adds and drops copies of the databases that have a number of them. Invalid steps are skipped.
     Place(Vec<PlacementStep>),
+    /// The leader of these shards reports that their voters have followed a move. A shard whose copies
+    /// have changed since `observed_version` is skipped.
+    MovesEnded {
+        /// The shards' logs.
+        logs: Vec<LogId>,
+        /// The configuration version that the report is based on.
+        observed_version: ConfigVersion,
+    },
     /// Continues a shard that has lost its quorum from one copy, under a new log id. Writes that did
     /// not reach that copy are lost.
     RecoverShard {

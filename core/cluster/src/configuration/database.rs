@@ -256,6 +256,8 @@ pub struct Shard {
     /// The configuration version that last changed `copies`. Status requests based on an earlier
     /// version are rejected.
     pub revised: ConfigVersion,
+    /// Whether a move has begun, and the log's voters are not known to have followed it yet.
+    pub is_moving: bool,
     /// How the log is bootstrapped. `None` once no initial voter may still initialize it.
     pub bootstrap: Option<ShardBootstrap>,
 }

@@ -13,7 +13,7 @@ use super::rules::{DatabaseRules, ShardRules};
 use super::validation::{
     ShardBuilder, Validation, check_settings, check_shard_name, default_zone, shard_names,
 };
-use crate::ids::{DatabaseId, LogId, NodeId};
+use crate::ids::{ConfigVersion, DatabaseId, LogId, NodeId};
 
 pub(super) fn transition(
     config: &mut Configuration,
@@ -290,6 +290,15 @@ fn mark_log_initialized(
 ) -> Result<Applied, Rejection> {
     config.shard_of(log).ok_or(Rejection::UnknownLog { log })?;
     Ok(change_shard(config, log, |shard| shard.bootstrap = shard.bootstrap_without(nodes)))
+}
+
+pub(super) fn end_moves(
+    config: &mut Configuration,
+    logs: &[LogId],
+    observed: ConfigVersion,
+) -> Applied {
+    let end = |shard: &mut Shard| shard.is_moving &= shard.revised > observed;
+    logs.iter().fold(Applied::Unchanged, |applied, log| applied.or(change_shard(config, *log, end)))
 }
 
 fn store_copy_status(

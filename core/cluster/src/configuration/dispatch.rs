@@ -143,6 +143,9 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         }
         ConfigCommand::SetZone { node, zone } => servers::set_zone(config, *node, zone.as_deref()),
         ConfigCommand::Place(steps) => Ok(placer::apply_steps(config, steps)),
+        ConfigCommand::MovesEnded { logs, observed_version } => {
+            Ok(databases::end_moves(config, logs, *observed_version))
+        }
         ConfigCommand::RecoverShard { log, survivor, stopped } => {
             shard_recovery::recover(config, *log, *survivor, stopped)
         }

@@ -1,8 +1,9 @@
 //! Chooses the servers for the shards of databases that ask for a number of copies.
 //!
 //! A copy moves in two steps: one is added, and once all are complete, the least wanted one is
-//! dropped. Nothing records a move. Each step follows from the configuration, so a new coordinator
-//! continues where the last one stopped. [`plan_shard`](super::plan_shard) then changes the voters.
+//! dropped. Each step follows from the configuration, so a new coordinator continues where the last one
+//! stopped. [`plan_shard`](super::plan_shard) changes the voters, and the shard's leader reports when that
+//! has ended the move.
 //!
 //! Only a shard's leader makes a copy complete. A shard without a quorum therefore loses no copy.
 
@@ -18,6 +19,7 @@ use super::ownership::ShardRef;
 use super::placement;
 use super::server::{Role, Server, ServerStatus};
 use crate::ids::{ConfigVersion, LogId, NodeId};
+use crate::raft::Membership;
 
 /// One step of a move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -143,7 +145,7 @@ pub(super) fn apply_steps(config: &mut Configuration, steps: &[PlacementStep]) -
             StepKind::Add | StepKind::Drop => continue,
         }
         let ((name, shard_name), mut database) = (shard.names(), shard.database.clone());
-        let changed = super::Shard { placements, ..shard.shard.clone() };
+        let changed = super::Shard { placements, is_moving: true, ..shard.shard.clone() };
         database.shards.insert(shard_name, changed.into());
         let database = placement::reconcile_database(config, database);
         config.databases.insert(&name, database);
@@ -180,6 +182,20 @@ impl ShardRef<'_> {
                 && placement::is_online(self.config, **node)
         };
         self.shard.copies.iter().filter(is_arriving).map(|(node, _)| *node)
+    }
+
+    /// Whether a move has ended once the log has committed `membership`: no copy is left to drop, and
+    /// the masters are the voters.
+    #[must_use]
+    pub fn ends_move(self, membership: &Membership) -> bool {
+        let masters =
+            self.servers().filter(|(_, it)| self.database.configured_role(it) == Role::Master);
+        let has_surplus = self.wanted_copies().is_some_and(|wanted| masters.count() > wanted)
+            && movable(self).next().is_some();
+        self.shard.is_moving
+            && !has_surplus
+            && !membership.is_joint()
+            && membership.incoming.voters == self.masters().map(|(node, _)| node).collect()
     }
 
     /// Whether `server` may hold one of the [`Self::wanted_copies`].

@@ -126,6 +126,7 @@ impl ShardBuilder<'_> {
             read_your_writes: rules.read_your_writes,
             copies: before.map(|shard| shard.copies.clone()).unwrap_or_default(),
             revised: before.map_or(version, |shard| shard.revised),
+            is_moving: before.is_some_and(|shard| shard.is_moving),
             bootstrap: before.and_then(|shard| shard.bootstrap.clone()),
         };
         if before.is_none() {

@@ -27,7 +27,9 @@ pub(crate) fn is_authorized(cx: &View, from: NodeId, request: &CoordinatorReques
         CoordinatorRequest::Join { .. } => true,
         CoordinatorRequest::Leave => is_server,
         CoordinatorRequest::Change(
-            ConfigCommand::SetCopies(_) | ConfigCommand::LogInitialized { .. },
+            ConfigCommand::SetCopies(_)
+            | ConfigCommand::LogInitialized { .. }
+            | ConfigCommand::MovesEnded { .. },
         ) => {
             // A removed server may lead a shard until another can take over.
             let known = cx.identity.known_cluster();

@@ -361,7 +361,9 @@ pub(super) fn deduplication_key(command: &ConfigCommand) -> Option<Bytes> {
                 updates.iter().map(unversioned).collect(),
             )))
         }
-        ConfigCommand::LogInitialized { .. } => Some(encode_command(command)),
+        ConfigCommand::LogInitialized { .. } | ConfigCommand::MovesEnded { .. } => {
+            Some(encode_command(command))
+        }
         _ => None,
     }
 }

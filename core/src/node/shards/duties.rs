@@ -1,5 +1,5 @@
 //! The configuration changes that a shard's leader requests: which voters have initialized the log,
-//! and which copies change their status.
+//! which copies change their status, and whether a move has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,8 +30,8 @@ struct CopyRequest {
     sent: Option<Time>,
 }
 
-/// Identifies a shard leader's request: a change to one server's copy, or (`None`) the report that
-/// the log is initialized.
+/// Identifies a shard leader's request: a change to one server's copy, or (`None`) a report about
+/// the log.
 type LeaderRequestKey = (LogId, Option<NodeId>);
 
 /// Chooses the changes to request, and remembers recent requests to limit their rate.
@@ -109,7 +109,12 @@ impl ShardDuties {
         if nodes.is_empty() {
             return None;
         }
-        self.request_throttled(cx, (log, None), ConfigCommand::LogInitialized { log, nodes })
+        self.is_due(cx, (log, None)).then_some(ConfigCommand::LogInitialized { log, nodes })
+    }
+
+    /// Whether to report now that the shard's move has ended.
+    pub(crate) fn reports_move(&mut self, cx: &mut Context, shard: ShardRef<'_>) -> bool {
+        has_move_ended(cx.shards, shard) && self.is_due(cx, (shard.shard.log, None))
     }
 
     /// Requests status changes for the shard's copies. A copy comes online once it holds every
@@ -173,18 +178,14 @@ impl ShardDuties {
             .insert(log, CopyUpdate { log, node, status, observed_version: shard.config.version });
     }
 
-    fn request_throttled(
-        &mut self,
-        cx: &View,
-        key: LeaderRequestKey,
-        command: ConfigCommand,
-    ) -> Option<ConfigCommand> {
+    /// Whether a request may be made now. If so, it counts as made.
+    fn is_due(&mut self, cx: &View, key: LeaderRequestKey) -> bool {
         let (now, retry) = (cx.now, cx.config.timings.retry);
-        if self.last_requested.get(&key).is_some_and(|at| now.since(*at) < retry) {
-            return None;
+        let is_due = self.last_requested.get(&key).is_none_or(|at| now.since(*at) >= retry);
+        if is_due {
+            self.last_requested.insert(key, now);
         }
-        self.last_requested.insert(key, now);
-        Some(command)
+        is_due
     }
 
     /// Whether the shard's leader has a change to request, or is tracking a copy that catches up.
@@ -200,6 +201,7 @@ impl ShardDuties {
         let mut pending =
             shard.shard.bootstrap.iter().flat_map(|bootstrap| &bootstrap.pending_voters);
         pending.any(|node| *node == cx.id() || raft.matched(*node) > Some(Index::ZERO))
+            || has_move_ended(shards, shard)
             || !self.awaits_update(shard)
                 && shard.shard.copies.iter().any(|(node, status)| {
                     let report = copies.report_of(cx, shards, log, *node);
@@ -208,6 +210,11 @@ impl ShardDuties {
                             && raft.is_active(cx.now, *node)
                 })
     }
+}
+
+fn has_move_ended(shards: &ShardRegistry, shard: ShardRef<'_>) -> bool {
+    let raft = shards.shard(shard.shard.log).map(|local| local.log());
+    raft.is_some_and(|it| it.membership_index() <= it.commit() && shard.ends_move(it.membership()))
 }
 
 /// The status that a copy should be downgraded to, if its state is worse than its recorded status.
@@ -240,10 +247,7 @@ mod tests {
     #[test]
     fn a_request_is_not_repeated_within_the_retry_interval() {
         let (mut node, mut duties, log) = (Fixture::new(), ShardDuties::default(), LogId(1));
-        let mut ask = |node: &mut Fixture| {
-            let command = ConfigCommand::LogInitialized { log, nodes: BTreeSet::new() };
-            duties.request_throttled(&node.context(), (log, None), command).is_some()
-        };
+        let mut ask = |node: &mut Fixture| duties.is_due(&node.context(), (log, None));
         assert!(ask(&mut node));
         assert!(!ask(&mut node));
         node.now = node.now + node.config.timings.retry;

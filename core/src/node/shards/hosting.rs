@@ -12,7 +12,7 @@ use super::policy::PolicyInputs;
 use super::registry::Reason;
 use super::release::has_moved_away;
 use super::sql_router::sql_context;
-use crate::configuration::{Configuration, ShardRef};
+use crate::configuration::{ConfigCommand, Configuration, ShardRef};
 use crate::engine::Fault;
 use crate::ids::{ClusterId, ConfigVersion, Generation, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
@@ -313,6 +313,7 @@ impl ShardHost {
     fn run_leader_tasks(&mut self, cluster: &mut Cluster) {
         self.duties.expire(context!(self, cluster));
         let Some(config) = cluster.view().latest_config().cloned() else { return };
+        let mut logs = Vec::new();
         for log in self.shards.awake_logs() {
             if self.shards.shard(log).is_some_and(|local| local.log().is_established_leader())
                 && let Some(shard) = config.shard_of(log)
@@ -331,7 +332,14 @@ impl ShardHost {
                     self.duties.report_log_initialized(context!(self, cluster), shard);
                 self.duties.update_copy_statuses(context!(self, cluster), &mut self.copies, shard);
                 initialized.into_iter().for_each(|command| cluster.request_change(command));
+                logs.extend(
+                    self.duties.reports_move(context!(self, cluster), shard).then_some(log),
+                );
             }
+        }
+        if !logs.is_empty() {
+            let observed_version = config.version;
+            cluster.request_change(ConfigCommand::MovesEnded { logs, observed_version });
         }
         while let Some(command) = self.duties.take_copy_updates(context!(self, cluster)) {
             cluster.request_change(command);

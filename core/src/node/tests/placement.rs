@@ -55,6 +55,20 @@ fn copy_of_a_lost_static_server_is_rebuilt_and_deleted_when_it_returns() {
 }
 
 #[test]
+fn move_is_shown_until_the_voters_have_changed() {
+    let (mut world, log, holders, _) = placed_on_three(&Defaults::default());
+    let is_moving = |w: &World| w.config(holders[1]).shard_of(log).unwrap().shard.is_moving;
+    assert!(!is_moving(&world));
+    world.kill(holders[0]);
+    world.wait(SECOND * 25, is_moving);
+    world.wait(SECOND * 5, |w| !is_moving(w));
+    assert!(is_rebuilt(&world, holders[1]));
+    world.kill(holders[2]);
+    world.run(SECOND * 3);
+    assert_done(&write(&mut world, holders[1], insert(10)));
+}
+
+#[test]
 fn shard_returns_to_a_server_that_has_deleted_its_copy() {
     reaches!(ReleasedCopyReturns);
     let (mut world, log) = demo(3);

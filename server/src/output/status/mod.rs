@@ -82,6 +82,9 @@ fn write_summary(text: &mut String, view: &StatusView) {
         let counts = view.servers.iter().map(|server| format!("{} {}", server.name, server.copies));
         let _ = writeln!(text, "copies: {}", Vec::from_iter(counts).join(", "));
     }
+    if view.moving > 0 {
+        let _ = writeln!(text, "shards moving: {}", view.moving);
+    }
     text.extend(view.backup.as_ref().map(backup::summary));
 }
 

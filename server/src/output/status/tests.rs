@@ -50,6 +50,7 @@ pub(super) fn view() -> StatusView {
             server("db3", 2436, away),
         ],
         databases: vec![],
+        moving: 0,
         preferred_tie_breakers: Vec::new(),
         restoring: false,
         backup_recipients: Vec::new(),
