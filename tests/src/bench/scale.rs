@@ -18,6 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 /// Amazon S3's prices in US dollars per million requests: for GET, and for PUT and LIST.
 const PRICES: [f64; 2] = [0.4, 5.0];
+/// The time in which each of 333 shards on a node has its last write audited, 30 in each interval of 30 s.
+const FIRST_AUDITS: Duration = Duration::from_secs(480);
 const MONTH: Duration = Duration::from_secs(730 * 3600);
 
 #[derive(Args)]
@@ -126,7 +128,7 @@ fn idle_backup(lab: &Lab, duration: Duration) {
         .for_each(|node| node.launcher = [&["env".to_owned()], &variables[..]].concat());
     let cluster = Quorate::start_with(lab, nodes);
     (1..1000).for_each(|number| _ = idle::create(&cluster.nodes[0], &format!("db{number}")));
-    thread::sleep(idle::SETTLE * 2);
+    thread::sleep(FIRST_AUDITS);
     let count = || REQUESTS.each_ref().map(|count| count.swap(0, Ordering::Relaxed) as f64);
     count();
     thread::sleep(duration);
@@ -134,7 +136,7 @@ fn idle_backup(lab: &Lab, duration: Duration) {
     report::row("GET requests a month", [monthly[0]], "million", "");
     report::row("PUT and LIST requests a month", [monthly[1]], "million", "");
     let cost = monthly[0] * PRICES[0] + monthly[1] * PRICES[1];
-    report::row("their price, without daily audits", [cost], "USD", "at most 17");
+    report::row("their price, without repeated audits", [cost], "USD", "at most 17");
 }
 
 fn memory(lab: &Lab, duration: Duration) {

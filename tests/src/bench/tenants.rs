@@ -5,7 +5,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use futures_util::future::{Either, join_all, select};
 use hyper::StatusCode;
 use quorate_tests::{Lab, Node, add_token, eventually, peak_resident_kb, resident_kb};
@@ -25,8 +25,9 @@ const LARGE_QUERY: &str = "WITH RECURSIVE n(i, data) AS (VALUES (1, randomblob(1
 /// Takes a few milliseconds.
 const SHORT_QUERY: &str = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n \
     WHERE i < 15000) SELECT count(*) FROM n";
-/// The number of the noisy tenant's queries of each kind.
-const QUERIES: usize = 32;
+const SHORT_WRITE: &str = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n \
+    WHERE i < 15000) REPLACE INTO w SELECT 1, count(*) + random() % 9 FROM n";
+const LARGE_WRITE: &str = "REPLACE INTO w VALUES (random() % 4, randomblob(2000000))";
 const IDLE_TRANSACTIONS: usize = 500;
 /// How long the noisy tenant waits before it repeats a query that was refused.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -45,9 +46,21 @@ pub(crate) struct Options {
     /// The nodes' --sql-memory, in megabytes
     #[arg(long, default_value_t = 1000)]
     sql_memory: u32,
-    /// Let 32 clients of the noisy tenant run short queries, beside one client of the other
-    #[arg(long)]
-    short: bool,
+    /// The noisy tenant's load
+    #[arg(long, value_enum, default_value_t = Noise::Long)]
+    noise: Noise,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Noise {
+    /// 64 long and large queries, beside 16 clients of the other tenant
+    Long,
+    /// 32 clients with short queries, beside one
+    Short,
+    /// 32 clients with short writes, beside one
+    Writes,
+    /// 8 clients that write rows of 2 MB, beside one
+    Rows,
 }
 
 pub(crate) fn run(lab: &Lab, options: &Options) {
@@ -57,16 +70,20 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
     let placement = json!({ "clusters": { "*": { "servers": [node.name, "<NEW_NODE>"] } } });
     node.run_ok(&["db", "create", "noisy", "--db-config", &lab.file("c", &placement.to_string())]);
     node.execute("noisy", "CREATE TABLE t AS SELECT 1 AS id").expect("a table");
+    node.execute("noisy", "CREATE TABLE w (id INTEGER PRIMARY KEY, data)").expect("a table");
     node.run_ok(&["user", "add", "root", "--role", "admin"]);
     let [quiet, noisy] = ["bench", "noisy"].map(|name| {
         node.run_ok(&["user", "add", name, "--role", "writer", "--db", name]);
         add_token(node, name, "bench")
     });
     let duration = Duration::from_secs(options.seconds);
-    let (clients, noise, target) = match options.short {
-        true => (1, &[SHORT_QUERY][..], "at least 30"),
-        false => (CLIENTS, &[LONG_QUERY, LARGE_QUERY][..], "at least 40"),
+    let (clients, noisy_clients, route, noise) = match options.noise {
+        Noise::Long => (CLIENTS, 64, "/db/noisy/query", &[LONG_QUERY, LARGE_QUERY][..]),
+        Noise::Short => (1, 32, "/db/noisy/query", &[SHORT_QUERY][..]),
+        Noise::Writes => (1, 32, "/db/noisy/execute", &[SHORT_WRITE][..]),
+        Noise::Rows => (1, 8, "/db/noisy/execute", &[LARGE_WRITE][..]),
     };
+    let target = if clients == 1 { "at least 30" } else { "at least 40" };
     let mut clients = connect(node, &quiet, clients);
     let (errors, refusals, resident_before) = (Cell::new(0), Cell::new(0), resident_kb(node.id()));
     let mut measure_all = async || {
@@ -80,11 +97,11 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
     let terms_before = terms(node);
     for _ in 0..options.rounds {
         let alone = block_on(measure_all());
-        let mut connections = connect(node, &noisy, noise.len() * QUERIES);
+        let mut connections = connect(node, &noisy, noisy_clients);
         block_on(open_transactions(&mut connections[0]));
         let beside = block_on(async {
             let queries = connections.iter_mut().zip(noise.iter().cycle());
-            let noise = join_all(queries.map(|(http, sql)| repeat(http, sql, &refusals)));
+            let noise = join_all(queries.map(|(http, sql)| repeat(http, route, sql, &refusals)));
             let measured = std::pin::pin!(async {
                 tokio::time::sleep(HEAD_START).await;
                 measure_all().await
@@ -145,10 +162,10 @@ async fn rate(clients: &mut [Http], sql: &str, duration: Duration, errors: &Cell
     f64::from(succeeded) / started.elapsed().as_secs_f64()
 }
 
-/// Runs a query of the noisy tenant again and again.
-async fn repeat(http: &mut Http, sql: &str, refusals: &Cell<u32>) {
+/// Runs a statement of the noisy tenant again and again.
+async fn repeat(http: &mut Http, route: &str, sql: &str, refusals: &Cell<u32>) {
     loop {
-        let response = http.post("/db/noisy/query", json!({ "sql": sql }).to_string()).await;
+        let response = http.post(route, json!({ "sql": sql }).to_string()).await;
         match response.expect("a response") {
             (StatusCode::OK, _) => {}
             (StatusCode::TOO_MANY_REQUESTS, _) => {
