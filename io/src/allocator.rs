@@ -19,15 +19,23 @@ const SMALL_BYTES_MAX: usize = 32 * 1024;
 pub struct Allocator;
 
 impl Allocator {
-    /// If memory is scarce, makes the system allocator unmap every large block that is freed.
+    /// Limits the freed memory that the system allocator keeps.
     ///
-    /// By default, glibc raises that size to the largest block freed so far, and then keeps such blocks
-    /// in the arena of each thread (mallopt(3)). That took a third of a container of 128 MiB.
-    pub fn adapt_to_memory() {
+    /// By default, glibc raises its limits to twice the largest block freed so far, and keeps that much
+    /// in the arena of each thread (mallopt(3)), where `malloc_trim` does not reach it. That took a third
+    /// of a container of 128 MiB, and most of the memory of an idle node.
+    pub fn limit_retention() {
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
-        if crate::memory::available().is_some_and(|bytes| bytes < crate::memory::AMPLE_BYTES) {
-            // SAFETY: `mallopt` takes the allocator's lock, and affects only later allocations.
-            unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, 256 * 1024) };
+        {
+            let available = crate::memory::available();
+            let is_scarce = available.is_some_and(|bytes| bytes < crate::memory::AMPLE_BYTES);
+            let (mapped, kept) =
+                if is_scarce { (256 << 10, 128 << 10) } else { (4 << 20, 1 << 20) };
+            // SAFETY: `mallopt` takes the allocator's lock, and affects only later calls.
+            unsafe {
+                libc::mallopt(libc::M_MMAP_THRESHOLD, mapped);
+                libc::mallopt(libc::M_TRIM_THRESHOLD, kept);
+            }
         }
     }
 }

@@ -60,7 +60,7 @@ pub(crate) struct RequestSizeArgs {
 impl RequestSizeArgs {
     /// Sets the limits for this process. Call before [`budget`] and before serving requests.
     pub(crate) fn apply(&self) {
-        quorate_io::Allocator::adapt_to_memory();
+        quorate_io::Allocator::limit_retention();
         let bytes_in = |megabytes: u16| usize::from(megabytes).saturating_mul(1_000_000);
         let size = self
             .max_request_size
