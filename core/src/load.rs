@@ -90,15 +90,25 @@ pub struct LoadTable {
 }
 
 impl LoadTable {
+    /// Adds `load` to a shard and to its statement `sql`, if that is kept already. Returns whether it is.
+    pub fn record_known(&mut self, log: LogId, sql: &str, load: Load) -> bool {
+        let Some(shard) = self.shards.get_mut(&log).map(Arc::make_mut) else { return false };
+        let sql = &sql[..sql.floor_char_boundary(SQL_BYTES_MAX)];
+        let Some((counted, _)) = shard.statements.get_mut(sql) else { return false };
+        *counted += load;
+        shard.total += load;
+        true
+    }
+
     /// Adds `load` to a shard and to its statement `sql`. `exists` tells which shards to keep, and is
     /// rarely called.
     pub fn record(&mut self, log: LogId, sql: &str, load: Load, exists: impl Fn(LogId) -> bool) {
+        if self.record_known(log, sql, load) {
+            return;
+        }
         let sql = &sql[..sql.floor_char_boundary(SQL_BYTES_MAX)];
         let shard = Arc::make_mut(self.shards.entry(log).or_default());
         shard.total += load;
-        if let Some((counted, _)) = shard.statements.get_mut(sql) {
-            return *counted += load;
-        }
         if shard.statements.len() >= SHARD_STATEMENTS_MAX {
             self.statements -= shard.evict();
         }

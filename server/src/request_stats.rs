@@ -78,13 +78,17 @@ impl RequestStats {
         let elapsed = start.elapsed();
         self.seconds_by_kind[kind].observe(elapsed.as_secs_f64());
         let code = response.reply.error().map(errors::code);
-        let sql = sql.redacted();
         if let Some(shard) = response.shard {
-            let text = if sql.is_empty() { &format!("({})", KINDS[kind]) } else { &sql };
-            node.record_load(shard.log, text, Load::of_request(elapsed, code.is_some()));
+            node.record_load(
+                shard.log,
+                KINDS[kind],
+                &sql,
+                Load::of_request(elapsed, code.is_some()),
+            );
         }
         if self.slow_after.is_some_and(|limit| elapsed >= limit) {
             self.slow.inc();
+            let sql = sql.redacted();
             let (ms, by) = (elapsed.as_millis(), caller.as_deref().map(Caller::name));
             warn!(?database, by, kind = KINDS[kind], ms, error = code, ?sql, "slow query");
         }

@@ -21,6 +21,7 @@ use super::driver::SharedDriver;
 use super::snapshot::Snapshot;
 use super::usage::{Usage, UsageProbe};
 use crate::snapshot::UploadFile;
+use crate::sqlite::SqlSummary;
 
 /// Capacity of the request channel. Further callers wait.
 const QUEUED_REQUESTS_MAX: usize = 64;
@@ -267,12 +268,17 @@ impl Handle {
         }
     }
 
-    /// Counts a client's request to the shard with this log. `sql` must contain no values.
-    pub fn record_load(&self, log: LogId, sql: &str, load: Load) {
-        let exists = |log| self.configuration().is_none_or(|it| it.shard_of(log).is_some());
-        if let Some(driver) = &*self.driver.borrow() {
-            crate::lock(&driver.load).record(log, sql, load, exists);
+    /// Counts a client's request to the shard with this log. One without SQL is listed as its `kind`.
+    pub fn record_load(&self, log: LogId, kind: &str, sql: &SqlSummary, load: Load) {
+        let Some(driver) = &*self.driver.borrow() else { return };
+        // Most statements have parameters instead of literals, and need no redaction.
+        if sql.single().is_some_and(|sql| crate::lock(&driver.load).record_known(log, sql, load)) {
+            return;
         }
+        let text = Some(sql.redacted()).filter(|text| !text.is_empty());
+        let text = text.unwrap_or_else(|| format!("({kind})"));
+        let exists = |log| self.configuration().is_none_or(|it| it.shard_of(log).is_some());
+        crate::lock(&driver.load).record(log, &text, load, exists);
     }
 
     /// Runs a request for a node that is starting, or is changing its identity.

@@ -28,6 +28,11 @@ impl SqlSummary {
         Self(prefixes.collect())
     }
 
+    /// The text with its literals, if it is that of a single statement.
+    pub(crate) fn single(&self) -> Option<&str> {
+        if let [sql] = &self.0[..] { Some(sql) } else { None }
+    }
+
     /// The text without literals and comments.
     #[must_use]
     pub fn redacted(&self) -> String {
