@@ -54,7 +54,7 @@ pub struct Prospects {
 }
 
 /// The next steps, at most one per shard. No server is given more than `arrivals_max` incomplete
-/// copies. In order of priority, they:
+/// copies of shards that are known to have a quorum. In order of priority, they:
 ///
 /// 1. restore the number of copies of a shard, and empty the servers that are leaving;
 /// 2. spread a shard over zones;
@@ -75,7 +75,14 @@ pub fn plan_placement(
         observed_version: config.version,
     };
     for shard in config.shards().filter(|shard| shard.may_move()) {
-        shard.arrivals().for_each(|node| *arrivals.entry(node).or_default() += 1);
+        // Without a quorum, a copy would occupy its place for good. Exactly half of the voters may
+        // be one, which shows once the copy receives data.
+        let receives = |node| shard.shard.copies[&node] == CopyStatus::Synchronizing;
+        for node in
+            shard.arrivals().filter(|it| shard.vote_margin() + isize::from(receives(*it)) > 0)
+        {
+            *arrivals.entry(node).or_default() += 1;
+        }
         // The copies that are about to be dropped must not count as load.
         let surplus = placer.surplus_copy(shard);
         surplus.into_iter().for_each(|node| placer.add_load(node, -1));
@@ -206,6 +213,13 @@ impl ShardRef<'_> {
     /// A log must have started on its initial voters before its servers change.
     fn may_move(self) -> bool {
         self.wanted_copies().is_some() && self.shard.bootstrap.as_ref().is_none_or(|it| it.led)
+    }
+
+    /// The number of masters with a complete copy, less that of those that are away.
+    fn vote_margin(self) -> isize {
+        let complete = self.masters().filter(|(node, _)| self.is_complete_on(*node));
+        let away = self.masters().filter(|(_, server)| server.status == ServerStatus::Away);
+        complete.count().cast_signed() - away.count().cast_signed()
     }
 
     fn is_complete_on(self, node: NodeId) -> bool {
@@ -355,11 +369,8 @@ impl<'a> Placer<'a> {
     fn addition(&self, shard: ShardRef<'_>, targets: &BTreeSet<NodeId>) -> Option<Addition> {
         let (counted, wanted) = (self.counted(shard), shard.wanted_copies()?);
         if counted.len() < wanted {
-            // Without a quorum, the new copy would only occupy a place among the arrivals.
-            let complete = shard.masters().filter(|(node, _)| shard.is_complete_on(*node));
-            let away = shard.masters().filter(|(_, server)| server.status == ServerStatus::Away);
             // The former voters stay until a new zone has a complete copy.
-            let may_have_quorum = complete.count() >= away.count()
+            let may_have_quorum = shard.vote_margin() >= 0
                 && shard.servers().any(|(node, _)| shard.is_complete_on(node));
             let to = self.best_target(shard, &counted, targets).filter(|_| may_have_quorum)?;
             let urgency = Urgency::Repair(wanted - counted.len());

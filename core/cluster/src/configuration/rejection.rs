@@ -687,6 +687,17 @@ pub enum Rejection {
         /// How many masters in each zone could hold the shard.
         zones: BTreeMap<String, usize>,
     },
+    /// A database was to commit in a zone to which it has not spread.
+    #[error(
+        "{shard} has no copy in zone '{zone}' yet; first raise \"copies\" so that some spread there, \
+         and change \"zone\" once they are complete"
+    )]
+    NoCopyInZone {
+        /// The shard, as `DB/SHARD`.
+        shard: String,
+        /// The new zone.
+        zone: String,
+    },
     /// A shard was to be recovered from a server that may not vote.
     #[error(
         "{server} is a replica, so {database}/{shard} cannot continue there; run `quorate server \

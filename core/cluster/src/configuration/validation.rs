@@ -191,8 +191,15 @@ impl ShardBuilder<'_> {
             return Err(Rejection::NoListedServerExists { database, shard, servers });
         }
         if shard.masters().next().is_none() {
+            let settings = &shard.database.settings;
+            let is_placed = settings.commits_in_zone && shard.wanted_copies().is_some();
             let (database, shard) = shard.names();
-            return Err(Rejection::NoMaster { database, shard });
+            return Err(match settings.zone.clone().filter(|_| is_placed) {
+                Some(zone) => {
+                    Rejection::NoCopyInZone { shard: format!("{database}/{shard}"), zone }
+                }
+                None => Rejection::NoMaster { database, shard },
+            });
         }
         Ok(())
     }

@@ -108,6 +108,41 @@ fn copies_spread_over_zones_before_they_even_out() {
 }
 
 #[test]
+fn shards_without_a_quorum_do_not_hold_up_the_repair_of_others() {
+    let config = filled(&zoned("aaaa"), 40, &with_copies(2));
+    let config = after(&config, &create(&with_copies(3)));
+    let (log, nodes) = (config.last_log, config.servers.keys().copied().collect());
+    let mut config = after(&config, &ConfigCommand::LogInitialized { log, nodes });
+    let copies = |config: &Configuration| config.shard_of(log).unwrap().shard.copies.clone();
+    let lost = copies(&config).into_keys().next().unwrap().0;
+    config = after(&config, &away(lost));
+    // No copy arrives.
+    for _ in 0..40 {
+        let steps = plan_placement(&config, &prospects(&config, &[lost]), 1);
+        if !steps.is_empty() {
+            config = after(&config, &ConfigCommand::Place(steps));
+        }
+    }
+    assert_eq!(copies(&config).len(), 4);
+}
+
+#[test]
+fn zone_that_commits_needs_a_copy_first() {
+    let config = filled(&zoned("aaabbb"), 1, &local(Some(3)));
+    let configure = |zone: &str, copies| {
+        let mut rules = Box::new(local(Some(copies)));
+        rules.settings.zone = Some(zone.into());
+        let (name, id, drop) = ("db0".to_owned(), DatabaseId(0), BTreeSet::new());
+        ConfigCommand::Configure { name, id, rules, drop }
+    };
+    let refusal = refused(&config, &configure("b", 3)).to_string();
+    assert!(refusal.contains("has no copy in zone 'b' yet"), "{refusal}");
+    let config = settled(&after(&config, &configure("a", 6)), &[]).0;
+    let config = settled(&after(&config, &configure("b", 3)), &[]).0;
+    assert_eq!(loads(&config), [0, 0, 0, 1, 1, 1]);
+}
+
+#[test]
 fn copy_is_replaced_only_once_its_server_is_lost_and_dropped_only_once_replaced() {
     let config = after(&grown(&filled(&zoned("aaa"), 1, &with_copies(3)), "a"), &away(3));
     assert_eq!(plan_placement(&config, &prospects(&config, &[]), 4), []);
