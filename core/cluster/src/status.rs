@@ -215,15 +215,15 @@ impl Cluster {
     }
 
     /// The next membership change for `raft`, the log of `shard`, which this node leads.
-    /// `is_disputed` is as in [`PeerHealth`](crate::configuration::PeerHealth).
+    /// `keeps_former_voters` is as in [`PeerHealth`](crate::configuration::PeerHealth).
     #[must_use]
     pub fn planned_change(
         &self,
         shard: ShardRef<'_>,
         raft: &Raft,
-        is_disputed: bool,
+        keeps_former_voters: bool,
     ) -> Option<MembershipChange> {
-        planned_shard_change(view!(self), &self.requests, shard, raft, is_disputed)
+        planned_shard_change(view!(self), &self.requests, shard, raft, keeps_former_voters)
     }
 
     /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary

@@ -674,6 +674,12 @@ impl Shard {
         self.env.policy.preferred == Some(self.raft.node())
     }
 
+    /// Whether another node is the preferred owner, and has caught up with this leader.
+    pub(crate) fn has_successor(&self, now: Time) -> bool {
+        let preferred = self.env.policy.preferred;
+        preferred.is_some_and(|node| node != self.raft.node() && self.raft.is_caught_up(now, node))
+    }
+
     /// Whether a leadership transfer would abort an interactive transaction or a long statement.
     #[must_use]
     pub fn has_open_transaction(&self) -> bool {

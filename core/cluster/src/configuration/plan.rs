@@ -17,8 +17,9 @@ pub struct PeerHealth<'a> {
     pub reachable: &'a dyn Fn(NodeId) -> bool,
     /// Whether a member holds all committed entries. True for the leader itself.
     pub caught_up: &'a dyn Fn(NodeId) -> bool,
-    /// Whether a placed copy differs from another, and no majority has decided between them.
-    pub is_disputed: bool,
+    /// Whether the voters that have lost their placement are still needed: their copies may decide a
+    /// dispute, or the leader is one of them and is about to hand the shard over.
+    pub keeps_former_voters: bool,
 }
 
 impl PeerHealth<'_> {
@@ -79,7 +80,7 @@ pub fn plan(
 ///
 /// When a shard moves, unplaced voters keep voting until the newly placed online masters have
 /// caught up, so a move never reduces durability. They do not wait for an `OFFLINE` copy, which
-/// needs an operator. They also stay during a dispute, which their copies may decide.
+/// needs an operator. See also [`PeerHealth::keeps_former_voters`].
 ///
 /// With `autoDeploy` off, a copy becomes a member only when it is requested (`SYNCHRONIZING`),
 /// because receiving the log would deploy it. An `OFFLINE` copy does not become a member either.
@@ -168,7 +169,7 @@ impl DesiredMembership<'_> {
             !(voters.contains(id) && health.is_healthy(*id))
                 && servers.get(id).is_some_and(|s| s.status == ServerStatus::Online)
         };
-        if health.is_disputed || self.awaited.iter().any(is_catching_up) {
+        if health.keeps_former_voters || self.awaited.iter().any(is_catching_up) {
             voters.extend(&self.lingering);
         }
         voters

@@ -266,7 +266,8 @@ pub(super) fn planned_change(cx: &View, requests: &Requests) -> Option<Membershi
     let (raft, config) = (cx.raft?, cx.cluster_config?);
     let is_available = |node: NodeId| is_available_member(cx, requests, raft, config, node);
     let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
-    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up, is_disputed: false };
+    let health =
+        PeerHealth { reachable: &is_available, caught_up: &caught_up, keeps_former_voters: false };
     plan(config, raft.membership(), &health)
 }
 
@@ -276,11 +277,12 @@ pub(crate) fn planned_shard_change(
     requests: &Requests,
     shard: ShardRef<'_>,
     raft: &Raft,
-    is_disputed: bool,
+    keeps_former_voters: bool,
 ) -> Option<MembershipChange> {
     let is_available = |node: NodeId| is_available_member(cx, requests, raft, shard.config, node);
     let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
-    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up, is_disputed };
+    let health =
+        PeerHealth { reachable: &is_available, caught_up: &caught_up, keeps_former_voters };
     plan_shard(shard, raft.membership(), &health)
 }
 

@@ -318,11 +318,14 @@ impl ShardHost {
             if self.shards.shard(log).is_some_and(|local| local.log().is_established_leader())
                 && let Some(shard) = config.shard_of(log)
             {
-                let is_disputed = self.copies.is_disputed(&self.shards, shard);
+                // A handover waits for open transactions, whereas the leader's removal would abort them.
+                let hands_over = shard.masters().all(|(node, _)| node != self.id)
+                    && self.shards.shard(log).is_some_and(|it| it.has_successor(self.now));
+                let keeps_voters = hands_over || self.copies.is_disputed(&self.shards, shard);
                 if let Some(change) = self
                     .shards
                     .shard(log)
-                    .and_then(|it| cluster.planned_change(shard, it.log(), is_disputed))
+                    .and_then(|it| cluster.planned_change(shard, it.log(), keeps_voters))
                     && let Some(local) = self.shards.touch(log)
                 {
                     // Fails while another change is in progress; the next run plans it again.

@@ -169,6 +169,21 @@ fn stopping_owner_waits_for_the_open_transaction() {
 }
 
 #[test]
+fn owner_whose_copy_moves_away_waits_for_the_open_transaction() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    let txn = world.begin(other, Immediate);
+    let staying = [other, 3 - owner - other].map(|at| format!("n{at}"));
+    configure(&mut world, other, places(&staying.each_ref().map(String::as_str)));
+    for key in [1, 2] {
+        world.run(SECOND);
+        assert_matches!(world.run_step(other, txn, insert(key)), Reply::Stepped { .. });
+    }
+    assert_done(&world.commit(other, txn, None));
+    world.wait(SECOND * 10, |w| w.node(owner).shard(log).is_none());
+    assert_eq!(keys(&world, other, log), [1, 2]);
+}
+
+#[test]
 fn transaction_continues_through_another_node_when_its_forwarder_stops() {
     let (mut world, log, owner, other) = owner_and_follower();
     let txn = world.begin(other, Immediate);

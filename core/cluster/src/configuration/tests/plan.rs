@@ -19,7 +19,7 @@ fn planned(
     let health = PeerHealth {
         reachable: &|n| !down.contains(&n),
         caught_up: &|n| !lagging.contains(&n),
-        is_disputed: false,
+        keeps_former_voters: false,
     };
     plan(config, membership, &health)
 }

@@ -12,8 +12,11 @@ fn planned(
     down: &[u128],
 ) -> Option<MembershipChange> {
     let down = nodes(down);
-    let health =
-        PeerHealth { reachable: &|n| !down.contains(&n), caught_up: &|_| true, is_disputed: false };
+    let health = PeerHealth {
+        reachable: &|n| !down.contains(&n),
+        caught_up: &|_| true,
+        keeps_former_voters: false,
+    };
     plan_shard(shard(config, name), membership, &health)
 }
 
