@@ -34,7 +34,9 @@ function copyCell(status, row, server) {
   if (row.owner === server) return cell("good", h("strong", {}, "owner"));
   const lag = row.lag[server] > 0 && h("span", { class: "muted" }, ` ${row.lag[server].toLocaleString("en")} behind`);
   if (copy.status === "SYNCHRONIZING") return cell("warn", "catching up", lag);
-  return copy.status === "NOT_AVAILABLE" ? cell("bad", "not available") : cell("good", "copy", lag);
+  if (copy.status !== "NOT_AVAILABLE") return cell("good", "copy", lag);
+  const receives = status.servers.some(({ name, arriving }) => name === server && arriving > 0);
+  return receives ? cell("warn", "waiting") : cell("bad", "not available");
 }
 
 function shardRow({ status, role }, row) {
