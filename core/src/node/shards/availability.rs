@@ -6,6 +6,7 @@ use super::registry::ShardRegistry;
 use crate::configuration::{ServerStatus, ShardRef};
 use crate::ids::{LogId, NodeId};
 use crate::node::context::View;
+use crate::node::sync::Copies;
 use crate::raft::Quorum;
 use crate::sql::RequestError;
 
@@ -27,6 +28,26 @@ pub(crate) fn is_quorum_unreachable(cx: &View, shards: &ShardRegistry, log: LogI
 pub(crate) fn has_outgoing_owner(cx: &View, shards: &ShardRegistry, shard: ShardRef<'_>) -> bool {
     let is_outgoing = |owner| !shard.shard.copies.contains_key(&owner) && cx.is_connected(owner);
     shards.leader(shard.shard.log).is_some_and(is_outgoing)
+}
+
+/// For a node without a replica that reaches no master of a moving shard: the best of the former copies,
+/// which may still have a quorum and know the owner.
+pub(crate) fn former_copy(
+    cx: &View,
+    shards: &ShardRegistry,
+    copies: &Copies,
+    shard: ShardRef<'_>,
+) -> Option<NodeId> {
+    let log = shard.shard.log;
+    let has_master = || shard.masters().any(|(node, _)| cx.is_connected(node));
+    if !shard.shard.is_moving || shards.shard(log).is_some() || has_master() {
+        return None;
+    }
+    let servers = shard.config.servers.keys().copied();
+    let former = servers.filter(|it| !shard.shard.copies.contains_key(it) && cx.is_connected(*it));
+    let applied =
+        former.filter_map(|it| Some((copies.report_of(cx, shards, log, it)?.applied, it)));
+    applied.max().map(|(_, node)| node)
 }
 
 /// The error for a request that found no server to run it.

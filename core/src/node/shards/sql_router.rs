@@ -299,7 +299,11 @@ impl SqlRouter {
             }
             return;
         }
-        match (pending.route(cx), op) {
+        let former_copy =
+            || availability::former_copy(cx, cx.shards, cx.copies, cx.listed_shard(log)?);
+        let needs_owner = op.holder().is_none() && !op.can_use_any_copy();
+        let last_resort = || Route::direct(cx, needs_owner.then(former_copy)??);
+        match (pending.route(cx).or_else(last_resort), op) {
             (Some(route), _) => {
                 if self.protect(cx, id) {
                     self.forward(cx, id, route, deadline);
@@ -315,6 +319,7 @@ impl SqlRouter {
                 if op.can_use_any_copy()
                     && cx.listed_shard(log).is_some_and(|shard| {
                         availability::has_outgoing_owner(cx, cx.shards, shard)
+                            || former_copy().is_some()
                     }) =>
             {
                 self.read_at_owner(cx, id);

@@ -244,11 +244,15 @@ impl Inspector<'_> {
     /// Finds the reachable servers that are slow to acknowledge this node's entries.
     fn check_followers(&self, config: &Configuration, found: &mut Vec<Condition>) {
         let mut late: BTreeMap<NodeId, Latency> = BTreeMap::new();
-        let awake = self.shards.awake_shards();
-        for (node, latency) in awake.flat_map(|(_, shard)| shard.log().followers(self.now)) {
-            if self.is_long(Duration::from_micros(latency.waiting_us)) {
-                let total = late.entry(node).or_default();
-                *total = total.combine(latency);
+        for (log, local) in self.shards.awake_shards() {
+            // A new copy acknowledges nothing until it has been transferred.
+            let moving = config.shard_of(log).filter(|shard| shard.shard.is_moving);
+            let is_new = |node| moving.is_some_and(|shard| shard.arrivals().any(|it| it == node));
+            for (node, latency) in local.log().followers(self.now) {
+                if self.is_long(Duration::from_micros(latency.waiting_us)) && !is_new(node) {
+                    let total = late.entry(node).or_default();
+                    *total = total.combine(latency);
+                }
             }
         }
         late.retain(|node, _| self.cluster.is_reachable(*node));

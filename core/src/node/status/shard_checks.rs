@@ -7,8 +7,8 @@ use super::condition::{Condition, Subject};
 use super::inspector::Inspector;
 use crate::backup::AuditFailure;
 use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
-use crate::ids::{Index, NodeId};
-use crate::node::shards::availability::has_outgoing_owner;
+use crate::ids::{Index, LogId, NodeId};
+use crate::node::shards::availability::{former_copy, has_outgoing_owner};
 use crate::raft::{Membership, Quorum, Raft};
 use crate::shard::{Obstacle, Shard};
 use crate::space::SpaceLevel;
@@ -24,7 +24,10 @@ impl Inspector<'_> {
         let selected = database.into_iter().flat_map(|name| config.shards_of(name));
         let mut logs = self.shards.awake_logs();
         // A shard that waits to wake may lack an owner, but the first request would elect one.
-        logs.extend(self.monitor.watched(config).filter(|log| !self.shards.is_waiting(*log)));
+        let is_current = |log: &LogId| {
+            !self.shards.is_waiting(*log) || self.shards.leader(*log) == Some(self.id())
+        };
+        logs.extend(self.monitor.watched(config).filter(is_current));
         logs.extend(selected.map(|shard| shard.shard.log));
         logs.sort_unstable();
         logs.dedup();
@@ -79,12 +82,18 @@ impl ShardCheck<'_> {
             |cause| found.push(Condition { subject: Subject::Shard(shard.into()), cause });
         if let Some(details) = self.node.stuck_shard(shard.shard.log) {
             add(Cause::ShardStuck { details });
-        } else if has_outgoing_owner(self.node, self.node.shards, shard) {
+        } else if has_outgoing_owner(self.node, self.node.shards, shard)
+            || former_copy(self.node, self.node.shards, self.node.copies, shard).is_some()
+        {
             // The placement does not describe the log yet, so only the owner can judge.
             let owner = self.local().filter(|local| local.log().is_leader());
             owner.and_then(|_| self.ownership()).into_iter().for_each(&mut add);
         } else if let Some(cause) = self.unserved() {
             add(cause);
+            // That cause is not shared, and a server that has missed the move relies on this copy.
+            if self.local().is_some() && !shard.shard.copies.contains_key(&self.node.id()) {
+                self.ownership().into_iter().for_each(&mut add);
+            }
         } else {
             [self.ownership(), self.no_usable_copy()].into_iter().flatten().for_each(&mut add);
         }

@@ -205,3 +205,32 @@ fn follower_in_a_later_term_wakes_its_sleeping_leader() {
     // Sooner than the follower's election timeout.
     world.wait(SECOND / 4, |w| w.shard(0, log).log().term() >= term);
 }
+
+#[test]
+fn owner_reports_the_refusals_of_a_shard_that_waits_to_wake() {
+    let mut world = cluster(3, &Defaults::default());
+    world[0].config.node_limits.woken_shards_max = 1;
+    world.restart(0);
+    world.run(SECOND * 3);
+    for number in 0..24 {
+        // The later ones will lose their quorum, and hold up the queue.
+        let settings = match number {
+            0..4 => Settings { write_quorum: QuorumRule::All, ..places(&["n0", "n1", "n2"]) },
+            _ => places(&["n2", "n0"]),
+        };
+        let rules = DatabaseRules { settings, shards: BTreeMap::new() };
+        create_database(&mut world, 0, &format!("db{number}"), number, rules);
+    }
+    world.run(SECOND * 11);
+    world.kill(2);
+    let refusing = |w: &World| {
+        let (node, logs) = (w.node(0), (1..=4).map(LogId));
+        let refuses = |log: &LogId| node.shard(*log).unwrap().write_rejection().is_some();
+        let logs = Vec::from_iter(logs.filter(refuses));
+        logs.iter().any(|log| node.host.shards.is_waiting(*log)).then_some(logs.len())
+    };
+    assert!(world.until(SECOND * 10, |w| refusing(w).is_some()));
+    let conditions = world.node(0).conditions();
+    let named = conditions.iter().filter(|it| it.kind().code == "write_quorum_unmet");
+    assert_eq!(Some(named.count()), refusing(&world), "{conditions:?}");
+}

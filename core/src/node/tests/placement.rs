@@ -1,7 +1,9 @@
 //! Copies that the cluster places: rebuilding, moving and deleting them, and recovering one shard.
 
 use super::*;
-use crate::configuration::{ConfigCommand, ServerStatus};
+use crate::configuration::{ConfigCommand, PlacementRule, ServerStatus};
+use crate::node::Blocked;
+use crate::sql::TransactionMode;
 
 fn three_copies() -> Settings {
     Settings { copies: Some(3), ..Settings::default() }
@@ -188,4 +190,41 @@ fn recovery_survives_a_crash_of_the_survivor_at_any_step() {
         });
         assert_eq!(keys(&world, survivor, log(&world, survivor, "demo")), rows(0..11), "{steps}");
     }
+}
+
+fn has_shard_outage(world: &World, at: usize) -> bool {
+    let conditions = world.node(at).conditions();
+    conditions.iter().any(|it| it.subject.shard().is_some() && it.blocks(Blocked::Writes))
+}
+
+#[test]
+fn former_voters_that_still_serve_a_shard_raise_no_alarm() {
+    let (mut world, log, holders, others) = placed_on_three(&Defaults::default());
+    let former = owner(&world, log);
+    let last = *holders.iter().find(|at| **at != former).unwrap();
+    // It keeps the former owner in office until the only placed copy is lost.
+    let txn = world.begin(former, TransactionMode::Immediate);
+    let mut settings = Settings { copies: Some(1), ..places(&[&format!("n{last}")]) };
+    settings.placements.push(PlacementRule::NewNode);
+    configure(&mut world, former, settings);
+    world.wait(SECOND * 3, |w| w.config(former).shard_of(log).unwrap().shard.copies.len() == 1);
+    world.kill(last);
+    assert_done(&world.commit(former, txn, None));
+    world.run(SECOND * 8);
+    assert_done(&write(&mut world, others[0], insert(10)));
+    assert!(!has_shard_outage(&world, others[0]), "{:?}", world.node(others[0]).conditions());
+}
+
+#[test]
+fn former_copy_explains_an_outage_to_a_server_that_has_missed_the_move() {
+    let mut world = with_database(5, &Defaults::default(), &places(&["n2", "n3", "n1"]));
+    world.run(SECOND * 3);
+    world.kill(0);
+    configure(&mut world, 1, places(&["n2", "n3"]));
+    let log = log(&world, 1, "demo");
+    world.wait(SECOND, |w| w.config(1).shard_of(log).unwrap().shard.copies.len() == 2);
+    (2..5).for_each(|at| world.kill(at));
+    world.start(0);
+    world.run(SECOND * 8);
+    assert!(has_shard_outage(&world, 0), "{:?}", world.node(0).conditions());
 }
