@@ -30,8 +30,8 @@ pub(crate) fn has_outgoing_owner(cx: &View, shards: &ShardRegistry, shard: Shard
     shards.leader(shard.shard.log).is_some_and(is_outgoing)
 }
 
-/// For a node without a replica that reaches no master of a moving shard: the best of the former copies,
-/// which may still have a quorum and know the owner.
+/// For a node that knows no owner of a moving shard and reaches none of its masters: the best of the
+/// former copies, unless that is its own. They may still have a quorum.
 pub(crate) fn former_copy(
     cx: &View,
     shards: &ShardRegistry,
@@ -40,14 +40,14 @@ pub(crate) fn former_copy(
 ) -> Option<NodeId> {
     let log = shard.shard.log;
     let has_master = || shard.masters().any(|(node, _)| cx.is_connected(node));
-    if !shard.shard.is_moving || shards.shard(log).is_some() || has_master() {
+    if !shard.shard.is_moving || shards.leader(log).is_some() || has_master() {
         return None;
     }
     let servers = shard.config.servers.keys().copied();
     let former = servers.filter(|it| !shard.shard.copies.contains_key(it) && cx.is_connected(*it));
     let applied =
         former.filter_map(|it| Some((copies.report_of(cx, shards, log, it)?.applied, it)));
-    applied.max().map(|(_, node)| node)
+    applied.max().map(|(_, node)| node).filter(|node| *node != cx.id())
 }
 
 /// The error for a request that found no server to run it.
