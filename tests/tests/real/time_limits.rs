@@ -27,7 +27,8 @@ impl Cluster {
         let nodes = with_database_on(&lab, lab.nodes_with(2, flags));
         let bearer = format!("Bearer {}", add_writer(&nodes));
         await_copies_online(&nodes);
-        let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, ""), flag, seconds]);
+        // One attempt of the proxy lasts 3 s, and its reply must not race with the deadline.
+        let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, ""), flag, "4"]);
         Self { proxy, nodes, lab, bearer }
     }
 
@@ -73,7 +74,7 @@ fn pipeline(script: &str) -> String {
 
 #[test]
 fn statement_runs_until_the_statement_timeout() {
-    let cluster = Cluster::start("4");
+    let cluster = Cluster::start("5");
     let (addresses, write) = (cluster.addresses(), format!("INSERT INTO t (id) {ENDLESS}"));
     let cases = [(&addresses[0], &write[..]), (&addresses[1], &write), (&addresses[2], ENDLESS)];
     for (address, script) in cases {
@@ -81,7 +82,7 @@ fn statement_runs_until_the_statement_timeout() {
             let started = Instant::now();
             let code = cluster.run(address, script);
             let is_limit =
-                code == "TRANSACTION_TIMEOUT" && started.elapsed() >= Duration::from_secs(4);
+                code == "TRANSACTION_TIMEOUT" && started.elapsed() >= Duration::from_secs(5);
             if is_limit { Ok(()) } else { Err(code) }
         });
     }
