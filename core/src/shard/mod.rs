@@ -1104,6 +1104,7 @@ impl Shard {
         self.raft.abandon();
         (self.env.sealed, self.env.policy.online) = (true, false);
         self.observe_log(now);
+        self.copy.abandon_run_at(self.raft.commit());
         self.copy.is_durable_through(self.raft.commit()) || self.broken().is_some()
     }
 

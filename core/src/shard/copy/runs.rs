@@ -114,6 +114,14 @@ impl LocalCopy {
         self.runs.on_content();
     }
 
+    /// Gives up a run that is still incomplete at `last`, where the log has ended for good.
+    pub(in crate::shard) fn abandon_run_at(&mut self, last: Index) {
+        if self.is_open() && self.has_submitted(last) && self.runs.decoder.run_start().is_some() {
+            self.runs.decoder = LogDecoder::default();
+            self.discard_run();
+        }
+    }
+
     /// Rolls back the chunks of an abandoned run.
     pub(super) fn discard_run(&mut self) {
         sometimes!(RunAbandoned);

@@ -118,6 +118,29 @@ fn run_of_a_crashed_owner_is_rolled_back_and_compacted() {
 }
 
 #[test]
+fn copy_is_salvaged_with_all_or_none_of_a_run_wherever_its_log_ends() {
+    let mut outcomes = std::collections::BTreeSet::new();
+    for (rounds, is_owner) in (0..10).flat_map(|it| [(1 << it, false), (1 << it, true)]) {
+        let (mut world, _) = with_small_entries();
+        // The write before the run must still be unsynced.
+        world.limits.sync_after = 1000;
+        let owner = world.restart_and_elect();
+        world.write_ok(owner, insert(1));
+        start_run(&mut world, owner, Op::Write);
+        (0..rounds).for_each(|_| round(&mut world));
+        let survivor = if is_owner { owner } else { world.other_than(owner) };
+        world.isolate(survivor);
+        let is_salvaged = (0..50).any(|_| {
+            world.run(20);
+            world.with(survivor, Shard::salvage)
+        });
+        assert!(is_salvaged && !world.hosts[&survivor].engine.is_open(), "{rounds} {is_owner}");
+        outcomes.insert(world.keys(survivor).len());
+    }
+    assert_eq!(outcomes, [1, 1 + ROWS].into());
+}
+
+#[test]
 fn owner_whose_engine_fails_closes_its_run_and_starts_over() {
     reaches!(RunAbortedByOwner);
     let (mut world, owner) = with_small_entries();
