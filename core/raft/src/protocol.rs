@@ -17,7 +17,7 @@ pub struct Protocol(pub u16);
 
 impl Protocol {
     /// The version of this build.
-    pub const CURRENT: Self = Self(18);
+    pub const CURRENT: Self = Self(19);
 }
 
 impl fmt::Display for Protocol {

@@ -39,7 +39,7 @@ pub enum SqlErrorKind {
 
 /// Why a transaction failed. It has been rolled back.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
-#[error("{message}")]
+#[error("{message}{}", near.as_ref().map(|near| format!(", at {near:?}")).unwrap_or_default())]
 pub struct SqlError {
     /// The category.
     pub kind: SqlErrorKind,
@@ -49,6 +49,8 @@ pub struct SqlError {
     pub message: String,
     /// Zero-based index of the failed statement, or the number of statements if the commit failed.
     pub statement: usize,
+    /// The start of the SQL text that could not be compiled, if SQLite has located the error.
+    pub near: Option<Box<str>>,
 }
 
 impl SqlError {
@@ -57,6 +59,11 @@ impl SqlError {
     /// SQLite's result code for a transaction whose snapshot is out of date.
     pub const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 
+    /// An error of the first statement of a request.
+    pub fn new(kind: SqlErrorKind, code: i32, message: impl Into<String>) -> Self {
+        Self { kind, code, message: message.into(), statement: 0, near: None }
+    }
+
     /// The error for a transaction whose step with the index `step` would now have another result.
     /// `what` names the statement.
     #[must_use]
@@ -64,7 +71,7 @@ impl SqlError {
         let message =
             format!("database is locked: another transaction has changed the result of {what}");
         let (kind, code) = (SqlErrorKind::Engine, Self::SQLITE_BUSY_SNAPSHOT);
-        Self { kind, code, message, statement: step }
+        Self { statement: step, ..Self::new(kind, code, message) }
     }
 
     /// The conflict of a transaction that has read too much to be checked.
@@ -93,7 +100,7 @@ impl SqlError {
     /// The error for a transaction that a disk has no room for.
     #[must_use]
     pub fn disk_full(message: String) -> Self {
-        Self { kind: SqlErrorKind::Engine, code: Self::SQLITE_FULL, message, statement: 0 }
+        Self::new(SqlErrorKind::Engine, Self::SQLITE_FULL, message)
     }
 
     /// Whether the transaction failed for lack of disk space.

@@ -107,7 +107,7 @@ impl SqlLimits {
             "transaction is too large: its changes exceed the limit of {bytes} bytes; raise \
                  --max-transaction-size, or split the transaction"
         );
-        SqlError { kind: SqlErrorKind::TooLarge, code: 0, message, statement: 0 }
+        SqlError::new(SqlErrorKind::TooLarge, 0, message)
     }
 }
 

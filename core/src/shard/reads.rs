@@ -447,7 +447,7 @@ impl Reads {
                     RequestError::lost(Loss::Aborted(message))
                 } else {
                     let kind = SqlErrorKind::Timeout;
-                    RequestError::Sql(SqlError { kind, code: 0, message, statement: 0 })
+                    RequestError::Sql(SqlError::new(kind, 0, message))
                 }
             }
             Err(fault) => RequestError::Unavailable(fault.to_string()),

@@ -380,7 +380,9 @@ fn encode(outcome: &Outcome) -> Bytes {
 fn encode_truncated(outcome: &Outcome) -> Bytes {
     match outcome.error() {
         None => Bytes::new(),
-        Some(error) => encode(&Err(SqlError { message: String::new(), ..error.clone() }).into()),
+        Some(error) => {
+            encode(&Err(SqlError { message: String::new(), near: None, ..error.clone() }).into())
+        }
     }
 }
 

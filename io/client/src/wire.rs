@@ -20,7 +20,7 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LengthDelimitedCodecEr
 /// The default port for native clients. A node uses it if it is free.
 pub const PORT: u16 = 2424;
 /// The first bytes of a [`Hello`], which identify the protocol and its version.
-pub const MAGIC: [u8; 5] = *b"QRTC\x09";
+pub const MAGIC: [u8; 5] = *b"QRTC\x0a";
 /// Maximum size of a [`Hello`] in bytes.
 pub const HELLO_BYTES_MAX: usize = 4096;
 /// Maximum size of a request in bytes. A node may be configured with a lower limit.

@@ -22,7 +22,7 @@ use super::{BackupError, Identities, Recipients, names};
 /// The first bytes of a decompressed segment, which [`SEGMENT_FORMAT`] follows.
 const SEGMENT_MAGIC: &[u8] = b"QRTLOG";
 /// The format version of a segment and of the log entries in it.
-pub(super) const SEGMENT_FORMAT: u8 = 3;
+pub(super) const SEGMENT_FORMAT: u8 = 4;
 /// Contains a dot, which no database name does.
 const WATERMARKS: &str = "quorate.watermarks";
 const SNAPSHOTS: &str = "snapshots";

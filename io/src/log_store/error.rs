@@ -9,7 +9,7 @@ use thiserror::Error;
 
 /// The format version of the data directory, stored in FORMAT. It covers the encodings of the
 /// log entries too.
-pub(super) const FORMAT_VERSION: &str = "quorate 14";
+pub(super) const FORMAT_VERSION: &str = "quorate 15";
 
 /// An error that makes a data directory unusable.
 #[derive(Debug, Clone, Error)]

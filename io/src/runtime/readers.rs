@@ -379,6 +379,6 @@ fn verify_reported_corruption(
         other => Fault::Io(format!("{cause}; the integrity check could not be completed: {other}")),
     })?;
     let message = format!("{cause}, but an integrity check found no corruption");
-    let error = SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 };
+    let error = SqlError::new(SqlErrorKind::Engine, 0, message);
     Ok((at, Err(error).into()))
 }

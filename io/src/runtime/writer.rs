@@ -262,7 +262,7 @@ impl Writer {
                 "{cause}; the most recent commits are missing from the reopened file"
             )));
         }
-        Ok(SqlError { kind: SqlErrorKind::Engine, code: 0, message: cause, statement: 0 })
+        Ok(SqlError::new(SqlErrorKind::Engine, 0, cause))
     }
 
     /// Like [`Self::reopen_after_failure`], for a transaction on which SQLite reported corruption.

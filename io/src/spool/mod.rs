@@ -259,7 +259,7 @@ impl SpoolWriter {
 }
 
 fn error(kind: SqlErrorKind, code: i32, message: String) -> SqlError {
-    SqlError { kind, code, message, statement: 0 }
+    SqlError::new(kind, code, message)
 }
 
 fn io_error(cause: &impl std::fmt::Display) -> SqlError {

@@ -55,25 +55,27 @@ pub(crate) fn fault_path(path: &Path) -> path::Display<'_> {
 
 /// A transaction error raised by Quorate rather than by SQLite.
 pub(super) fn refusal(kind: SqlErrorKind, message: impl Into<String>) -> ExecError {
-    ExecError::Sql(SqlError { kind, code: 0, message: message.into(), statement: 0 })
+    ExecError::Sql(SqlError::new(kind, 0, message))
 }
 
 /// SQLite's extended result code and message. The code is 0 for an error from rusqlite itself.
 pub(super) fn code_and_message(error: &Error) -> (i32, String) {
+    let error = unclassified(error);
+    (error.code, error.to_string())
+}
+
+fn unclassified(error: &Error) -> SqlError {
+    let new = |code, message| SqlError::new(SqlErrorKind::Statement, code, message);
     match error {
         Error::SqliteFailure(failure, message) => {
-            let text = message.clone().unwrap_or_else(|| failure.to_string());
-            (failure.extended_code, text)
+            new(failure.extended_code, message.clone().unwrap_or_else(|| failure.to_string()))
         }
         Error::SqlInputError { error, msg, offset, sql } => {
             let near = usize::try_from(*offset).ok().and_then(|offset| sql.get(offset..));
-            let text = match near.map(excerpt) {
-                Some(near) if !near.is_empty() => format!("{msg}, at {near:?}"),
-                _ => msg.clone(),
-            };
-            (error.extended_code, text)
+            let near = near.map(excerpt).filter(|near| !near.is_empty()).map(Box::from);
+            SqlError { near, ..new(error.extended_code, msg.clone()) }
         }
-        other => (0, other.to_string()),
+        other => new(0, other.to_string()),
     }
 }
 
@@ -86,7 +88,7 @@ fn excerpt(sql: &str) -> &str {
 /// Classifies an error from running a client statement.
 pub(super) fn exec_error(error: &Error) -> ExecError {
     use SqlErrorKind as K;
-    let (code, message) = code_and_message(error);
+    let SqlError { code, message, near, .. } = unclassified(error);
     if matches!(code & 0xff, ffi::SQLITE_NOMEM | ffi::SQLITE_INTERRUPT)
         && let Some(refusal) = crate::tenant::take_refusal()
     {
@@ -114,7 +116,7 @@ pub(super) fn exec_error(error: &Error) -> ExecError {
         K::Engine if code == ffi::SQLITE_FULL => temp::take_refusal().unwrap_or(message),
         _ => message,
     };
-    ExecError::Sql(SqlError { kind, code, message, statement: 0 })
+    ExecError::Sql(SqlError { near, ..SqlError::new(kind, code, message) })
 }
 
 /// Converts an error into an engine fault.

@@ -163,7 +163,7 @@ pub(crate) fn take_refusal() -> Option<SqlError> {
         }
         Refusal::Interrupted => (SqlErrorKind::Timeout, SQLITE_INTERRUPT, "interrupted".to_owned()),
     };
-    Some(SqlError { kind, code, message, statement: 0 })
+    Some(SqlError::new(kind, code, message))
 }
 
 /// Adds `change` to a counter, and returns the result.

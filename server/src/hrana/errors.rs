@@ -193,7 +193,7 @@ mod tests {
     }
 
     fn code_for(kind: SqlErrorKind, code: i32) -> String {
-        let error = SqlError { kind, code, message: "m".to_owned(), statement: 0 };
+        let error = SqlError::new(kind, code, "m");
         let Error { code, extended_code, .. } = from_sql(error);
         assert!(code.matches('_').count() == 1 && extended_code.as_ref() != Some(&code));
         extended_code.unwrap_or(code)
@@ -230,7 +230,7 @@ mod tests {
         let conn = Connection::open_in_memory().unwrap();
         let error = conn.prepare("SELEC 1").unwrap_err().to_string();
         let kind = SqlErrorKind::Statement;
-        let sql = |code| SqlError { kind, code, message: error.clone(), statement: 0 };
+        let sql = |code| SqlError::new(kind, code, error.clone());
         assert_eq!(from_sql(sql(1)).message, format!("SQLite error: {error}"));
         assert_eq!(from_sql(sql(0)).message, error);
     }

@@ -111,7 +111,7 @@ fn detects_counter_mismatch() {
         assert_violates(sessions.check_counters(at(5), Some(&counters(wrong))), "counter-mismatch");
     }
     let (message, kind) = ("no".to_owned(), SqlErrorKind::Statement);
-    let failed = Err(SqlError { kind, code: 1, message, statement: 0 });
+    let failed = Err(SqlError::new(kind, 1, message));
     sessions.apply_records(at(6), &execution(2, 0, &failed)).expect("it failed");
     sessions.check_counters(at(6), Some(&counters(1))).expect("nothing was added");
     sessions.reset(at(7), Some(&counters(5)));
@@ -167,7 +167,7 @@ fn detects_reply_that_differs_from_the_committed_result() {
             .expect("consistent with the committed result");
     }
     let (message, kind) = ("no".to_owned(), SqlErrorKind::Statement);
-    let failed = RequestError::Sql(SqlError { kind, code: 1, message, statement: 0 });
+    let failed = RequestError::Sql(SqlError::new(kind, 1, message));
     for wrong in [
         done(5, Vec::new()),
         done(6, rows()),

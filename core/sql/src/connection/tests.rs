@@ -119,7 +119,7 @@ fn begin(key: u64, mode: TransactionMode) -> Op {
 }
 
 fn sql_error(kind: SqlErrorKind) -> SqlError {
-    SqlError { kind, code: 1, message: "no".to_owned(), statement: 0 }
+    SqlError::new(kind, 1, "no")
 }
 
 fn failure(kind: SqlErrorKind) -> RequestError {

@@ -78,7 +78,7 @@ impl FeedError {
     #[must_use]
     pub fn off() -> RequestError {
         let (kind, message) = (SqlErrorKind::Unsupported, Self::Off.to_string());
-        SqlError { kind, code: 0, message, statement: 0 }.into()
+        SqlError::new(kind, 0, message).into()
     }
 
     /// The error for a copy whose feed has yet to begin.
@@ -96,7 +96,7 @@ impl From<RequestError> for FeedError {
 
 impl From<MalformedFeed> for SqlError {
     fn from(error: MalformedFeed) -> Self {
-        Self { kind: SqlErrorKind::Engine, code: 0, message: error.to_string(), statement: 0 }
+        Self::new(SqlErrorKind::Engine, 0, error.to_string())
     }
 }
 

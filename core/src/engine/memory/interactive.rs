@@ -118,7 +118,7 @@ fn not_open(call: &'static str) -> Fault {
 }
 
 fn too_large(message: &str) -> SqlError {
-    SqlError { kind: SqlErrorKind::TooLarge, code: 0, message: message.to_owned(), statement: 0 }
+    SqlError::new(SqlErrorKind::TooLarge, 0, message)
 }
 
 fn bytes_of(rows: &Rows) -> usize {

@@ -603,12 +603,11 @@ impl Reader for MemoryEngine {
         }
         self.open = open;
         let outcome = match outcome {
-            Ok(_) if !changes.is_empty() => Err(SqlError {
-                kind: SqlErrorKind::ReadOnly,
-                code: 8,
-                message: "attempt to write a readonly database".to_owned(),
-                statement: 0,
-            }),
+            Ok(_) if !changes.is_empty() => Err(SqlError::new(
+                SqlErrorKind::ReadOnly,
+                8,
+                "attempt to write a readonly database",
+            )),
             other => other,
         };
         Ok((self.at, outcome_of(transaction, outcome)))

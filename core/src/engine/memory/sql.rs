@@ -38,7 +38,10 @@ pub(super) fn run_one(
             execute_statement(tables, statement, generator, changes)
         }
     };
-    result.map_err(|(kind, code, message)| SqlError { kind, code, message, statement: number })
+    result.map_err(|(kind, code, message)| SqlError {
+        statement: number,
+        ..SqlError::new(kind, code, message)
+    })
 }
 
 /// Whether a constraint violation in this statement rolls back the whole transaction.

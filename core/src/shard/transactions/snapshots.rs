@@ -30,7 +30,7 @@ pub(crate) fn too_many_snapshots(limit: usize, scope: &str) -> RequestError {
          run. Retry it after other read transactions have ended"
     );
     let kind = SqlErrorKind::Engine;
-    RequestError::Sql(SqlError { kind, code: SQLITE_BUSY, message, statement: 0 })
+    RequestError::Sql(SqlError::new(kind, SQLITE_BUSY, message))
 }
 
 /// The loss of a read-only transaction that has reached its `age` or `idle` limit.

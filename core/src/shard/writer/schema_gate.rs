@@ -65,7 +65,7 @@ impl SchemaGate {
         let statement =
             transaction.statements().iter().position(|it| it.kind() == StatementKind::Ddl)?;
         let (kind, message) = (SqlErrorKind::Unsupported, reason.to_owned());
-        self.refused.insert(id, SqlError { kind, code: 0, message, statement });
+        self.refused.insert(id, SqlError { statement, ..SqlError::new(kind, 0, message) });
         Some(statement)
     }
 }

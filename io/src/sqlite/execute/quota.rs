@@ -52,7 +52,7 @@ impl Executor {
             quota / 1_000_000
         );
         let (kind, code) = (SqlErrorKind::Quota, SqlError::SQLITE_FULL);
-        Err(ExecError::Sql(SqlError { kind, code, message, statement: 0 }))
+        Err(ExecError::Sql(SqlError::new(kind, code, message)))
     }
 
     /// The size of the used pages, without the change feed.

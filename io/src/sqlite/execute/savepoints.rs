@@ -99,7 +99,7 @@ impl InteractiveState {
         found.ok_or_else(|| {
             let (kind, code) = (SqlErrorKind::Statement, rusqlite::ffi::SQLITE_ERROR);
             let message = format!("no such savepoint: {name}");
-            ExecError::Sql(SqlError { kind, code, message, statement: 0 })
+            ExecError::Sql(SqlError::new(kind, code, message))
         })
     }
 }

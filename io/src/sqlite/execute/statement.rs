@@ -150,7 +150,7 @@ impl StatementCache {
         let ExecError::Sql(failure) = &mut mapped else { return mapped };
         if let Some(reason) = self.authorizer.take_denial() {
             failure.kind = SqlErrorKind::Unsupported;
-            failure.message = reason;
+            (failure.message, failure.near) = (reason, None);
         } else if failure.kind == SqlErrorKind::Timeout {
             if let Some(error) = self.watch.size_error() {
                 *failure = error;
@@ -340,7 +340,7 @@ fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
         let message = "syntax error: the modes of BEGIN are DEFERRED, IMMEDIATE, EXCLUSIVE, \
                        CONCURRENT and READONLY";
         let (kind, code) = (SqlErrorKind::Statement, rusqlite::ffi::SQLITE_ERROR);
-        let error = SqlError { kind, code, message: message.to_owned(), statement: 0 };
+        let error = SqlError::new(kind, code, message);
         return Err(ExecError::Sql(error));
     }
     // SQLite does not call the authorizer for VACUUM.

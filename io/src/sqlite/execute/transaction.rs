@@ -503,12 +503,11 @@ impl Executor {
         limits: &SqlLimits,
     ) -> Result<(), ExecError> {
         if has_deferred_violations(&self.conn) {
-            return Err(ExecError::Sql(SqlError {
-                kind: SqlErrorKind::Constraint,
-                code: rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY,
-                message: "FOREIGN KEY constraint failed at the end of the transaction".into(),
-                statement: 0,
-            }));
+            return Err(ExecError::Sql(SqlError::new(
+                SqlErrorKind::Constraint,
+                rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY,
+                "FOREIGN KEY constraint failed at the end of the transaction",
+            )));
         }
         self.statements.authorizer.set_enforcing(false);
         if flags.defers {

@@ -190,12 +190,11 @@ impl Executor {
         }
         match command {
             VacuumCommand::Vacuum => {
-                return Err(ExecError::Sql(SqlError {
-                    kind: SqlErrorKind::Statement,
-                    code: ffi::SQLITE_ERROR,
-                    message: "cannot VACUUM from within a transaction".into(),
-                    statement: 0,
-                }));
+                return Err(ExecError::Sql(SqlError::new(
+                    SqlErrorKind::Statement,
+                    ffi::SQLITE_ERROR,
+                    "cannot VACUUM from within a transaction",
+                )));
             }
             VacuumCommand::SetMode(mode) => self.vacuum.next_mode = Some(mode),
             VacuumCommand::ReleasePages(pages) => {

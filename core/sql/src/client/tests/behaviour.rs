@@ -108,7 +108,7 @@ fn brief_quorum_loss_is_not_reported() {
 fn sql_error_is_reported_immediately() {
     let mut world = World::of(3);
     let kind = SqlErrorKind::Constraint;
-    let sql = SqlError { kind, code: 19, message: "no".to_owned(), statement: 0 };
+    let sql = SqlError::new(kind, 19, "no");
     world.write_ok(0);
     world.set_all(&Behavior::Fails(RequestError::Sql(sql.clone())));
     let ticket = world.write(1, 1000);

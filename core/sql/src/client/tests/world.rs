@@ -575,7 +575,7 @@ impl World {
             0.. => Ok(vec![self.statement_result()]).into(),
             key => {
                 let (kind, message) = (SqlErrorKind::Constraint, format!("key {key} exists"));
-                Err(SqlError { statement: 0, kind, code: 1555, message }).into()
+                Err(SqlError::new(kind, 1555, message)).into()
             }
         }
     }

@@ -490,7 +490,7 @@ fn spill(spool: &mut Spool, dir: &Path) -> Option<SqlError> {
     data_space_shortage(spool.tail.len() as u64).map(SqlError::disk_full).or_else(|| {
         let reason = spool.spill(dir).err()?;
         let message = format!("cannot spool the transaction's changes to disk: {reason}");
-        Some(SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 })
+        Some(SqlError::new(SqlErrorKind::Engine, 0, message))
     })
 }
 
