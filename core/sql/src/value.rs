@@ -1,6 +1,7 @@
 //! Statements, their parameters and their results.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -99,13 +100,17 @@ pub struct Statements {
     /// Present if the client resends the request itself and keeps its suspects. A node then reports
     /// [`Interrupted`](super::RequestError::Interrupted) instead of resending it.
     pub suspects: Option<Suspects>,
+    /// How long the request waits for another transaction's write lock before it fails with
+    /// [`Busy`](super::RequestError::Busy). With `None` it waits until its timeout.
+    pub busy_timeout: Option<Duration>,
 }
 
 impl Statements {
     /// A transaction that runs `statements` in order.
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
-        Self { statements: Arc::new(statements), state: None, inline_bytes: None, suspects: None }
+        let statements = Arc::new(statements);
+        Self { statements, state: None, inline_bytes: None, suspects: None, busy_timeout: None }
     }
 
     /// Whether a statement writes, judging by its keywords.

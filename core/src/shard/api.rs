@@ -109,9 +109,16 @@ pub struct ShardRequest {
     pub transaction: Work,
     /// When the request times out.
     pub deadline: Time,
+    /// When it reached this copy.
+    pub arrived: Time,
 }
 
 impl ShardRequest {
+    /// Whether it has waited as long as its client allows for a write lock.
+    pub(super) fn has_exceeded_busy_timeout(&self, now: Time) -> bool {
+        self.transaction.busy_timeout.is_some_and(|timeout| now.since(self.arrived) >= timeout)
+    }
+
     /// Whether this commits a concurrent transaction. Like an ordinary write, and unlike the commit
     /// of a locked transaction, it can share a batch and can be run again after a rollback.
     pub(super) fn is_concurrent_commit(&self) -> bool {

@@ -61,6 +61,15 @@ impl PendingRequest {
         (self.request.timeout / 8).min(Duration::from_secs(1))
     }
 
+    /// What is left of the request's busy timeout. It does not apply to a commit, whose failure would
+    /// lose the transaction, or while the outcome of an earlier attempt has to be found out.
+    pub(super) fn busy_timeout(&self, now: Time) -> Option<Duration> {
+        let Request { op, transaction, timeout, .. } = &self.request;
+        let elapsed = timeout.saturating_sub(self.deadline.since(now));
+        let applies = !self.in_doubt && !matches!(op, Op::Commit(..));
+        Some(transaction.busy_timeout.filter(|_| applies)?.saturating_sub(elapsed))
+    }
+
     pub(super) fn new(request: Request, deadline: Time) -> Self {
         Self {
             request,

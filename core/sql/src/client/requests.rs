@@ -191,8 +191,8 @@ impl Client {
             _ if is_indivisible => until_margin,
             // These wait in the owner's queue. Allow half of the remaining time, and keep the rest
             // for another server in case this one is partitioned or hung.
-            Op::Begin(..) | Op::Resume(_) => timeout.min(attempt.max(timeout / 2)),
-            _ => timeout.min(attempt),
+            Op::Begin(..) | Op::Resume(_) => until_margin.min(attempt.max(timeout / 2)),
+            _ => until_margin.min(attempt),
         };
         assert!(
             !op.may_commit() || op.is_repeatable() || matches!(op, Op::Commit(.., true)),
@@ -201,6 +201,7 @@ impl Client {
         let begins = op.begins().is_some() && !op.is_read_only();
         let mut request = Request { op, timeout, ..pending.request.clone() };
         request.transaction.suspects = Some(pending.suspects.clone());
+        request.transaction.busy_timeout = pending.busy_timeout(self.now);
         let wire_id = self.transmit(connection, InFlightKind::Request(ticket), request);
         if let Some(pending) = self.requests.pending.get_mut(&ticket) {
             pending.may_have_begun = begins;
@@ -513,7 +514,8 @@ impl Client {
         // A server reports `Unconfirmed` once it will not run the request again.
         let is_final =
             !pending.in_doubt || error.is_final() || matches!(error, RequestError::Unconfirmed(_));
-        let is_last_attempt = self.now + pending.reply_margin() * 2 >= pending.deadline;
+        let is_last_attempt = self.now + pending.reply_margin() * 2 >= pending.deadline
+            || pending.busy_timeout(self.now) == Some(Duration::ZERO);
         let decision = match error {
             RequestError::Busy if is_last_attempt => RetryDecision::Fail,
             _ => retry_decision(&error, is_quorum_lost, behind),

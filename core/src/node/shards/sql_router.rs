@@ -293,8 +293,8 @@ impl SqlRouter {
             }
             let (op, transaction) = (op.clone(), pending.transaction.clone());
             self.set_location(id, SqlLocation::Local);
-            if let Err(error) = run_locally(cx, log, ShardRequest { id, op, transaction, deadline })
-            {
+            let request = ShardRequest { id, op, transaction, deadline, arrived: cx.now };
+            if let Err(error) = run_locally(cx, log, request) {
                 self.fail(cx, id, error);
             }
             return;

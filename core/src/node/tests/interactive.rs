@@ -36,6 +36,26 @@ fn any_node_forwards_each_call_to_the_owner() {
 }
 
 #[test]
+fn busy_timeout_limits_only_the_wait_for_a_lock() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    let within = |key, timeout| {
+        let mut work = insert(key);
+        work.busy_timeout = Some(timeout);
+        work
+    };
+    assert_done(&write(&mut world, other, within(1, std::time::Duration::ZERO)));
+    let txn = world.begin(owner, Immediate);
+    let short = world.sql(other, "demo", Op::Write, within(2, SECOND / 10));
+    let long = world.sql(other, "demo", Op::Write, within(3, SECOND));
+    world.run(SECOND / 2);
+    assert_done(&world.commit(owner, txn, None));
+    assert_eq!(await_reply(&mut world, other, short), Reply::Failed(RequestError::Busy));
+    assert_done(&await_reply(&mut world, other, long));
+    world.run(SECOND / 10);
+    assert_eq!(keys(&world, owner, log), [1, 3]);
+}
+
+#[test]
 fn transaction_is_lost_with_its_owner() {
     let (mut world, log, owner, other) = owner_and_follower();
     let txn = world.begin(other, Immediate);

@@ -312,7 +312,7 @@ impl World {
         time: Duration,
     ) -> RequestId {
         let (id, deadline) = (self.next_id(), self.now + time);
-        let request = ShardRequest { id, op, transaction, deadline };
+        let request = ShardRequest { id, op, transaction, deadline, arrived: self.now };
         self.with(node, |shard, now| shard.request(now, request));
         id
     }

@@ -55,8 +55,9 @@ impl Writer {
         });
         self.feed = FeedUpkeep { last: conditions, is_pending: true, due };
         let transaction = Work::following(Arc::clone(order));
-        let deadline = cx.env.now + TIMEOUT;
-        let write = ShardRequest { id: UPKEEP_REQUEST, op: Op::Write, transaction, deadline };
+        let (arrived, deadline) = (cx.env.now, cx.env.now + TIMEOUT);
+        let write =
+            ShardRequest { id: UPKEEP_REQUEST, op: Op::Write, transaction, deadline, arrived };
         match is_repeated {
             true => self.queue.push_back(write),
             // So that a client's write which follows the change of configuration is captured.

@@ -190,7 +190,7 @@ impl Writer {
     pub(in crate::shard) fn expire(&mut self, env: &Environment, is_locked: bool) {
         let now = env.now;
         let late = |deadline| now >= deadline;
-        let expired = self.take_expired(now);
+        let expired = self.take_expired(now, is_locked);
         // A client waits for a live lock holder, but fails over after other timeouts.
         let error = if is_locked { RequestError::Busy } else { RequestError::TimedOut };
         expired.iter().for_each(|write| self.fail(write.id, error.clone()));
@@ -230,11 +230,13 @@ impl Writer {
         }
     }
 
-    /// Removes the queued writes whose deadline has passed.
-    fn take_expired(&mut self, now: Time) -> Vec<ShardRequest> {
+    /// Removes the queued writes that may wait no longer.
+    fn take_expired(&mut self, now: Time, is_locked: bool) -> Vec<ShardRequest> {
         let queue = std::mem::take(&mut self.queue);
         let (expired, kept): (Vec<ShardRequest>, Vec<ShardRequest>) =
-            queue.into_iter().partition(|write| now >= write.deadline);
+            queue.into_iter().partition(|write| {
+                now >= write.deadline || is_locked && write.has_exceeded_busy_timeout(now)
+            });
         self.queue = kept.into();
         if !expired.is_empty() {
             self.last_expiry = Some(now);

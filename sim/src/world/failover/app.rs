@@ -182,7 +182,9 @@ impl World {
         let counter = op.counter();
         let bound = app.guarantees.bound();
         let kind = read_level.map_or(Op::Write, Op::Read);
-        let request = request(&app.plan, kind, Statements::new(statements.clone()), timeout);
+        let mut request = request(&app.plan, kind, Statements::new(statements.clone()), timeout);
+        let is_impatient = !is_final_write && number.is_multiple_of(5);
+        request.transaction.busy_timeout = is_impatient.then_some(timeout / 4);
         let pending = AppRequest {
             operation,
             counter,
