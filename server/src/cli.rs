@@ -18,6 +18,7 @@ use crate::commands::proxy::ProxyArgs;
 use crate::commands::recover::Recover;
 use crate::commands::restore::Restore;
 use crate::commands::restore_cluster::RestoreCluster;
+use crate::commands::run::Run;
 use crate::commands::server::Server;
 use crate::commands::shell::Shell;
 use crate::commands::sql::Sql;
@@ -88,6 +89,8 @@ pub(crate) enum Command {
     Changes(Changes),
     /// Run a local proxy that gives HTTP and libSQL clients automatic failover
     Proxy(ProxyArgs),
+    /// Run a program whose SQLite driver can then open a cluster through a .quorate file
+    Run(Run),
     /// Run a local demo cluster with a live writer, and kill or freeze its nodes
     Playground(PlaygroundArgs),
     /// Check that all copies of a database are identical, without blocking writes

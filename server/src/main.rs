@@ -49,6 +49,7 @@ fn main() -> ExitCode {
         Command::Shell(args) => commands::shell::run(&args),
         Command::Changes(args) => commands::changes::run(&args),
         Command::Proxy(args) => commands::proxy::run(&args),
+        Command::Run(args) => commands::run::run(&args),
         Command::Playground(args) => commands::playground::run(&args),
         Command::Verify(args) => commands::verify::run(&args),
         Command::Sync(args) => commands::sync::run(&args),

@@ -24,12 +24,13 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn each_crate_depends_only_on_the_layers_below_it() {
-    let layers: [(&str, &[&str]); 7] = [
+    let layers: [(&str, &[&str]); 8] = [
         ("core/raft", &[]),
         ("core/cluster", &["raft"]),
         ("core/sql", &["raft"]),
         ("core", &["raft", "cluster", "sql"]),
         ("io/client", &["raft", "sql"]),
+        ("io/libsqlite3", &["client", "sql"]),
         ("sim", &["raft", "cluster", "sql", "core"]),
         ("sim/model", &["raft"]),
     ];

@@ -122,6 +122,20 @@ pub fn statements(script: &str) -> Vec<&str> {
     parts
 }
 
+/// The length in bytes of the first statement of `script`, with its semicolon and any empty statements
+/// before it. `None` if no semicolon ends it.
+#[must_use]
+pub fn first_statement_length(script: &str) -> Option<usize> {
+    let (mut state, mut tokens) = (State::Start, Tokens(script));
+    loop {
+        let before = state;
+        state = state.after(tokens.next()?);
+        if state == State::Start && before != State::Start {
+            return Some(script.len() - tokens.0.len());
+        }
+    }
+}
+
 /// The first keyword of `sql`, or an empty string if it does not start with one.
 #[must_use]
 pub fn first_word(sql: &str) -> &str {

@@ -92,7 +92,7 @@ impl ClusterView {
 /// Maximum number of addresses for which a connection error is kept.
 const CONNECTION_ERRORS_MAX: usize = 64;
 
-/// Requests whose callers stopped waiting are purged once per this many requests.
+/// Requests whose callers stopped waiting are purged once per this many requests, and on each timer.
 const PURGE_INTERVAL_REQUESTS: u64 = 64;
 
 /// A connection that the state machine has opened and not yet closed.
@@ -203,6 +203,7 @@ impl Driver {
                     None => return,
                 },
                 () = tokio::time::sleep(due.unwrap_or(Duration::MAX)), if due.is_some() => {
+                    self.purge_abandoned();
                     self.handle(Input::Timer);
                 }
                 names = self.resolver.resolve_again(), if disconnected => {

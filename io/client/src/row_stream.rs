@@ -145,7 +145,12 @@ impl Client {
         Ok(results)
     }
 
-    fn lease(&self, id: SpoolId) -> SpoolLease {
+    /// Takes responsibility for a spool that a response to [`Client::send`] names.
+    ///
+    /// # Panics
+    /// If called outside a Tokio runtime.
+    #[must_use]
+    pub fn lease(&self, id: SpoolId) -> SpoolLease {
         let client = self.clone();
         SpoolLease::new(id, move |op| {
             let client = client.clone();

@@ -16,6 +16,7 @@ pub(crate) mod proxy;
 pub(crate) mod recover;
 pub(crate) mod restore;
 pub(crate) mod restore_cluster;
+pub(crate) mod run;
 mod script;
 pub(crate) mod server;
 pub(crate) mod shell;

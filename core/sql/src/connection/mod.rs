@@ -69,6 +69,17 @@ impl Connection {
         self.sees_autocommit
     }
 
+    /// The counters and settings after the last statement.
+    #[must_use]
+    pub fn state(&self) -> &ConnectionState {
+        &self.state
+    }
+
+    /// Sets the value of `last_insert_rowid()`.
+    pub fn set_last_insert_rowid(&mut self, rowid: i64) {
+        self.state.last_insert_rowid = rowid;
+    }
+
     /// Whether `sql` would commit the current transaction.
     #[must_use]
     pub fn is_commit(&self, sql: &str) -> bool {

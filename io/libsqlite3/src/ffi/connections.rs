@@ -1,0 +1,162 @@
+//! The exported functions that open, close, configure and inspect a connection.
+
+use std::ffi::{CStr, c_char, c_int};
+use std::sync::atomic::{AtomicPtr, Ordering};
+
+use super::Opaque;
+use super::process::{interrupt_flag, register, unregister, with_db};
+use super::statements::utf16;
+use super::system::{Db, DbPtr, OPEN_READONLY, resolve};
+use super::unsupported::warn_once;
+use crate::connection::RemoteConnection;
+use crate::error::code;
+use crate::handles::Handles;
+use crate::pointer_file::PointerFile;
+use crate::transport::BusyPolicy;
+
+type BusyHandler = Option<unsafe extern "C" fn(usize, c_int) -> c_int>;
+type ProgressHandler = Option<unsafe extern "C" fn(usize) -> c_int>;
+
+/// The first option of `sqlite3_db_config` that takes a flag and a pointer to its new value.
+const FIRST_FLAG_OPTION: c_int = 1002;
+
+/// # Safety
+/// `text` must be null or end with NUL.
+unsafe fn bytes<'a>(text: *const c_char) -> Option<&'a [u8]> {
+    // SAFETY: guaranteed by the caller.
+    (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_bytes())
+}
+
+fn is_main(schema: Option<&[u8]>) -> Option<()> {
+    schema.is_none_or(|name| name.eq_ignore_ascii_case(b"main")).then_some(())
+}
+
+fn open(name: &[u8], out: &mut DbPtr, flags: c_int) -> Option<c_int> {
+    let mut file = PointerFile::named(name)?;
+    file.is_read_only |= flags & OPEN_READONLY != 0;
+    Some(match (Db::open(out, flags), RemoteConnection::open(file)) {
+        (Err(code), _) => code,
+        (Ok(db), Err(error)) => db.report(Err(error)),
+        (Ok(db), Ok(remote)) => {
+            register(*out, Handles::new(db, remote));
+            code::OK
+        }
+    })
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "SQLite truncates its counters too")]
+fn truncate(count: i64) -> c_int {
+    count as c_int
+}
+
+replace! {
+    fn sqlite3_open(name: *const c_char, out: *mut DbPtr) -> c_int {
+        open(bytes(name)?, out.as_mut()?, 0)
+    }
+    fn sqlite3_open_v2(name: *const c_char, out: *mut DbPtr, flags: c_int, vfs: Opaque) -> c_int {
+        open(bytes(name)?, out.as_mut()?, flags)
+    }
+    fn sqlite3_open16(name: *const u16, out: *mut DbPtr) -> c_int {
+        open(utf16(name, -1)?.as_bytes(), out.as_mut()?, 0)
+    }
+    fn sqlite3_close(db: DbPtr) -> c_int {
+        if !with_db(db, |it| it.has_statements())? {
+            unregister(db);
+        }
+        None
+    }
+    fn sqlite3_close_v2(db: DbPtr) -> c_int {
+        let must_wait = with_db(db, |it| {
+            it.is_closing = true;
+            it.has_statements()
+        })?;
+        if !must_wait {
+            unregister(db);
+        }
+        must_wait.then_some(code::OK)
+    }
+
+    fn sqlite3_changes(db: DbPtr) -> c_int {
+        with_db(db, |it| truncate(it.remote.sql.state().changes))
+    }
+    fn sqlite3_changes64(db: DbPtr) -> i64 {
+        with_db(db, |it| it.remote.sql.state().changes)
+    }
+    fn sqlite3_total_changes(db: DbPtr) -> c_int {
+        with_db(db, |it| truncate(it.remote.sql.state().total_changes))
+    }
+    fn sqlite3_total_changes64(db: DbPtr) -> i64 {
+        with_db(db, |it| it.remote.sql.state().total_changes)
+    }
+    fn sqlite3_get_autocommit(db: DbPtr) -> c_int {
+        with_db(db, |it| it.remote.sql.is_autocommit().into())
+    }
+    fn sqlite3_txn_state(db: DbPtr, schema: *const c_char) -> c_int {
+        is_main(bytes(schema))?;
+        with_db(db, |Handles { remote, .. }| {
+            c_int::from(!remote.sql.is_autocommit()) + c_int::from(remote.sql.is_writing())
+        })
+    }
+    fn sqlite3_db_filename(db: DbPtr, schema: *const c_char) -> usize {
+        is_main(bytes(schema))?;
+        with_db(db, |it| it.file_name.0)
+    }
+    fn sqlite3_db_readonly(db: DbPtr, schema: *const c_char) -> c_int {
+        is_main(bytes(schema))?;
+        with_db(db, |it| it.remote.file.is_read_only.into())
+    }
+
+    fn sqlite3_interrupt(db: DbPtr) -> () {
+        interrupt_flag(db).map(|flag| flag.store(true, Ordering::Relaxed))
+    }
+    fn sqlite3_is_interrupted(db: DbPtr) -> c_int {
+        interrupt_flag(db).map(|flag| flag.load(Ordering::Relaxed).into())
+    }
+    fn sqlite3_progress_handler(db: DbPtr, steps: c_int, call: ProgressHandler, data: usize) -> () {
+        with_db(db, |it| {
+            let call = call.filter(|_| steps > 0);
+            it.remote.link.progress = call.map(|call| Box::new(move || call(data) != 0) as _);
+        })
+    }
+    fn sqlite3_busy_timeout(db: DbPtr, milliseconds: c_int) -> c_int {
+        with_db(db, |it| it.remote.set_busy_timeout(milliseconds)).and(Some(code::OK))
+    }
+    fn sqlite3_busy_handler(db: DbPtr, call: BusyHandler, data: usize) -> c_int {
+        let retry = move |calls| call.is_some_and(|call| call(data, calls) != 0);
+        with_db(db, |it| it.remote.link.busy = BusyPolicy::Handler(Box::new(retry)))?;
+        Some(code::OK)
+    }
+}
+
+/// This function is variadic, which stable Rust cannot define. Its options take at most three integers
+/// or pointers, which Linux passes like fixed arguments.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn sqlite3_db_config(
+    db: DbPtr,
+    option: c_int,
+    first: isize,
+    second: *mut c_int,
+    third: isize,
+) -> c_int {
+    type Original = unsafe extern "C" fn(DbPtr, c_int, ...) -> c_int;
+    static ADDRESS: AtomicPtr<std::ffi::c_void> = AtomicPtr::new(std::ptr::null_mut());
+    let wanted = Some(truncate(first as i64)).filter(|flag| *flag >= 0).map(|flag| flag > 0);
+    let configure = |it: &mut Handles| it.remote.configure(option, wanted);
+    // SAFETY: see the documentation of the parent module.
+    unsafe {
+        match (option >= FIRST_FLAG_OPTION).then(|| with_db(db, configure)).flatten() {
+            Some(Ok(value)) => {
+                second.as_mut().into_iter().for_each(|out| *out = value.into());
+                code::OK
+            }
+            Some(Err(error)) => {
+                warn_once!(error);
+                code::ERROR
+            }
+            None => {
+                let address = resolve(&ADDRESS, "sqlite3_db_config\0");
+                std::mem::transmute::<Opaque, Original>(address)(db, option, first, second, third)
+            }
+        }
+    }
+}

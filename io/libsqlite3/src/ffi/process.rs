@@ -1,0 +1,113 @@
+//! The registry of remote connections, and what keeps it usable across threads and `fork`.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::mem::MaybeUninit;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
+
+use super::Opaque;
+use super::system::{DbPtr, StmtPtr};
+use crate::handles::Handles;
+
+type Registry = BTreeMap<DbPtr, Arc<Entry>>;
+
+struct Entry {
+    interrupt: Arc<AtomicBool>,
+    handles: Mutex<Handles>,
+}
+
+static REGISTRY: RwLock<Registry> = RwLock::new(BTreeMap::new());
+/// Until this is set, calls for ordinary databases take no lock.
+static HAS_FORK_HANDLERS: AtomicBool = AtomicBool::new(false);
+static FORK_DEPTH: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    /// Held during `fork`, or the child could inherit a lock whose thread it lacks.
+    static FORK_GUARD: RefCell<Option<RwLockWriteGuard<'static, Registry>>> = const { RefCell::new(None) };
+}
+
+fn registry_mut() -> RwLockWriteGuard<'static, Registry> {
+    REGISTRY.write().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The number of forks between the process that first called this function and the calling one.
+pub(crate) fn fork_depth() -> usize {
+    extern "C" fn before() {
+        FORK_GUARD.set(Some(registry_mut()));
+    }
+    extern "C" fn in_parent() {
+        FORK_GUARD.set(None);
+    }
+    extern "C" fn in_child() {
+        FORK_DEPTH.fetch_add(1, Ordering::Relaxed);
+        FORK_GUARD.set(None);
+    }
+    if !HAS_FORK_HANDLERS.load(Ordering::Relaxed)
+        && !HAS_FORK_HANDLERS.swap(true, Ordering::Relaxed)
+    {
+        // SAFETY: the handlers stay valid, because the library is never unloaded.
+        let code = unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
+        assert_eq!(code, 0, "out of memory");
+    }
+    FORK_DEPTH.load(Ordering::Relaxed)
+}
+
+/// Keeps the application's signals from being delivered to the calling thread.
+pub(crate) fn block_signals() {
+    let mut all = MaybeUninit::uninit();
+    // SAFETY: the first call initializes the set.
+    unsafe {
+        libc::sigfillset(all.as_mut_ptr());
+        libc::pthread_sigmask(libc::SIG_BLOCK, all.as_ptr(), std::ptr::null_mut());
+    }
+}
+
+pub(super) fn register(db: DbPtr, handles: Handles) {
+    let interrupt = Arc::clone(&handles.remote.link.interrupt);
+    registry_mut().insert(db, Arc::new(Entry { interrupt, handles: Mutex::new(handles) }));
+}
+
+pub(super) fn unregister(db: DbPtr) {
+    let entry = registry_mut().remove(&db);
+    // This may wait for a rollback, so the registry is unlocked first.
+    drop(entry);
+}
+
+fn find(db: DbPtr) -> Option<Arc<Entry>> {
+    HAS_FORK_HANDLERS.load(Ordering::Relaxed).then(|| REGISTRY.read().ok()?.get(&db).cloned())?
+}
+
+/// The interrupt flag of a remote connection. Does not wait for its running call.
+pub(super) fn interrupt_flag(db: DbPtr) -> Option<Arc<AtomicBool>> {
+    find(db).map(|entry| Arc::clone(&entry.interrupt))
+}
+
+/// Runs `call` under the connection's mutex. Returns `None` if `db` is an ordinary connection, or if
+/// this thread is already inside such a call: SQLite uses its public functions internally too.
+///
+/// # Safety
+/// `db` must be null or open.
+pub(super) unsafe fn with_db<T>(db: DbPtr, call: impl FnOnce(&mut Handles) -> T) -> Option<T> {
+    let entry = find(db)?;
+    // SAFETY: the mutex is recursive, and lives as long as the connection.
+    unsafe {
+        let mutex = system!(sqlite3_db_mutex(db => DbPtr) -> Opaque);
+        system!(sqlite3_mutex_enter(mutex => Opaque));
+        let result = entry.handles.try_lock().ok().map(|mut handles| call(&mut handles));
+        system!(sqlite3_mutex_leave(mutex => Opaque));
+        result
+    }
+}
+
+/// Like [`with_db`], for the connection of a statement.
+///
+/// # Safety
+/// `stmt` must be null or not finalized.
+pub(super) unsafe fn with_stmt<T>(
+    stmt: StmtPtr,
+    call: impl FnOnce(&mut Handles) -> Option<T>,
+) -> Option<T> {
+    // SAFETY: a connection outlives its statements.
+    unsafe { with_db(stmt.db(), call)? }
+}

@@ -1,0 +1,324 @@
+//! Wrappers for the handles of the system's SQLite.
+
+use std::cell::Cell;
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::mem::ManuallyDrop;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::ptr::{null, null_mut};
+use std::sync::atomic::{AtomicPtr, Ordering};
+
+use quorate_sql::Value;
+
+use super::Opaque;
+use crate::error::{Error, Result, code};
+use crate::text::Text;
+
+/// The SQL function that fails with the error given to [`Stmt::finish`]. SQLite before 3.51 has no
+/// other way to set a connection's error.
+pub(crate) const OUTCOME: &str = "quorate_outcome";
+
+pub(super) const OPEN_READONLY: c_int = 0x1;
+const OPEN_FULLMUTEX: c_int = 0x1_0000;
+const OPEN_EXRESCODE: c_int = 0x200_0000;
+pub(super) const LIMIT_VARIABLE_NUMBER: c_int = 9;
+/// The servers' limit, which is SQLite's default. Distributions raise it.
+const VARIABLES_MAX: c_int = 32_766;
+const UTF8: u8 = 1;
+/// The destructor argument that makes SQLite copy a value.
+const TRANSIENT: isize = -1;
+
+thread_local! {
+    /// It has no destructor, so that connections stay usable in `atexit` handlers.
+    static PENDING_ERROR: Cell<*const Error> = const { Cell::new(null()) };
+}
+
+/// The address of the system's function with this NUL-terminated name.
+pub(super) fn resolve(cache: &AtomicPtr<c_void>, name: &str) -> Opaque {
+    let mut address = cache.load(Ordering::Relaxed);
+    if address.is_null() {
+        // SAFETY: both strings end with NUL. The library is already loaded, as a dependency.
+        address = unsafe {
+            let path = concat!(env!("SYSTEM_SQLITE"), "\0");
+            let library = libc::dlopen(path.as_ptr().cast(), libc::RTLD_LAZY);
+            if library.is_null() { library } else { libc::dlsym(library, name.as_ptr().cast()) }
+        };
+        assert!(!address.is_null(), "{} lacks {name}", env!("SYSTEM_SQLITE"));
+        cache.store(address, Ordering::Relaxed);
+    }
+    address
+}
+
+/// Copies `text` to memory that the application releases with `sqlite3_free`.
+pub(super) fn allocate(text: &str) -> *mut u8 {
+    let size = text.len() + 1;
+    // SAFETY: both the source and the new allocation have `size` bytes.
+    unsafe {
+        let copy = system!(sqlite3_malloc64(size as u64 => u64) -> *mut u8);
+        if !copy.is_null() {
+            copy.copy_from(Text::new(text).utf8(), size);
+        }
+        copy
+    }
+}
+
+/// The address of a `sqlite3`, or 0.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[repr(transparent)]
+pub(crate) struct DbPtr(usize);
+
+/// The address of a `sqlite3_stmt`, or 0.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[repr(transparent)]
+pub(crate) struct StmtPtr(usize);
+
+impl StmtPtr {
+    /// # Safety
+    /// The statement must be null or not finalized.
+    pub(super) unsafe fn db(self) -> DbPtr {
+        // SAFETY: guaranteed by the caller.
+        unsafe { system!(sqlite3_db_handle(self => StmtPtr) -> DbPtr) }
+    }
+}
+
+/// A connection, which is closed only after this value has been dropped.
+pub(crate) struct Db(DbPtr);
+
+impl Db {
+    /// Opens an empty database into `out`, or returns SQLite's code.
+    pub(super) fn open(out: &mut DbPtr, flags: c_int) -> std::result::Result<Self, c_int> {
+        let flags = OPEN_READONLY | OPEN_FULLMUTEX | flags & OPEN_EXRESCODE;
+        // SAFETY: the name ends with NUL, and the handle is used only if it was opened.
+        unsafe {
+            let code = system!(sqlite3_open_v2(
+                c":memory:".as_ptr() => *const c_char, out => *mut DbPtr, flags => c_int,
+                null_mut() => Opaque
+            ) -> c_int);
+            if code != code::OK {
+                return Err(code);
+            }
+            system!(sqlite3_limit(
+                *out => DbPtr, LIMIT_VARIABLE_NUMBER => c_int, VARIABLES_MAX => c_int
+            ) -> c_int);
+            Self::adopt(*out)
+        }
+    }
+
+    /// Defines [`OUTCOME`] on a connection, or returns SQLite's code.
+    ///
+    /// # Safety
+    /// `db` must stay open while the result lives.
+    pub(super) unsafe fn adopt(db: DbPtr) -> std::result::Result<Self, c_int> {
+        unsafe extern "C" fn outcome(context: Opaque, _: c_int, _: Opaque) {
+            // SAFETY: the error outlives the step that calls this, and SQLite copies the message.
+            unsafe {
+                let Some(error) = PENDING_ERROR.get().as_ref() else { return };
+                let message = Text::new(&error.message);
+                system!(sqlite3_result_error(context => Opaque, message.utf8() => *const u8, -1 => c_int));
+                system!(sqlite3_result_error_code(context => Opaque, error.code => c_int));
+            }
+        }
+        let name = Text::new(OUTCOME);
+        // SAFETY: the name ends with NUL, and the function has the signature of a scalar one.
+        let code = unsafe {
+            system!(sqlite3_create_function(
+                db => DbPtr, name.utf8() => *const u8, 0 => c_int, UTF8.into() => c_int,
+                null_mut() => Opaque, outcome as Opaque => Opaque, null_mut() => Opaque,
+                null_mut() => Opaque
+            ) -> c_int)
+        };
+        if code == code::OK { Ok(Self(db)) } else { Err(code) }
+    }
+
+    pub(crate) fn prepare(&self, sql: &str) -> Result<Stmt> {
+        let (sql, mut stmt) = (Text::new(sql), StmtPtr::default());
+        // SAFETY: the connection is open, and the text ends with NUL.
+        let code = unsafe {
+            system!(sqlite3_prepare_v2(
+                self.0 => DbPtr, sql.utf8() => *const u8, -1 => c_int, &raw mut stmt => *mut StmtPtr,
+                null_mut() => Opaque
+            ) -> c_int)
+        };
+        if code == code::OK { Ok(Stmt(stmt)) } else { Err(self.error()) }
+    }
+
+    /// Makes `outcome` that of the connection's last call, and returns its result code.
+    pub(crate) fn report(&self, outcome: Result<()>) -> c_int {
+        let run = |stmt: Stmt| {
+            stmt.finish(outcome);
+            stmt.finalize()
+        };
+        self.prepare(&format!("SELECT {OUTCOME}()")).map_or_else(|error| error.code, run)
+    }
+
+    /// The error of the connection's last call.
+    pub(super) fn error(&self) -> Error {
+        // SAFETY: the connection is open, and its message is never null.
+        unsafe {
+            let message = CStr::from_ptr(system!(sqlite3_errmsg(self.0 => DbPtr) -> *const c_char));
+            let code = system!(sqlite3_extended_errcode(self.0 => DbPtr) -> c_int);
+            Error::new(code, message.to_string_lossy())
+        }
+    }
+
+    pub(crate) fn last_insert_rowid(&self) -> i64 {
+        // SAFETY: the connection is open.
+        unsafe { system!(sqlite3_last_insert_rowid(self.0 => DbPtr) -> i64) }
+    }
+
+    pub(crate) fn set_last_insert_rowid(&self, rowid: i64) {
+        // SAFETY: the connection is open.
+        unsafe { system!(sqlite3_set_last_insert_rowid(self.0 => DbPtr, rowid => i64)) }
+    }
+}
+
+/// A statement, which stays valid and keeps its connection open until it is dropped.
+pub(crate) struct Stmt(StmtPtr);
+
+impl Stmt {
+    pub(crate) fn as_ptr(&self) -> StmtPtr {
+        self.0
+    }
+
+    fn expect(&self, code: c_int, wanted: c_int) -> Result<()> {
+        // SAFETY: the statement is valid.
+        if code == wanted { Ok(()) } else { Err(Db(unsafe { self.0.db() }).error()) }
+    }
+
+    fn step(&self) -> c_int {
+        // SAFETY: the statement is valid.
+        unsafe { system!(sqlite3_step(self.0 => StmtPtr) -> c_int) }
+    }
+
+    pub(crate) fn reset(&self) -> c_int {
+        // SAFETY: the statement is valid.
+        unsafe { system!(sqlite3_reset(self.0 => StmtPtr) -> c_int) }
+    }
+
+    pub(super) fn finalize(self) -> c_int {
+        // SAFETY: the statement is valid, and is not dropped afterwards.
+        unsafe { system!(sqlite3_finalize(ManuallyDrop::new(self).0 => StmtPtr) -> c_int) }
+    }
+
+    /// The number of columns.
+    pub(crate) fn width(&self) -> usize {
+        // SAFETY: the statement is valid.
+        unsafe { system!(sqlite3_column_count(self.0 => StmtPtr) -> c_int).unsigned_abs() as usize }
+    }
+
+    /// Steps to the end while [`OUTCOME`] has this outcome. Returns the last result code.
+    pub(crate) fn finish(&self, outcome: Result<()>) -> c_int {
+        PENDING_ERROR.set(outcome.as_ref().err().map_or(null(), std::ptr::from_ref));
+        let code = std::iter::repeat_with(|| self.step()).find(|code| *code != code::ROW);
+        PENDING_ERROR.set(null());
+        code.unwrap_or(code::DONE)
+    }
+
+    /// Steps to the next row, and returns its first column.
+    pub(crate) fn next_value(&self) -> Result<Value> {
+        self.expect(self.step(), code::ROW)?;
+        let stmt = self.0;
+        // SAFETY: the statement is on a row, and a value's length is read after its address.
+        unsafe {
+            let bytes = || {
+                let start = system!(sqlite3_column_blob(stmt => StmtPtr, 0 => c_int) -> *const u8);
+                match system!(sqlite3_column_bytes(stmt => StmtPtr, 0 => c_int) -> c_int) {
+                    0 => Ok(Vec::new()),
+                    _ if start.is_null() => Err(Error::new(code::NOMEM, "out of memory")),
+                    length => {
+                        Ok(std::slice::from_raw_parts(start, length.unsigned_abs() as usize)
+                            .to_vec())
+                    }
+                }
+            };
+            Ok(match system!(sqlite3_column_type(stmt => StmtPtr, 0 => c_int) -> c_int) {
+                1 => Value::Integer(
+                    system!(sqlite3_column_int64(stmt => StmtPtr, 0 => c_int) -> i64),
+                ),
+                2 => {
+                    Value::Real(system!(sqlite3_column_double(stmt => StmtPtr, 0 => c_int) -> f64))
+                }
+                3 => Value::Text(String::from_utf8(bytes()?).map_err(|_| {
+                    Error::new(
+                        code::MISMATCH,
+                        "a text parameter is not valid UTF-8; bind it as a BLOB",
+                    )
+                })?),
+                4 => Value::Blob(bytes()?),
+                _ => Value::Null,
+            })
+        }
+    }
+
+    /// Binds `values`, and steps to the first row.
+    pub(crate) fn restart_with(&self, values: &[Value]) -> Result<()> {
+        self.reset();
+        let stmt = self.0;
+        for (at, value) in (1..).zip(values) {
+            // SAFETY: the statement is valid, and SQLite copies the given number of bytes.
+            let code = unsafe {
+                match value {
+                    Value::Null => {
+                        system!(sqlite3_bind_null(stmt => StmtPtr, at => c_int) -> c_int)
+                    }
+                    Value::Integer(it) => {
+                        system!(sqlite3_bind_int64(stmt => StmtPtr, at => c_int, *it => i64) -> c_int)
+                    }
+                    Value::Real(it) => {
+                        system!(sqlite3_bind_double(stmt => StmtPtr, at => c_int, *it => f64) -> c_int)
+                    }
+                    Value::Text(it) => system!(sqlite3_bind_text64(
+                        stmt => StmtPtr, at => c_int, it.as_ptr() => *const u8,
+                        it.len() as u64 => u64, TRANSIENT => isize, UTF8 => u8
+                    ) -> c_int),
+                    Value::Blob(it) => system!(sqlite3_bind_blob64(
+                        stmt => StmtPtr, at => c_int, it.as_ptr() => *const u8,
+                        it.len() as u64 => u64, TRANSIENT => isize
+                    ) -> c_int),
+                }
+            };
+            self.expect(code, code::OK)?;
+        }
+        self.expect(self.step(), code::ROW)
+    }
+
+    pub(crate) fn expanded_sql(&self) -> Option<String> {
+        // SAFETY: the statement is valid, and the text is freed after it has been copied.
+        unsafe {
+            let text = system!(sqlite3_expanded_sql(self.0 => StmtPtr) -> *const c_char);
+            let copy =
+                (!text.is_null()).then(|| CStr::from_ptr(text).to_string_lossy().into_owned());
+            system!(sqlite3_free(text => *const c_char));
+            copy
+        }
+    }
+}
+
+impl Drop for Stmt {
+    fn drop(&mut self) {
+        Self(self.0).finalize();
+    }
+}
+
+/// The address of a `sqlite3_filename`, which functions such as `sqlite3_uri_parameter` read around.
+pub(crate) struct FileName(pub(super) usize);
+
+impl FileName {
+    pub(crate) fn new(path: &Path) -> Self {
+        let (path, empty) = ([path.as_os_str().as_bytes(), b"\0"].concat(), c"".as_ptr());
+        // SAFETY: the strings end with NUL, and SQLite copies them.
+        Self(unsafe {
+            system!(sqlite3_create_filename(
+                path.as_ptr() => *const u8, empty => *const c_char, empty => *const c_char,
+                0 => c_int, null_mut() => Opaque
+            ) -> usize)
+        })
+    }
+}
+
+impl Drop for FileName {
+    fn drop(&mut self) {
+        // SAFETY: the name is null or comes from `sqlite3_create_filename`.
+        unsafe { system!(sqlite3_free_filename(self.0 => usize)) }
+    }
+}

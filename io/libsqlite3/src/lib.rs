@@ -1,0 +1,28 @@
+//! A library with SQLite's C interface, which a program loads in place of `libsqlite3.so.0`. Opening a
+//! [pointer file](pointer_file) connects to a cluster. Everything else is left to the system's SQLite.
+//!
+//! A call passes through these layers:
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`ffi`] | The exported functions, and calls of the system's SQLite. The only unsafe code. |
+//! | [`handles`] | The real SQLite handles that stand in for a remote connection and its statements |
+//! | [`connection`] | Describes and runs statements, through `quorate_sql`'s `Connection` |
+//! | [`transport`] | Sends one request and blocks until it is answered or interrupted |
+//! | [`cluster`] | The failover clients that the connections of a process share |
+#![deny(unsafe_code)]
+
+mod cluster;
+mod connection;
+mod error;
+mod ffi;
+mod handles;
+mod pointer_file;
+mod shape;
+mod text;
+mod transport;
+
+/// Locks a mutex, ignoring poisoning.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
