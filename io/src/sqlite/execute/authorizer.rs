@@ -28,7 +28,8 @@ const MODULES: [&str; 10] = [
     "rtree_i32",
 ];
 
-/// Common functions whose time is linear in the size of their arguments and their result.
+/// Common functions whose time is linear in the size of their arguments and their result. So is
+/// that of the date functions `django_*`.
 #[rustfmt::skip]
 const CHEAP_FUNCTIONS: [&str; 32] = [
     "->", "->>", "abs", "avg", "coalesce", "count", "current_date", "current_timestamp", "date",
@@ -204,7 +205,8 @@ impl Authorizer {
         }
         if let AuthAction::Function { function_name } = context.action {
             state.info.nested_changes_call |= by_trigger && function_name == "changes";
-            state.saw_costly_function |= !CHEAP_FUNCTIONS.contains(&function_name);
+            state.saw_costly_function |=
+                !CHEAP_FUNCTIONS.contains(&function_name) && !function_name.starts_with("django_");
         }
         match authorize(&context.action, context.database_name, &mut state.info) {
             Ok(()) => Authorization::Allow,

@@ -24,7 +24,7 @@ use crate::sqlite::replicate::alter_column::AlterColumn;
 use quorate_core::sql::lexer;
 
 /// SQLite's own limit on the length of a value.
-const LENGTH_MAX: u64 = 1_000_000_000;
+pub(super) const LENGTH_MAX: u64 = 1_000_000_000;
 /// Larger statements are evicted from the cache, since 256 of them would use too much memory.
 const CACHED_SQL_BYTES_MAX: usize = 64 * 1024;
 

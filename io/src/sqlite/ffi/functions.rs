@@ -34,9 +34,11 @@ pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
     register(conn, &FUNCTIONS, FLAGS)
 }
 
-/// Replaces `random()` and `randomblob()` on `conn`. They stay usable in defaults and triggers.
+/// Replaces `random()` and `randomblob()` on `conn`, and adds Django's `rand()`. They are usable in
+/// defaults and triggers.
 pub(crate) fn install_random(conn: &Connection) -> rusqlite::Result<()> {
-    let functions: [(_, _, Function); 2] = [(c"random", 0, random), (c"randomblob", 1, randomblob)];
+    let functions: [(_, _, Function); 3] =
+        [(c"rand", 0, rand), (c"random", 0, random), (c"randomblob", 1, randomblob)];
     register(conn, &functions, ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS)
 }
 
@@ -204,6 +206,15 @@ unsafe extern "C" fn random(context: Context, _: c_int, _: Arguments) {
     let number = i64::from_le_bytes(bytes).max(-i64::MAX);
     // SAFETY: the context is valid during the call.
     unsafe { ffi::sqlite3_result_int64(context, number) }
+}
+
+/// A uniform number from 0 up to, but excluding, 1.
+unsafe extern "C" fn rand(context: Context, _: c_int, _: Arguments) {
+    let mut bytes = [0; 8];
+    super::inputs::fill_random(&mut bytes);
+    let number = (u64::from_le_bytes(bytes) >> 11) as f64 / (1_u64 << 53) as f64;
+    // SAFETY: the context is valid during the call.
+    unsafe { ffi::sqlite3_result_double(context, number) }
 }
 
 unsafe extern "C" fn randomblob(context: Context, _: c_int, values: Arguments) {

@@ -55,6 +55,17 @@ pub(crate) fn callback<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
+/// Runs `work`, which allocates `bytes` outside SQLite, if both budgets have room for them.
+pub(crate) fn reserved<T>(bytes: u32, work: impl FnOnce() -> T) -> Option<T> {
+    let bytes = i64::from(bytes);
+    let callback = CALLBACK.replace(Callback::None);
+    let is_admitted = thread_admits(bytes) && node_admits(bytes);
+    CALLBACK.set(callback);
+    let result = is_admitted.then(work)?;
+    account_memory(-bytes, false);
+    Some(result)
+}
+
 /// Whether the running [`callback`] has exceeded a budget.
 pub(crate) fn is_overdrawn() -> bool {
     CALLBACK.get() == Callback::Overdrawn

@@ -4,14 +4,14 @@ use super::*;
 
 /// Checks an expression on the write path and on the read path.
 #[track_caller]
-fn evaluates(copies: &mut Copies, expression: &str, expected: Value) {
+pub(super) fn evaluates(copies: &mut Copies, expression: &str, expected: Value) {
     let (sql, expected) = (format!("SELECT {expression}"), [[expected]]);
     assert_eq!(copies.run(&[&sql])[0].rows, expected, "{sql}");
     assert_eq!(query(&copies.follower, &sql), expected, "{sql}");
 }
 
 #[track_caller]
-fn fails(copies: &mut Copies, expression: &str, message: &str) {
+pub(super) fn fails(copies: &mut Copies, expression: &str, message: &str) {
     copies.rejects(&[&format!("SELECT {expression}")], SqlErrorKind::Statement, message);
 }
 

@@ -7,6 +7,7 @@ mod checksums;
 mod conformance;
 mod connection;
 mod describing;
+mod django;
 mod effects;
 mod extensions;
 mod faults;

@@ -1,8 +1,9 @@
-//! SQL functions that plain SQLite lacks: `regexp` and libSQL's vector functions and indexes.
+//! SQL functions that plain SQLite lacks: `regexp`, Django's, and libSQL's vectors.
 //!
 //! The schema may use them, so every connection has them, and their results must not change between
 //! releases or platforms.
 
+mod django;
 mod regexp;
 mod vector;
 pub(crate) mod vector_index;
@@ -14,6 +15,10 @@ use rusqlite::{Connection, ffi};
 use crate::sqlite::ffi::{memory, query_table};
 
 type Function = fn(&Context<'_>) -> rusqlite::Result<Value>;
+
+const FLAGS: FunctionFlags = FunctionFlags::SQLITE_UTF8
+    .union(FunctionFlags::SQLITE_DETERMINISTIC)
+    .union(FunctionFlags::SQLITE_INNOCUOUS);
 
 /// Name, argument count and implementation.
 const FUNCTIONS: [(&str, i32, Function); 11] = [
@@ -34,16 +39,17 @@ const FUNCTIONS: [(&str, i32, Function); 11] = [
 /// Registers the functions on `conn`.
 pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
     query_table::register(conn, "vector_top_k", &vector_index::TOP_K)?;
-    let flags = FunctionFlags::SQLITE_UTF8
-        | FunctionFlags::SQLITE_DETERMINISTIC
-        | FunctionFlags::SQLITE_INNOCUOUS;
+    django::install(conn)?;
     FUNCTIONS.into_iter().try_for_each(|(name, arguments, function)| {
-        conn.create_scalar_function(name, arguments, flags, move |context| call(function, context))
+        conn.create_scalar_function(name, arguments, FLAGS, move |context| call(function, context))
     })
 }
 
 /// Runs a function, and then fails it if reading its arguments has exceeded a memory budget.
-fn call(function: Function, context: &Context<'_>) -> rusqlite::Result<Value> {
+fn call<T>(
+    function: impl Fn(&Context<'_>) -> rusqlite::Result<T>,
+    context: &Context<'_>,
+) -> rusqlite::Result<T> {
     memory::callback(|| {
         let result = function(context);
         if memory::is_overdrawn() {
