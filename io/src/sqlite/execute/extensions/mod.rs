@@ -40,6 +40,12 @@ const FUNCTIONS: [(&str, i32, Function); 11] = [
 pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
     query_table::register(conn, "vector_top_k", &vector_index::TOP_K)?;
     django::install(conn)?;
+    // For `.schema` in the `sqlite3` program, which defines these to qualify and indent a statement.
+    for (name, arguments) in [("shell_add_schema", 3), ("shell_format_schema", 2)] {
+        conn.create_scalar_function(name, arguments, FLAGS, |it| {
+            call(|it| it.get::<Value>(0), it)
+        })?;
+    }
     FUNCTIONS.into_iter().try_for_each(|(name, arguments, function)| {
         conn.create_scalar_function(name, arguments, FLAGS, move |context| call(function, context))
     })
