@@ -46,6 +46,7 @@ pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
             call(|it| it.get::<Value>(0), it)
         })?;
     }
+    conn.create_scalar_function("shell_module_schema", 1, FLAGS, |_| Ok(Value::Null))?;
     FUNCTIONS.into_iter().try_for_each(|(name, arguments, function)| {
         conn.create_scalar_function(name, arguments, FLAGS, move |context| call(function, context))
     })
