@@ -23,6 +23,8 @@ pub enum Value {
     Text(String),
     /// BLOB.
     Blob(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// TEXT that is not valid UTF-8. Results have it only with [`Statements::raw_text`].
+    RawText(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 impl Value {
@@ -32,7 +34,7 @@ impl Value {
         size_of::<Self>()
             + match self {
                 Self::Text(text) => text.len(),
-                Self::Blob(bytes) => bytes.len(),
+                Self::Blob(bytes) | Self::RawText(bytes) => bytes.len(),
                 Self::Null | Self::Integer(_) | Self::Real(_) => 0,
             }
     }
@@ -97,6 +99,8 @@ pub struct Statements {
     /// The most bytes of rows that the response may contain; the engine's own limit applies too.
     /// Further rows are [spooled](crate::spool). With `None` they are an error.
     pub inline_bytes: Option<u32>,
+    /// Whether results may have [`Value::RawText`]. Otherwise invalid UTF-8 becomes U+FFFD.
+    pub raw_text: bool,
     /// Present if the client resends the request itself and keeps its suspects. A node then reports
     /// [`Interrupted`](super::RequestError::Interrupted) instead of resending it.
     pub suspects: Option<Suspects>,
@@ -110,7 +114,14 @@ impl Statements {
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
         let statements = Arc::new(statements);
-        Self { statements, state: None, inline_bytes: None, suspects: None, busy_timeout: None }
+        Self {
+            statements,
+            state: None,
+            inline_bytes: None,
+            raw_text: false,
+            suspects: None,
+            busy_timeout: None,
+        }
     }
 
     /// Whether a statement writes, judging by its keywords.

@@ -265,6 +265,7 @@ impl Row {
                 Value::Real(_) => "a REAL",
                 Value::Text(_) => "TEXT",
                 Value::Blob(_) => "a BLOB",
+                Value::RawText(_) => "TEXT that is not UTF-8",
             },
             expected: T::WANTED,
         })

@@ -16,7 +16,6 @@ pub(crate) mod code {
     pub(crate) const NOTFOUND: i32 = 12;
     pub(crate) const CANTOPEN: i32 = 14;
     pub(crate) const TOOBIG: i32 = 18;
-    pub(crate) const MISMATCH: i32 = 20;
     pub(crate) const MISUSE: i32 = 21;
     pub(crate) const AUTH: i32 = 23;
     pub(crate) const ROW: i32 = 100;

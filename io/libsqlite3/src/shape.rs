@@ -2,7 +2,7 @@
 //!
 //! The cache is only a hint. Parameters follow from the text, and each result brings its own columns.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_sql::{Column, Description};
@@ -32,7 +32,7 @@ impl Shape {
 /// Shapes by SQL text.
 #[derive(Default)]
 pub(crate) struct ShapeCache {
-    shapes: HashMap<Box<str>, Arc<Shape>>,
+    shapes: BTreeMap<Box<str>, Arc<Shape>>,
     bytes: usize,
 }
 

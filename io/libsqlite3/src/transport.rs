@@ -104,6 +104,8 @@ impl Transport for Link {
             *consistency = level.into();
         }
         statements.inline_bytes = Some(INLINE_BYTES);
+        // PHP binds binary data as text.
+        statements.raw_text = true;
         statements.busy_timeout = match self.busy {
             _ if op.is_read_only() => None,
             BusyPolicy::Wait => None,

@@ -161,7 +161,7 @@ fn disguised_type(value: &Value) -> Option<&'static str> {
     match value {
         Value::Integer(number) if number.unsigned_abs() > EXACT_INTEGER_MAX => Some("integer"),
         Value::Real(number) if number.is_infinite() => Some("real"),
-        Value::Blob(_) => Some("blob"),
+        Value::Blob(_) | Value::RawText(_) => Some("blob"),
         _ => None,
     }
 }
@@ -176,6 +176,6 @@ fn write_value(out: &mut Vec<u8>, value: &Value) {
             write_json(out, if *number > 0.0 { "Infinity" } else { "-Infinity" });
         }
         (Value::Text(text), _) => write_json(out, text),
-        (Value::Blob(bytes), _) => write_json(out, &BASE64.encode(bytes)),
+        (Value::Blob(bytes) | Value::RawText(bytes), _) => write_json(out, &BASE64.encode(bytes)),
     }
 }

@@ -250,7 +250,9 @@ fn literal(value: &Value) -> String {
         Value::Integer(number) => number.to_string(),
         Value::Real(number) => format!("{number:?}"),
         Value::Text(text) => quoted(text, '\''),
-        Value::Blob(bytes) => blob_literal(&bytes[..bytes.len().min(VALUE_CHARS_MAX)]),
+        Value::Blob(bytes) | Value::RawText(bytes) => {
+            blob_literal(&bytes[..bytes.len().min(VALUE_CHARS_MAX)])
+        }
     };
     shortened(text, VALUE_CHARS_MAX)
 }

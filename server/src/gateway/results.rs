@@ -256,7 +256,7 @@ impl RowWriter {
         let format = self.format;
         let (before, after) = match cell {
             Cell::Text(_) | Cell::TextPart(_) => format.text,
-            Cell::Blob(_) | Cell::BlobPart(_) => format.blob,
+            Cell::Blob(_) | Cell::BlobPart(_) | Cell::RawText(_) => format.blob,
             Cell::Null | Cell::Integer(_) | Cell::Real(_) => ("", ""),
         };
         if self.is_between_rows() {
@@ -278,7 +278,7 @@ impl RowWriter {
                 out.pop();
                 out.remove(start);
             }
-            Cell::Blob(bytes) | Cell::BlobPart(bytes) => {
+            Cell::Blob(bytes) | Cell::BlobPart(bytes) | Cell::RawText(bytes) => {
                 out.extend_from_slice(format.base64.encode(bytes).as_bytes());
             }
             scalar => (format.write_scalar)(out, scalar.append_to(None)),

@@ -114,7 +114,7 @@ impl Json for Value {
             }
             Self::Real(value) => append!(out, br#"{"type":"float","value":"#, value),
             Self::Text(text) => append!(out, br#"{"type":"text","value":"#, text),
-            Self::Blob(bytes) => {
+            Self::Blob(bytes) | Self::RawText(bytes) => {
                 append!(out, br#"{"type":"blob","base64":"#, STANDARD_NO_PAD.encode(bytes));
             }
         }

@@ -192,7 +192,7 @@ impl Serialize for PlainValue<'_> {
             }
             Value::Real(real) => real.serialize(serializer),
             Value::Text(text) => text.serialize(serializer),
-            Value::Blob(bytes) => {
+            Value::Blob(bytes) | Value::RawText(bytes) => {
                 serializer.collect_map([("base64", STANDARD_NO_PAD.encode(bytes))])
             }
         }

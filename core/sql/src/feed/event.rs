@@ -198,6 +198,7 @@ impl<'a> From<&'a Value> for Field<'a> {
             Value::Real(number) => Self::Real(*number),
             Value::Text(text) => Self::Text(text.as_bytes()),
             Value::Blob(bytes) => Self::Blob(bytes),
+            Value::RawText(bytes) => Self::Text(bytes),
         }
     }
 }

@@ -29,6 +29,8 @@ pub enum Cell<'a> {
     TextPart(&'a str),
     /// A part of a BLOB that continues in the next cell. Its length is a multiple of 3.
     BlobPart(#[serde(with = "serde_bytes")] &'a [u8]),
+    /// A [`Value::RawText`], or its last part. The earlier ones are [`Cell::BlobPart`]s.
+    RawText(#[serde(with = "serde_bytes")] &'a [u8]),
 }
 
 impl<'a> From<&'a Value> for Cell<'a> {
@@ -39,6 +41,7 @@ impl<'a> From<&'a Value> for Cell<'a> {
             Value::Real(real) => Self::Real(*real),
             Value::Text(text) => Self::Text(text),
             Value::Blob(bytes) => Self::Blob(bytes),
+            Value::RawText(bytes) => Self::RawText(bytes),
         }
     }
 }
@@ -56,6 +59,10 @@ impl Cell<'_> {
             Self::Blob(bytes) if bytes.len() > CELL_BYTES_MAX => {
                 let (first, rest) = bytes.split_at(CELL_BYTES_MAX);
                 (Self::BlobPart(first), Some(Self::Blob(rest)))
+            }
+            Self::RawText(bytes) if bytes.len() > CELL_BYTES_MAX => {
+                let (first, rest) = bytes.split_at(CELL_BYTES_MAX);
+                (Self::BlobPart(first), Some(Self::RawText(rest)))
             }
             whole => (whole, None),
         };
@@ -86,6 +93,10 @@ impl Cell<'_> {
                 Value::Blob(bytes)
             }
             (Self::Blob(part) | Self::BlobPart(part), _) => Value::Blob(part.to_vec()),
+            (Self::RawText(part), Some(Value::Blob(bytes))) => {
+                Value::RawText([&bytes, part].concat())
+            }
+            (Self::RawText(part), _) => Value::RawText(part.to_vec()),
         }
     }
 }

@@ -124,7 +124,7 @@ fn too_large(message: &str) -> SqlError {
 fn bytes_of(rows: &Rows) -> usize {
     let size = |value: &Value| match value {
         Value::Text(text) => VALUE_BYTES + text.len(),
-        Value::Blob(bytes) => VALUE_BYTES + bytes.len(),
+        Value::Blob(bytes) | Value::RawText(bytes) => VALUE_BYTES + bytes.len(),
         Value::Null | Value::Integer(_) | Value::Real(_) => VALUE_BYTES,
     };
     rows.rows.iter().flatten().map(size).sum()

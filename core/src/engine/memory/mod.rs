@@ -721,7 +721,7 @@ fn digest(table: &str, row: Option<(i64, &Value)>) -> u128 {
             Value::Integer(number) => add(&[&[1], number.to_le_bytes().as_slice()].concat()),
             Value::Real(number) => add(&[&[2], number.to_le_bytes().as_slice()].concat()),
             Value::Text(text) => add(&[&[3], text.as_bytes()].concat()),
-            Value::Blob(bytes) => add(&[&[4], bytes.as_slice()].concat()),
+            Value::Blob(bytes) | Value::RawText(bytes) => add(&[&[4], bytes.as_slice()].concat()),
         }
     }
     hash

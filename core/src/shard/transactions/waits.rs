@@ -47,7 +47,7 @@ fn query_key(step: &Statements) -> Fingerprint {
                     Value::Integer(integer) => integer.hash(hasher),
                     Value::Real(real) => real.to_bits().hash(hasher),
                     Value::Text(text) => text.hash(hasher),
-                    Value::Blob(blob) => blob.hash(hasher),
+                    Value::Blob(blob) | Value::RawText(blob) => blob.hash(hasher),
                 }
             }
         }

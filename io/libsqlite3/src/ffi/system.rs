@@ -238,12 +238,8 @@ impl Stmt {
                 2 => {
                     Value::Real(system!(sqlite3_column_double(stmt => StmtPtr, 0 => c_int) -> f64))
                 }
-                3 => Value::Text(String::from_utf8(bytes()?).map_err(|_| {
-                    Error::new(
-                        code::MISMATCH,
-                        "a text parameter is not valid UTF-8; bind it as a BLOB",
-                    )
-                })?),
+                3 => String::from_utf8(bytes()?)
+                    .map_or_else(|it| Value::RawText(it.into_bytes()), Value::Text),
                 4 => Value::Blob(bytes()?),
                 _ => Value::Null,
             })
@@ -257,6 +253,12 @@ impl Stmt {
         for (at, value) in (1..).zip(values) {
             // SAFETY: the statement is valid, and SQLite copies the given number of bytes.
             let code = unsafe {
+                let text = |it: &[u8]| {
+                    system!(sqlite3_bind_text64(
+                        stmt => StmtPtr, at => c_int, it.as_ptr() => *const u8,
+                        it.len() as u64 => u64, TRANSIENT => isize, UTF8 => u8
+                    ) -> c_int)
+                };
                 match value {
                     Value::Null => {
                         system!(sqlite3_bind_null(stmt => StmtPtr, at => c_int) -> c_int)
@@ -267,10 +269,8 @@ impl Stmt {
                     Value::Real(it) => {
                         system!(sqlite3_bind_double(stmt => StmtPtr, at => c_int, *it => f64) -> c_int)
                     }
-                    Value::Text(it) => system!(sqlite3_bind_text64(
-                        stmt => StmtPtr, at => c_int, it.as_ptr() => *const u8,
-                        it.len() as u64 => u64, TRANSIENT => isize, UTF8 => u8
-                    ) -> c_int),
+                    Value::Text(it) => text(it.as_bytes()),
+                    Value::RawText(it) => text(it),
                     Value::Blob(it) => system!(sqlite3_bind_blob64(
                         stmt => StmtPtr, at => c_int, it.as_ptr() => *const u8,
                         it.len() as u64 => u64, TRANSIENT => isize

@@ -48,7 +48,7 @@ impl InteractiveState {
         Self {
             limits: *limits,
             started: Instant::now(),
-            results: ResultBudget::new(limits, None),
+            results: ResultBudget::new(limits, &Default::default()),
             memory: MemoryBudget::new(limits.memory_bytes),
             flags: TransactionFlags::default(),
             count: 0,
@@ -136,7 +136,7 @@ impl Executor {
         txn: &mut InteractiveState,
         step: &Statements,
     ) -> Result<Outcome, Fault> {
-        txn.results = ResultBudget::new(&txn.limits, step.inline_bytes);
+        txn.results = ResultBudget::new(&txn.limits, step);
         let state = step.state.as_ref();
         self.override_foreign_keys(state.and_then(|state| state.foreign_keys)).map_err(fault)?;
         if let Some(state) = state {
@@ -157,7 +157,7 @@ impl Executor {
             }
         }
         // Close the spool, which could otherwise not be deleted before the next step.
-        txn.results = ResultBudget::new(&txn.limits, None);
+        txn.results = ResultBudget::new(&txn.limits, &Default::default());
         let state = state.map(|_| StateChange {
             deferred_violation: has_deferred_violations(&self.conn),
             ..self.counters.current().report()

@@ -216,7 +216,7 @@ impl SqliteReader {
         if let Some(state) = &transaction.state {
             self.restore_temp(&state.temp)?;
         }
-        let mut budget = ResultBudget::new(limits, transaction.inline_bytes);
+        let mut budget = ResultBudget::new(limits, transaction);
         if let Some(query) = transaction.feed_query() {
             return Ok(vec![feed::query((&self.conn, &self.statements), query, &mut budget)?]);
         }

@@ -2,7 +2,7 @@
 
 use quorate_core::engine::SqlLimits;
 use quorate_core::spool::{Cell, INLINE_BYTES};
-use quorate_core::sql::{Column, Rows, SqlErrorKind, Value};
+use quorate_core::sql::{Column, Rows, SqlErrorKind, Statements, Value};
 use rusqlite::types::ValueRef;
 
 use crate::spool::{SpoolWriter, Spooler};
@@ -22,16 +22,20 @@ pub(crate) struct ResultBudget {
     /// have their own budget because they cannot be spooled.
     names_remaining: Option<usize>,
     spool: Option<SpoolWriter>,
+    /// See [`Statements::raw_text`].
+    raw_text: bool,
 }
 
 impl ResultBudget {
-    pub(crate) fn new(limits: &SqlLimits, inline_bytes: Option<u32>) -> Self {
+    pub(crate) fn new(limits: &SqlLimits, request: &Statements) -> Self {
+        let Statements { inline_bytes, raw_text, .. } = *request;
         let limit = limits.result_bytes;
         let inline_bytes = inline_bytes.map(|bytes| bytes.min(crate::memory::fit(INLINE_BYTES)));
         let inline_bytes = inline_bytes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         Self {
             remaining: inline_bytes.map_or(limit, |bytes| bytes.min(limit)),
             limit,
+            raw_text,
             names_remaining: inline_bytes.map(|_| limit),
             spool: None,
         }
@@ -66,7 +70,7 @@ impl<'a> RowCollector<'a> {
         }
     }
 
-    /// Adds the next value of the current row. Invalid UTF-8 in TEXT is replaced with U+FFFD.
+    /// Adds the next value of the current row.
     pub(crate) fn push(&mut self, value: ValueRef<'_>) -> Result<(), ExecError> {
         let text;
         let (cell, length) = match value {
@@ -74,6 +78,9 @@ impl<'a> RowCollector<'a> {
             ValueRef::Integer(integer) => (Cell::Integer(integer), 0),
             ValueRef::Real(real) => (Cell::Real(real), 0),
             ValueRef::Blob(bytes) => (Cell::Blob(bytes), bytes.len()),
+            ValueRef::Text(bytes) if self.budget.raw_text => {
+                (str::from_utf8(bytes).map_or(Cell::RawText(bytes), Cell::Text), bytes.len())
+            }
             ValueRef::Text(bytes) => {
                 text = String::from_utf8_lossy(bytes);
                 (Cell::Text(&text), text.len())

@@ -299,6 +299,7 @@ fn borrowed(value: &Value) -> ValueRef<'_> {
         Value::Integer(integer) => ValueRef::Integer(*integer),
         Value::Real(real) => ValueRef::Real(*real),
         Value::Text(text) => ValueRef::Text(text.as_bytes()),
+        Value::RawText(text) => ValueRef::Text(text),
         Value::Blob(blob) => ValueRef::Blob(blob),
     }
 }

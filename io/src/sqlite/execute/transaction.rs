@@ -330,7 +330,7 @@ impl Executor {
         limits: &SqlLimits,
     ) -> Result<Vec<Rows>, ExecError> {
         let statements = transaction.statements();
-        let mut budget = ResultBudget::new(limits, transaction.inline_bytes);
+        let mut budget = ResultBudget::new(limits, transaction);
         let mut results = Vec::with_capacity(statements.len());
         let mut flags = TransactionFlags::default();
         let quota = self.begin_quota_check(statements, limits)?;

@@ -257,6 +257,7 @@ fn literal(value: &Value) -> String {
         Value::Integer(integer) => integer.to_string(),
         Value::Real(real) => real_literal(*real),
         Value::Text(text) => text_literal(text.as_bytes()),
+        Value::RawText(text) => text_literal(text),
         Value::Blob(tagged) => match tagged.split_last() {
             Some((b't', text)) => text_literal(text),
             Some((_, blob)) => blob_literal(blob),

@@ -86,7 +86,7 @@ fn cell(value: &Value) -> String {
         Value::Integer(integer) => integer.to_string(),
         Value::Real(real) => self::real(*real),
         Value::Text(text) => printable(text),
-        Value::Blob(bytes) => blob_literal(bytes),
+        Value::Blob(bytes) | Value::RawText(bytes) => blob_literal(bytes),
     }
 }
 
@@ -127,7 +127,9 @@ fn json_value(value: &Value) -> String {
         }
         Value::Real(real) => serde_json::Value::from(*real).to_string(),
         Value::Text(text) => json_text(text),
-        Value::Blob(bytes) => format!("{{\"base64\":\"{}\"}}", BASE64.encode(bytes)),
+        Value::Blob(bytes) | Value::RawText(bytes) => {
+            format!("{{\"base64\":\"{}\"}}", BASE64.encode(bytes))
+        }
     }
 }
 

@@ -265,7 +265,7 @@ fn value_to_json(value: Value) -> serde_json::Value {
         Value::Real(real) if real.is_infinite() => json!(if real > 0.0 { "Inf" } else { "-Inf" }),
         Value::Real(real) => real.into(),
         Value::Text(text) => text.into(),
-        Value::Blob(bytes) => json!({ "base64": BASE64.encode(bytes) }),
+        Value::Blob(bytes) | Value::RawText(bytes) => json!({ "base64": BASE64.encode(bytes) }),
     }
 }
 
