@@ -29,7 +29,7 @@ trap report EXIT
 # These tests mostly wait, so run more of them at once than there are cores.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
 # Selecting the whole workspace reuses the build of `cargo test --workspace`.
-cargo test --workspace --locked --test loopback --test worlds --no-run
+cargo build --workspace --locked --lib --test loopback --test worlds
 binaries=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
 export QUORATE_BIN=${QUORATE_BIN:-$binaries/quorate}
 export QUORATE_SIM_BIN=${QUORATE_SIM_BIN:-$binaries/quorate-sim}

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 
 use serde_json::Value;
 
@@ -20,6 +20,15 @@ pub fn quorate() -> &'static Path {
 pub fn simulator() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| locate("quorate-sim", &["QUORATE_SIM_BIN"]))
+}
+
+/// The directory of [`quorate`], with the client library in it. Builds that unless `QUORATE_BIN` is set.
+pub fn client_library() -> &'static Path {
+    static BUILT: Once = Once::new();
+    if std::env::var_os("QUORATE_BIN").is_none() {
+        BUILT.call_once(|| _ = cargo_build(&["--workspace", "--lib"]));
+    }
+    quorate().parent().expect("a directory")
 }
 
 /// The path of a program that `tests/install-cloud-tools.sh` installs.
@@ -82,17 +91,22 @@ fn locate(package: &str, variables: &[&str]) -> PathBuf {
     variables.iter().find_map(std::env::var_os).map_or_else(|| build(package), PathBuf::from)
 }
 
-/// Builds the binary of the same name in `package`, and returns its path.
-fn build(package: &str) -> PathBuf {
+/// Builds `targets` in the profile of this test, and returns Cargo's messages.
+fn cargo_build(targets: &[&str]) -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--message-format", "json-render-diagnostics"]);
-    command.args(["--package", package, "--bin", package]).current_dir(WORKSPACE);
+    command.args(targets).current_dir(WORKSPACE);
     command.args((!cfg!(debug_assertions)).then_some("--release"));
     let output = command.output().expect("cargo runs");
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "failed to build {package}:\n{text}");
-    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "failed to build {targets:?}:\n{text}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Builds the binary of the same name in `package`, and returns its path.
+fn build(package: &str) -> PathBuf {
+    let text = cargo_build(&["--package", package, "--bin", package]);
     let messages = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let mut paths = messages.filter(|message| message["target"]["name"] == package);
     let path = paths.find_map(|message| message["executable"].as_str().map(PathBuf::from));

@@ -44,7 +44,7 @@ mod view;
 mod wait;
 mod watchdog;
 
-pub use binary::{quorate, tool_path};
+pub use binary::{client_library, quorate, tool_path};
 pub use cli::CheckOutput;
 pub use damage::{Checksum, create_copy, damage_copy, edit_copy};
 pub use demo::*;

@@ -49,6 +49,7 @@ mod join_rejection;
 mod large_requests;
 mod large_results;
 mod large_transactions;
+mod library;
 mod lifecycle;
 mod local_failover;
 mod long_reads;

@@ -1,0 +1,145 @@
+"""What the library does beyond running statements, through Python's `sqlite3` module."""
+
+import os
+import resource
+import sqlite3
+import threading
+import unittest
+from pathlib import Path
+
+ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) "
+
+
+def connect(name="app.quorate", **options):
+    return sqlite3.connect(name, **{"isolation_level": None, "timeout": 60, **options})
+
+
+def in_child(work):
+    """Starts `work` in a forked process. Returns a function that waits for its success."""
+    child = os.fork()
+    if child == 0:
+        try:
+            work()
+            os._exit(0)
+        except BaseException as error:
+            print(repr(error), flush=True)
+            os._exit(1)
+    return lambda: os.waitpid(child, 0)[1] == 0
+
+
+class Interface(unittest.TestCase):
+    def setUp(self):
+        self.db = connect(check_same_thread=False)
+        self.addCleanup(self.db.close)
+        self.db.executescript("DROP TABLE IF EXISTS t; CREATE TABLE t(n); INSERT INTO t VALUES(0)")
+
+    def value(self):
+        return self.db.execute("SELECT n FROM t").fetchone()[0]
+
+    def fails(self, code, text, call, *arguments):
+        with self.assertRaisesRegex(sqlite3.Error, text) as raised:
+            call(*arguments)
+        self.assertEqual(raised.exception.sqlite_errorname, code)
+
+    def test_threads_and_forked_children_have_their_own_transactions(self):
+        def increment(db):
+            for _ in range(10):
+                db.execute("BEGIN IMMEDIATE")
+                db.execute("UPDATE t SET n = ? + 1", db.execute("SELECT n FROM t").fetchone())
+                db.execute("COMMIT")
+
+        increment(self.db)
+        threads = [threading.Thread(target=increment, args=[connect(check_same_thread=False)])
+                   for _ in range(3)]
+        children = [in_child(lambda: increment(self.db)) for _ in range(3)]
+        [thread.start() for thread in threads]
+        [thread.join() for thread in threads]
+        self.assertTrue(all([succeeds() for succeeds in children]))
+        self.assertEqual(self.value(), 70)
+
+    def test_child_neither_commits_nor_rolls_back_its_parents_transaction(self):
+        self.db.executescript("BEGIN; UPDATE t SET n = 1")
+        self.assertTrue(in_child(lambda: self.fails("SQLITE_ABORT_ROLLBACK", "parent", self.db.commit))())
+        self.assertTrue(in_child(self.db.close)())
+        self.db.commit()
+        self.assertEqual(self.value(), 1)
+
+    def test_large_result_is_streamed_between_other_statements(self):
+        peak_kib = lambda: resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        before, count = peak_kib(), 0
+        for count, blob in self.db.execute(ENDLESS + "SELECT i, zeroblob(100000) FROM n LIMIT 1000"):
+            self.assertEqual(len(blob), 100_000)
+            if count % 100 == 0:
+                self.db.execute("UPDATE t SET n = n + 1")
+        self.assertEqual((count, self.value()), (1000, 10))
+        self.assertLess(peak_kib() - before, 50_000)
+
+    def test_text_that_is_not_utf8_keeps_its_bytes(self):
+        self.db.text_factory = bytearray
+        for data in b"\xff\0a", b"a\xff" * 2_500_000:
+            [(text,)] = self.db.execute("SELECT CAST(? AS TEXT)", [data])
+            self.assertTrue(isinstance(text, bytearray) and text == data)
+
+    def test_busy_timeout_ends_the_wait_and_spares_the_holder(self):
+        impatient, by_pragma = connect(timeout=0), connect()
+        by_pragma.execute("PRAGMA busy_timeout = 20")
+        self.assertEqual(by_pragma.execute("PRAGMA busy_timeout").fetchall(), [(20,)])
+        self.db.execute("BEGIN IMMEDIATE")
+        for db, sql in [(impatient, "DELETE FROM t"), (by_pragma, "BEGIN IMMEDIATE"),
+                        (impatient, "BEGIN; DELETE FROM t")]:
+            self.db.execute("UPDATE t SET n = n + 1")
+            self.fails("SQLITE_BUSY", "^database is locked$", db.executescript, sql)
+        self.db.commit()
+        self.assertEqual(self.value(), 3)
+
+    def test_interrupt_stops_a_query_but_does_not_call_a_write_undone(self):
+        query, write = ENDLESS + "SELECT max(i) FROM n", "DELETE FROM t"
+        self.db.execute(write)
+        holder = connect()
+        holder.execute("BEGIN IMMEDIATE")
+        self.db.set_progress_handler(lambda: 1, 1)
+        self.fails("SQLITE_IOERR", "outcome unknown", self.db.execute, write)
+        holder.close()
+        self.db.set_progress_handler(self.db.interrupt, 1)
+        self.fails("SQLITE_INTERRUPT", "^interrupted$", self.db.execute, query)
+        self.db.set_progress_handler(None, 0)
+        self.assertEqual(self.db.execute("SELECT 1").fetchall(), [(1,)])
+
+    def test_statement_follows_a_migration_by_another_process(self):
+        self.db.execute("SELECT * FROM t").fetchall()
+        self.assertTrue(in_child(lambda: connect().execute("ALTER TABLE t ADD m DEFAULT 5"))())
+        for db in self.db, connect():
+            rows = db.execute("SELECT * FROM t")
+            self.assertEqual((rows.description[1][0], rows.fetchall()), ("m", [(0, 5)]))
+
+    def test_read_only_connection_cannot_write(self):
+        db = connect("file:app.quorate?mode=ro", uri=True)
+        for sql in "DELETE FROM t", "BEGIN; SELECT * FROM t; DELETE FROM t":
+            self.fails("SQLITE_READONLY", "readonly", db.executescript, sql)
+
+    def test_emptied_or_missing_pointer_file_is_not_a_new_database(self):
+        file = Path("copy.quorate")
+        file.write_text(Path("app.quorate").read_text())
+        db = connect(file)
+        file.write_text("")
+        self.fails("SQLITE_CANTOPEN", "is empty", db.execute, "CREATE TABLE fresh(a)")
+        self.fails("SQLITE_CANTOPEN", "is empty", connect, file)
+        file.unlink()
+        self.fails("SQLITE_CANTOPEN", "No such file", connect, file)
+        self.assertFalse(file.exists())
+
+    def test_what_cannot_be_forwarded_fails_but_works_on_a_file(self):
+        plain = connect("plain.db")
+        plain.executescript("CREATE TABLE t(n); INSERT INTO t VALUES(x'00')")
+        for text, call in [
+            ("no such function: mine", lambda db: (db.create_function("mine", 0, int), db.execute("SELECT mine()"))),
+            ("backup API", lambda db: db.backup(connect(":memory:"))),
+            ("blob_open", lambda db: db.blobopen("t", "n", 1).close()),
+            ("serialize", lambda db: db.serialize()),
+            ("authorizer", lambda db: db.set_authorizer(lambda *_: 0)),
+        ]:
+            call(plain)
+            self.assertRaisesRegex(sqlite3.Error, text, call, self.db)
+
+
+unittest.main()

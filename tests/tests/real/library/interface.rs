@@ -1,0 +1,31 @@
+//! The library's interface, apart from any framework.
+
+use super::Site;
+
+#[test]
+fn random_calls_give_the_results_of_sqlite_and_are_clean_under_valgrind() {
+    let output = Site::start(1).run(
+        "cc -g -o differential $SOURCES/differential.c -lsqlite3
+         quorate run -- ./differential 1.db app.quorate 1 10000
+         quorate run -- sqlite3 app.quorate 'DROP TABLE c; DROP TABLE t; DROP TABLE log'
+         quorate run -- valgrind --quiet --error-exitcode=1 --leak-check=full \
+             --{show,errors-for}-leak-kinds=definite,indirect ./differential 2.db app.quorate 2 1500",
+    );
+    assert_eq!(output, "SQLite holds 0 bytes\n".repeat(2));
+}
+
+#[test]
+fn forks_threads_interrupts_and_unsupported_calls_behave_as_documented() {
+    Site::start(3).run("quorate run -- python3 $SOURCES/interface.py");
+}
+
+#[test]
+fn sqlite3_program_prints_the_schema_and_a_dump() {
+    Site::start(1).run(
+        "show() {
+             quorate run -- sqlite3 $1 'CREATE TABLE a(b); CREATE INDEX i ON a(b)' \
+                 'INSERT INTO a VALUES(1.5)' .tables .schema '.schema a' .dump > $1.txt
+         }
+         show plain.db; show app.quorate; diff plain.db.txt app.quorate.txt",
+    );
+}
