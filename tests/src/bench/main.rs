@@ -42,6 +42,10 @@ enum Command {
     ///
     /// Needs the Debian package postgresql. See docs/performance.md for the method.
     Postgres(postgres::Options),
+    /// Python's reads and a Django page through the client library, compared with PostgreSQL
+    ///
+    /// Needs the Debian package postgresql.
+    Library(postgres::library::Options),
     /// The same workloads on this build and on another, in short alternating turns
     Builds(postgres::builds::Options),
     /// Throughput with thousands of connections, memory under large writes, and new clients
@@ -95,6 +99,7 @@ fn main() {
         Command::Scale(options) => scale::run(&options),
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Postgres(options) => postgres::run(&options),
+        Command::Library(options) => postgres::library::run(&options),
         Command::Builds(options) => postgres::builds::run(&options),
         Command::Feed(options) => postgres::feed::run(&options),
         Command::Overload(options) => in_lab(|lab| overload::run(lab, &options)),

@@ -49,6 +49,10 @@ impl<'a> Cluster<'a> {
         &self.quorate.nodes
     }
 
+    pub(super) fn owner(&self) -> &Node {
+        &self.nodes()[self.quorate.leader()]
+    }
+
     pub(super) fn follower(&self) -> &Node {
         &self.nodes()[(self.quorate.leader() + 1) % self.nodes().len()]
     }
