@@ -12,7 +12,7 @@ fn follow_advice(node: &Node, refusal: &str, index: usize) {
 }
 
 #[test]
-fn alembic_rebuilding_a_parent_table_never_empties_its_children() {
+fn alembic_rebuilding_a_parent_table_keeps_its_children() {
     let (python, script) = script(Language::Python, "alembic_rebuild.py");
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
@@ -27,11 +27,6 @@ fn alembic_rebuilding_a_parent_table_never_empties_its_children() {
     let args = [script.to_str().expect("a UTF-8 path"), &address, &token];
     let state = "SELECT a, x, (SELECT sum(\"notnull\") FROM pragma_table_info('a') WHERE name = 'x') FROM a, b";
 
-    let (code, output) = lab.run_program(1, &python, &args);
-    assert_eq!(node.query("demo", state), Ok(vec![json!([1, "x", 0])]), "{output}");
-    assert!(code != 0 && output.contains("PRAGMA foreign_keys = OFF"), "{output}");
-
-    follow_advice(node, &output, 0);
     lab.run_program(1, &python, &args).assert(0, &[]);
     assert_eq!(node.query("demo", state), Ok(vec![json!([1, "x", 1])]));
 }

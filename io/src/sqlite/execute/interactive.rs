@@ -159,7 +159,7 @@ impl Executor {
         // Close the spool, which could otherwise not be deleted before the next step.
         txn.results = ResultBudget::new(&txn.limits, &Default::default());
         let state = state.map(|_| StateChange {
-            deferred_violation: has_deferred_violations(&self.conn),
+            deferred_violation: !txn.flags.dropped_parent && has_deferred_violations(&self.conn),
             ..self.counters.current().report()
         });
         Ok(Outcome { result: failure.map_or(Ok(results), Err), state })

@@ -6,6 +6,7 @@ pub(crate) mod counters;
 pub(crate) mod describe;
 pub(crate) mod executor;
 pub(crate) mod extensions;
+mod foreign_keys;
 pub(crate) mod functions;
 pub(crate) mod interactive;
 mod journal;

@@ -16,6 +16,7 @@ const NAME_BYTES_MAX: usize = 1000;
 pub(crate) struct Savepoint {
     name: String,
     before: RollbackPoint,
+    dropped_parent: bool,
 }
 
 impl Executor {
@@ -53,6 +54,7 @@ impl Executor {
             SavepointCommand::RollbackTo(name) => {
                 let depth = txn.find(&name)?;
                 txn.savepoints.truncate(depth + 1);
+                txn.flags.dropped_parent = txn.savepoints[depth].dropped_parent;
                 let before = txn.savepoints[depth].before.clone();
                 let undo = |executor: &Self| executor.run_savepoint_sql("ROLLBACK TO", depth);
                 Ok(self.rollback_to(&mut txn.memory, before, undo)?)
@@ -81,7 +83,7 @@ impl Executor {
         }
         let before = self.rollback_point();
         txn.memory.unlimited(|| self.run_savepoint_sql("SAVEPOINT", depth))?;
-        txn.savepoints.push(Savepoint { name, before });
+        txn.savepoints.push(Savepoint { name, before, dropped_parent: txn.flags.dropped_parent });
         Ok(())
     }
 

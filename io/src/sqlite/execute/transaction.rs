@@ -18,7 +18,7 @@ use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::feed::SchemaStatement;
-use crate::sqlite::ffi::{has_deferred_violations, memory};
+use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
 };
@@ -332,7 +332,10 @@ impl Executor {
         let statements = transaction.statements();
         let mut budget = ResultBudget::new(limits, transaction);
         let mut results = Vec::with_capacity(statements.len());
-        let mut flags = TransactionFlags::default();
+        let mut flags = TransactionFlags {
+            is_single_statement: statements.len() == 1,
+            ..TransactionFlags::default()
+        };
         let quota = self.begin_quota_check(statements, limits)?;
         for (index, statement) in statements.iter().enumerate() {
             let result = self.run_statement(statement, limits, &mut budget, &mut flags);
@@ -435,6 +438,7 @@ impl Executor {
                 return run(self);
             }
             let ddl = SchemaStatement { altered: info.altered.as_deref(), ..ddl };
+            let run = |it: &mut Self| it.keeping_children(info.dropped.as_deref(), flags, run);
             return self.with_schema_events(ddl, run);
         }
         if info.nested_changes_call {
@@ -502,20 +506,8 @@ impl Executor {
         flags: &TransactionFlags,
         limits: &SqlLimits,
     ) -> Result<(), ExecError> {
-        if has_deferred_violations(&self.conn) {
-            return Err(ExecError::Sql(SqlError::new(
-                SqlErrorKind::Constraint,
-                rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY,
-                "FOREIGN KEY constraint failed at the end of the transaction",
-            )));
-        }
         self.statements.authorizer.set_enforcing(false);
-        if flags.defers {
-            // The pragma would otherwise stay on until the whole batch commits.
-            self.conn
-                .execute_batch("PRAGMA defer_foreign_keys = OFF")
-                .map_err(|error| self.statements.map_error(&error))?;
-        }
+        self.check_foreign_keys(flags)?;
         if flags.writes && self.has_virtual_tables {
             self.flush_virtual_tables()?;
         }
@@ -574,6 +566,10 @@ pub(crate) struct TransactionFlags {
     pub(crate) schema: bool,
     /// `PRAGMA defer_foreign_keys` was used.
     pub(crate) defers: bool,
+    /// A table was dropped while rows of another referred to it.
+    pub(super) dropped_parent: bool,
+    /// The transaction is known to have only one statement.
+    pub(super) is_single_statement: bool,
 }
 
 impl TransactionFlags {
@@ -584,6 +580,8 @@ impl TransactionFlags {
             sequences: self.sequences || other.sequences,
             schema: self.schema || other.schema,
             defers: self.defers || other.defers,
+            dropped_parent: self.dropped_parent || other.dropped_parent,
+            is_single_statement: false,
         }
     }
 }

@@ -18,7 +18,7 @@ impl Copies {
 
     /// Runs a step that must succeed.
     #[track_caller]
-    fn step(&mut self, statements: &[&str]) -> Vec<Rows> {
+    pub(super) fn step(&mut self, statements: &[&str]) -> Vec<Rows> {
         let StepResult { outcome, lost, .. } = self.try_step(statements);
         assert_eq!((outcome.error(), lost), (None, false), "{statements:?}");
         outcome.result.unwrap()
@@ -34,7 +34,7 @@ impl Copies {
 
     /// Finishes the transaction, replicates any changes, and checks that both copies are equal.
     #[track_caller]
-    fn end(&mut self) -> SqlResult {
+    pub(super) fn end(&mut self) -> SqlResult {
         let ExecuteResult { mut outcomes, effects, .. } = self.owner.finish().unwrap();
         self.replicate(effects);
         self.assert_same();

@@ -27,6 +27,7 @@ mod pinned;
 mod pragmas;
 mod quota;
 mod readers;
+mod rebuilds;
 mod recomputed;
 mod refusals;
 mod rows;

@@ -360,14 +360,10 @@ fn drop_table_is_refused_only_if_it_would_change_another_table() {
         copies.run(&["DROP TABLE a"]);
         copies.run(&parent);
         copies.run(&["UPDATE b SET a = 2"]);
-        for first in ["SELECT 1", "PRAGMA defer_foreign_keys = ON"] {
-            let error = copies.refused(&[first, "DROP TABLE IF EXISTS main.A"]);
-            assert_kind(&error, Unsupported, "rows of table b");
-        }
+        copies.rejects(&["DROP TABLE IF EXISTS main.A"], Unsupported, "rows of table b");
+        copies.rejects(&["DROP TABLE a"], Unsupported, "foreign_keys = OFF");
 
         copies.owner.begin(&copies.limits).unwrap();
-        let refused = copies.owner.step(&transaction(&["DROP TABLE a"])).unwrap();
-        assert_kind(&refused.outcome.result.unwrap_err(), Unsupported, "foreign_keys = OFF");
         let remedy = transaction(&["PRAGMA foreign_keys = OFF", "DROP TABLE a"]);
         assert_eq!(copies.owner.step(&remedy).unwrap().outcome.error(), None);
         let effects = copies.owner.finish().unwrap().effects;
