@@ -157,6 +157,10 @@ const PATCHES: &[(&str, &str)] = &[
          if( db->autoCommit!=wasAutoCommit ) rc = rcStatistics ? rcStatistics : SQLITE_IOERR;
          if( 0 ) ",
     ),
+    // COMMIT also fails if the count of deferred violations is negative, which the status omits. The
+    // transaction would be in the log by then.
+    // Test: `negative_count_of_violations_fails_the_transaction_and_not_the_copy`.
+    ("db->nDeferredImmCons>0 || db->nDeferredCons>0;", "db->nDeferredImmCons<0 || db->nDeferredCons<0 || "),
     // `database_list`, as a pragma or as a table, would tell clients the server's paths.
     // Test: `database_list_names_no_file`.
     ("sqlite3BtreeGetFilename(db->aDb[i].pBt));", "1 ? \"\" : "),

@@ -196,6 +196,16 @@ fn defer_foreign_keys_ends_with_its_transaction() {
     copies.finish();
 }
 
+/// A new parent lowers SQLite's count for each of its children, including an older orphan.
+#[test]
+fn negative_count_of_violations_fails_the_transaction_and_not_the_copy() {
+    let (mut copies, orphan) = (table(), "INSERT INTO c VALUES(1)");
+    copies.run(&["CREATE TABLE c(t REFERENCES t DEFERRABLE INITIALLY DEFERRED)"]);
+    copies.run(&["PRAGMA foreign_keys = OFF", orphan, "PRAGMA foreign_keys = ON"]);
+    copies.rejects(&[orphan, "INSERT INTO t VALUES(1, 'a')"], Constraint, "FOREIGN KEY");
+    copies.finish();
+}
+
 #[test]
 fn foreign_keys_default_to_on_and_toggle_on_all_copies() {
     let mut copies = table();
