@@ -53,6 +53,12 @@ fn vector_functions_agree_with_libsql() {
         ("hex(vector64('[1,2]'))", "000000000000F03F000000000000004002"),
         ("hex(vector32(vector64('[1,2]')))", "0000803F00000040"),
         ("hex(vector(x'0000803f01'))", "0000803F"),
+        ("hex(vector8('[1,-2,0.3]'))", "FF00C300C1C0403C000000C0000104"),
+        ("hex(vector16('[0.9999,1e-5,65519,70000,-1e-9]'))", "003CA800FF7B007C008005"),
+        ("hex(vectorb16('[1,-2,0.3]'))", "803F00C0993E06"),
+        ("hex(vector1bit('[1,0,1,1,1,1,1,1,1]'))", "FD01001703"),
+        ("vector_extract(vector8('[1,-2,0.3]'))", "[1,-2,0.294118]"),
+        ("vector_extract(vector1bit('[1,-2,0.3]'))", "[1,-1,1]"),
         ("vector_extract(vector('[]'))", "[]"),
         ("vector_extract('[0.1,1e10,1234567,1e-7,-0]')", "[0.1,1e+10,1.23457e+06,1e-07,0]"),
         ("vector_extract('[1e5,0.0001,123456.5,1e39]')", "[100000,0.0001,123457,Inf]"),
@@ -65,6 +71,8 @@ fn vector_functions_agree_with_libsql() {
         ("vector_distance_cos('[1,2]', '[3,4]')", 0.01613008975982666),
         ("vector_distance_cos(vector64('[1,2]'), vector64('[3,4]'))", 0.01613008975982666),
         ("vector_distance_cos('[0.1,0.7,0.33]', '[0.9,0.25,0.61]')", 0.46435436606407166),
+        ("vector_distance_cos(vector1bit('[1,-2,0.3]'), vector1bit('[4,5,-0.7]'))", 2.0),
+        ("vector_distance_l2(vector16('[1,-2,0.3]'), vector16('[4,5,-0.7]'))", 7.681177616119385),
         ("vector_distance_l2('[1,2]', '[3,5]')", 3.605551242828369),
     ] {
         evaluates(&mut copies, expression, Value::Real(expected));
@@ -83,6 +91,14 @@ fn vector_functions_agree_with_libsql() {
     ] {
         fails(&mut copies, expression, message);
     }
+}
+
+/// Added in turn to 4096², each 1 would be lost to rounding. Only the one in the same lane is.
+#[test]
+fn distances_add_their_terms_in_a_fixed_order() {
+    let (a, b) = (format!("[4096{}]", ",1".repeat(31)), format!("[0{}]", ",0".repeat(31)));
+    let expected = Value::Real((4096.0_f32 * 4096.0 + 30.0).sqrt().into());
+    evaluates(&mut Copies::new(), &format!("vector_distance_l2('{a}', '{b}')"), expected);
 }
 
 #[test]

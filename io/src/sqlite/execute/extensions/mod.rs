@@ -1,4 +1,4 @@
-//! SQL functions that plain SQLite lacks: `regexp`, Django's, and libSQL's vectors.
+//! SQL functions that plain SQLite lacks: `regexp`, Django's, and libSQL's series and vectors.
 //!
 //! The schema may use them, so every connection has them, and their results must not change between
 //! releases or platforms.
@@ -12,6 +12,7 @@ use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::Value;
 use rusqlite::{Connection, ffi};
 
+use self::vector::{ElementType, Metric};
 use crate::sqlite::ffi::{memory, query_table};
 
 type Function = fn(&Context<'_>) -> rusqlite::Result<Value>;
@@ -21,19 +22,23 @@ const FLAGS: FunctionFlags = FunctionFlags::SQLITE_UTF8
     .union(FunctionFlags::SQLITE_INNOCUOUS);
 
 /// Name, argument count and implementation.
-const FUNCTIONS: [(&str, i32, Function); 11] = [
+const FUNCTIONS: [(&str, i32, Function); 15] = [
     ("regexp", 2, regexp::regexp),
-    ("vector", 1, vector::vector32),
-    ("vector32", 1, vector::vector32),
-    ("vector64", 1, vector::vector64),
+    ("vector", 1, |call| vector::convert(call, ElementType::F32)),
+    ("vector32", 1, |call| vector::convert(call, ElementType::F32)),
+    ("vector64", 1, |call| vector::convert(call, ElementType::F64)),
+    ("vector16", 1, |call| vector::convert(call, ElementType::F16)),
+    ("vectorb16", 1, |call| vector::convert(call, ElementType::B16)),
+    ("vector8", 1, |call| vector::convert(call, ElementType::F8)),
+    ("vector1bit", 1, |call| vector::convert(call, ElementType::Bit)),
     ("vector_extract", 1, vector::extract),
-    ("vector_distance_cos", 2, vector::distance_cos),
-    ("vector_distance_l2", 2, vector::distance_l2),
+    ("vector_distance_cos", 2, |call| vector::distance(call, Metric::Cosine)),
+    ("vector_distance_l2", 2, |call| vector::distance(call, Metric::L2)),
     (vector_index::MARKER, -1, vector_index::marker),
     // The names that sqlite-vec uses.
-    ("vec_f32", 1, vector::vector32),
-    ("vec_distance_cosine", 2, vector::distance_cos),
-    ("vec_distance_l2", 2, vector::distance_l2),
+    ("vec_f32", 1, |call| vector::convert(call, ElementType::F32)),
+    ("vec_distance_cosine", 2, |call| vector::distance(call, Metric::Cosine)),
+    ("vec_distance_l2", 2, |call| vector::distance(call, Metric::L2)),
 ];
 
 /// Registers the functions on `conn`.
