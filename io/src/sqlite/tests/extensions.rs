@@ -102,6 +102,27 @@ fn distances_add_their_terms_in_a_fixed_order() {
 }
 
 #[test]
+fn series_agree_with_libsql() {
+    let mut copies = Copies::new();
+    for (source, expected) in [
+        ("generate_series('1', 3.7)", "[1,2,3]"),
+        ("generate_series(10, 1, -4)", "[10,6,2]"),
+        ("generate_series(1, 2, 0)", "[1,2]"),
+        ("generate_series(3, 1)", "[]"),
+        ("generate_series(1, NULL)", "[]"),
+        ("generate_series(1 << 63, 1 << 63, -1)", "[-9223372036854775808]"),
+        ("(SELECT * FROM generate_series(5) LIMIT 2)", "[5,6]"),
+        ("(VALUES (1), (2)), generate_series(1, column1)", "[1,1,2]"),
+    ] {
+        evaluates(&mut copies, &format!("json_group_array(value) FROM {source}"), text(expected));
+    }
+    fails(&mut copies, "* FROM generate_series", "first argument");
+    copies.run(&["CREATE TABLE t AS SELECT * FROM generate_series(1, 9)"]);
+    copies.limits.time_ms = 50;
+    copies.rejects(&["SELECT count(*) FROM generate_series(1, 1 << 62)"], Timeout, "timed out");
+}
+
+#[test]
 fn nearest_vectors_are_found_in_both_spellings() {
     let mut copies =
         Copies::with(&["CREATE TABLE v(id, e)", "INSERT INTO v VALUES(1, '[1,0]'), (2, '[0,1]')"]);

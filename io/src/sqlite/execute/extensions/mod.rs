@@ -5,6 +5,7 @@
 
 mod django;
 mod regexp;
+mod series;
 mod vector;
 pub(crate) mod vector_index;
 
@@ -44,6 +45,7 @@ const FUNCTIONS: [(&str, i32, Function); 15] = [
 /// Registers the functions on `conn`.
 pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
     query_table::register(conn, "vector_top_k", &vector_index::TOP_K)?;
+    query_table::register(conn, "generate_series", &series::SERIES)?;
     django::install(conn)?;
     // For `.schema` in the `sqlite3` program, which defines these to qualify and indent a statement.
     for (name, arguments) in [("shell_add_schema", 3), ("shell_format_schema", 2)] {
