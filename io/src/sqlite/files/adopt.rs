@@ -25,7 +25,7 @@ use crate::sqlite::errors::{code_and_message, fault};
 use crate::sqlite::execute::{authorizer, extensions, schema_text};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::replicate::schema::find_forbidden_name;
-use crate::sqlite::replicate::tables::{TableError, TableInfo};
+use crate::sqlite::replicate::tables::{TableError, TableInfo, quoted};
 use quorate_core::sql::lexer::Token;
 
 /// Why a file cannot be used as the content of a shard.
@@ -238,7 +238,7 @@ fn check_collations(conn: &Connection) -> Result<(), AdoptError> {
 fn check_integrity(conn: &Connection) -> Result<(), AdoptError> {
     let check = || {
         extensions::vector_index::rebuild_all(conn)?;
-        conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0))
+        check_rebuilding_fts(conn)
     };
     let report = check().map_err(|error| match code_and_message(&error) {
         // An index or a generated column needs a function or a collation that is missing.
@@ -263,6 +263,24 @@ fn check_integrity(conn: &Connection) -> Result<(), AdoptError> {
     // added.
     conn.execute_batch("REINDEX").map_err(|_| AdoptError::Corrupt(report.clone()))?;
     if check()? == "ok" { Ok(()) } else { Err(AdoptError::Corrupt(report)) }
+}
+
+/// The first problem that an integrity check finds, or `ok`. FTS5 indexes that disagree with their
+/// content are rebuilt, because older versions of SQLite split some texts into other tokens.
+fn check_rebuilding_fts(conn: &Connection) -> rusqlite::Result<String> {
+    let mut rebuilt = std::collections::BTreeSet::new();
+    loop {
+        // Virtual tables are checked last, so the tables that hold their content are intact.
+        let report: String = conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
+        let table =
+            report.strip_prefix("malformed inverted index for FTS5 table main.").map(quoted);
+        let Some(table) = table.filter(|table| rebuilt.insert(table.clone())) else {
+            return Ok(report);
+        };
+        if conn.execute(&format!("INSERT INTO {table}({table}) VALUES('rebuild')"), []).is_err() {
+            return Ok(report);
+        }
+    }
 }
 
 fn check_schema(conn: &Connection) -> Result<(), AdoptError> {

@@ -122,6 +122,20 @@ fn series_agree_with_libsql() {
     copies.rejects(&["SELECT count(*) FROM generate_series(1, 1 << 62)"], Timeout, "timed out");
 }
 
+/// Up to SQLite 3.45, the trigram tokenizer stopped at a NUL.
+#[test]
+fn full_text_indexes_of_an_older_tokenizer_are_rebuilt_on_restore() {
+    let table = |name| {
+        format!(
+            "CREATE VIRTUAL TABLE {name} USING fts5(body, tokenize=trigram);
+             INSERT INTO {name} VALUES('head');
+             UPDATE {name}_content SET c0 = 'head' || char(0) || 'tail';"
+        )
+    };
+    let copies = Copies::restored(&["f", "g"].map(table).concat());
+    assert_eq!(query(&copies.follower, "SELECT count(*) FROM f('tail'), g('tail')"), [[int(1)]]);
+}
+
 #[test]
 fn nearest_vectors_are_found_in_both_spellings() {
     let mut copies =
