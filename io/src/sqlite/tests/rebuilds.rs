@@ -1,6 +1,9 @@
 //! A transaction may drop a parent table if every child has its parent again at the end.
 
+use std::sync::Arc;
+
 use quorate_core::engine::PrivateResult;
+use quorate_core::sql::{Digest, Journal, JournalStep};
 
 use super::workspaces::Concurrent;
 use super::*;
@@ -116,6 +119,24 @@ fn check_is_due_unless_the_drop_is_rolled_back() {
     copies.step(&["SAVEPOINT a", DROP, "ROLLBACK TO a", "DELETE FROM p"]);
     copies.end().unwrap();
     assert_eq!(query(&copies.follower, "SELECT sum(p) FROM c"), [[int(9)]]);
+    copies.finish();
+}
+
+#[test]
+fn replay_at_a_new_owner_is_checked_again() {
+    let (mut copies, rebuild) = (family("CASCADE"), [DROP, CREATE, FILL]);
+    copies.begin();
+    let digest = Digest::of_outcome(&copies.try_step(&rebuild).outcome);
+    let step = JournalStep { transaction: (*transaction(&rebuild)).clone(), digest, inputs: None };
+    let replay = [transaction(&[]).after(Arc::new(Journal::from(vec![step])))];
+    copies.owner.rollback().unwrap();
+    copies.swap();
+    copies.batch(&replay).remove(0).unwrap();
+    copies.run(&["INSERT INTO p VALUES(3)", "INSERT INTO c VALUES(3)"]);
+    assert_kind(&copies.batch(&replay).remove(0).unwrap_err(), Constraint, ORPHAN);
+    copies.begin();
+    copies.owner.step(&replay[0]).unwrap().outcome.result.unwrap();
+    assert_kind(&copies.end().unwrap_err(), Constraint, ORPHAN);
     copies.finish();
 }
 
