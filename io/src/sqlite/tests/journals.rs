@@ -118,7 +118,7 @@ fn time_and_random_values_repeat_in_defaults_and_triggers() {
         "CREATE TABLE t(a, b DEFAULT CURRENT_TIMESTAMP, c DEFAULT (random()),
                         d DEFAULT (randomblob(16)))",
         "CREATE TRIGGER g AFTER INSERT ON t WHEN new.a NOT NULL BEGIN
-           INSERT INTO t VALUES(NULL, unixepoch('subsec'), random(), randomblob(100));
+           INSERT INTO t VALUES(NULL, unixepoch('subsec'), random() % 1000 + rand(), randomblob(100));
          END",
     ]);
     let (mut txn, all) = (Concurrent::new(&copies), "SELECT rowid, * FROM t");
