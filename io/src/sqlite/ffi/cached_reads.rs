@@ -43,9 +43,14 @@ pub(crate) fn only_cached<T>(reads_max: u32, work: impl FnOnce() -> T) -> (T, bo
     (work(), REFUSED.get())
 }
 
+/// Whether this thread is within [`only_cached`].
+pub(super) fn is_restricted() -> bool {
+    READS_LEFT.get().is_some()
+}
+
 /// Refuses a read of another file if this thread is within [`only_cached`]. Returns whether it did.
 pub(super) fn refuse_read() -> bool {
-    let is_restricted = READS_LEFT.get().is_some();
+    let is_restricted = is_restricted();
     REFUSED.set(REFUSED.get() || is_restricted);
     is_restricted
 }

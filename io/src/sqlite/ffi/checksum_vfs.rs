@@ -18,6 +18,7 @@ use rusqlite::{Connection, ffi};
 
 use super::{cached_reads, check, inputs, memory};
 use crate::sqlite::checksum::{self, damage, table::ChecksumTable, wal_mark::WalMark};
+use crate::sqlite::files::read_ahead::ReadAhead;
 
 /// The name of the VFS.
 const NAME: &CStr = c"quorate-checksums";
@@ -59,8 +60,16 @@ struct Methods {
     outer: ffi::sqlite3_io_methods,
 }
 
-/// The size of the default VFS's file structure. A pointer to the file's table follows it.
-static TABLE_OFFSET: AtomicUsize = AtomicUsize::new(0);
+/// What this VFS adds to an open database file.
+struct FileState {
+    table: Arc<ChecksumTable>,
+    is_read_only: bool,
+    /// Present while a read-only connection holds a snapshot.
+    read_ahead: Option<ReadAhead>,
+}
+
+/// The size of the default VFS's file structure. A pointer to the file's state follows it.
+static STATE_OFFSET: AtomicUsize = AtomicUsize::new(0);
 
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
@@ -80,7 +89,7 @@ fn register() -> bool {
     let Some(default) = (unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }) else {
         return false;
     };
-    TABLE_OFFSET.store(default.szOsFile.unsigned_abs() as usize, Ordering::Relaxed);
+    STATE_OFFSET.store(default.szOsFile.unsigned_abs() as usize, Ordering::Relaxed);
     let vfs = ffi::sqlite3_vfs {
         // Room for a pointer.
         szOsFile: default.szOsFile + 8,
@@ -137,7 +146,7 @@ unsafe extern "C" fn open(
     out_flags: *mut c_int,
 ) -> c_int {
     // SAFETY: SQLite provides the file structure. The default VFS, which `temp` may have replaced
-    // since the registration, lives for the whole process and leaves the table's pointer alone.
+    // since the registration, lives for the whole process and leaves the state's pointer alone.
     // The method table of an open file lives for the whole process too. A main database has a name.
     unsafe {
         (*file).pMethods = std::ptr::null();
@@ -156,6 +165,8 @@ unsafe extern "C" fn open(
                 // Version 3 adds memory mapping, which would bypass verification.
                 iVersion: inner.iVersion.min(2),
                 xClose: Some(close),
+                xRead: Some(read),
+                xShmLock: Some(shm_lock),
                 xFileControl: Some(file_control),
                 xDeviceCharacteristics: Some(device_characteristics),
                 ..*inner
@@ -167,30 +178,87 @@ unsafe extern "C" fn open(
         }
         let path = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
         let Ok(table) = ChecksumTable::of(path) else { return ffi::SQLITE_CANTOPEN };
-        table_field(file).write_unaligned(Arc::into_raw(table));
+        let is_read_only = flags & ffi::SQLITE_OPEN_READONLY != 0;
+        let state = FileState { table, is_read_only, read_ahead: None };
+        state_field(file).write_unaligned(Box::into_raw(Box::new(state)));
         (*file).pMethods = &raw const methods.outer;
         rc
     }
 }
 
-fn table_field(file: *mut ffi::sqlite3_file) -> *mut *const ChecksumTable {
-    file.wrapping_byte_add(TABLE_OFFSET.load(Ordering::Relaxed)).cast()
+fn state_field(file: *mut ffi::sqlite3_file) -> *mut *mut FileState {
+    file.wrapping_byte_add(STATE_OFFSET.load(Ordering::Relaxed)).cast()
 }
 
 /// # Safety
 /// `file` must be an open file with the replaced methods.
-unsafe fn table_of(file: *mut ffi::sqlite3_file) -> *const ChecksumTable {
+unsafe fn state_of(file: *mut ffi::sqlite3_file) -> *mut FileState {
     // SAFETY: `open` has written the field before it replaced the methods.
-    unsafe { table_field(file).read_unaligned() }
+    unsafe { state_field(file).read_unaligned() }
 }
 
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     let inner = METHODS.get().and_then(|methods| methods.inner.xClose);
-    // SAFETY: SQLite closes a file once, so this releases the reference that `open` has stored. The
+    // SAFETY: SQLite closes a file once, so this frees the state that `open` has stored. The
     // argument is then forwarded to the file's original method.
     unsafe {
-        drop(Arc::from_raw(table_of(file)));
+        drop(Box::from_raw(state_of(file)));
         inner.map_or(ffi::SQLITE_OK, |inner| inner(file))
+    }
+}
+
+/// A file's methods without this VFS's replacements.
+pub(super) fn original(methods: &ffi::sqlite3_io_methods) -> &ffi::sqlite3_io_methods {
+    let replaced = METHODS.get().filter(|known| std::ptr::eq(&known.outer, methods));
+    replaced.map_or(methods, |known| known.inner)
+}
+
+unsafe extern "C" fn read(
+    file: *mut ffi::sqlite3_file,
+    into: *mut c_void,
+    bytes: c_int,
+    offset: i64,
+) -> c_int {
+    let Some(inner) = METHODS.get().and_then(|methods| methods.inner.xRead) else {
+        return ffi::SQLITE_IOERR_READ;
+    };
+    // SAFETY: the file is open, and one thread uses it at a time. SQLite passes a buffer of `bytes`
+    // bytes, which is only written. The original method gets buffers with their lengths.
+    unsafe {
+        // A restricted thread is limited by the number of its reads.
+        if let Some(ahead) = &mut (*state_of(file)).read_ahead
+            && !cached_reads::is_restricted()
+        {
+            let page = std::slice::from_raw_parts_mut(into.cast(), bytes.unsigned_abs() as usize);
+            let read_block = |block: &mut [u8]| {
+                c_int::try_from(block.len()).is_ok_and(|bytes| {
+                    inner(file, block.as_mut_ptr().cast(), bytes, offset) == ffi::SQLITE_OK
+                })
+            };
+            if ahead.fill(offset, page, read_block) {
+                return ffi::SQLITE_OK;
+            }
+        }
+        inner(file, into, bytes, offset)
+    }
+}
+
+/// A snapshot begins with a shared lock in the WAL's index, and ends with its release.
+unsafe extern "C" fn shm_lock(
+    file: *mut ffi::sqlite3_file,
+    first: c_int,
+    count: c_int,
+    flags: c_int,
+) -> c_int {
+    let inner = METHODS.get().and_then(|methods| methods.inner.xShmLock);
+    // SAFETY: forwards SQLite's arguments to the file's original method. The file is open, and one
+    // thread uses it at a time.
+    unsafe {
+        let rc = inner.map_or(ffi::SQLITE_IOERR_SHMLOCK, |inner| inner(file, first, count, flags));
+        let begins = rc == ffi::SQLITE_OK && flags == ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_SHARED;
+        let state = &mut *state_of(file);
+        state.read_ahead = (begins && state.is_read_only).then(ReadAhead::default);
+        rc
     }
 }
 
@@ -221,8 +289,8 @@ unsafe extern "C" fn file_control(
         return inner.map_or(ffi::SQLITE_NOTFOUND, |inner| unsafe { inner(file, op, argument) });
     }
     // SAFETY: the patches pass an `Event` with these opcodes, and a file with this method has a
-    // table until it is closed.
-    unsafe { handle_event(&*table_of(file), op, argument.cast::<Event>().read()) }
+    // state until it is closed.
+    unsafe { handle_event(&(*state_of(file)).table, op, argument.cast::<Event>().read()) }
 }
 
 /// # Safety

@@ -65,7 +65,8 @@ fn read_part(conn: &Connection, at: u64, into: &mut [u8]) -> Result<(), c_int> {
     let bytes = c_int::try_from(into.len()).map_err(|_| ffi::SQLITE_TOOBIG)?;
     let file = main_file(conn)?;
     // SAFETY: `file` is valid while `conn` is borrowed; see `main_file`.
-    let read = unsafe { (*file).pMethods.as_ref() }.and_then(|methods| methods.xRead);
+    let read = unsafe { (*file).pMethods.as_ref() }
+        .and_then(|methods| super::checksum_vfs::original(methods).xRead);
     let read = read.ok_or(ffi::SQLITE_CANTOPEN)?;
     // SAFETY: this is the file's own method, and it writes at most `bytes` bytes, the length of
     // `into`. No other thread uses `conn`, which is not `Sync`.

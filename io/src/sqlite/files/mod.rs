@@ -8,6 +8,7 @@ pub(crate) mod open;
 mod pacer;
 pub(crate) mod pinned;
 pub(crate) mod pins;
+pub(super) mod read_ahead;
 pub(crate) mod snapshot;
 pub(crate) mod sync;
 pub(crate) mod temp;

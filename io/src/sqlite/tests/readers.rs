@@ -223,3 +223,21 @@ fn brief_query_does_not_scan_a_large_table_in_one_instruction() {
     let mut reader = copies.owner.reader().unwrap();
     assert!(matches!(brief(&mut reader, "SELECT count(*) FROM t"), Err(Fault::Io(_))));
 }
+
+#[test]
+fn pages_that_were_read_ahead_do_not_outlast_their_snapshot() {
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t AS SELECT 0 AS n, zeroblob(3000) FROM generate_series(1, 100)",
+    ]);
+    let mut reader = copies.owner.reader().unwrap();
+    // The first scan leaves the last row's page in its block.
+    for (n, rows) in [(1, "rowid <= 50"), (2, "rowid = 50")] {
+        copies.run(&["UPDATE t SET n = n + 1"]);
+        let conn = open_sealing(copies.owner.path());
+        let left = |row: &rusqlite::Row<'_>| Ok(row.get::<_, i64>(1)? - row.get::<_, i64>(2)?);
+        assert_eq!(conn.query_row("PRAGMA wal_checkpoint", [], left), Ok(0));
+        let scan = transaction(&[&format!("SELECT min(n) FROM t WHERE {rows}")]);
+        let results = reader.query(&scan, &copies.limits).unwrap().1.result.unwrap();
+        assert_eq!(results[0].rows, [[int(n)]]);
+    }
+}
