@@ -14,6 +14,7 @@ mod report;
 mod restore;
 mod scale;
 mod tenants;
+mod vectors;
 mod writers;
 
 use std::time::Duration;
@@ -72,6 +73,10 @@ enum Command {
     ///
     /// Needs the Debian package postgresql.
     Feed(postgres::feed::Options),
+    /// Vector search compared with the exact scan of sqlite-vec
+    ///
+    /// Needs the Debian package python3-venv.
+    Vectors(vectors::Options),
 }
 
 /// The write load of a measurement.
@@ -108,6 +113,7 @@ fn main() {
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
         Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),
         Command::Restore(options) => restore::run(&options),
+        Command::Vectors(options) => vectors::run(&options),
         Command::Tenants(options) => in_lab(|lab| tenants::run(lab, &options)),
     }
 }
