@@ -4,12 +4,15 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::BytesMut;
 use quorate_sql::client::{ConnectionId, ToClient, ToServer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -133,6 +136,8 @@ async fn connect(
     while let Some(name) = expected.next() {
         let stream = dial(to, &mut outgoing).await?;
         let token = settings.token_for(&stream, to);
+        let (reader, writer) = stream.into_split();
+        let stream = tokio::io::join(reader, Unvectored(writer));
         let handshake = tokio::select! {
             handshake = tls.connect(name, stream) => handshake,
             () = closed(&mut outgoing) => return Err(CANCELED.to_owned()),
@@ -144,6 +149,28 @@ async fn connect(
         }
     }
     Err(CANCELED.to_owned())
+}
+
+/// Keeps TLS from using `writev`, which unlike `send` raises `SIGPIPE` if the server has died. That would
+/// kill a C program.
+struct Unvectored(OwnedWriteHalf);
+
+impl AsyncWrite for Unvectored {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
 }
 
 const CANCELED: &str = "connection attempt canceled";
