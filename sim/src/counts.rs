@@ -318,6 +318,8 @@ counts! {
     ContentRestores = "content-restores",
     /// A read ran without passing through its node.
     DirectReads = "direct-reads",
+    /// An application read the copy on its own host.
+    LocalReads = "local-reads",
     /// A restore succeeded.
     ContentRestored = "content-restored",
     /// A restored file was installed as a copy.

@@ -47,6 +47,23 @@ fn small_swarm_campaign_is_clean() {
 }
 
 #[test]
+fn local_reads_are_monotonic_and_fresh_under_faults() {
+    for (seed, host) in (0..).zip(0..3) {
+        let lasts = 2_500_000_000;
+        let script = vec![
+            at(5_000, Action::SlowEngines { host, extra: 1_200_000_000, lasts }),
+            at(9_000, Action::IsolateLeader { id: 1, which: 1, sends: false, hears: false, lasts }),
+            at(12_500, Action::Pause { host, lasts }),
+        ];
+        let mut plan = scripted(seed, script);
+        plan.databases.iter_mut().for_each(|databases| databases.has_local_reads = true);
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+        assert!(report.counts["local-reads"] > 100, "seed {seed}: {:?}", report.counts);
+    }
+}
+
+#[test]
 fn healed_majority_serves_while_the_others_keep_their_faults() {
     for seed in 0..8 {
         let (report, _) = run_plan(Profile::Liveness.plan(seed), Options::default());

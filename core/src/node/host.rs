@@ -14,6 +14,7 @@ use super::shards::backups::Backups;
 use super::shards::direct_reads::PermitPublisher;
 use super::shards::duties::ShardDuties;
 use super::shards::imports::Imports;
+use super::shards::local_reads::LocalReads;
 use super::shards::owner_commands::OwnerCommands;
 use super::shards::pending::PendingLogs;
 use super::shards::registry::ShardRegistry;
@@ -50,6 +51,7 @@ pub(super) struct ShardHost {
     pub(super) imports: Imports,
     pub(super) releases: Releases,
     pub(super) permits: PermitPublisher,
+    local_reads: LocalReads,
     pub(super) duties: ShardDuties,
     pub(super) sql: SqlRouter,
     pub(super) sqlite_versions: SqliteVersions,
@@ -69,6 +71,7 @@ impl ShardHost {
         let shards = ShardRegistry::new(&node_config, now);
         Self {
             id,
+            local_reads: LocalReads::new(&node_config.local_reads),
             node_config,
             now,
             out: VecDeque::new(),
@@ -106,6 +109,7 @@ impl ShardHost {
         self.collect_outputs(cluster);
         let is_serving = !cluster.is_stopped() && cluster.view().accepts_requests();
         let serving = cluster.configuration().filter(|_| is_serving);
+        self.update_local_permits(cluster);
         self.permits.publish(serving, &mut self.out);
         if let Some(reason) = self.stopping.take() {
             if matches!(reason, StopReason::Left | StopReason::LeftUnacknowledged) {
@@ -113,6 +117,16 @@ impl ShardHost {
             }
             self.out.push_back(Output::Stop(reason));
         }
+    }
+
+    fn update_local_permits(&mut self, cluster: &Cluster) {
+        if self.node_config.local_reads.is_empty() {
+            return;
+        }
+        // A recovery commits entries without a quorum.
+        let is_excluded = |log| cluster.is_stopped() || self.imports.sources().any(|it| it == log);
+        let copies = (view!(self, cluster), &self.shards);
+        self.local_reads.update(copies, is_excluded, &mut self.sql, &mut self.permits);
     }
 
     /// Takes over the cluster's outputs. To keep all outputs in order, this must be called whenever
@@ -324,6 +338,7 @@ impl Host for ShardHost {
         self.copies.dropped.retry_archiving(cx);
         self.run_copies(cluster);
         self.run_owner_tasks(cluster);
+        self.local_reads.drive(sql_context!(self, cluster), &mut self.sql);
         self.sql.drive(sql_context!(self, cluster));
         if let Some(command) = self.backups.drive(context!(self, cluster)) {
             cluster.request_change(command);
@@ -340,6 +355,8 @@ impl Host for ShardHost {
         self.collect_outputs(cluster);
         self.drain_shards(cluster);
         self.find_idle_shards(cluster);
+        // The next timeout, which the cluster is about to ask for, depends on this.
+        self.update_local_permits(cluster);
     }
 
     fn next_timeout(&self, cluster: &Cluster) -> Option<Time> {
@@ -348,6 +365,7 @@ impl Host for ShardHost {
             self.copies.dropped.next_archive_retry(),
             self.shards.next(),
             self.sql.next(),
+            self.local_reads.next(),
             self.owner_commands.next(),
             self.verifications.next(),
             self.restores.next(),

@@ -43,7 +43,7 @@ impl DirectReads {
         match &update {
             PermitUpdate::Copy(log, Some(_)) => _ = engines.insert(*log, engine(*log)),
             PermitUpdate::Copy(log, None) => _ = engines.remove(log),
-            PermitUpdate::Configuration(_) => {}
+            PermitUpdate::Configuration(_) | PermitUpdate::Local(..) => {}
         }
         permits.apply(update);
     }

@@ -89,6 +89,8 @@ pub struct DatabasePlan {
     pub limits: ShardLimits,
     /// Each node's memory budget for requests in bytes, if it is not the default.
     pub request_memory: Option<usize>,
+    /// Whether applications read the copies on their hosts.
+    pub has_local_reads: bool,
     /// The size of each disk, if it is finite.
     pub disk_bytes: Option<u64>,
     /// How much of each shard log is kept in memory.

@@ -60,6 +60,14 @@ impl Profile {
 
     /// Generates the plan for `seed` under this profile.
     pub fn plan(self, seed: u64) -> Plan {
+        let mut plan = self.draw(seed);
+        if let Some(databases) = &mut plan.databases {
+            databases.has_local_reads = seed % 5 == 4;
+        }
+        plan
+    }
+
+    fn draw(self, seed: u64) -> Plan {
         let mut plan = Plan::from_seed(seed);
         let faults = match self {
             Self::Swarm if matches!(seed % 6, 1 | 2 | 5) => return plan,

@@ -414,6 +414,7 @@ impl World {
             self.expect_confirmation((log, op.clone(), request.at), reply);
         }
         self.count_reply(reply);
+        self.observe_response(&request, response);
         self.expect_fresh(request.fresh, reply);
         if let Some(attempt) = request.attempt {
             self.on_attempt_reply(host, id.0, (&request, attempt), reply);

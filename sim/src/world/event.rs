@@ -64,6 +64,8 @@ pub(crate) enum SimEvent {
     ClientTurn(usize),
     /// A direct client reads the key that it has just inserted.
     ReadBack { client: usize, key: i64 },
+    /// An application reads a key of a client's database from the copy on its host.
+    LocalRead { host: usize, client: usize, key: i64 },
     /// A consumer of a change feed may send its next read.
     ConsumerTurn(usize),
     /// An exactly-once operation is due for its next attempt, unless a later turn was scheduled.

@@ -77,6 +77,8 @@ pub(crate) struct Host {
     pub engines: BTreeMap<LogId, SimEngine>,
     /// The reads that the node lets its driver run directly.
     pub permits: quorate_core::node::ReadPermits,
+    /// The processes that read the node's copies themselves.
+    pub applications: super::local_reads::Applications,
     /// The pending file operations of each copy.
     pub file_calls: BTreeMap<LogId, FileCalls>,
     /// Whether engines currently fail for lack of disk space.

@@ -28,6 +28,7 @@ mod host;
 mod interactive;
 mod intruder;
 mod leadership;
+mod local_reads;
 mod operator;
 mod outputs;
 mod owner_commands;
@@ -347,6 +348,7 @@ impl World {
             }
             SimEvent::StoreReply { process, result } => self.on_store_reply(process, *result)?,
             SimEvent::ClientTurn(client) => self.client_turn(client)?,
+            SimEvent::LocalRead { host, client, key } => self.read_locally(host, client, key)?,
             SimEvent::ReadBack { client, key } => self.read_back(client, key)?,
             SimEvent::ConsumerTurn(consumer) => self.consumer_turn(consumer)?,
             SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,

@@ -7,6 +7,7 @@ use quorate_core::ClusterEvent;
 use quorate_core::ClusterInput;
 use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
 use quorate_core::engine::SqlLimits;
+use quorate_core::node::PermitUpdate;
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
 use quorate_core::shard::CopyHash;
 use quorate_core::sql::{IdempotencyKey, Op, SessionId};
@@ -147,6 +148,9 @@ impl World {
                     true => self.on_failover_reply(host, id, response)?,
                     false => self.on_sql_reply(host, id, &response)?,
                 }
+            }
+            Output::Permit(PermitUpdate::Local(database, permit)) => {
+                self.hosts[host].applications.set_permit(database, permit)
             }
             Output::Permit(update) => self.hosts[host].permits.apply(update),
             Output::Engine { log, call } if self.plan.databases.is_some() => {

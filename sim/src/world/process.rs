@@ -116,6 +116,7 @@ impl World {
         host_state.live_generations.clear();
         host_state.engines.clear();
         host_state.permits = Default::default();
+        host_state.applications.on_node_start();
         host_state.file_calls.clear();
         host_state.links.clear();
         host_state.appends_synced = 0;
@@ -208,6 +209,8 @@ impl World {
             join: self.join_options(host),
             cluster_limits: self.plan.cluster_limits,
         };
+        let granted = self.plan.databases.iter().filter(|plan| plan.has_local_reads);
+        let local_clients = granted.flat_map(|plan| &plan.clients);
         NodeConfig {
             cluster,
             node_limits: self.plan.node_limits,
@@ -216,6 +219,7 @@ impl World {
             sqlite_version: quorate_core::SqliteVersion(3_054_001),
             backup: self.plan.backup.map(|plan| plan.settings),
             backup_recipients: self.backup_keys_of(host),
+            local_reads: local_clients.map(|client| format!("db{}", client.database)).collect(),
         }
     }
 

@@ -1,5 +1,6 @@
 //! The settings that a node is started with.
 
+use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 
 use quorate_cluster::ClusterOptions;
@@ -30,6 +31,8 @@ pub struct NodeConfig {
     /// The keys to which this node expects the backup to be encrypted. They count towards the
     /// cluster's first setting, after which the node uses the cluster's keys.
     pub backup_recipients: RecipientKeys,
+    /// The databases for which this node publishes a [`LocalPermit`](crate::node::LocalPermit).
+    pub local_reads: BTreeSet<String>,
 }
 
 impl NodeConfig {
@@ -44,6 +47,7 @@ impl NodeConfig {
             sqlite_version: SqliteVersion(3_054_001),
             backup: None,
             backup_recipients: RecipientKeys::default(),
+            local_reads: BTreeSet::new(),
         }
     }
 }

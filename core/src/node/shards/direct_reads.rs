@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use super::local_reads::LocalPermit;
 use super::sql_router::resolve_consistency;
 use crate::configuration::{Configuration, MAIN};
 use crate::engine::Work;
@@ -26,6 +27,8 @@ pub enum PermitUpdate {
     Configuration(Option<Arc<Configuration>>),
     /// The permit of the copy with this log; `None` withdraws it.
     Copy(LogId, Option<ReadPermit>),
+    /// The permit for other processes to read the database with this name; `None` withdraws it.
+    Local(String, Option<Box<LocalPermit>>),
 }
 
 /// The reads that a node allows its driver to run by itself. Initially there are none.
@@ -43,6 +46,7 @@ impl ReadPermits {
             PermitUpdate::Configuration(configuration) => self.configuration = configuration,
             PermitUpdate::Copy(log, Some(permit)) => _ = self.copies.insert(log, permit),
             PermitUpdate::Copy(log, None) => _ = self.copies.remove(&log),
+            PermitUpdate::Local(..) => {}
         }
     }
 
@@ -64,12 +68,12 @@ impl ReadPermits {
     }
 }
 
-/// A read that [`ReadPermits::admit`] has admitted.
+/// A read that [`ReadPermits::admit`] or [`LocalPermit::admit`] has admitted.
 #[derive(Clone, Copy, Debug)]
 pub struct DirectRead {
-    shard: ShardId,
-    epoch: u64,
-    at_least: Index,
+    pub(super) shard: ShardId,
+    pub(super) epoch: u64,
+    pub(super) at_least: Index,
 }
 
 impl DirectRead {
@@ -115,6 +119,11 @@ impl PermitPublisher {
         if self.permits.copies.get(&log) != permit.as_ref() {
             self.update(PermitUpdate::Copy(log, permit));
         }
+    }
+
+    /// Records a change to the permit for other processes.
+    pub(crate) fn set_local(&mut self, database: &str, permit: Option<LocalPermit>) {
+        self.updates.push(PermitUpdate::Local(database.to_owned(), permit.map(Box::new)));
     }
 
     /// Ends an input: puts its updates before its other outputs. `serving` is the configuration if

@@ -23,7 +23,7 @@ use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
 use crate::configuration::{MAIN, ShardRef};
 use crate::engine::{SqlLimits, Work};
-use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
+use crate::ids::{ClusterId, CommandId, Index, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
@@ -52,6 +52,8 @@ enum SqlRequester {
     Peer { link: LinkId, id: u64, may_relay: bool },
     /// This node, which opens a session for its clients.
     Session(SessionName),
+    /// This node, which began to [confirm](SqlRouter::confirm) the position of a log at this time.
+    Confirmation(LogId, Time),
 }
 
 #[derive(Debug)]
@@ -96,7 +98,11 @@ pub(crate) struct SqlRouter {
     waiting: BTreeSet<(Time, RequestId)>,
     sessions: Sessions,
     stopping: activity::Stopping,
+    confirmations: Vec<Confirmation>,
 }
+
+/// The result of [`SqlRouter::confirm`]: the log, when it began, and the index unless it failed.
+type Confirmation = (LogId, Time, Option<Index>);
 
 /// A request's shard, operation, statements and timeout.
 type RoutedRequest = (LogId, Op, Work, Duration);
@@ -162,6 +168,16 @@ impl SqlRouter {
             }
             Err(error) => cx.out.push_back(Output::SqlReply { id, response: error.into() }),
         }
+    }
+
+    /// Asks the owner for an index that includes every change committed so far.
+    pub(crate) fn confirm(&mut self, cx: &mut SqlContext, log: LogId, timeout: Duration) {
+        let request = (log, Op::Read(Consistency::Linearizable), Work::default(), timeout);
+        self.enqueue(cx, SqlRequester::Confirmation(log, cx.now), request);
+    }
+
+    pub(crate) fn take_confirmations(&mut self) -> Vec<Confirmation> {
+        std::mem::take(&mut self.confirmations)
     }
 
     /// Handles a forwarded request. Only servers of the cluster may send one.
@@ -237,7 +253,9 @@ impl SqlRouter {
         let budget = &cx.node_config.request_memory;
         match requester {
             // A listener has admitted it, but this copy stays even if the client disconnects.
-            SqlRequester::Local { .. } | SqlRequester::Session(_) => Some(budget.charge(bytes)),
+            SqlRequester::Local { .. }
+            | SqlRequester::Session(_)
+            | SqlRequester::Confirmation(..) => Some(budget.charge(bytes)),
             SqlRequester::Peer { .. } => {
                 let admitted = budget.admit(bytes, is_essential).ok();
                 let admitted = admitted.or_else(|| is_exempt().then(|| budget.charge(bytes)));
@@ -593,6 +611,13 @@ impl SqlRouter {
             }
             SqlRequester::Peer { .. } => discard(cx, &response),
             SqlRequester::Session(name) => self.on_session_reply(cx, name, &response.reply),
+            SqlRequester::Confirmation(log, began) => {
+                let index = match response.reply {
+                    Reply::Done { at, .. } => Some(at.index),
+                    _ => None,
+                };
+                self.confirmations.push((log, began, index));
+            }
         }
     }
 

@@ -131,7 +131,7 @@ impl LocalCopy {
     }
 
     /// The epoch of the calls to the engine. It changes whenever the copy is opened.
-    pub(super) fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> u64 {
         self.apply_state.epoch
     }
 

@@ -105,6 +105,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         sqlite_version: quorate_io::sqlite::sqlite_version(),
         backup: backup_settings,
         backup_recipients: args.backup.recipients()?,
+        local_reads: Default::default(),
     };
     let discovery = discovery::sources(args, &settings)?;
     if settings.multicast.is_none() && discovery.is_empty() {

@@ -57,7 +57,7 @@ impl SqlRouter {
             SqlRequester::Peer { link, id, .. } => {
                 cx.send_packet(link, &Packet::SqlProgress { id })
             }
-            SqlRequester::Session(_) => {}
+            SqlRequester::Session(_) | SqlRequester::Confirmation(..) => {}
         }
         pending.termination.is_none()
     }
