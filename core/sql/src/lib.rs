@@ -22,6 +22,7 @@ mod ids;
 mod inputs;
 mod journal;
 mod layout;
+mod observation;
 mod request;
 mod response;
 mod state;
@@ -36,6 +37,7 @@ pub use ids::{
 };
 pub use inputs::{Inputs, random_stream};
 pub use journal::{Digest, Journal, JournalStep};
+pub use observation::Observation;
 pub use request::{Consistency, IsShared, Op, Origin, Request, Resume, StepCount, TransactionMode};
 pub use response::{Outcome, Reply, Response};
 pub use spool::handle::{SpoolId, SpoolOperation, SpoolRequest, SpooledRows};

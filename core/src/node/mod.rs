@@ -36,7 +36,7 @@ pub use quorate_cluster::{
 
 pub use self::api::*;
 pub use self::shards::direct_reads::{DirectRead, PermitUpdate, ReadPermits};
-pub use self::shards::local_reads::{LocalPermit, Observation, Watermark};
+pub use self::shards::local_reads::{LocalPermit, Watermark};
 pub use self::shards::stuck::{StuckCopy, StuckShard};
 pub use self::status::cause::{Cause, MissingVoters};
 pub use self::status::condition::{

@@ -12,6 +12,7 @@ use quorate_core::ClusterInput;
 use quorate_core::configuration::Addresses;
 use quorate_core::engine::Work;
 use quorate_core::load::LoadTable;
+use quorate_core::node::PermitUpdate;
 use quorate_core::shard::{self, EngineResponse};
 
 use quorate_core::sql::{Outcome, Request, Response, SqlError};
@@ -28,6 +29,7 @@ use super::disk::{self, DiskGauge, DiskMonitor};
 use super::engines::{Engines, TaggedResponse};
 use super::event_logger::EventLogger;
 use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError, Stopped};
+use super::local_reads::LocalReads;
 use super::log_reader::EntryReader;
 use super::pool::{Job, WorkerPool};
 use super::transfers::{Transfers, begin_upload};
@@ -230,6 +232,7 @@ pub(super) struct Driver {
     pub(super) transport: Transport,
     /// The HTTP and native client addresses, as in [`super::RuntimeConfig`].
     pub(super) listening: (Option<SocketAddr>, Option<SocketAddr>),
+    pub(super) local_reads: LocalReads,
     pub(super) engines: Engines,
     pub(super) spooler: Spooler,
     /// For the results of blocking work, which the event loop delivers.
@@ -445,6 +448,9 @@ impl Driver {
                     if let Some(pending) = self.sql_replies.remove(&id) {
                         wakeups.replies.push((pending, response));
                     }
+                }
+                Output::Permit(PermitUpdate::Local(database, permit)) => {
+                    self.local_reads.apply(&database, permit.as_deref())
                 }
                 Output::Permit(update) => {
                     direct_reads.apply(update, |log| self.engines.engine(log))

@@ -22,6 +22,7 @@ use super::driver::{Clock, Driver, SharedDriver, addresses};
 use super::engines::Engines;
 use super::event_logger::EventLogger;
 use super::handle::{Inbox, NodeRequest};
+use super::local_reads::{LocalGrant, LocalReads};
 use super::log_reader::{EntryReader, LogReadResponse};
 use super::transfers::{CopyResponse, Transfers};
 use super::usage::CommitTimer;
@@ -61,6 +62,8 @@ pub struct RuntimeConfig {
     pub result_bytes_max: u64,
     /// The store for continuous backup. Must be set if [`NodeConfig::backup`] is.
     pub backup: Option<BackupStore>,
+    /// Who may read the databases of [`NodeConfig::local_reads`].
+    pub local_reads: Vec<LocalGrant>,
 }
 
 /// An error while starting a node.
@@ -72,6 +75,13 @@ pub enum RuntimeError {
     /// The sockets cannot be opened.
     #[error(transparent)]
     Network(#[from] StartError),
+    /// A database cannot be offered for local reads.
+    #[error(
+        "cannot grant local reads of '{}' to the group '{}' in {}: {}; the node's user must be in \
+         that group, and able to write to --local-reads-dir",
+        .0.database, .0.group, .0.root.display(), .1
+    )]
+    LocalReads(LocalGrant, std::io::Error),
     /// A thread could not be spawned.
     #[error("cannot start a thread: {0}; check the process limit (ulimit -u, TasksMax)")]
     Thread(std::io::Error),
@@ -117,6 +127,7 @@ impl Runtime {
             client,
             result_bytes_max,
             backup,
+            local_reads,
         } = setup;
         let direct_reads = DirectReads::new(dir.lock_file());
         let disk = Arc::new(DiskGauge::new(dir.path()));
@@ -155,6 +166,7 @@ impl Runtime {
         let (seed_updates, seeds) = mpsc::channel(1);
         let resolver = tokio::spawn(discovery::poll(discovery, config.seeds.clone(), seed_updates));
         let clock = Clock(Instant::now());
+        let local_reads = LocalReads::start(local_reads, &data, clock)?;
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(RuntimeError::Random)?;
         let node = Node::new(config, recovered, seed, clock.now());
@@ -171,6 +183,7 @@ impl Runtime {
             store,
             transport,
             listening: (http, client),
+            local_reads,
             engines,
             spooler,
             results_tx,

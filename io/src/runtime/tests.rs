@@ -40,6 +40,7 @@ fn setup(seeds: Vec<SocketAddr>) -> RuntimeConfig {
         client: None,
         result_bytes_max: RESULT_BYTES_DEFAULT,
         backup: None,
+        local_reads: Vec::new(),
     }
 }
 

@@ -72,6 +72,7 @@ mod feed;
 mod ffi;
 mod files;
 mod footprint;
+pub(crate) mod local;
 mod replicate;
 mod summary;
 #[cfg(test)]
@@ -129,6 +130,7 @@ pub(crate) use files::temp::ensure as ensure_temp_dir;
 pub(crate) use files::user_rows::user_content;
 pub use files::view::{HashTask, ReadView};
 pub(crate) use files::wal::check_recoverable;
+pub use local::LocalReader;
 pub use replicate::effects::EffectChange;
 pub use summary::SqlSummary;
 

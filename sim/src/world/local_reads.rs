@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate_core::configuration::MAIN;
 use quorate_core::engine::Work;
-use quorate_core::node::{LocalPermit, Observation, Watermark};
-use quorate_core::sql::{Consistency, Op, Reply, RequestError, Response};
+use quorate_core::node::{LocalPermit, Watermark};
+use quorate_core::sql::{Consistency, Observation, Op, Reply, RequestError, Response};
 use quorate_core::{Index, Node, Time};
 
 use super::clients::PendingRequest;

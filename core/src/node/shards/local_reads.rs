@@ -15,7 +15,7 @@ use super::sql_router::{SqlContext, SqlRouter, shard_named};
 use crate::ids::{Generation, Index, LogId};
 use crate::node::context::View;
 use crate::shard::{Shard, shard_id};
-use crate::sql::{Consistency, Op, Position, Reply, Response, ShardId, SqlErrorKind};
+use crate::sql::{Consistency, Observation, Position, ShardId};
 use crate::time::Time;
 
 /// How often a permit is renewed. After a [fence](Watermark::fence), reads are remote until then.
@@ -57,30 +57,6 @@ impl LocalPermit {
             epoch: self.epoch,
             at_least,
         })
-    }
-}
-
-/// What a response has shown to an application.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Observation {
-    /// The state at this position.
-    At(ShardId, Position),
-    /// A state whose position is not known, such as the row behind a constraint violation.
-    Unknown,
-}
-
-impl Observation {
-    /// `None` if the response shows nothing new, or belongs to a transaction whose end will.
-    #[must_use]
-    pub fn of(op: &Op, response: &Response) -> Option<Self> {
-        match (&response.reply, response.shard.zip(response.reply.applied_at())) {
-            (_, Some((shard, at))) => Some(Self::At(shard, at)),
-            // A spool or a snapshot has reported its position already.
-            _ if op.holder().is_some() => None,
-            (Reply::Failed(error), _) if error.sql_kind() == Some(SqlErrorKind::ReadOnly) => None,
-            (Reply::Done { .. } | Reply::Failed(_), _) => Some(Self::Unknown),
-            _ => None,
-        }
     }
 }
 

@@ -11,7 +11,7 @@
 pub(crate) mod damage;
 mod slots;
 pub(crate) mod table;
-mod table_file;
+pub(crate) mod table_file;
 pub(crate) mod wal_mark;
 
 use std::fs::File;

@@ -35,6 +35,7 @@ use super::table_file::{BLOCK_PAGES, TableFile, UNKNOWN};
 use crate::lock;
 use crate::sqlite::files::open::with_suffix;
 use crate::sqlite::files::wal;
+use crate::sqlite::local::board::{Board, TableState};
 
 /// The tables in use, by path and inode. A file can be replaced while a reader still has it open.
 static TABLES: Mutex<BTreeMap<(PathBuf, u64), Weak<ChecksumTable>>> = Mutex::new(BTreeMap::new());
@@ -66,6 +67,9 @@ struct Progress {
     saved: u32,
     /// The value last passed to [`TableFile::set_behind`].
     is_behind: bool,
+    file_state: TableState,
+    /// Where other processes learn of `committed` and `file_state`.
+    board: Option<Arc<Board>>,
 }
 
 impl ChecksumTable {
@@ -111,10 +115,34 @@ impl ChecksumTable {
                 file.clear()?;
             }
             self.file.get_or_init(|| file);
+            progress.file_state = TableState::Saved;
         }
         self.set_committed(&mut progress, committed);
         progress.is_loaded = true;
         Ok(())
+    }
+
+    /// Keeps `board` up to date from now on, unless it has been retired.
+    pub(crate) fn publish_to(&self, board: &Arc<Board>) {
+        let mut progress = lock(&self.progress);
+        // A board is retired before its successor exists, so it can never displace that.
+        if !board.is_retired() {
+            progress.board = Some(Arc::clone(board));
+            self.publish(&progress);
+        }
+    }
+
+    fn publish(&self, progress: &Progress) {
+        if let Some(board) = &progress.board {
+            board.set_table_state(progress.file_state);
+            board.set_frames(progress.committed, |frame| self.frames.get(frame).load(Acquire));
+        }
+    }
+
+    fn set_file_state(&self, state: TableState) {
+        let mut progress = lock(&self.progress);
+        progress.file_state = state;
+        self.publish(&progress);
     }
 
     /// Whether `page` is intact, and is what was written as page `number` to `frame` of the WAL.
@@ -159,6 +187,7 @@ impl ChecksumTable {
 
     fn set_committed(&self, progress: &mut Progress, frame: u32) {
         progress.committed = frame;
+        self.publish(progress);
         let is_behind = frame > progress.saved;
         if std::mem::replace(&mut progress.is_behind, is_behind) != is_behind {
             // Best effort and unsynced, since it matters only if another program intervenes.
@@ -181,8 +210,11 @@ impl ChecksumTable {
             // A full disk must not stop the checkpoint that frees the WAL's space. The entries that
             // are in memory remain in force, and the next checkpoint stores them again.
             warn!(path = %self.path.display(), %error, "checksum table not saved");
+            self.set_file_state(TableState::Unsaved);
             self.loaded_blocks().for_each(|(_, block)| block.is_dirty.store(true, Release));
             self.file.get().map_or(Ok(()), TableFile::clear)?;
+        } else {
+            self.set_file_state(TableState::Saved);
         }
         lock(&self.progress).saved = frame;
         Ok(())
@@ -197,6 +229,7 @@ impl ChecksumTable {
         }
         let mut progress = lock(&self.progress);
         (progress.committed, progress.saved) = (0, 0);
+        self.publish(&progress);
         Ok(())
     }
 
@@ -235,13 +268,13 @@ impl ChecksumTable {
 }
 
 /// The block that has the entry for page `number`, and the entry's place in it.
-fn locate(number: u32) -> (u32, usize) {
+pub(crate) fn locate(number: u32) -> (u32, usize) {
     let number = number as usize;
     (u32::try_from(number / BLOCK_PAGES).unwrap_or(u32::MAX), number % BLOCK_PAGES)
 }
 
 /// The checksum of a sealed page, except that it is never [`UNKNOWN`].
-fn page_entry(page: &[u8]) -> u32 {
+pub(crate) fn page_entry(page: &[u8]) -> u32 {
     page.last_chunk().map_or(UNKNOWN, |sum| u32::from_le_bytes(*sum)).max(UNKNOWN + 1)
 }
 

@@ -17,11 +17,17 @@ const SECTOR_PAGES: usize = SECTOR_BYTES / 4 - 1;
 const BLOCK_SECTORS: usize = 8;
 const BLOCK_BYTES: usize = BLOCK_SECTORS * SECTOR_BYTES;
 /// The number of pages whose checksums are read and written together.
-pub(super) const BLOCK_PAGES: usize = BLOCK_SECTORS * SECTOR_PAGES;
+pub(crate) const BLOCK_PAGES: usize = BLOCK_SECTORS * SECTOR_PAGES;
 /// The entry of a page whose checksum is not known.
-pub(super) const UNKNOWN: u32 = 0;
+pub(crate) const UNKNOWN: u32 = 0;
 
-pub(super) struct TableFile(File);
+pub(crate) struct TableFile(File);
+
+impl From<File> for TableFile {
+    fn from(file: File) -> Self {
+        Self(file)
+    }
+}
 
 impl TableFile {
     /// Opens the table of the database file at `copy`, if it has one.
@@ -48,7 +54,7 @@ impl TableFile {
     }
 
     /// The entries of a block. Those that cannot be read are [`UNKNOWN`].
-    pub(super) fn read(&self, block: u32) -> [u32; BLOCK_PAGES] {
+    pub(crate) fn read(&self, block: u32) -> [u32; BLOCK_PAGES] {
         let (mut bytes, mut sums) = ([0; BLOCK_BYTES], [UNKNOWN; BLOCK_PAGES]);
         // Whatever is left unread fails its checksum.
         let _ = self.0.read_exact_at(&mut bytes, offset(block));
@@ -93,7 +99,7 @@ pub(super) fn remove(copy: &Path) -> Result<()> {
     }
 }
 
-fn path(copy: &Path) -> PathBuf {
+pub(crate) fn path(copy: &Path) -> PathBuf {
     with_suffix(copy, "-checksums")
 }
 

@@ -45,6 +45,12 @@ const BRIEF_RESULT_BYTES: usize = 64 * 1024;
 /// Less than the size at which SQLite moves a sort to a file.
 const BRIEF_MEMORY_BYTES: u64 = 1024 * 1024;
 
+// The budget of a query in an application's process. It holds up no one else, but it cannot be
+// cancelled, and its work is wasted if it has to run again at a node.
+const LOCAL_TIME: Duration = Duration::from_millis(5);
+const LOCAL_RESULT_BYTES: usize = 1024 * 1024;
+const LOCAL_MEMORY_BYTES: u64 = 16 * 1024 * 1024;
+
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
 /// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
 /// compile an internal statement.
@@ -100,10 +106,21 @@ impl SqliteReader {
     /// The file is missing or is not a copy.
     pub fn open(path: &Path) -> Result<Self, Fault> {
         let mut conn = open::connect(path, ConnectionRole::Reader)?;
+        let watch = StatementWatch::install(&mut conn)?;
+        Self::new(conn, watch)
+    }
+
+    /// Makes a reader of an unconfigured connection, without starting a thread.
+    pub(crate) fn without_watchdog(mut conn: Connection) -> Result<Self, Fault> {
+        open::configure(&conn, ConnectionRole::Reader).map_err(fault)?;
+        let watch = StatementWatch::install_handler(&mut conn)?;
+        Self::new(conn, watch)
+    }
+
+    fn new(mut conn: Connection, watch: Arc<StatementWatch>) -> Result<Self, Fault> {
         open::check_format(&conn)?;
         // The file is open read-only. Clients see this pragma, and may need temporary tables.
         conn.execute_batch("PRAGMA query_only = OFF").map_err(fault)?;
-        let watch = StatementWatch::install(&mut conn)?;
         let authorizer = Authorizer::install(&mut conn).map_err(fault)?;
         let statements = StatementCache::new(authorizer, Arc::clone(&watch));
         let counters = Counters::install(&conn).map_err(fault)?;
@@ -178,7 +195,7 @@ impl SqliteReader {
         let spooler = self.statements.spooler.take();
         let (result, was_refused) = cached_reads::only_cached(BRIEF_PAGES, || {
             self.checked(|reader| {
-                match reader.read_if_unchanged(transaction, &limits, at_least)? {
+                match reader.read_if_unchanged(transaction, (&limits, BRIEF_TIME), at_least)? {
                     Some(result) => Ok(result),
                     None => reader.read(transaction, &limits, BRIEF_TIME),
                 }
@@ -189,6 +206,30 @@ impl SqliteReader {
         // A virtual table may have kept a wrong conclusion from the failed read.
         self.failed |= was_refused;
         if was_refused { Err(Fault::Io("a page is not cached".to_owned())) } else { result }
+    }
+
+    /// Runs a query of a [`LocalReader`](crate::sqlite::LocalReader), which knows whether the copy
+    /// `has_changed` since the last one.
+    pub(crate) fn query_locally(
+        &mut self,
+        transaction: &Work,
+        has_changed: bool,
+    ) -> Result<(Position, Outcome), Fault> {
+        let limits = SqlLimits {
+            memory_bytes: LOCAL_MEMORY_BYTES,
+            result_bytes: LOCAL_RESULT_BYTES,
+            ..SqlLimits::default()
+        };
+        set_length_limit(&self.conn, &SqlLimits::default()).map_err(fault)?;
+        memory::take_refusal();
+        self.last_seen.take_if(|_| has_changed);
+        self.checked(|reader| {
+            let unchanged =
+                reader.read_if_unchanged(transaction, (&limits, LOCAL_TIME), Index::ZERO)?;
+            let result =
+                unchanged.map_or_else(|| reader.read(transaction, &limits, LOCAL_TIME), Ok);
+            if memory::take_refusal() { Err(Fault::Io("out of memory".to_owned())) } else { result }
+        })
     }
 
     fn run_transaction(
@@ -371,7 +412,7 @@ impl SqliteReader {
     fn read_if_unchanged(
         &mut self,
         transaction: &Work,
-        limits: &SqlLimits,
+        budget: (&SqlLimits, Duration),
         at_least: Index,
     ) -> Result<Option<(Position, Outcome)>, Fault> {
         // Outside a transaction, merely compiling some pragmas would change the connection.
@@ -382,7 +423,7 @@ impl SqliteReader {
         let last_seen =
             self.last_seen.filter(|(meta, _)| only_selects && meta.at.index >= at_least);
         let Some((meta, version)) = last_seen else { return Ok(None) };
-        let outcome = self.run_limited(transaction, meta, (limits, BRIEF_TIME))?;
+        let outcome = self.run_limited(transaction, meta, budget)?;
         Ok((data_version(&self.conn).map_err(fault)? == version).then_some((meta.at, outcome)))
     }
 

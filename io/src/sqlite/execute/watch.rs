@@ -41,6 +41,14 @@ impl StatementWatch {
     /// # Errors
     /// The watchdog thread cannot be started.
     pub(crate) fn install(conn: &mut Connection) -> Result<Arc<Self>, Fault> {
+        let watch = Self::install_handler(conn)?;
+        let describe = |error| format!("cannot start the statement watchdog thread: {error}");
+        watchdog::register(&watch).map_err(describe).map_err(Fault::Io)?;
+        Ok(watch)
+    }
+
+    /// Installs only the progress handler.
+    pub(crate) fn install_handler(conn: &mut Connection) -> Result<Arc<Self>, Fault> {
         let watch = Arc::new(Self {
             interrupt: conn.get_interrupt_handle(),
             interrupt_lock: Mutex::new(()),
@@ -58,8 +66,6 @@ impl StatementWatch {
             is_refused || watched.is_too_large() || watched.is_timed_out()
         };
         conn.progress_handler(STEPS, Some(should_interrupt)).map_err(fault)?;
-        let describe = |error| format!("cannot start the statement watchdog thread: {error}");
-        watchdog::register(&watch).map_err(describe).map_err(Fault::Io)?;
         Ok(watch)
     }
 

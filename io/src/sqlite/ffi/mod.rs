@@ -15,7 +15,9 @@ pub(super) mod like;
 pub(super) mod memory;
 pub(super) mod preupdate;
 pub(super) mod query_table;
+pub(super) mod shared_words;
 pub(super) mod temp;
+pub(super) mod view_vfs;
 
 use std::ffi::c_int;
 

@@ -186,7 +186,7 @@ pub(crate) fn connect_unconfigured(path: &Path, role: ConnectionRole) -> Result<
     Ok(conn)
 }
 
-pub(super) fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Result<()> {
+pub(crate) fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Result<()> {
     conn.busy_timeout(BUSY_TIMEOUT)?;
     functions::install(conn)?;
     extensions::install(conn)?;

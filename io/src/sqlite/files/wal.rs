@@ -104,6 +104,11 @@ pub(crate) fn scan(file: &File, mut visit: impl FnMut(u32, u32, &[u8])) -> std::
     Ok(committed)
 }
 
+/// The offset in a WAL of the page of `frame`.
+pub(crate) fn page_offset(frame: u32, page_bytes: u64) -> u64 {
+    HEADER_BYTES as u64 + u64::from(frame) * (FRAME_HEADER_BYTES as u64 + page_bytes) - page_bytes
+}
+
 /// Whether the WAL has not been restarted since `mark` was written. If its header is damaged, the
 /// last marked frame tells.
 fn is_marked_wal(file: &File, mark: WalMark) -> std::io::Result<bool> {

@@ -21,6 +21,8 @@ mod journals;
 mod large;
 mod lexer;
 mod limits;
+#[cfg(target_os = "linux")]
+mod local;
 mod lost_writes;
 mod memory_guard;
 mod pinned;

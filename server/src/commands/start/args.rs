@@ -12,6 +12,7 @@ use quorate_io::config::PublicAddress;
 use quorate_io::runtime::RESULT_BYTES_DEFAULT;
 
 use super::backup::BackupArgs;
+use super::local_reads::LocalReadArgs;
 use crate::admission::RequestSizeArgs;
 use crate::cli::{DATA_DEFAULT, Role};
 use crate::commands::logging::LogArgs;
@@ -113,6 +114,8 @@ pub(crate) struct Start {
     pub(super) copy_rate: Option<u64>,
     #[command(flatten)]
     pub(super) request_size: RequestSizeArgs,
+    #[command(flatten)]
+    pub(super) local_reads: LocalReadArgs,
     /// Size limit for the changes of one transaction, in megabytes. The value at the shard's owner
     /// counts [default: 64000]
     #[arg(long, env = "QUORATE_MAX_TRANSACTION_SIZE", value_name = "MB",

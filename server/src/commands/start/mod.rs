@@ -5,6 +5,7 @@ mod args;
 mod backup;
 pub(crate) mod directory;
 mod discovery;
+mod local_reads;
 mod loopback;
 mod ports;
 mod setup;
@@ -351,7 +352,9 @@ fn open_failure(error: RuntimeError) -> Failure {
     match error {
         RuntimeError::Store(error) => Failure::Storage(error.to_string()),
         RuntimeError::Random(_) | RuntimeError::Thread(_) => Failure::Refused(error.to_string()),
-        RuntimeError::Network(_) => Failure::Usage(error.to_string()),
+        RuntimeError::Network(_) | RuntimeError::LocalReads(..) => {
+            Failure::Usage(error.to_string())
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use quorate_io::config::{
 };
 use quorate_io::discovery::Sources;
 use quorate_io::net::{Credentials, MulticastConfig, NetConfig};
-use quorate_io::runtime::RuntimeConfig;
+use quorate_io::runtime::{LocalGrant, RuntimeConfig};
 use quorate_io::{memory, net};
 use tracing::{info, warn};
 
@@ -31,6 +31,7 @@ pub(super) struct StartupConfig {
     pub(super) net: NetConfig,
     discovery: Sources,
     backup: Option<BackupStore>,
+    local_reads: Vec<LocalGrant>,
     pub(super) advertise: Advertise,
     /// Whether the node stays on loopback because no password was given.
     pub(super) loopback_default: bool,
@@ -93,6 +94,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         join: args.membership.join_options(),
         cluster_limits: ClusterLimits::default(),
     };
+    let local_reads = args.local_reads.grants()?;
     let node = NodeConfig {
         cluster,
         node_limits: quorate_core::node::NodeLimits::default(),
@@ -105,7 +107,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         sqlite_version: quorate_io::sqlite::sqlite_version(),
         backup: backup_settings,
         backup_recipients: args.backup.recipients()?,
-        local_reads: Default::default(),
+        local_reads: local_reads.iter().map(|grant| grant.database.clone()).collect(),
     };
     let discovery = discovery::sources(args, &settings)?;
     if settings.multicast.is_none() && discovery.is_empty() {
@@ -119,6 +121,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         net,
         discovery,
         backup,
+        local_reads,
         advertise,
         loopback_default,
         warnings,
@@ -146,6 +149,7 @@ impl StartupConfig {
             client: self.advertise.client(client),
             result_bytes_max: self.result_bytes_max,
             backup: self.backup.clone(),
+            local_reads: self.local_reads.clone(),
         }
     }
 

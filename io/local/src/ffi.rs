@@ -1,0 +1,101 @@
+//! The exported functions.
+
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::ffi::{OsStr, c_void};
+use std::os::unix::ffi::OsStrExt as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{RwLock, RwLockWriteGuard};
+
+use quorate_core::sql::{Observation, Statements};
+use quorate_io::sqlite::LocalReader;
+
+/// Shared by all calls, and taken by `fork`. A child thus inherits no locked mutex of SQLite or the
+/// engine.
+static CALLS: RwLock<()> = RwLock::new(());
+
+thread_local! {
+    static FORKING: RefCell<Option<RwLockWriteGuard<'static, ()>>> = const { RefCell::new(None) };
+}
+
+extern "C" fn before_fork() {
+    let _ = FORKING.try_with(|guard| guard.replace(CALLS.write().ok()));
+}
+
+extern "C" fn after_fork() {
+    let _ = FORKING.try_with(RefCell::take);
+}
+
+/// Creates a reader from a release and a directory. Returns null if this library
+/// belongs to another release.
+///
+/// # Safety
+/// `input` must point to `length` bytes.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_local_open(
+    input: *const u8,
+    length: usize,
+) -> Option<Box<LocalReader>> {
+    static HANDLES_FORKS: AtomicBool = AtomicBool::new(false);
+    if !HANDLES_FORKS.swap(true, Ordering::SeqCst) {
+        // SAFETY: the handlers take no arguments and do not unwind.
+        unsafe { libc::pthread_atfork(Some(before_fork), Some(after_fork), Some(after_fork)) };
+    }
+    // SAFETY: guaranteed by the caller.
+    let input = unsafe { std::slice::from_raw_parts(input, length) };
+    let (release, directory): (&str, &[u8]) = postcard::from_bytes(input).ok()?;
+    let open = || Box::new(LocalReader::new(OsStr::from_bytes(directory).into()));
+    (release == env!("CARGO_PKG_VERSION")).then(open)
+}
+
+/// Frees a reader.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_local_close(reader: Box<LocalReader>) {
+    let _call = CALLS.read();
+    drop(reader);
+}
+
+/// Calls [`LocalReader::observe`].
+///
+/// # Safety
+/// `input` must point to `length` bytes.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_local_observe(
+    reader: &LocalReader,
+    input: *const u8,
+    length: usize,
+) {
+    // SAFETY: guaranteed by the caller.
+    let input = unsafe { std::slice::from_raw_parts(input, length) };
+    let _call = CALLS.read();
+    reader.observe(postcard::from_bytes(input).unwrap_or(Observation::Unknown));
+}
+
+/// Calls [`LocalReader::read`], and passes the response, if there is one, to `respond`.
+///
+/// # Safety
+/// `input` must point to `length` bytes. `respond` must accept `context`, and bytes that last only
+/// for the call.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_local_read(
+    reader: &LocalReader,
+    input: *const u8,
+    length: usize,
+    respond: unsafe extern "C" fn(*mut c_void, *const u8, usize),
+    context: *mut c_void,
+) {
+    // SAFETY: guaranteed by the caller.
+    let input = unsafe { std::slice::from_raw_parts(input, length) };
+    // A panic drops the connection that the read was using.
+    let response = catch_unwind(AssertUnwindSafe(|| {
+        let _call = CALLS.read();
+        let (level, statements): (_, Statements) = postcard::from_bytes(input).ok()?;
+        postcard::to_extend(&reader.read(level, &statements.into())?, Vec::with_capacity(512)).ok()
+    }));
+    if let Ok(Some(bytes)) = response {
+        // SAFETY: guaranteed by the caller.
+        unsafe { respond(context, bytes.as_ptr(), bytes.len()) };
+    }
+}
