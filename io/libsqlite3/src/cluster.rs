@@ -16,6 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
 use crate::error::{Error, Result, code};
+use crate::ffi::local::LocalReader;
 use crate::ffi::process::{block_signals, fork_depth};
 use crate::lock;
 use crate::pointer_file::Target;
@@ -77,6 +78,7 @@ pub(crate) struct Database {
     process: Arc<Process>,
     pub(crate) target: Target,
     pub(crate) client: Client,
+    pub(crate) local: Option<LocalReader>,
     pub(crate) shapes: Mutex<ShapeCache>,
 }
 
@@ -93,11 +95,13 @@ impl Database {
                 sibling = Some(known.client.database(&target.database));
             }
         }
+        let local = target.local_reads.as_deref().map(LocalReader::open).transpose();
+        let local = local.map_err(|error| Error::new(code::CANTOPEN, error))?;
         let connect = Client::connect_lazy(target.options.clone(), &target.database, None);
         let client = sibling.map_or_else(|| process.runtime.block_on(connect), Ok);
         let client = client.map_err(|error| Error::new(code::CANTOPEN, error))?;
         let client = target.shard.iter().fold(client, |client, shard| client.shard(shard));
-        let database = Arc::new(Self { process, target, client, shapes: Mutex::default() });
+        let database = Arc::new(Self { process, target, client, local, shapes: Mutex::default() });
         lock(&database.process.databases).push((Arc::clone(&database), Instant::now()));
         Ok(database)
     }

@@ -30,6 +30,8 @@ pub(crate) struct Target {
     pub(crate) database: String,
     pub(crate) shard: Option<String>,
     pub(crate) options: Options,
+    /// The directory in which a node on this machine offers its copy.
+    pub(crate) local_reads: Option<PathBuf>,
 }
 
 impl PointerFile {
@@ -80,16 +82,19 @@ impl PointerFile {
             return Err(format!("the file is too large; {EXPECTED}"));
         }
         let text = fs::read_to_string(&self.path).map_err(unreadable)?;
-        let (mut url, mut token_file) = (None, None);
+        let (mut url, mut token_file, mut local_reads) = (None, None, None);
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             let setting = line.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
             let (slot, value) = match setting {
                 _ if line.is_empty() || line.starts_with('#') => continue,
                 Some(("url", value)) => (&mut url, value),
                 Some(("token-file", value)) => (&mut token_file, value),
+                Some(("local-reads", value)) => (&mut local_reads, value),
                 // The line may hold a token, so it is not quoted.
                 _ => {
-                    return Err(format!("line {number} must start with `url =` or `token-file =`"));
+                    return Err(format!(
+                        "line {number} must start with `url =`, `token-file =` or `local-reads =`"
+                    ));
                 }
             };
             if slot.replace(value).is_some() {
@@ -111,7 +116,10 @@ impl PointerFile {
         }
         options.token = options.token.or_else(|| std::env::var("QUORATE_TOKEN").ok());
         options.tls_ca = options.tls_ca.map(|name| self.path.with_file_name(name));
-        Ok(Target { database, shard, options })
+        let local_reads = local_reads
+            .filter(|_| shard.as_deref().is_none_or(|name| name == "main"))
+            .map(|root| self.path.with_file_name(root).join(&database));
+        Ok(Target { database, shard, options, local_reads })
     }
 }
 

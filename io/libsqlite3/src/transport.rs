@@ -8,8 +8,8 @@ use quorate_client::ReadConsistency;
 use quorate_sql::connection::Transport;
 use quorate_sql::spool::INLINE_BYTES;
 use quorate_sql::{
-    Loss, Op, RequestError, Response, SqlError, SqlErrorKind, Statements, TransactionKey,
-    TransactionMode,
+    Loss, Observation, Op, RequestError, Response, SqlError, SqlErrorKind, Statements,
+    TransactionKey, TransactionMode,
 };
 
 use crate::cluster::Database;
@@ -112,12 +112,22 @@ impl Transport for Link {
             BusyPolicy::Timeout(timeout) => Some(timeout),
             BusyPolicy::Handler(_) => Some(Duration::ZERO),
         };
+        if let (Some(local), Op::Read(level)) = (&self.database.local, &op)
+            && let Some(response) = local.read(*level, &statements)
+        {
+            return response;
+        }
         let mut calls = 0;
         loop {
             let response = self.send_once(&op, statements.clone());
             let is_locked = response.reply.error() == Some(&RequestError::Busy)
                 && !matches!(op, Op::Commit(..));
             if !(is_locked && matches!(&self.busy, BusyPolicy::Handler(retry) if retry(calls))) {
+                if let Some(local) = &self.database.local
+                    && let Some(seen) = Observation::of(&op, &response)
+                {
+                    local.observe(seen);
+                }
                 return response;
             }
             calls += 1;

@@ -52,6 +52,7 @@ mod large_transactions;
 mod library;
 mod lifecycle;
 mod local_failover;
+mod local_reads;
 mod long_reads;
 mod lost_writes;
 mod membership_flags;

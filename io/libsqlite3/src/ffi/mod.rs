@@ -40,6 +40,7 @@ macro_rules! replace {
 }
 
 mod connections;
+pub(crate) mod local;
 pub(crate) mod process;
 mod statements;
 pub(crate) mod system;
