@@ -31,23 +31,34 @@ fn registry_mut() -> RwLockWriteGuard<'static, Registry> {
     REGISTRY.write().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The process-wide mutexes of the system's SQLite that stand-ins use, in its locking order: the main one,
+/// and those of the page cache, its memory and the allocator.
+fn global_mutexes() -> impl Iterator<Item = Opaque> {
+    // SAFETY: these are the numbers of static mutexes.
+    [2, 6, 7, 3].into_iter().map(|id| unsafe { system!(sqlite3_mutex_alloc(id => i32) -> Opaque) })
+}
+
 /// The number of forks between the process that first called this function and the calling one.
 pub(crate) fn fork_depth() -> usize {
     extern "C" fn before() {
+        // SAFETY: these mutexes live for the whole process.
+        global_mutexes().for_each(|it| unsafe { system!(sqlite3_mutex_enter(it => Opaque)) });
         FORK_GUARD.set(Some(registry_mut()));
     }
-    extern "C" fn in_parent() {
+    extern "C" fn after() {
         FORK_GUARD.set(None);
+        // SAFETY: this thread has entered them.
+        global_mutexes().for_each(|it| unsafe { system!(sqlite3_mutex_leave(it => Opaque)) });
     }
     extern "C" fn in_child() {
         FORK_DEPTH.fetch_add(1, Ordering::Relaxed);
-        FORK_GUARD.set(None);
+        after();
     }
     if !HAS_FORK_HANDLERS.load(Ordering::Relaxed)
         && !HAS_FORK_HANDLERS.swap(true, Ordering::Relaxed)
     {
         // SAFETY: the handlers stay valid, because the library is never unloaded.
-        let code = unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
+        let code = unsafe { libc::pthread_atfork(Some(before), Some(after), Some(in_child)) };
         assert_eq!(code, 0, "out of memory");
     }
     FORK_DEPTH.load(Ordering::Relaxed)

@@ -2,6 +2,7 @@
 
 import os
 import resource
+import signal
 import sqlite3
 import threading
 import unittest
@@ -19,6 +20,7 @@ def in_child(work):
     child = os.fork()
     if child == 0:
         try:
+            signal.alarm(120)
             work()
             os._exit(0)
         except BaseException as error:
@@ -56,6 +58,18 @@ class Interface(unittest.TestCase):
         [thread.join() for thread in threads]
         self.assertTrue(all([succeeds() for succeeds in children]))
         self.assertEqual(self.value(), 70)
+
+    def test_child_inherits_no_lock_of_another_thread(self):
+        def allocate():
+            while not done.is_set():
+                connect(":memory:").execute(ENDLESS + "SELECT max(hex(zeroblob(2000 + i % 9))) FROM "
+                                            "(SELECT i FROM n LIMIT 9999)")
+
+        done = threading.Event()
+        self.addCleanup(done.set)
+        threading.Thread(target=allocate).start()
+        for _ in range(100):
+            self.assertTrue(in_child(connect)())
 
     def test_child_neither_commits_nor_rolls_back_its_parents_transaction(self):
         self.db.executescript("BEGIN; UPDATE t SET n = 1")
