@@ -8,7 +8,7 @@ use quorate_client::ReadConsistency;
 use quorate_sql::connection::Transport;
 use quorate_sql::spool::INLINE_BYTES;
 use quorate_sql::{
-    Loss, Observation, Op, RequestError, Response, SqlError, SqlErrorKind, Statements,
+    Consistency, Loss, Observation, Op, RequestError, Response, SqlError, SqlErrorKind, Statements,
     TransactionKey, TransactionMode,
 };
 
@@ -119,7 +119,13 @@ impl Transport for Link {
         }
         let mut calls = 0;
         loop {
-            let response = self.send_once(&op, statements.clone());
+            let mut response = self.send_once(&op, statements.clone());
+            // Only the shared client has seen the dropped database, and it has now forgotten that.
+            if op.consistency() == Some(Consistency::AsConfigured)
+                && let Some(RequestError::StaleToken { .. }) = response.reply.error()
+            {
+                response = self.send_once(&op, statements.clone());
+            }
             let is_locked = response.reply.error() == Some(&RequestError::Busy)
                 && !matches!(op, Op::Commit(..));
             if !(is_locked && matches!(&self.busy, BusyPolicy::Handler(retry) if retry(calls))) {

@@ -51,15 +51,6 @@ def get_or_create(key):
     return sql(f"SELECT id FROM t WHERE id = {key}")
 
 
-def after_drop(text):
-    """A client reports once that the database that it knew is gone."""
-    try:
-        return sql(text)
-    except sqlite3.OperationalError as error:
-        assert "StaleToken" in str(error)
-        return sql(text)
-
-
 def churn(rounds):
     """Rewrites all rows, while threads and processes check that they see whole commits in order."""
 
@@ -74,7 +65,6 @@ def churn(rounds):
         traceback.print_exception(error.exc_value)
         os._exit(1)
 
-    # SQLite does not support a fork while other threads use it.
     stopped = fork(check)
     threading.excepthook = fail
     for _ in range(2):

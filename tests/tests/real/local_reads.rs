@@ -166,7 +166,7 @@ fn reads_follow_a_copy_that_is_restored_damaged_synced_and_recreated() {
     nodes[0].run_ok(&["db", "drop", "demo", "--yes"]);
     nodes[0].run_ok(&["db", "create", "demo"]);
     Application::start(&lab).sql(CREATE_T);
-    assert_eq!(app.call(&format!("after_drop({COUNT:?})")), "0");
+    assert_eq!(app.sql(COUNT), "0");
     app.await_local(&nodes, COUNT, "0");
 
     let config = lab.file("config.json", r#"{ "readQuorum": 2 }"#);
