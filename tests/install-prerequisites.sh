@@ -9,6 +9,11 @@ for pair in ip:iproute2 npm:npm sqlite3:sqlite3 sqldiff:sqlite3-tools chromium:c
     command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
 done
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+# For the client library.
+for name in valgrind libsqlite3-dev rake ruby-railties ruby-activerecord ruby-sqlite3 \
+    php-cli php-sqlite3 php-laravel-framework php-doctrine-dbal; do
+    [ "$(dpkg-query -Wf '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || missing+=("$name")
+done
 daemons=()
 for name in nginx haproxy; do
     [ -x "/usr/sbin/$name" ] || daemons+=("$name")

@@ -1,0 +1,9 @@
+<?php
+
+return [
+    'default' => 'sqlite',
+    'migrations' => 'migrations',
+    'connections' => [
+        'sqlite' => ['driver' => 'sqlite', 'database' => env('DB_DATABASE'), 'foreign_key_constraints' => true],
+    ],
+];
