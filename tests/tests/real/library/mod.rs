@@ -1,6 +1,7 @@
 //! The client library with SQLite's C interface, under real programs.
 
 mod django;
+mod frameworks;
 mod interface;
 
 use std::path::Path;
