@@ -99,6 +99,7 @@ struct WriterQueue {
     is_scheduled: bool,
 }
 
+#[expect(clippy::large_enum_variant, reason = "nearly all jobs are the large variant")]
 enum WriterJob {
     Call(EngineCall),
     /// Closes the files of an idle copy.

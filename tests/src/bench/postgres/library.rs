@@ -39,9 +39,9 @@ pub(crate) fn run(options: &Options) {
             let text = format!(
                 "url = quorate://{address}/bench\ntoken-file = {data}/admin.token\n{extra}"
             );
-            lab.file(&format!("{name}.quorate"), &text);
+            let _ = lab.file(&format!("{name}.quorate"), &text);
         }
-        lab.file("setup.sql", &workload::sqlite_setup().join(";\n"));
+        let _ = lab.file("setup.sql", &workload::sqlite_setup().join(";\n"));
         let script = lab.file("library.py", include_str!("library.py"));
         let mut command = Command::new(quorate());
         command.arg("run").arg(&options.python).args([script, options.rounds.to_string()]);

@@ -24,7 +24,7 @@ impl Site {
         let (nodes, token) = with_user(&lab, count);
         nodes[0].run_ok(&["sql", "demo", "DROP TABLE t"]);
         let (url, token) = (url(&nodes, "timeout-ms=60000"), lab.file("token", &token));
-        lab.file("app.quorate", &format!("url = {url}\ntoken-file = {token}\n"));
+        let _ = lab.file("app.quorate", &format!("url = {url}\ntoken-file = {token}\n"));
         Self { nodes, lab }
     }
 
