@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use quorate_sql::Value;
-use quorate_sql::lexer::{Token, Tokens, lexemes};
+use quorate_sql::lexer::{Token, Tokens};
 
 use crate::connection::{Cursor, Prepared, RemoteConnection};
 use crate::error::{Error, Result, code};
@@ -117,16 +117,17 @@ impl Handles {
     }
 
     /// See `sqlite3_expanded_sql`.
-    pub(crate) fn expanded_sql(&self, id: StmtPtr) -> Option<String> {
+    pub(crate) fn expanded_sql(&self, id: StmtPtr) -> Option<Vec<u8>> {
         let Statement { prepared, stand_in, .. } = self.statements.get(&id)?;
         let rows = stand_in.expanded_sql()?;
-        // A literal has commas only between quotes.
-        let words = lexemes(&rows).into_iter();
-        let ends =
-            Vec::from_iter(words.filter(|it| it.token == Token::Other(',')).map(|it| it.span));
+        // A literal has commas only between quotes. It may not be UTF-8.
+        let mut is_quoted = false;
+        let rows = Vec::from_iter(rows.strip_prefix(b"VALUES ")?.split(|byte| {
+            is_quoted ^= *byte == b'\'';
+            *byte == b',' && !is_quoted
+        }));
         text::expand(prepared.sql.as_str(), &prepared.shape.description.parameters, |index| {
-            let start = ends.get(..index)?.last().map_or(0, |comma| comma.end);
-            Some(rows[start..ends.get(index)?.start - 1].split_once('(')?.1.to_owned())
+            rows.get(index)?.strip_prefix(b"(")?.strip_suffix(b")")
         })
     }
 }

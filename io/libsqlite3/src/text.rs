@@ -48,12 +48,12 @@ pub(crate) fn first_statement<'a>(prefix: impl Fn(usize) -> &'a [u8]) -> Result<
 }
 
 /// Replaces each parameter in `sql` by `literal` of its index. `names` are those of its description.
-pub(crate) fn expand(
+pub(crate) fn expand<'a>(
     sql: &str,
     names: &[Option<String>],
-    literal: impl Fn(usize) -> Option<String>,
-) -> Option<String> {
-    let (mut tokens, mut expanded, mut count) = (Tokens(sql), String::new(), 0);
+    literal: impl Fn(usize) -> Option<&'a [u8]>,
+) -> Option<Vec<u8>> {
+    let (mut tokens, mut expanded, mut count) = (Tokens(sql), Vec::new(), 0);
     while let (rest, Some(token)) = (tokens.0, tokens.next()) {
         match token {
             Token::Other('?') => {
@@ -70,12 +70,12 @@ pub(crate) fn expand(
                 names.iter().position(|it| it.as_deref() == Some(text))?
             }
             _ => {
-                expanded += text;
+                expanded.extend(text.as_bytes());
                 continue;
             }
         };
         count = count.max(index + 1);
-        expanded += &literal(index)?;
+        expanded.extend(literal(index)?);
     }
     Some(expanded)
 }

@@ -50,13 +50,14 @@ pub(super) fn resolve(cache: &AtomicPtr<c_void>, name: &str) -> Opaque {
 }
 
 /// Copies `text` to memory that the application releases with `sqlite3_free`.
-pub(super) fn allocate(text: &str) -> *mut u8 {
-    let size = text.len() + 1;
+pub(super) fn allocate(text: impl AsRef<[u8]>) -> *mut u8 {
+    let text = [text.as_ref(), b"\0"].concat();
+    let size = text.len();
     // SAFETY: both the source and the new allocation have `size` bytes.
     unsafe {
         let copy = system!(sqlite3_malloc64(size as u64 => u64) -> *mut u8);
         if !copy.is_null() {
-            copy.copy_from(Text::new(text).utf8(), size);
+            copy.copy_from(text.as_ptr(), size);
         }
         copy
     }
@@ -282,12 +283,11 @@ impl Stmt {
         self.expect(self.step(), code::ROW)
     }
 
-    pub(crate) fn expanded_sql(&self) -> Option<String> {
+    pub(crate) fn expanded_sql(&self) -> Option<Vec<u8>> {
         // SAFETY: the statement is valid, and the text is freed after it has been copied.
         unsafe {
             let text = system!(sqlite3_expanded_sql(self.0 => StmtPtr) -> *const c_char);
-            let copy =
-                (!text.is_null()).then(|| CStr::from_ptr(text).to_string_lossy().into_owned());
+            let copy = (!text.is_null()).then(|| CStr::from_ptr(text).to_bytes().to_vec());
             system!(sqlite3_free(text => *const c_char));
             copy
         }

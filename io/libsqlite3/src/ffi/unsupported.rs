@@ -106,7 +106,7 @@ replace! {
     fn sqlite3_load_extension(db: DbPtr, file: Opaque, entry: Opaque, error: *mut *mut u8) -> c_int {
         let code = refuse(db, "loading an extension")?;
         if let Some(error) = error.as_mut() {
-            *error = with_db(db, |it| allocate(&it.db.error().message))?;
+            *error = with_db(db, |it| allocate(it.db.error().message))?;
         }
         Some(code)
     }
