@@ -324,6 +324,19 @@ impl Raft {
         }
     }
 
+    /// Whether this leader is holding back its commit index, so that the next entry can carry it.
+    #[must_use]
+    pub fn has_unannounced_commit(&self) -> bool {
+        matches!(&self.role_state, RoleState::Leader(leading) if leading.notify_commit_at.is_some())
+    }
+
+    /// Sends such a commit index with the next flush, because reads at a follower wait for it.
+    pub fn announce_commit(&mut self) {
+        if let RoleState::Leader(leading) = &mut self.role_state {
+            leading.unsent |= leading.notify_commit_at.is_some();
+        }
+    }
+
     /// Commits the highest index stored on a quorum, if that entry is from the current term (Raft
     /// paper, section 5.4.2).
     pub(super) fn advance_commit(&mut self, now: Time) {

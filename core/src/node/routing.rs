@@ -147,6 +147,16 @@ impl ShardHost {
                     context!(self, cluster)
                         .send_packet(link, &Packet::OwnerAnswer { log, number, index });
                 }
+                if self.shards.shard(log).is_some_and(|it| it.log().has_unannounced_commit())
+                    && let Some(shard) = self.shards.touch(log)
+                {
+                    shard.log_mut().announce_commit();
+                }
+            }
+            Packet::LocalReaders(log) => {
+                if let Some(shard) = self.shards.touch(log) {
+                    shard.expect_local_reads(self.now + super::LocalPermit::LIFETIME);
+                }
             }
             Packet::OwnerAnswer { log, number, index } => {
                 if let Some(shard) = self.shards.touch(log) {

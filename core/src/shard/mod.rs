@@ -422,6 +422,11 @@ impl Shard {
         self.reads.permit(&self.raft, &self.copy).filter(|_| self.is_online())
     }
 
+    /// Announces and applies commits without the delays that batch them, `until` this time.
+    pub(crate) fn expect_local_reads(&mut self, until: Time) {
+        self.reads.expect_local_reads(until);
+    }
+
     /// The next query for the owner's [`Shard::acknowledged_index`]: its recipient and its number.
     pub fn next_owner_query(&mut self) -> Option<(NodeId, u64)> {
         self.reads.next_owner_query()
@@ -1231,7 +1236,11 @@ impl Shard {
 
     /// Submits newly committed entries to the engine.
     fn apply_committed(&mut self) {
-        let has_reads = self.reads.has_pending();
+        let is_awaited = self.reads.expects_local_reads(self.env.now);
+        if is_awaited {
+            self.raft.announce_commit();
+        }
+        let has_reads = is_awaited || self.reads.has_pending();
         self.with_copy(|copy, cx| copy.begin_applying(cx, has_reads));
         while self.copy.can_apply(&self.raft, &self.env) && self.submit_next() {}
         let lock = self.writer.lock(&self.transactions);

@@ -124,12 +124,22 @@ pub(super) struct Reads {
     /// The last entry that this node acknowledged to a client. It may not be applied yet, so local
     /// reads wait for it.
     last_acknowledged: Index,
+    /// Until this time, applications may be waiting for a commit to reach a follower's file.
+    local_reads_until: Time,
     actions: VecDeque<ReadAction>,
 }
 
 impl Reads {
     pub(super) fn has_pending(&self) -> bool {
         self.confirming.is_some() || self.count() > 0
+    }
+
+    pub(super) fn expect_local_reads(&mut self, until: Time) {
+        self.local_reads_until = until;
+    }
+
+    pub(super) fn expects_local_reads(&self, now: Time) -> bool {
+        now < self.local_reads_until
     }
 
     pub(super) fn next_action(&mut self) -> Option<ReadAction> {

@@ -77,6 +77,7 @@ impl Packet {
             | Self::SqlProgress { .. }
             | Self::SqlCancel { .. }
             | Self::Cancel(_)
+            | Self::LocalReaders(_)
             | Self::OwnerQuery { .. }
             | Self::OwnerAnswer { .. } => PacketKind::Sql,
             Self::Copy { .. } | Self::Copies { .. } | Self::Backups { .. } => PacketKind::Copies,

@@ -228,6 +228,9 @@ pub enum Packet {
         /// The message.
         message: SleepMessage,
     },
+    /// Asks a shard's owner to announce commits at once for the lifetime of a local permit, because
+    /// applications read the sender's copy. It has no response.
+    LocalReaders(LogId),
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.

@@ -156,7 +156,7 @@ impl From<&Packet> for MessageInfo {
             Packet::BarrierReached { .. } => Self::of(44),
             Packet::Cluster(ClusterPacket::Merge(_)) => Self::of(45),
             Packet::DiskSpace { .. } | Packet::ReclaimSpace { .. } => Self::of(46),
-            Packet::OwnerQuery { log, .. } => with_log(49, log),
+            Packet::OwnerQuery { log, .. } | Packet::LocalReaders(log) => with_log(49, log),
             Packet::OwnerAnswer { log, .. } => with_log(50, log),
             Packet::Sleep { .. } => Self::of(51),
             Packet::Backups { .. } => Self::of(47),

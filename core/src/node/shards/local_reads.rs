@@ -17,6 +17,7 @@ use crate::node::context::View;
 use crate::shard::{Shard, shard_id};
 use crate::sql::{Consistency, Observation, Position, ShardId};
 use crate::time::Time;
+use crate::wire::Packet;
 
 /// How often a permit is renewed. After a [fence](Watermark::fence), reads are remote until then.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -148,6 +149,7 @@ impl LocalReads {
             if matches!(lease.renewal, Renewal::Due(at) if at <= cx.now) {
                 lease.renewal = Renewal::Confirming(cx.now);
                 sql.confirm(cx, lease.copy.0.log, LocalPermit::LIFETIME);
+                hasten_commits(cx, lease.copy.0.log);
             }
         }
     }
@@ -187,6 +189,16 @@ impl LocalReads {
                 permits.set_local(name, Some(permit));
             }
         }
+    }
+}
+
+/// After each write, the applications wait until it reaches the copy. A follower would take milliseconds.
+fn hasten_commits(cx: &mut SqlContext, log: LogId) {
+    let until = cx.now + LocalPermit::LIFETIME;
+    let Some(local) = cx.shards.touch(log).filter(|it| !it.log().is_leader()) else { return };
+    local.expect_local_reads(until);
+    if let Some(link) = local.log().leader().and_then(|owner| cx.links.usable(owner)) {
+        cx.send_packet(link, &Packet::LocalReaders(log));
     }
 }
 

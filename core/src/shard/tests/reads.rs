@@ -88,6 +88,22 @@ fn default_reads_at_a_follower_share_a_query_and_wait_for_the_acknowledged_write
 }
 
 #[test]
+fn follower_applies_a_write_without_delay_only_while_local_reads_are_expected() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let other = world.other_than(owner);
+    for node in [owner, other] {
+        world.with(node, |shard, now| {
+            shard.expect_local_reads(now + std::time::Duration::from_secs(1))
+        });
+    }
+    for (key, pause_ms) in [(1, 0), (2, 0), (3, 1000)] {
+        world.run(pause_ms);
+        world.write_ok(owner, insert(key));
+        assert_eq!(world.keys(other).contains(&key), pause_ms == 0, "{key}");
+    }
+}
+
+#[test]
 fn default_read_waits_one_second_for_a_silent_owner_and_later_ones_do_not() {
     reaches!(ReadWithoutOwner);
     let (mut world, owner) = World::caught_up(&[A, B, C]);
