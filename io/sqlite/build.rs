@@ -161,6 +161,16 @@ const PATCHES: &[(&str, &str)] = &[
     // transaction would be in the log by then.
     // Test: `negative_count_of_violations_fails_the_transaction_and_not_the_copy`.
     ("db->nDeferredImmCons>0 || db->nDeferredCons>0;", "db->nDeferredImmCons<0 || db->nDeferredCons<0 || "),
+    // In a full cache, a scan reuses the page that it has just left instead of the oldest one. That is
+    // still in the processor's cache, and the other pages stay. Measured by `bench vectors`.
+    ("unsigned int nRecyclable;", "unsigned int iLastMiss, nScanned; "),
+    (
+        "pPage = pGroup->lru.pLruPrev;\n    assert( PAGE_IS_UNPINNED(pPage) );",
+        "pCache->nScanned = iKey-pCache->iLastMiss<=2 ? pCache->nScanned+1 : 0;
+         pCache->iLastMiss = iKey;
+         pPage = pGroup->lru.pLruNext;
+         if( pCache->nScanned<16 || iKey-pPage->iKey>2 ) ",
+    ),
     // `database_list`, as a pragma or as a table, would tell clients the server's paths.
     // Test: `database_list_names_no_file`.
     ("sqlite3BtreeGetFilename(db->aDb[i].pBt));", "1 ? \"\" : "),
