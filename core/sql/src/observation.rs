@@ -1,10 +1,10 @@
-//! What responses reveal of a shard, so that local reads never go back behind them.
+//! The states of a shard that responses reveal. A local read must not return an older one.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Op, Position, Reply, Response, ShardId, SqlErrorKind};
 
-/// What a response has shown to an application.
+/// The state that a response has shown to an application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Observation {
     /// The state at this position.

@@ -30,7 +30,7 @@ pub(crate) const READONLY_MESSAGE: &str = "attempt to write a readonly database"
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-/// What `sqlite3_extended_errcode` and `sqlite3_errmsg` are to report.
+/// An extended result code and its message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Error {
     pub(crate) code: i32,

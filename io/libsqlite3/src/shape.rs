@@ -1,4 +1,4 @@
-//! What `sqlite3_prepare` learns about a statement, and a cache that saves its round trip.
+//! Descriptions of statements, and a cache that saves `sqlite3_prepare` its round trip.
 //!
 //! The cache is only a hint. Parameters follow from the text, and each result brings its own columns.
 

@@ -15,7 +15,7 @@ use quorate_sql::{
 use crate::cluster::Database;
 use crate::error::{READONLY_MESSAGE, Result, code};
 
-/// What a connection does while another holds the write lock.
+/// A connection's behavior while another holds the write lock.
 pub(crate) enum BusyPolicy {
     /// It waits until the request times out.
     Wait,

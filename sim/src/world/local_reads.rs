@@ -28,7 +28,7 @@ pub(crate) struct Applications {
     history: BTreeMap<ShardKey, History>,
 }
 
-/// What the local reads of a shard must see.
+/// The lower bounds on the local reads of a shard.
 #[derive(Debug, Default)]
 struct History {
     /// The newest state that a client on this host has seen.

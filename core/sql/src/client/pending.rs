@@ -61,7 +61,7 @@ impl PendingRequest {
         (self.request.timeout / 8).min(Duration::from_secs(1))
     }
 
-    /// What is left of the request's busy timeout. It does not apply to a commit, whose failure would
+    /// The remainder of the request's busy timeout. It does not apply to a commit, whose failure would
     /// lose the transaction, or while the outcome of an earlier attempt has to be found out.
     pub(super) fn busy_timeout(&self, now: Time) -> Option<Duration> {
         let Request { op, transaction, timeout, .. } = &self.request;

@@ -60,7 +60,7 @@ struct Methods {
     outer: ffi::sqlite3_io_methods,
 }
 
-/// What this VFS adds to an open database file.
+/// The state that this VFS adds to an open database file.
 struct FileState {
     table: Arc<ChecksumTable>,
     is_read_only: bool,

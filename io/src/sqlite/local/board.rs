@@ -28,7 +28,7 @@ pub(crate) struct WalEnd {
     pub(crate) frames: u32,
 }
 
-/// What the file of the checksum table knows about the pages that checkpoints have written.
+/// Whether the file of the checksum table covers the pages that checkpoints have written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum TableState {
     /// There is no file, because there has been no checkpoint.

@@ -19,7 +19,7 @@ use crate::sqlite::{PageSize, sqlite_version};
 /// The version of the message, the board and the watermark.
 const FORMAT: u32 = 1;
 
-/// What a node and a reader must have in common: the engine, the formats and the clock.
+/// The properties that a node and a reader must share: the engine, the formats and the clock.
 fn compatibility() -> String {
     let clock = fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
     format!("{} {FORMAT} {} {clock}", env!("CARGO_PKG_VERSION"), sqlite_version().0)

@@ -18,7 +18,7 @@ pub(super) fn install(conn: &Connection) -> Result<()> {
 }
 
 struct Variance {
-    /// What the divisor is less than the number of values.
+    /// Subtracted from the number of values to give the divisor.
     correction: f64,
     finish: fn(f64) -> f64,
 }
