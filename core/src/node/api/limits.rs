@@ -12,7 +12,8 @@ pub struct NodeLimits {
     pub unfragmented_bytes_max: usize,
     /// Payload of one fragment, in bytes; at least 1. Small enough not to delay heartbeats.
     pub fragment_bytes: usize,
-    /// Maximum number of pending SQL requests. A shard that has none may add a tiny one.
+    /// Maximum number of pending SQL requests. Beyond it, each shard may have one tiny request and one
+    /// poll of its feed.
     pub sql_requests_max: usize,
     /// How many more SQL requests may be pending if they are
     /// [essential](crate::sql::Op::is_essential).

@@ -201,7 +201,7 @@ impl SqlRouter {
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
         let (log, op, mut transaction, timeout) = request;
         let bytes = op.bytes_with(&transaction);
-        let Some(memory) = self.admit(cx, requester, log, (bytes, op.is_essential())) else {
+        let Some(memory) = self.admit(cx, requester, log, (bytes, &op)) else {
             return self.respond(cx, requester, RequestError::Busy.into());
         };
         self.last_id += 1;
@@ -239,13 +239,14 @@ impl SqlRouter {
         cx: &View,
         requester: SqlRequester,
         log: LogId,
-        (bytes, is_essential): (usize, bool),
+        (bytes, op): (usize, &Op),
     ) -> Option<Reservation> {
-        let limits = &cx.node_config.node_limits;
+        let (limits, is_essential) = (&cx.node_config.node_limits, op.is_essential());
         // Each shard may always have one request, if it is tiny. Otherwise the requests that wait
         // for one shard could starve all others, and two full nodes could wait for each other.
-        let is_exempt =
-            || bytes <= TINY_BYTES_MAX && self.pending.values().all(|pending| pending.log != log);
+        // Polls of the feed have a place of their own, or they would keep out the writes that they await.
+        let is_rival = |it: &PendingSql| it.log == log && it.op.polls_feed() == op.polls_feed();
+        let is_exempt = || bytes <= TINY_BYTES_MAX && !self.pending.values().any(is_rival);
         let reserve = usize::from(is_essential) * limits.essential_reserve;
         if self.pending.len() >= limits.sql_requests_max + reserve && !is_exempt() {
             return None;

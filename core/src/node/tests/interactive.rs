@@ -314,3 +314,19 @@ fn commit_that_reaches_another_cluster_has_an_unknown_outcome() {
     assert_lost(&world.run_step(0, foreign, insert(1)), "another cluster");
     assert_matches!(world.commit(0, foreign, None), Reply::Failed(RequestError::Unconfirmed(_)));
 }
+
+#[test]
+fn polls_of_the_feed_do_not_keep_out_a_write() {
+    let (mut world, log, owner, _) = owner_and_follower();
+    world[owner].config.node_limits.sql_requests_max = 1;
+    world.kill(owner);
+    world.start(owner);
+    world.run(SECOND * 30);
+    assert!(world.node(owner).shard(log).unwrap().log().is_leader());
+    let after = Consistency::After(crate::Index(u64::MAX));
+    let poll = Op::ReadFeed(after, crate::feed::FeedQuery::Page(None));
+    let waiting = world.sql(owner, "demo", poll.clone(), Work::default());
+    assert_eq!(call(&mut world, owner, poll), Reply::Failed(RequestError::Busy));
+    assert_done(&write(&mut world, owner, insert(1)));
+    assert!(!world[owner].sql_replies.contains_key(&waiting));
+}
