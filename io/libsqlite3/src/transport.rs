@@ -107,7 +107,7 @@ impl Transport for Link {
         // PHP binds binary data as text.
         statements.raw_text = true;
         statements.busy_timeout = match self.busy {
-            _ if op.is_read_only() => None,
+            _ if op.is_read_only() || matches!(op, Op::Commit(..) | Op::Rollback(_)) => None,
             BusyPolicy::Wait => None,
             BusyPolicy::Timeout(timeout) => Some(timeout),
             BusyPolicy::Handler(_) => Some(Duration::ZERO),

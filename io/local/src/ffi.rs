@@ -3,7 +3,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::ffi::{OsStr, c_void};
+use std::ffi::{OsStr, c_int, c_void};
 use std::os::unix::ffi::OsStrExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +19,14 @@ static CALLS: RwLock<()> = RwLock::new(());
 thread_local! {
     static FORKING: RefCell<Option<RwLockWriteGuard<'static, ()>>> = const { RefCell::new(None) };
 }
+
+unsafe extern "C" {
+    fn sqlite3_test_control(operation: c_int, ...) -> c_int;
+}
+
+/// Makes conversions to and from local time fail. Such a read then goes to a server, whose time zone may
+/// differ from the application's.
+const LOCALTIME_FAULT: c_int = 18;
 
 extern "C" fn before_fork() {
     let _ = FORKING.try_with(|guard| guard.replace(CALLS.write().ok()));
@@ -38,10 +46,12 @@ pub unsafe extern "C" fn quorate_local_open(
     input: *const u8,
     length: usize,
 ) -> Option<Box<LocalReader>> {
-    static HANDLES_FORKS: AtomicBool = AtomicBool::new(false);
-    if !HANDLES_FORKS.swap(true, Ordering::SeqCst) {
+    static IS_SET_UP: AtomicBool = AtomicBool::new(false);
+    if !IS_SET_UP.swap(true, Ordering::SeqCst) {
         // SAFETY: the handlers take no arguments and do not unwind.
         unsafe { libc::pthread_atfork(Some(before_fork), Some(after_fork), Some(after_fork)) };
+        // SAFETY: this operation takes one integer, and affects only this library's SQLite.
+        unsafe { sqlite3_test_control(LOCALTIME_FAULT, 1) };
     }
     // SAFETY: guaranteed by the caller.
     let input = unsafe { std::slice::from_raw_parts(input, length) };

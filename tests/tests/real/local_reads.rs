@@ -84,6 +84,11 @@ fn reads_see_what_the_machine_has_seen_and_outlive_their_node() {
     let [mut writer, mut reader] = [(); 2].map(|()| Application::start(&lab));
     reader.await_local(&nodes, COUNT, "0");
     assert_eq!(reader.sql("PRAGMA journal_mode"), "wal");
+    assert!(!reader.is_local(
+        &nodes,
+        "SELECT time(0, 'unixepoch', 'localtime', 'utc')",
+        "00:00:00"
+    ));
     for id in 1..=50 {
         writer.sql(&format!("INSERT INTO t (id) VALUES ({id})"));
         assert_eq!(reader.sql(COUNT), id.to_string());
