@@ -271,9 +271,13 @@ impl SessionModel {
                 };
                 is_same_position(at) && same(outcome)
             }
-            // Ignore the message, which is dropped if the reply is too large to store.
+            // Ignore the message and its location, which are dropped if the reply is too large to store.
             Reply::Failed(RequestError::Sql(error)) => {
-                let same = |known: SqlError| SqlError { message: error.message.clone(), ..known };
+                let same = |known: SqlError| SqlError {
+                    message: error.message.clone(),
+                    near: error.near.clone(),
+                    ..known
+                };
                 outcome.and_then(Result::err).is_some_and(|known| same(known) == *error)
             }
             Reply::Failed(RequestError::CommittedBelowQuorum { at }) => {
