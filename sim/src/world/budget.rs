@@ -8,6 +8,7 @@
 //! Most plans skip the faults that would exceed the budget. The others inject some of them.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_core::configuration::{Configuration, ServerStatus};
 use quorate_core::raft::{Membership, VoterSet};
@@ -156,6 +157,9 @@ impl World {
         if self.has_lost_or_damaged && config.is_some_and(is_recovering) {
             return self.exceed_budget("the recovery of a shard after a lasting fault");
         }
+        if config.is_some_and(|config| self.has_chosen_lost_tie_breaker(config)) {
+            return self.exceed_budget("the choice of a tie-breaker that has just been lost");
+        }
         let integrity = |node, log| self.integrity(node, log);
         if self.budget_exceeded_by.is_none()
             && self.has_lost_or_damaged
@@ -163,6 +167,20 @@ impl World {
         {
             self.exceed_budget("a smaller membership after a lasting fault");
         }
+    }
+
+    /// Whether a quorum now depends on a tie-breaker that the operator has named before its loss could be
+    /// noticed. Losing it a moment later would have exceeded the budget too.
+    fn has_chosen_lost_tie_breaker(&self, config: &Configuration) -> bool {
+        let is_unnoticed = |node: NodeId| {
+            let mut heard = self.hosts.iter().filter_map(|host| host.last_received.get(&node));
+            self.integrity(node, LogId::CONFIGURATION) == Integrity::Lost
+                && heard
+                    .any(|at| Duration::from_nanos(self.now - at) <= self.plan.timings.election_max)
+        };
+        let mut chosen = config.tie_breakers.iter().filter_map(|name| config.by_name(name));
+        chosen.any(|(node, _)| is_unnoticed(node))
+            && !self.keeps_quorums(config, &|node, log| self.integrity(node, log))
     }
 
     /// Checks that every damaged value can still be outvoted. A copy that has fallen behind the compacted
