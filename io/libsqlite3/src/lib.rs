@@ -1,15 +1,15 @@
 //! A library with SQLite's C interface, which a program loads in place of `libsqlite3.so.0`. Opening a
-//! [pointer file](pointer_file) connects to a cluster. Everything else is left to the system's SQLite.
+//! pointer file connects to a cluster. Everything else is left to the system's SQLite.
 //!
 //! A call passes through these layers:
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`ffi`] | The exported functions, and calls of the system's SQLite. The only unsafe code. |
-//! | [`handles`] | The real SQLite handles that stand in for a remote connection and its statements |
-//! | [`connection`] | Describes and runs statements, through `quorate_sql`'s `Connection` |
-//! | [`transport`] | Sends one request and blocks until it is answered or interrupted |
-//! | [`cluster`] | The failover clients that the connections of a process share |
+//! | `ffi` | The exported functions, and calls of the system's SQLite. The only unsafe code. |
+//! | `handles` | The real SQLite handles that stand in for a remote connection and its statements |
+//! | `connection` | Describes and runs statements, through `quorate_sql`'s `Connection` |
+//! | `transport` | Sends one request and blocks until it is answered or interrupted |
+//! | `cluster` | The failover clients that the connections of a process share |
 #![deny(unsafe_code)]
 
 mod cluster;
