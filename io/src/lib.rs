@@ -16,6 +16,7 @@ pub mod discovery;
 pub mod log_store;
 pub mod memory;
 pub mod metrics;
+mod name_service;
 pub mod net;
 #[cfg(feature = "node")]
 mod open_files;
@@ -45,6 +46,7 @@ fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 #[cfg(feature = "node")]
 pub use allocator::Allocator;
+pub use name_service::use_builtin_name_services;
 
 /// The number of cores that this process may use.
 #[must_use]

@@ -35,6 +35,9 @@ use crate::cli::Command;
 static ALLOCATOR: quorate_io::Allocator = quorate_io::Allocator;
 
 fn main() -> ExitCode {
+    if cfg!(target_feature = "crt-static") {
+        quorate_io::use_builtin_name_services();
+    }
     let result = match cli::Cli::parse().command {
         Command::Start(args) => commands::start::run(&args),
         Command::Status(args) => commands::status::run(&args),
