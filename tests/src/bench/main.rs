@@ -47,8 +47,10 @@ enum Command {
     ///
     /// Needs the Debian package postgresql.
     Library(postgres::library::Options),
-    /// The same workloads on this build and on another, in short alternating turns
+    /// The same workloads on this build and on others, in short alternating turns
     Builds(postgres::builds::Options),
+    /// The training workload for profile-guided optimization, which takes about a minute
+    Train,
     /// Throughput with thousands of connections, memory under large writes, and new clients
     ///
     /// Needs the Debian package wrk.
@@ -106,6 +108,7 @@ fn main() {
         Command::Postgres(options) => postgres::run(&options),
         Command::Library(options) => postgres::library::run(&options),
         Command::Builds(options) => postgres::builds::run(&options),
+        Command::Train => in_lab(postgres::train::run),
         Command::Feed(options) => postgres::feed::run(&options),
         Command::Overload(options) => in_lab(|lab| overload::run(lab, &options)),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),

@@ -4,7 +4,7 @@
 //! difference between consecutive runs. Both clusters therefore exist at once and take turns. The
 //! waiting one is frozen, so that its background work counts against its own turns.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_tests::{Lab, Node};
@@ -24,9 +24,9 @@ const TURN: Load = Load {
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// The `quorate` binary to compare with
-    #[arg(value_name = "FILE")]
-    other: PathBuf,
+    /// The `quorate` binaries to compare with, one after the other
+    #[arg(value_name = "FILE", required = true)]
+    others: Vec<PathBuf>,
     /// Number of rounds, each on newly loaded clusters
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(2..))]
     rounds: u32,
@@ -50,9 +50,9 @@ pub(crate) struct Options {
 impl Options {
     /// Compares this build with itself.
     pub(super) fn feed_on_and_off(rounds: u32, workloads: Vec<Workload>) -> Self {
-        let other = quorate_tests::quorate().to_owned();
+        let others = vec![quorate_tests::quorate().to_owned()];
         let flags = Vec::new();
-        Self { other, rounds, turns: 12, workloads, non_owner: false, change_feed: true, flags }
+        Self { others, rounds, turns: 12, workloads, non_owner: false, change_feed: true, flags }
     }
 }
 
@@ -100,10 +100,18 @@ impl<'a> Contender<'a> {
 }
 
 pub(crate) fn run(options: &Options) {
+    // With a third cluster in the rotation, each would be frozen for longer than an election timeout.
+    for other in &options.others {
+        println!("Other: {}", other.display());
+        compare(options, other);
+    }
+}
+
+fn compare(options: &Options, other: &Path) {
     let workloads = selected(&options.workloads);
     let rounds = Vec::from_iter((0..options.rounds).map(|round| {
         eprintln!("round {} of {}", round + 1, options.rounds);
-        measure_round(options, &workloads, round.is_multiple_of(2))
+        measure_round(options, other, &workloads, round.is_multiple_of(2))
     }));
     let row = |cells: [&str; 5]| {
         let [workload, this, other, rate, cpu] = cells;
@@ -126,9 +134,14 @@ pub(crate) fn run(options: &Options) {
 }
 
 /// Returns the averages of this build and of the other, for each workload.
-fn measure_round(options: &Options, workloads: &[Workload], goes_first: bool) -> Vec<[Average; 2]> {
+fn measure_round(
+    options: &Options,
+    other: &Path,
+    workloads: &[Workload],
+    goes_first: bool,
+) -> Vec<[Average; 2]> {
     let labs = [Lab::loopback(), Lab::loopback()];
-    let binary = options.other.to_string_lossy();
+    let binary = other.to_string_lossy();
     let launcher = ["sh", "-c", r#"shift; exec "$0" "$@""#, &binary].map(String::from);
     let mut nodes = labs.each_ref().map(|lab| lab.nodes(3));
     nodes[0].iter_mut().for_each(|node| node.flags.extend(options.flags.iter().cloned()));

@@ -14,6 +14,7 @@ mod quorate;
 mod relay;
 mod results;
 mod sqlite;
+pub(crate) mod train;
 mod workload;
 
 use std::fs;

@@ -45,6 +45,13 @@ impl<'a> Cluster<'a> {
         cluster
     }
 
+    /// Shuts the nodes down gracefully.
+    pub(super) fn stop(mut self) {
+        for node in &mut self.quorate.nodes {
+            node.stop();
+        }
+    }
+
     pub(super) fn nodes(&self) -> &[Node] {
         &self.quorate.nodes
     }
