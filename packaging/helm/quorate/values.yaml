@@ -1,4 +1,4 @@
-# Number of nodes. Read "Scaling down" in docs/operations/kubernetes.md before lowering it.
+# Number of nodes. Read "Scaling" in docs/operations/kubernetes.md before lowering it.
 replicas: 3
 
 # A new cluster serves nothing until this many nodes have joined (at most `replicas`).
@@ -6,8 +6,8 @@ replicas: 3
 expect: 3
 
 image:
-  # Build the image from packaging/Dockerfile and push it to your registry.
-  repository: quorate
+  # Push the release's image to your registry.
+  repository: localhost/quorate
   # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
@@ -49,10 +49,37 @@ backup:
   # than S3, AWS_ENDPOINT_URL.
   credentialsSecret: ""
 
+serviceMonitor:
+  # Requires the Prometheus operator.
+  enabled: false
+  labels: {}
+  # Name of a Secret whose key `token` is a token of a user with the role `monitor`.
+  tokenSecret: ""
+  # With `tlsSecret`: the operator's TLS settings, such as `ca` and `serverName`.
+  tlsConfig: {}
+
+networkPolicy:
+  # Admits only this release's pods to the replication port.
+  enabled: false
+  # NetworkPolicy peers that may use the HTTP and client ports, including Prometheus. Empty admits all.
+  clients: []
+
+serviceAccount:
+  # For example, the IAM role with which the pods write backups.
+  annotations: {}
+podAnnotations: {}
+podLabels: {}
+
 # Additional environment variables; see `quorate start --help`.
 extraEnv: []
-resources: {}
+extraVolumes: []
+extraVolumeMounts: []
+# A node sizes its memory budget by `limits.memory`, or else by the machine's memory.
+resources:
+  requests: { cpu: 250m, memory: 512Mi }
 nodeSelector: {}
 tolerations: []
 # Replaces the default preference for one pod per Kubernetes node.
 affinity: {}
+# Replaces the default preference for an even spread across zones.
+topologySpreadConstraints: []

@@ -2,6 +2,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "quorate.metadata" . | nindent 2 }}
+  annotations: {{ toJson .Values.serviceAccount.annotations }}
 automountServiceAccountToken: {{ eq .Values.discovery "kubernetes" }}
 {{- if eq .Values.discovery "kubernetes" }}
 ---

@@ -16,6 +16,10 @@ spec:
     metadata:
       labels:
         {{- include "quorate.labels" . | nindent 8 }}
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      annotations: {{ toJson .Values.podAnnotations }}
     spec:
       serviceAccountName: {{ $name }}
       # A Service named "quorate" would set QUORATE_PORT=tcp://..., which is also --port.
@@ -43,6 +47,17 @@ spec:
                 labelSelector:
                   matchLabels:
                     {{- include "quorate.selector" . | nindent 20 }}
+        {{- end }}
+      topologySpreadConstraints:
+        {{- if .Values.topologySpreadConstraints }}
+        {{- toYaml .Values.topologySpreadConstraints | nindent 8 }}
+        {{- else }}
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- include "quorate.selector" . | nindent 14 }}
         {{- end }}
       containers:
         - name: quorate
@@ -117,6 +132,9 @@ spec:
             {{- if .Values.tlsSecret }}
             - { name: tls, mountPath: /etc/quorate/tls, readOnly: true }
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - { name: tmp, emptyDir: {} }
         - name: password
@@ -124,6 +142,9 @@ spec:
         {{- if .Values.tlsSecret }}
         - name: tls
           secret: { secretName: {{ .Values.tlsSecret }}, defaultMode: 0440 }
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:

@@ -221,7 +221,7 @@ fn assert_selectors_and_failures(lab: &Lab, kubernetes: &ControlPlane<'_>) {
 fn the_helm_chart_forms_grows_and_moves_a_cluster_and_failures_are_reported() {
     let lab = network();
     let mut kubernetes = ControlPlane::start(&lab);
-    kubernetes.helm_upgrade("");
+    kubernetes.helm_upgrade("--set networkPolicy.enabled=true");
     let mut nodes: Vec<_> = (0..4).map(|n| lab.named(&format!("db-{n}"), n + 1)).collect();
     kubernetes.run_pods(&mut nodes[..1], &addresses(1, 0));
     assert_empty_node_serves_nothing(&lab, &mut nodes[0]);
