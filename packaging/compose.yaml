@@ -2,9 +2,7 @@
 name: quorate
 
 x-node: &node
-  build:
-    context: ..
-    dockerfile: packaging/Dockerfile
+  image: ${QUORATE_IMAGE:-localhost/quorate}
   restart: unless-stopped
   stop_grace_period: 60s
   secrets: [password]

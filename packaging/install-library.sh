@@ -4,7 +4,8 @@
 set -euo pipefail
 to=$(realpath -m "${1:-${CARGO_HOME:-$HOME/.cargo}}")/lib/quorate
 cd "$(dirname "$0")/.."
-cargo build --locked --release --target-dir target --package quorate-libsqlite3 --package quorate-local
-install -Dm 644 target/release/libquorate_sqlite3.so "$to/libsqlite3.so.0"
-install -m 644 target/release/libquorate_local.so "$to"
+target=${CARGO_TARGET_DIR:-target}
+cargo build --locked --release --target-dir "$target" --package quorate-libsqlite3 --package quorate-local
+install -Dm 644 "$target/release/libquorate_sqlite3.so" "$to/libsqlite3.so.0"
+install -m 644 "$target/release/libquorate_local.so" "$to"
 echo "Installed the client library in $to."

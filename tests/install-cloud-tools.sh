@@ -64,3 +64,11 @@ if ! is_installed rclone rclone=1.73.3; then
         rclone=1.73.3
     echo rclone=1.73.3 >"$directory/rclone/.installed"
 fi
+
+# For `packaging/release.sh lint`.
+linters=(actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0)
+if ! is_installed lint "${linters[@]}"; then
+    rm -rf "$directory/lint"
+    micromamba create --quiet --yes --prefix "$directory/lint" --channel conda-forge "${linters[@]}"
+    echo "${linters[*]}" >"$directory/lint/.installed"
+fi

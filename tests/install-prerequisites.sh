@@ -5,7 +5,7 @@ cd "$(dirname "$0")/.."
 
 missing=()
 for pair in ip:iproute2 npm:npm sqlite3:sqlite3 sqldiff:sqlite3-tools chromium:chromium \
-    dpkg-shlibdeps:dpkg-dev age:age zstd:zstd bindfs:bindfs; do
+    age:age zstd:zstd bindfs:bindfs; do
     command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
 done
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)

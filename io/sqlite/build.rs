@@ -380,10 +380,14 @@ fn main() -> std::io::Result<()> {
     let output = std::env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR");
     let patched = PathBuf::from(output).join("sqlite3.c");
     std::fs::write(&patched, source)?;
+    // For profile guidance. Unlike `CFLAGS`, this does not rebuild the other C libraries.
+    println!("cargo::rerun-if-env-changed=QUORATE_SQLITE_CFLAGS");
+    let extra_flags = std::env::var("QUORATE_SQLITE_CFLAGS").unwrap_or_default();
     cc::Build::new()
         .file(patched)
         .flags(OPTIONS.iter().map(|option| format!("-D{option}")))
         .flags(cfg!(feature = "debug").then_some("-DSQLITE_DEBUG"))
+        .flags(extra_flags.split_whitespace())
         // Compilers for ARM would otherwise fuse multiplications with additions, which rounds
         // differently, and make `char` unsigned.
         .flags(["-ffp-contract=off", "-fsigned-char"])

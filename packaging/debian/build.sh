@@ -1,21 +1,20 @@
 #!/usr/bin/env bash
-# Builds a Debian package and prints its path. Requires dpkg-dev.
-# Usage: packaging/debian/build.sh [BINARY [OUTPUT_DIRECTORY]]
+# Packs the installation in PREFIX as a Debian package, and prints its path.
+# Usage: packaging/debian/build.sh PREFIX OUTPUT_DIRECTORY
 set -euo pipefail
 umask 022
 repo=$(cd "$(dirname "$0")/../.." && pwd)
-binary=${1:-$repo/target/dist/quorate}
-output=${2:-$repo/target/debian}
-if [ $# -eq 0 ]; then
-    (cd "$repo" && cargo build --locked --profile dist --package quorate --target-dir target)
-fi
+binary=$1/bin/quorate
+output=$2
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-root=$work/debian/quorate
+root=$work/root
 put() { mkdir -p "$(dirname "$root/$1")" && cat >"$root/$1"; }
 
-install -Ds "$binary" "$root/usr/bin/quorate"
+mkdir -p "$root"
+cp -r "$1" "$root/usr"
+rm -rf "$root/usr/lib/systemd"
 install -Dt "$root/DEBIAN" "$repo"/packaging/debian/{postinst,prerm,postrm}
 sed 's|/usr/local/bin/|/usr/bin/|' "$repo/packaging/quorate.service" |
     put lib/systemd/system/quorate.service
@@ -27,10 +26,8 @@ echo /etc/quorate.env | put DEBIAN/conffiles
 "$binary" completions fish | put usr/share/fish/vendor_completions.d/quorate.fish
 cat "$repo"/LICENSE-{MIT,APACHE} | put usr/share/doc/quorate/copyright
 
-version=$("$binary" --version | cut -d' ' -f2)
+version=$("$binary" --version | awk 'NR == 1 { print $2 }')
 architecture=$(dpkg --print-architecture)
-touch "$work/debian/control"
-libraries=$(cd "$work" && dpkg-shlibdeps -O debian/quorate/usr/bin/quorate)
 put DEBIAN/control <<CONTROL
 Package: quorate
 Version: $version
@@ -38,8 +35,8 @@ Architecture: $architecture
 Maintainer: The Quorate developers
 Section: database
 Priority: optional
-Depends: ${libraries#*=}, passwd
-Recommends: ca-certificates
+Depends: passwd
+Recommends: ca-certificates, libsqlite3-0
 Suggests: age
 Description: self-forming, Raft-replicated SQLite cluster
  Quorate nodes discover each other, replicate SQLite databases and fail over

@@ -1,4 +1,4 @@
-//! The Debian package, shell completions and the Compose file.
+//! The Debian package and shell completions. `tests/install/run.sh` installs the real artifacts.
 
 use std::fs;
 use std::path::Path;
@@ -23,8 +23,8 @@ fn the_debian_package_contains_a_working_binary_unit_and_completions() {
     let output = bash(
         &lab,
         r#"
-        package=$("$REPO/packaging/debian/build.sh" "$BINARY" .)
-        dpkg-deb --field "$package" Depends | grep libc6
+        install -Ds "$BINARY" prefix/bin/quorate
+        package=$("$REPO/packaging/debian/build.sh" prefix .)
         dpkg-deb --extract "$package" root
         dpkg-deb --info "$package" conffiles | grep /etc/quorate.env
         test "$(stat -c %a root/etc/quorate.env)" = 600

@@ -1,0 +1,170 @@
+#!/usr/bin/env bash
+# Builds and tests a release in target/artifacts. Requires root and micromamba on Debian 12, x86-64.
+#
+# Usage: packaging/release.sh [STEP...]
+#
+# Without arguments, it runs these steps in order:
+#   tools         install the programs that the other steps need
+#   lint          check licenses, workflows, scripts and the chart, and list the crates' files
+#   advisories    check the dependencies for known vulnerabilities, which needs a network
+#   crates        build every crate from its package
+#   instrument    build a binary that records a profile
+#   train         run a workload on it; QUORATE_BENCH names an existing `bench` binary
+#   build         build the static binary and the client library with that profile
+#   package       write the archive, Debian package, image, chart, SBOM and checksums
+#   test-install  install and run them
+#   test-system   run the system tests on the packaged binary and library
+#   test-upgrade  upgrade a cluster from the previous release
+#
+# Other steps:
+#   version=X.Y.Z  set the version in the sources
+#   unguided       build target/stages/unguided/quorate without a profile, for `bench builds`
+set -euo pipefail
+umask 022
+cd "$(dirname "$0")/.."
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+stages=$target/stages
+profiles=$stages/profiles
+artifacts=$target/artifacts
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+name=quorate-$version-$(uname -m)-linux
+prefix=$stages/$name
+tools=${QUORATE_CLOUD_TOOLS:-$HOME/.cache/quorate/cloud-tools}
+PATH=$PATH:$tools/conda/bin:$tools/lint/bin
+shipped=(--package quorate --package quorate-libsqlite3 --package quorate-local)
+
+fail() { echo "release.sh: $*" >&2 && exit 1; }
+recreate() { rm -rf "$@" && mkdir -p "$@"; }
+
+step_tools() {
+    tests/install-prerequisites.sh
+    apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+        podman runc netavark aardvark-dns catatonit iptables ca-certificates tzdata curl python3-yaml
+    # The format of a raw profile changes with the version of LLVM.
+    rm -rf "$tools/llvm"
+    micromamba create --quiet --yes --prefix "$tools/llvm" --channel conda-forge \
+        "llvm-tools=$(rustc -vV | sed -n 's/^LLVM version: //p')"
+}
+
+step_lint() {
+    cargo deny --locked check bans licenses sources
+    cargo package --workspace --locked --allow-dirty --quiet --list >/dev/null
+    actionlint .github/workflows/*.yml
+    shellcheck packaging/*.sh tests/install/run.sh packaging/debian/{build.sh,postinst,postrm,prerm}
+    helm lint --quiet --strict packaging/helm/quorate --values tests/install/values.yaml
+}
+
+step_advisories() { cargo deny --locked check advisories; }
+
+step_crates() { cargo package --workspace --locked; }
+
+# compile STAGE SQLITE_CFLAGS [CARGO_FLAG...]
+compile() {
+    recreate "$stages/$1"
+    # Cargo does not see the flags that the wrapper adds.
+    cargo clean --quiet --locked --profile dist --workspace
+    QUORATE_STAGE=$1 QUORATE_SQLITE_CFLAGS=$2 QUORATE_PROFILES=$profiles \
+        RUSTC_WORKSPACE_WRAPPER=$PWD/packaging/rustc-wrapper.sh \
+        cargo build --locked --profile dist "${shipped[@]}" "${@:3}"
+    cp "$target/dist/quorate" "$stages/$1"
+}
+
+step_unguided() { compile unguided "" --bins; }
+
+step_instrument() {
+    compile instrumented "-fprofile-generate=$profiles -fprofile-update=atomic" --bins
+}
+
+step_train() {
+    if [ -z "${QUORATE_BENCH:-}" ]; then
+        cargo build --locked --release --package quorate-tests --features bench --bin bench
+    fi
+    recreate "$profiles"
+    QUORATE_BIN=$stages/instrumented/quorate "${QUORATE_BENCH:-$target/release/bench}" train
+    # A function that the workload never calls should be optimized as usual, and not for size. That
+    # is the purpose of --sparse, and of -fprofile-partial-training below.
+    "$tools/llvm/bin/llvm-profdata" merge --sparse -o "$profiles/merged.profdata" "$profiles"/*.profraw
+}
+
+step_build() {
+    compile guided "-fprofile-use=$profiles -fprofile-partial-training -fprofile-correction"
+    cp "$target"/dist/libquorate_{sqlite3,local}.so "$stages/guided"
+    # Both compilers silently ignore a profile that does not match. With one, they find hot code.
+    local symbol
+    for symbol in quorate::hrana quorate_core:: sqlite3VdbeExec; do
+        objdump --syms --demangle --section .text.hot "$stages/guided/quorate" |
+            grep "$symbol" >/dev/null || fail "the profile did not apply to $symbol"
+    done
+}
+
+step_package() {
+    local image=$stages/image
+    recreate "$artifacts" "$prefix" "$image"
+    install -Ds "$stages/guided/quorate" "$prefix/bin/quorate"
+    install -Dsm 644 "$stages/guided/libquorate_sqlite3.so" "$prefix/lib/quorate/libsqlite3.so.0"
+    install -sm 644 "$stages/guided/libquorate_local.so" "$prefix/lib/quorate"
+    install -Dm 644 -t "$prefix/lib/systemd/system" packaging/quorate.service
+    install -Dm 644 -t "$prefix/share/doc/quorate" LICENSE-{APACHE,MIT}
+    [ "$("$prefix/bin/quorate" --version | awk 'NR == 1 { print $2 }')" = "$version" ] ||
+        fail "the binary is not version $version; build it again"
+    packaging/sbom.py "$artifacts/$name.cdx.json" "$prefix/share/doc/quorate/NOTICES" "${shipped[@]}"
+    tar -czf "$artifacts/$name.tar.gz" --owner 0 --group 0 -C "$stages" "$name"
+    packaging/debian/build.sh "$prefix" "$artifacts"
+    helm package packaging/helm/quorate --destination "$artifacts"
+
+    mkdir -p "$image"/root/{etc/ssl/certs,usr/share} "$image/volume"
+    install -dm 1777 "$image"/root/{tmp,var/tmp}
+    cp -r "$prefix"/{bin,share} "$image/root/usr"
+    cp -a /usr/share/zoneinfo "$image/root/usr/share"
+    cp --parents /usr/share/doc/ca-certificates/copyright "$image/root"
+    # The bundle in /etc would include the private authorities of the build machine.
+    awk 1 /usr/share/ca-certificates/mozilla/*.crt >"$image/root/etc/ssl/certs/ca-certificates.crt"
+    echo 'quorate:x:10001:10001::/var/lib/quorate:' >"$image/root/etc/passwd"
+    echo 'quorate:x:10001:' >"$image/root/etc/group"
+    # The OCI format has no health check.
+    podman build --quiet --format docker --layers=false --network none --file packaging/Dockerfile \
+        --label "org.opencontainers.image.version=$version" --tag "quorate:$version" --tag quorate "$image"
+    podman save --quiet --output "$artifacts/$name.image.tar" "localhost/quorate:"{"$version",latest}
+
+    (cd "$artifacts" && sha256sum quorate* | tee SHA256SUMS)
+}
+
+step_test-install() { tests/install/run.sh "$artifacts"; }
+
+step_test-system() {
+    local -x QUORATE_BIN=$prefix/bin/quorate
+    tests/system.sh discovery::
+    # The other skipped tests inject faults with LD_PRELOAD, which a static binary ignores.
+    tests/system.sh --skip={discovery::,lost_writes::,continuous_backup::clocks::} \
+        --skip=gray_failures::{{owner,coordinator}_with_a_slow_disk,owner_whose_copies}
+}
+
+step_test-upgrade() { tests/upgrade.sh "$prefix/bin/quorate"; }
+
+set_version() {
+    sed -Ei "/^(version|quorate-.*path)/ s/(version = \"=?)[^\"]+/\1$1/" Cargo.toml
+    sed -Ei "s/^(version|appVersion): .*/\1: $1/" packaging/helm/quorate/Chart.yaml
+    git ls-files '*/openapi.yaml' | xargs sed -i "s/^  version: .*/  version: $1/"
+    cargo update --quiet --workspace
+    cargo update --quiet --workspace --manifest-path io/fuzz/Cargo.toml
+}
+
+if [ $# -eq 0 ]; then
+    set -- tools lint advisories crates instrument train build package test-{install,system,upgrade}
+fi
+if [[ $# -eq 1 && $1 = version=* ]]; then
+    set_version "${1#*=}"
+    exit
+fi
+for step; do
+    if ! declare -F "step_$step" >/dev/null; then
+        sed -n '2,/^set/ s/^# \?//p' packaging/release.sh >&2
+        exit 2
+    fi
+done
+for step; do
+    printf '\n== %s (%s s)\n' "$step" "$SECONDS"
+    "step_$step"
+done
