@@ -58,7 +58,7 @@ step_lint() {
 
 step_advisories() { cargo deny --locked check advisories; }
 
-step_crates() { cargo package --workspace --locked; }
+step_crates() { CARGO_PROFILE_DEV_DEBUG=false cargo package --workspace --locked; }
 
 # compile STAGE SQLITE_CFLAGS [CARGO_FLAG...]
 compile() {

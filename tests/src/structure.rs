@@ -91,3 +91,22 @@ fn documents_link_to_files_that_exist() {
     }
     assert!(checked > 100, "only {checked} links were found");
 }
+
+#[test]
+fn the_dist_profile_optimizes_every_package() {
+    let manifest: toml::Table = toml::from_str(include_str!("../../Cargo.toml")).unwrap();
+    let overrides = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
+    let (dist, release) = (overrides("dist"), overrides("release"));
+    for name in dist.keys().chain(release.keys()) {
+        let level = [dist, release].into_iter().find_map(|it| it.get(name)?.get("opt-level"));
+        let level = level.and_then(toml::Value::as_integer);
+        assert!(level.is_none_or(|it| it >= 2), "optimize {name} in [profile.dist.package]");
+    }
+}
+
+#[test]
+fn the_chart_has_the_version_of_the_crates() {
+    let chart = include_str!("../../packaging/helm/quorate/Chart.yaml");
+    let lines = format!("\nversion: {0}\nappVersion: {0}\n", env!("CARGO_PKG_VERSION"));
+    assert!(chart.contains(&lines), "run packaging/release.sh version=X.Y.Z");
+}
