@@ -3,11 +3,13 @@
 //! Each is reported by the node that executes it, which need not be the node of its client.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::LogId;
+use crate::sql::{Op, Statements};
 
 /// Identifies an [`Activity`] on its node, until that node restarts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -67,14 +69,16 @@ pub struct Activity {
     pub log: LogId,
     /// The name of its caller; `None` for a node's admin token.
     pub user: Option<String>,
+    /// The address of its client, or of the proxy in between.
+    pub client: Option<IpAddr>,
     /// The time since it arrived at this node or began.
     pub age: Duration,
     /// Its state.
     pub state: ActivityState,
     /// Whether it holds the shard's write lock, alone or with the rest of its batch.
     pub holds_lock: bool,
-    /// The start of its current statements, at most [`Activity::SQL_BYTES_MAX`] bytes. Empty for
-    /// an idle transaction.
+    /// The start of its current statements, at most [`Activity::SQL_BYTES_MAX`] bytes. For an idle
+    /// transaction, the last that it sent.
     pub sql: String,
 }
 
@@ -83,4 +87,29 @@ impl Activity {
     pub const COUNT_MAX: usize = 4096;
     /// The longest SQL text that is reported.
     pub const SQL_BYTES_MAX: usize = 500;
+}
+
+/// Replaces `text` with the start of a request's SQL, reusing its memory.
+pub(crate) fn summarize(text: &mut String, op: &Op, transaction: &Statements) {
+    text.clear();
+    match op {
+        Op::Begin(..) | Op::Resume(_) => text.push_str("BEGIN"),
+        Op::Commit(..) => text.push_str("COMMIT"),
+        Op::ReadFeed(_, query) => return text.push_str(query.summary()),
+        _ => {}
+    }
+    for statement in transaction.statements() {
+        let separator = if text.is_empty() { "" } else { "; " };
+        let Some(room) = Activity::SQL_BYTES_MAX.checked_sub(text.len() + separator.len()) else {
+            break;
+        };
+        text.extend([separator, &statement.sql[..statement.sql.floor_char_boundary(room)]]);
+    }
+}
+
+/// The start of a request's SQL.
+pub(crate) fn summary(op: &Op, transaction: &Statements) -> String {
+    let mut text = String::new();
+    summarize(&mut text, op, transaction);
+    text
 }

@@ -154,6 +154,7 @@ fn other_samples() -> Vec<Packet> {
             op: Op::Write,
             timeout_ms: 5,
             caller: None,
+            client: Some([10, 0, 0, 7].into()),
             may_relay: true,
         },
         Packet::Cancel(quorate_core::activity::ActivityId::Transaction(log, id)),

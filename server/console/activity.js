@@ -6,9 +6,9 @@ import { actionButton, byId, count, formatDuration, h, patch, shardName, table }
 const ROWS_MAX = 250;
 
 function row(item) {
-  const { id, user, age_ms: age, state, transaction, holds_lock: holdsLock, sql } = item;
+  const { id, user, client, age_ms: age, state, transaction, holds_lock: holdsLock, sql } = item;
   return h("tr", { "data-id": id },
-    h("th", { scope: "row" }, id), h("td", {}, user), h("td", {}, shardName(item)),
+    h("th", { scope: "row" }, id), h("td", {}, user), h("td", {}, client ?? "–"), h("td", {}, shardName(item)),
     h("td", { class: "number" }, formatDuration(age)),
     h("td", {}, state, transaction && " in transaction", holdsLock && h("span", { class: "warn" }, ", holds the write lock")),
     h("td", { class: "sql", title: sql }, sql),
@@ -20,7 +20,7 @@ export const renderActivity = polled("admin/activity", "activity-list", ({ activ
   const missing = unanswered.length > 0 ? `. No response from ${unanswered.join(", ")}.` : "";
   const open = activity.filter(({ transaction }) => transaction).length;
   byId("activity-count").textContent = `${count(activity.length - open, "statement")}, ${count(open, "transaction")}${limit}${missing}`;
-  const headings = ["ID", "User", "Database", h("th", { scope: "col", class: "number" }, "Age"), "State", "SQL", ""];
+  const headings = ["ID", "User", "Client", "Database", h("th", { scope: "col", class: "number" }, "Age"), "State", "Current or last SQL", ""];
   const empty = h("p", { class: "muted" }, "Nothing is running.");
   patch(byId("activity-list"), [activity.length > 0 ? table(headings, activity.slice(0, ROWS_MAX).map(row)) : empty]);
 });

@@ -1,5 +1,6 @@
 //! A request's statements as they travel within a node.
 
+use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
@@ -14,6 +15,8 @@ pub struct Work {
     statements: Statements,
     /// Who sent the request, unless it has a node's admin token.
     pub caller: Option<Arc<Caller>>,
+    /// The address from which a node received the request. It is only shown to operators.
+    pub client: Option<IpAddr>,
     kind: Kind,
 }
 
@@ -40,7 +43,7 @@ impl Work {
             Op::ReadFeed(_, query) => Kind::ReadFeed(query.clone()),
             _ => Kind::Plain,
         };
-        Self { statements, caller, kind }
+        Self { statements, caller, client: None, kind }
     }
 
     /// Prepares for a node a request that `caller` is authorized to make.
@@ -106,7 +109,7 @@ impl Work {
 
 impl From<Statements> for Work {
     fn from(statements: Statements) -> Self {
-        Self { statements, caller: None, kind: Kind::Plain }
+        Self { statements, caller: None, client: None, kind: Kind::Plain }
     }
 }
 

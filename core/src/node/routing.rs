@@ -124,8 +124,9 @@ impl ShardHost {
             Packet::Backups { message, .. } => {
                 self.backups.on_message(context!(self, cluster), (link, peer), message)
             }
-            Packet::Sql { id, log, op, transaction, timeout_ms, caller, may_relay } => {
-                let work = Work::of(&op, transaction, caller);
+            Packet::Sql { id, log, op, transaction, timeout_ms, caller, client, may_relay } => {
+                let mut work = Work::of(&op, transaction, caller);
+                work.client = client;
                 let request = (log, op, work, Duration::from_millis(timeout_ms.into()));
                 self.sql.on_peer_sql(
                     sql_context!(self, cluster),

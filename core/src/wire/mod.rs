@@ -66,6 +66,8 @@ pub enum Packet {
         timeout_ms: u32,
         /// See [`Work::caller`](crate::engine::Work::caller).
         caller: Option<Arc<Caller>>,
+        /// See [`Work::client`](crate::engine::Work::client).
+        client: Option<std::net::IpAddr>,
         /// Whether the receiver is to pass the request on, once, because the sender cannot reach the
         /// server that has to run it.
         may_relay: bool,

@@ -1,5 +1,7 @@
 //! Bodies of `/admin/activity` and `/admin/cancel`.
 
+use std::net::IpAddr;
+
 use quorate_core::activity::ActivityState;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +20,8 @@ pub(crate) struct ActivityView {
     /// The name of the server that runs it, a colon, and its number there.
     pub(crate) id: String,
     pub(crate) user: String,
+    /// The address of its client, or of the proxy in between.
+    pub(crate) client: Option<IpAddr>,
     pub(crate) database: String,
     pub(crate) shard: String,
     /// Whether it is an interactive transaction.
@@ -25,7 +29,7 @@ pub(crate) struct ActivityView {
     pub(crate) age_ms: u64,
     pub(crate) state: ActivityState,
     pub(crate) holds_lock: bool,
-    /// The start of its current SQL. Empty for an idle transaction.
+    /// The start of its current SQL, or of the last if it is idle.
     pub(crate) sql: String,
 }
 

@@ -74,7 +74,7 @@ pub(super) enum Identity {
 #[derive(Clone, Debug)]
 pub(crate) struct Principal {
     pub(super) identity: Identity,
-    pub(super) address: IpAddr,
+    pub(crate) address: IpAddr,
 }
 
 /// The databases whose names a client may learn.

@@ -17,7 +17,7 @@ const SQL_CHARS_MAX: usize = 60;
 #[command(after_help = "\
 States:
   running      SQLite is executing the statement
-  idle         the transaction waits for its client's next statement
+  idle         the transaction waits for its client's next statement; SQL is its last
   blocked      waits for the write lock, or for the rows of another concurrent transaction
   waiting      waits for an owner, a quorum or a reader
   committing   the changes are being replicated
@@ -83,14 +83,15 @@ fn format_activity(activity: &[ActivityView]) -> String {
     if activity.is_empty() {
         return "no running statements or open transactions\n".to_owned();
     }
-    let mut table = table(&["ID", "USER", "DATABASE", "AGE", "STATE", "LOCK", "SQL"]);
+    let mut table = table(&["ID", "USER", "CLIENT", "DATABASE", "AGE", "STATE", "LOCK", "SQL"]);
     for view in activity {
         let database = full_name(&view.database, &view.shard);
         let age = format!("{}.{} s", view.age_ms / 1000, view.age_ms % 1000 / 100);
         let suffix = if view.transaction { " in transaction" } else { "" };
         let (state, sql) = (format!("{}{suffix}", view.state), one_line(&view.sql));
         let lock = if view.holds_lock { "write" } else { "-" };
-        table.add_row([&view.id, &view.user, &database, &age, &state, lock, &sql]);
+        let client = view.client.map_or_else(|| "-".to_owned(), |address| address.to_string());
+        table.add_row([&view.id, &view.user, &client, &database, &age, &state, lock, &sql]);
     }
     format!("{table}\n")
 }

@@ -206,7 +206,8 @@ impl AppState {
         if let Err(error) = self.authorize_sql(principal, &request.database, &request.op) {
             return Either::Left(std::future::ready(Ok(error.into())));
         }
-        let request = Work::request(request, principal.caller().cloned());
+        let mut request = Work::request(request, principal.caller().cloned());
+        request.transaction.client = Some(principal.address);
         Either::Right(self.request_stats.run(&self.handle, request, on_progress))
     }
 

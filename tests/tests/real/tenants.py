@@ -274,7 +274,7 @@ def activity():
             assert listed() == [] and run("cancel", entry["id"], "--data", data)[0] == 1
     baton = json.loads(pipeline(f"{node}/db/demo", token, "BEGIN IMMEDIATE; INSERT INTO t (id) VALUES (1)")[1])["baton"]
     print(table := quorate("ps"))
-    assert "idle in transaction" in table and "write" in table
+    assert all(part in table for part in ["idle in transaction", "write", "127.0.0.1", "INSERT INTO t"])
     quorate("cancel", listed()[0]["id"])
     assert "cancelled" in pipeline(f"{node}/db/demo", token, "COMMIT", baton)[1]
 

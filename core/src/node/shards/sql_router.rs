@@ -379,7 +379,7 @@ impl SqlRouter {
         }
         let (log, op) = (pending.log, pending.op.clone());
         let mut transaction = Statements::clone(&pending.transaction);
-        let caller = pending.transaction.caller.clone();
+        let (caller, client) = (pending.transaction.caller.clone(), pending.transaction.client);
         transaction.suspects = pending.suspicion.forwarded(is_relayed);
         self.set_location(id, SqlLocation::Remote(link));
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
@@ -393,6 +393,7 @@ impl SqlRouter {
             transaction,
             timeout_ms,
             caller,
+            client,
             may_relay: is_relayed,
         };
         if let Err(error) = send_sql(cx, link, &packet) {
@@ -659,7 +660,16 @@ impl SqlRouter {
                     (Statements::default(), None, pending.is_relayed);
                 cx.send_packet(
                     link,
-                    &Packet::Sql { id, log, op, transaction, timeout_ms, caller, may_relay },
+                    &Packet::Sql {
+                        id,
+                        log,
+                        op,
+                        transaction,
+                        timeout_ms,
+                        caller,
+                        client: None,
+                        may_relay,
+                    },
                 );
                 aborted("the server that runs the transaction did not respond in time")
             }

@@ -265,7 +265,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 "writes to {subject} are waiting on {owner} behind an open transaction, and none \
                  has committed for {seconds} s"
             ),
-            "Commit or roll back that transaction, or stop its client".to_owned(),
+            "Find the holder of the lock with `quorate ps`, and end it with `quorate cancel ID`".to_owned(),
         ),
         Cause::WritesWaiting { owner, behind: WriteWait::Replication, seconds } => (
             format!(
@@ -277,8 +277,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::WritesWaiting { owner, behind: WriteWait::Engine, seconds } => (
             format!("writes to {subject} are waiting on {owner}, which has been busy for {seconds} s"),
             format!(
-                "If a long statement is running, wait for it or stop its client; otherwise check \
-                 the disk of {owner}"
+                "If `quorate ps` shows a long statement, wait for it or end it with `quorate cancel \
+                 ID`; otherwise check the disk of {owner}"
             ),
         ),
         Cause::ShardStarting => (

@@ -22,6 +22,7 @@ fn change_user(world: &mut World, name: &str, requested: UserChange) {
 
 pub(super) fn by(caller: &Arc<Caller>, mut transaction: Work) -> Work {
     transaction.caller = Some(Arc::clone(caller));
+    transaction.client = Some([10, 0, 0, 7].into());
     transaction
 }
 
@@ -78,10 +79,11 @@ fn lock_holder_and_blocked_write_are_listed_and_cancelled_through_another_node()
     let listed = list(&mut world, other);
     let shown = listed.iter().map(|(node, it)| {
         assert_eq!((*node, it.log), (world.id(owner), log));
+        assert_eq!(it.client, Some([10, 0, 0, 7].into()));
         (it.user.as_deref(), it.state, it.holds_lock, it.sql.as_str())
     });
     let expected = [
-        (Some("ada"), ActivityState::Idle, true, ""),
+        (Some("ada"), ActivityState::Idle, true, INSERT),
         (Some("bob"), ActivityState::Blocked, false, INSERT),
     ];
     assert_eq!(Vec::from_iter(shown), expected);

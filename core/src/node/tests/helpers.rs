@@ -247,8 +247,16 @@ pub(super) fn forward(
 ) -> LinkId {
     let link = world.link_between(to, from).expect("the nodes are connected");
     let transaction = (*transaction).clone();
-    let packet =
-        Packet::Sql { id: 1, log, op, transaction, timeout_ms, caller: None, may_relay: false };
+    let packet = Packet::Sql {
+        id: 1,
+        log,
+        op,
+        transaction,
+        timeout_ms,
+        caller: None,
+        client: None,
+        may_relay: false,
+    };
     world.input(
         to,
         Input::Cluster(ClusterInput::Packet { link, bytes: encode_packet(&packet).into() }),

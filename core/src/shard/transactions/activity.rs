@@ -1,5 +1,7 @@
 //! Describes the open transactions, and ends them for an operator.
 
+use std::net::IpAddr;
+
 use super::history::End;
 use super::table::{Stage, State, TransactionContext, Transactions};
 use crate::activity::ActivityState;
@@ -14,6 +16,8 @@ pub(crate) struct OpenTransaction<'a> {
     /// Unique on this copy, and shorter than the number in the id of a read-only transaction.
     pub number: u64,
     pub caller: Option<&'a Caller>,
+    pub client: Option<IpAddr>,
+    pub last_sql: &'a str,
     pub begun: Time,
     pub idle_since: Time,
     pub state: ActivityState,
@@ -29,6 +33,8 @@ impl Transactions {
             id: *id,
             number: if let State::ReadOnly(key, _) = open.state { key.0 } else { id.number },
             caller: open.caller.as_deref(),
+            client: open.client,
+            last_sql: &open.last_sql,
             begun: open.begun,
             idle_since: open.idle_since,
             state: match open.stage() {

@@ -1,6 +1,7 @@
 //! The entries of the table, and how requests enter and leave them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::claims::Claims;
@@ -10,6 +11,7 @@ use super::history::{End, History};
 use super::private::Private;
 use super::profiles::Profiles;
 use super::waits::Attempt;
+use crate::activity::{summarize, summary};
 use crate::configuration::Caller;
 use crate::engine::{SnapshotKey, Work, WriteRights};
 use crate::ids::Index;
@@ -143,6 +145,9 @@ pub(super) struct Open {
     pub unclaimed_key: Option<TransactionKey>,
     /// Who began it.
     pub caller: Option<Arc<Caller>>,
+    pub client: Option<IpAddr>,
+    /// The start of the last statements that it has sent.
+    pub last_sql: String,
     pub begun: Time,
     /// The copy's epoch and the owner's rights at that time.
     pub begun_with: (u64, WriteRights),
@@ -160,6 +165,8 @@ impl Open {
             // A repeated read-only `Begin` gets a snapshot of its own.
             unclaimed_key: begin.op.begins().filter(|_| !matches!(state, State::ReadOnly(..))),
             caller: begin.transaction.caller.clone(),
+            client: begin.transaction.client,
+            last_sql: summary(&begin.op, &begin.transaction),
             begun: cx.now,
             begun_with: (cx.copy.epoch(), cx.policy.rights()),
             idle_since: cx.now,
@@ -323,6 +330,9 @@ impl Transactions {
         self.claim_key(cx, id);
         let Some(open) = self.open.get_mut(&id) else { return Some(request) };
         if open.waiting.len() < cx.limits.queued_steps_max {
+            if !request.transaction.statements().is_empty() {
+                summarize(&mut open.last_sql, &request.op, &request.transaction);
+            }
             open.waiting.push_back(request);
             self.changed.push_back(id);
         } else {

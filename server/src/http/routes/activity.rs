@@ -77,7 +77,7 @@ async fn listing(app: &App, principal: &Principal) -> Result<Listing, Response> 
             unanswered.push(server);
             continue;
         };
-        for Activity { id, log, user, age, state, holds_lock, sql } in stats.activity {
+        for Activity { id, log, user, client, age, state, holds_lock, sql } in stats.activity {
             let Some(shard) = config.shard_of(log) else { continue };
             if app.check(principal, Need::Database(shard.database_name, UserRole::Admin)).is_err() {
                 continue;
@@ -87,6 +87,7 @@ async fn listing(app: &App, principal: &Principal) -> Result<Listing, Response> 
             activity.push(ActivityView {
                 id: text,
                 user: user.unwrap_or_else(|| "admin token".to_owned()),
+                client,
                 database: shard.database_name.to_owned(),
                 shard: shard.name.to_owned(),
                 transaction: matches!(id, ActivityId::Transaction(..)),

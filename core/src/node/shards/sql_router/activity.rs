@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use super::progress::cancel_locally;
 use super::{PendingSql, SqlLocation, SqlRouter};
-use crate::activity::{Activity, ActivityId, ActivityState};
+use crate::activity::{Activity, ActivityId, ActivityState, summary};
 use crate::configuration::{Caller, Configuration, UserRole};
 use crate::ids::LogId;
 use crate::node::context::Context;
 use crate::node::shards::registry::ShardRegistry;
 use crate::shard::{OpenTransaction, RequestId, SnapshotShares};
-use crate::sql::{Op, RequestError, Statements, TransactionId, UserId};
+use crate::sql::{Op, RequestError, TransactionId, UserId};
 use crate::time::Time;
 
 /// The requests that were answered while the engine was executing them, each with the time at which
@@ -44,6 +44,7 @@ impl Stopping {
             id: number.map_or(ActivityId::Request(id.0), |it| ActivityId::Transaction(*log, it)),
             log: *log,
             user: transaction.caller.as_deref().map(|caller| caller.name().to_owned()),
+            client: transaction.client,
             age: Duration::ZERO,
             state: ActivityState::Stopping,
             holds_lock: !op.is_read_only() && shard.transaction_number(id).is_none(),
@@ -73,10 +74,14 @@ impl SqlRouter {
                 id: ActivityId::Transaction(log, open.number),
                 log,
                 user: user(open.caller),
+                client: open.client,
                 age: now.since(open.begun),
                 state: open.state,
                 holds_lock: open.holds_lock,
-                sql: open.request.map(|it| summary(&it.op, &it.transaction)).unwrap_or_default(),
+                sql: open.request.map_or_else(
+                    || open.last_sql.to_owned(),
+                    |it| summary(&it.op, &it.transaction),
+                ),
             });
         }
         let states: BTreeMap<_, _> =
@@ -87,6 +92,7 @@ impl SqlRouter {
                 id: ActivityId::Request(id.0),
                 log: pending.log,
                 user: user(pending.transaction.caller.as_deref()),
+                client: pending.transaction.client,
                 age: now.since(pending.arrived),
                 state,
                 holds_lock,
@@ -202,23 +208,4 @@ fn abort(cx: &mut Context, transactions: impl IntoIterator<Item = TransactionId>
             shard.abort_transaction(now, id, reason);
         }
     }
-}
-
-/// The start of a request's SQL.
-fn summary(op: &Op, transaction: &Statements) -> String {
-    let mut text = match op {
-        Op::Begin(..) | Op::Resume(_) => "BEGIN",
-        Op::Commit(..) => "COMMIT",
-        Op::ReadFeed(_, query) => return query.summary().to_owned(),
-        _ => "",
-    }
-    .to_owned();
-    for statement in transaction.statements() {
-        let separator = if text.is_empty() { "" } else { "; " };
-        let Some(room) = Activity::SQL_BYTES_MAX.checked_sub(text.len() + separator.len()) else {
-            break;
-        };
-        text.extend([separator, &statement.sql[..statement.sql.floor_char_boundary(room)]]);
-    }
-    text
 }
