@@ -5,7 +5,7 @@
 //! it had taken as long as the costliest one that was evicted, so that old ones cannot keep it out.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +45,24 @@ impl std::ops::AddAssign for Load {
         self.errors = self.errors.saturating_add(other.errors);
         self.time_us = self.time_us.saturating_add(other.time_us);
     }
+}
+
+/// The requests to all shards that one node has answered in [`LoadSample::SECONDS`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct LoadSample {
+    /// The start of the interval.
+    pub unix_seconds: u64,
+    /// The read-only requests.
+    pub reads: Load,
+    /// All others.
+    pub writes: Load,
+}
+
+impl LoadSample {
+    /// The length of an interval.
+    pub const SECONDS: u64 = 5;
+    /// The most that a node keeps.
+    pub const COUNT_MAX: usize = 64;
 }
 
 /// The load of a shard, as counted by one node.
@@ -87,9 +105,29 @@ pub struct LoadTable {
     statements: usize,
     /// Dropped shards are forgotten when the table has more shards than this.
     prune_after: usize,
+    /// The latest intervals that had requests, oldest first.
+    samples: VecDeque<LoadSample>,
 }
 
 impl LoadTable {
+    /// Adds `load` to the interval that contains `unix_seconds`.
+    pub fn sample(&mut self, unix_seconds: u64, is_read: bool, load: Load) {
+        let unix_seconds = unix_seconds - unix_seconds % LoadSample::SECONDS;
+        if self.samples.back().is_none_or(|last| last.unix_seconds != unix_seconds) {
+            if self.samples.len() == LoadSample::COUNT_MAX {
+                self.samples.pop_front();
+            }
+            self.samples.push_back(LoadSample { unix_seconds, ..LoadSample::default() });
+        }
+        if let Some(LoadSample { reads, writes, .. }) = self.samples.back_mut() {
+            *(if is_read { reads } else { writes }) += load;
+        }
+    }
+
+    pub(crate) fn samples(&self) -> Vec<LoadSample> {
+        self.samples.iter().copied().collect()
+    }
+
     /// Adds `load` to a shard and to its statement `sql`, if that is kept already. Returns whether it is.
     pub fn record_known(&mut self, log: LogId, sql: &str, load: Load) -> bool {
         let Some(shard) = self.shards.get_mut(&log).map(Arc::make_mut) else { return false };

@@ -9,9 +9,10 @@ use thiserror::Error;
 use crate::activity::Activity;
 use crate::configuration::Configuration;
 use crate::ids::{LogId, NodeId, Term};
-use crate::load::ShardLoad;
+use crate::load::{LoadSample, ShardLoad};
 use crate::packet_kind::PacketKind;
 use crate::raft::Latency;
+use crate::space::DiskSpace;
 
 /// The statistics of one node.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -29,6 +30,23 @@ pub struct NodeStats {
     /// The requests of the node's clients, if they were asked for; at most
     /// [`Configuration::LOGS_MAX`].
     pub load: Vec<ShardLoad>,
+    /// Their recent history, if it was asked for; at most [`LoadSample::COUNT_MAX`].
+    pub samples: Vec<LoadSample>,
+    /// The last measurement of the node's disk.
+    pub disk: Option<DiskSpace>,
+    /// What the driver has reported about its process.
+    pub process: ProcessInfo,
+}
+
+/// Facts about a node's process that only its driver knows.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ProcessInfo {
+    /// The release that it runs.
+    pub software: Option<String>,
+    /// When its TLS certificate expires, in Unix seconds.
+    pub certificate_expires: Option<u64>,
+    /// Where it stores the continuous backup.
+    pub backup_location: Option<String>,
 }
 
 /// The data to collect besides the basic statistics.
@@ -42,6 +60,8 @@ pub enum StatsDetail {
     Load,
     /// [`NodeStats::load`] of the database with this name, with its statements.
     Statements(String),
+    /// [`NodeStats::samples`].
+    Samples,
 }
 
 impl NodeStats {
@@ -54,6 +74,7 @@ impl NodeStats {
             && self.followers.len() <= Self::PEERS_MAX
             && self.traffic.len() <= Self::PEERS_MAX
             && self.activity.len() <= Activity::COUNT_MAX
+            && self.samples.len() <= LoadSample::COUNT_MAX
             && self.load.len() <= Configuration::LOGS_MAX
     }
 }

@@ -79,8 +79,7 @@ fn stats() -> NodeStats {
         ],
         followers: vec![(NodeId(7), latency)],
         traffic: vec![(NodeId(7), traffic)],
-        activity: Vec::new(),
-        load: Vec::new(),
+        ..NodeStats::default()
     }
 }
 
@@ -228,6 +227,9 @@ fn oversized_statistics_are_rejected() {
     let at_limit = || NodeStats {
         activity: Vec::new(),
         load: Vec::new(),
+        samples: Vec::new(),
+        disk: None,
+        process: Default::default(),
         owned: owned
             .iter()
             .cycle()

@@ -81,7 +81,7 @@ impl RequestStats {
         if let Some(shard) = response.shard {
             node.record_load(
                 shard.log,
-                KINDS[kind],
+                (KINDS[kind], kind == 0),
                 &sql,
                 Load::of_request(elapsed, code.is_some()),
             );

@@ -42,8 +42,9 @@ impl ShardHost {
             Input::DiskSpace(space) => self.on_disk_space(cluster, space, false),
             Input::SpaceReclaimed(space) => self.on_disk_space(cluster, space, true),
             Input::Backup(result) => self.backups.on_result(context!(self, cluster), result),
-            Input::Traffic { traffic, load } => {
+            Input::Traffic { traffic, load, process } => {
                 let mut stats = self.inspector(cluster).stats(self.now, traffic);
+                (stats.disk, stats.process) = (self.space.measured(), *process);
                 if self.stats.needs_activity() {
                     stats.activity = self.sql.activity(self.now, &self.shards);
                 }

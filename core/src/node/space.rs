@@ -64,6 +64,10 @@ pub(crate) struct SpaceManager {
 }
 
 impl SpaceManager {
+    pub(super) fn measured(&self) -> Option<DiskSpace> {
+        self.measured
+    }
+
     /// When [`SpaceManager::drive`] has work without any other input.
     pub(super) fn next(&self) -> Option<Time> {
         match self.pass.as_ref().map(|pass| pass.stage) {

@@ -177,6 +177,7 @@ impl Runtime {
             event_logger,
             commit_timer: CommitTimer::default(),
             load: Arc::clone(&shared.load),
+            process: Arc::clone(&shared.process),
             data,
             clock,
             runtime: tokio::runtime::Handle::current(),

@@ -10,7 +10,7 @@ use quorate_core::engine::{Fault, Work};
 use quorate_core::load::Load;
 use quorate_core::node::{Condition, Departure, LocalPeers, NotReady, QuorumLoss, ReadyFor};
 use quorate_core::sql::{Request, Response, ServerProcess};
-use quorate_core::stats::NodeStats;
+use quorate_core::stats::{NodeStats, ProcessInfo};
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Command, CommandReply, LogId, NodeId, Status, StopReason, Term};
 use thiserror::Error;
@@ -268,13 +268,29 @@ impl Handle {
         }
     }
 
+    /// Sets what the node tells operators about this process, until it changes its identity.
+    pub fn describe_process(&self, info: ProcessInfo) {
+        if let Some(driver) = &*self.driver.borrow() {
+            *crate::lock(&driver.process) = info;
+        }
+    }
+
     /// Counts a client's request to the shard with this log. One without SQL is listed as its `kind`.
-    pub fn record_load(&self, log: LogId, kind: &str, sql: &SqlSummary, load: Load) {
+    pub fn record_load(
+        &self,
+        log: LogId,
+        (kind, is_read): (&str, bool),
+        sql: &SqlSummary,
+        load: Load,
+    ) {
         let Some(driver) = &*self.driver.borrow() else { return };
+        let mut table = crate::lock(&driver.load);
+        table.sample(crate::backup::wall_clock().0 / 1_000_000, is_read, load);
         // Most statements have parameters instead of literals, and need no redaction.
-        if sql.single().is_some_and(|sql| crate::lock(&driver.load).record_known(log, sql, load)) {
+        if sql.single().is_some_and(|sql| table.record_known(log, sql, load)) {
             return;
         }
+        drop(table);
         let text = Some(sql.redacted()).filter(|text| !text.is_empty());
         let text = text.unwrap_or_else(|| format!("({kind})"));
         let exists = |log| self.configuration().is_none_or(|it| it.shard_of(log).is_some());

@@ -82,6 +82,7 @@ use quorate_core::Status;
 use quorate_core::configuration::{DatabaseRules, UserRole};
 use quorate_core::engine::Work;
 use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
+use quorate_core::stats::ProcessInfo;
 use quorate_io::runtime::{Handle, Stopped};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
@@ -209,6 +210,18 @@ impl AppState {
         let mut request = Work::request(request, principal.caller().cloned());
         request.transaction.client = Some(principal.address);
         Either::Right(self.request_stats.run(&self.handle, request, on_progress))
+    }
+
+    /// Keeps the node's description of this process current, because the certificate is reloaded.
+    pub(crate) async fn describe_process(self: App, backup_location: Option<String>) {
+        while !self.handle.has_stopped() {
+            self.handle.describe_process(ProcessInfo {
+                software: Some(env!("CARGO_PKG_VERSION").to_owned()),
+                certificate_expires: self.tls.as_ref().and_then(|tls| tls.expiry()),
+                backup_location: backup_location.clone(),
+            });
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
     }
 
     /// Whether the configuration log is damaged, so that this node may lack some databases.

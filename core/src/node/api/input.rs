@@ -13,7 +13,7 @@ use crate::raft::{Entry, ReadId, UnreadableEntry};
 use crate::shard::{EngineResponse, RequestId};
 use crate::space::DiskSpace;
 use crate::sql::{Reply, Request};
-use crate::stats::{StatsDetail, Traffic};
+use crate::stats::{ProcessInfo, StatsDetail, Traffic};
 use crate::transfer::CopyResult;
 use crate::wire::BarrierScope;
 
@@ -81,6 +81,8 @@ pub enum Input {
         traffic: Vec<(NodeId, Traffic)>,
         /// The requests of this node's clients. The adapter counts them, because it serves some reads.
         load: LoadTable,
+        /// Passed on to operators.
+        process: Box<ProcessInfo>,
     },
     /// An operator command. It gets exactly one [`Output::Reply`](super::Output::Reply).
     Command {

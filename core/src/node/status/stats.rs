@@ -112,6 +112,7 @@ impl StatsCollector {
     /// Responds to all waiting requesters now that the traffic counters are available.
     pub(crate) fn on_traffic(&mut self, cx: &mut Context, stats: &NodeStats, load: &LoadTable) {
         for (requester, detail) in std::mem::take(&mut self.waiters) {
+            let samples = if detail == StatsDetail::Samples { load.samples() } else { Vec::new() };
             let load = match (cx.cluster_config, detail) {
                 (Some(config), StatsDetail::Load) => {
                     load.report(config.shards().map(|it| it.shard.log), false)
@@ -122,7 +123,7 @@ impl StatsCollector {
                 }
                 _ => Vec::new(),
             };
-            let stats = NodeStats { load, ..stats.clone() };
+            let stats = NodeStats { load, samples, ..stats.clone() };
             match requester {
                 StatsRequester::Local(number) => self.on_response(cx, None, cx.id(), number, stats),
                 StatsRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {

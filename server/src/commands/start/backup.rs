@@ -21,7 +21,7 @@ pub(super) struct BackupArgs {
     /// share. Pass the same location to every node. S3 is configured by the AWS_* variables
     // Parsed later, because clap's errors would repeat credentials in the value.
     #[arg(long, env = "QUORATE_BACKUP_TO", value_name = "URL", hide_env_values = true)]
-    backup_to: Option<String>,
+    pub(super) backup_to: Option<String>,
     /// Encrypt the backup to this age public key (age1...). May be repeated. Nodes need no private
     /// key. A cluster keeps the keys that it has first taken from this flag; change them with
     /// `quorate backups recipients`

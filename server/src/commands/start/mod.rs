@@ -208,6 +208,7 @@ async fn run_identities(
     )
     .map_err(Failure::refused)?;
     shut_down_on_signals(&app, Arc::clone(file))?;
+    tokio::spawn(app.clone().describe_process(config.backup_location.clone()));
     tokio::spawn(leave_when_drained(app.clone()));
     let mut servers = JoinSet::new();
     let reason = loop {

@@ -31,6 +31,7 @@ pub(super) struct StartupConfig {
     pub(super) net: NetConfig,
     discovery: Sources,
     backup: Option<BackupStore>,
+    pub(super) backup_location: Option<String>,
     local_reads: Vec<LocalGrant>,
     pub(super) advertise: Advertise,
     /// Whether the node stays on loopback because no password was given.
@@ -121,6 +122,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         net,
         discovery,
         backup,
+        backup_location: args.backup.backup_to.clone(),
         local_reads,
         advertise,
         loopback_default,
