@@ -29,7 +29,7 @@ const STALL_NOTICE_DELAY: Duration = Duration::from_secs(10);
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate sync demo                        fetch missing data, even if autoDeploy is off
+  quorate sync demo                        fetch missing data, even if autoSync is off
   quorate sync demo --full                 fetch a snapshot from another server
   quorate sync world --shard client_usa --full --force
 
@@ -96,7 +96,7 @@ fn format_started(database: &str, started: &[SyncStarted]) -> String {
                 format!("is catching up from the log: {from} of {to} entries")
             }
             SyncMethod::Full { .. } => "is starting a full sync from another server".to_owned(),
-            SyncMethod::Asked => "has been requested (autoDeploy is off)".to_owned(),
+            SyncMethod::Asked => "has been requested (autoSync is off)".to_owned(),
             SyncMethod::NobodyElse => {
                 "is unchanged: no other reachable server has a complete copy".to_owned()
             }

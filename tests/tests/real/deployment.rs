@@ -38,7 +38,7 @@ fn without_auto_deploy_a_new_server_gets_no_copy_until_sync() {
     });
     // The server still forwards requests to those that have a copy.
     insert_all(&nodes[2], 20..21);
-    nodes[2].run(&["sync", "demo"]).assert(0, &["autoDeploy is off"]);
+    nodes[2].run(&["sync", "demo"]).assert(0, &["autoSync is off"]);
     await_online(&nodes[0], 3);
     await_exact_ids(&nodes, &(0..21).collect());
     // Once deployed, the copy replicates like any other, including across restarts.

@@ -190,7 +190,7 @@ pub enum Rejection {
     /// A shard's server list is empty.
     #[error(
         "the shard '{shard}' of '{database}' has an empty server list; add a server name or \
-         \"<NEW_NODE>\""
+         \"*\""
     )]
     EmptyPlacement {
         /// The database.
@@ -640,7 +640,7 @@ pub enum Rejection {
     },
     /// A database has a number of copies, but leaves the cluster no choice of servers.
     #[error(
-        "\"copies\" must be at least 1, and needs \"autoDeploy\" and <NEW_NODE> among the servers \
+        "\"copies\" must be at least 1, and needs \"autoSync\" and \"*\" among the servers \
          of \"*\"; omit that list to let the cluster choose all servers"
     )]
     CopiesNotApplicable,
@@ -659,8 +659,8 @@ pub enum Rejection {
     },
     /// A database that commits in one zone asks for too few copies.
     #[error(
-        "database '{database}' has {copies} copies, but \"localDataCenter\" needs {needed} in one \
-         zone; set \"copies\" to at least {needed}, or \"writeQuorum\" to \"majority\""
+        "database '{database}' has {copies} copies, but \"commitInZone\" needs {needed} in one \
+         zone; set \"copies\" to at least {needed}, or \"commitInZone\" to false"
     )]
     TooFewCopiesForZone {
         /// The database.
@@ -673,7 +673,7 @@ pub enum Rejection {
     /// A database's zone has too few masters.
     #[error(
         "{shard} needs {needed} of its masters in {}, but would have {}; start more \
-         servers with --zone, or choose another \"zone\" or \"writeQuorum\"",
+         servers with --zone, or change \"zone\" or \"commitInZone\"",
         .zone.as_ref().map_or("one zone".to_owned(), |zone| format!("zone '{zone}'")),
         masters_by_zone(.zones)
     )]

@@ -1,5 +1,5 @@
-//! The database configuration file (`default-distributed-db-config.json`). Accepts the keys of all
-//! OrientDB versions.
+//! The settings of a database as JSON. Also accepts OrientDB's `default-distributed-db-config.json`,
+//! with the keys of all its versions.
 
 mod parse;
 mod rules;

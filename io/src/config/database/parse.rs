@@ -14,16 +14,25 @@ use crate::config::hazelcast::{AUTO_REMOVE_SYNTAX, Located, auto_remove_from_ms}
 use crate::config::json::{Json, Kind, join};
 use crate::config::note::Notes;
 
-const QUORUM: &str = "a number from 1 to 64, \"majority\", \"all\" or \"localDataCenter\"";
+const QUORUM: &str = "a number from 1 to 64, \"majority\" or \"all\"";
 const SERVER: &str = "a server name (1 to 64 letters, digits, - or _)";
 const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
 const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
 #[rustfmt::skip]
-const KEYS: [&str; 18] = [
+const KEYS: [&str; 24] = [
     "autoDeploy", "executionMode", "readQuorum", "writeQuorum", "readYourWrites", "newNodeStrategy",
     "dataCenters", "servers", "clusters", "version", "autoRemoveOfflineServers", "owner",
     "concurrentTransactions", "maxSize", "statementTimeout", "changeFeed", "copies", "zone",
+    "autoSync", "waitForWriteQuorum", "commitInZone", "roles", "zones", "shards",
+];
+/// OrientDB's keys, each with the one that has the same purpose.
+const SYNONYMS: [(&str, &str); 5] = [
+    ("autoDeploy", "autoSync"),
+    ("executionMode", "waitForWriteQuorum"),
+    ("servers", "roles"),
+    ("dataCenters", "zones"),
+    ("clusters", "shards"),
 ];
 
 /// A JSON value with its path in the file.
@@ -36,9 +45,17 @@ struct Field<'a> {
 pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<DatabaseConfig> {
     let root = Field { file, path: String::new(), json };
     let mut config = DatabaseConfig { shards: BTreeMap::new(), ..DatabaseConfig::default() };
+    let mut first_lines = BTreeMap::new();
     for (name, field) in root.fields()? {
+        let key = SYNONYMS.iter().find(|(old, _)| *old == name).map_or(name, |(_, key)| *key);
+        if let Some(first) = first_lines.insert(key, field.json.line) {
+            return Err(ConfigError::Duplicate { location: field.location(), first });
+        }
         match name {
-            "autoDeploy" => config.auto_deploy = field.bool()?,
+            "commitInZone" => config.commits_in_zone = field.bool()?,
+            "waitForWriteQuorum" if field.bool()? => {}
+            "waitForWriteQuorum" => config.execution_mode = ExecutionMode::Asynchronous,
+            "autoSync" | "autoDeploy" => config.auto_deploy = field.bool()?,
             "executionMode" => config.execution_mode = execution_mode(&field)?,
             "readQuorum" => config.read_quorum = quorum(&field, notes)?,
             "writeQuorum" => config.write_quorum = quorum(&field, notes)?,
@@ -50,9 +67,9 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
             "copies" => config.copies = copies(&field)?,
             "zone" => config.zone = zone(&field)?,
             "newNodeStrategy" => config.new_node_strategy = strategy(&field)?,
-            "servers" => config.servers = roles(&field)?,
-            "dataCenters" => config.data_centers = data_centers(&field, notes)?,
-            "clusters" => config.shards = shards(&field, notes)?,
+            "roles" | "servers" => config.servers = roles(&field)?,
+            "zones" | "dataCenters" => config.data_centers = data_centers(&field, notes)?,
+            "shards" | "clusters" => config.shards = shards(&field, notes)?,
             "version" => config.version = version(&field)?,
             "autoRemoveOfflineServers" => {
                 let value = field.integer().and_then(auto_remove_from_ms);
@@ -141,6 +158,7 @@ fn change_feed(field: &Field<'_>) -> Result<Option<FeedSettings>> {
     let mut feed = FeedSettings::default();
     match field.json.kind {
         Kind::Bool(is_on) => return Ok(is_on.then_some(feed)),
+        Kind::Null => return Ok(None),
         Kind::Object(_) => {}
         _ => return Err(field.invalid_value(format!("true, false or {OBJECT}"))),
     }
@@ -288,7 +306,7 @@ fn shards(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String, Shard
     let shard = |(name, shard): (&str, Field<'_>)| {
         let rules = rules(&shard, notes)?;
         let is_reserved = IGNORED_SHARD_NAMES.iter().any(|it| it.eq_ignore_ascii_case(name));
-        if is_reserved && rules != ShardRules::default() {
+        if is_reserved && (rules != ShardRules::default() || field.path != "clusters") {
             notes.warn(shard.location(), "ignored: this name is reserved, and no shard is created");
         }
         Ok((name.into(), rules))
@@ -327,9 +345,9 @@ fn placements(field: &Field<'_>, notes: &mut Notes) -> Result<Vec<PlacementRule>
     let mut seen = BTreeSet::new();
     for item in field.items()? {
         let placement = match item.keyword().as_deref() {
-            Some("<new_node>") => PlacementRule::NewNode,
+            Some("*" | "<new_node>") => PlacementRule::NewNode,
             _ => PlacementRule::Server(
-                item.server().map_err(|_| item.invalid_value(format!("<NEW_NODE> or {SERVER}")))?,
+                item.server().map_err(|_| item.invalid_value(format!("* or {SERVER}")))?,
             ),
         };
         if seen.insert(placement.clone()) {

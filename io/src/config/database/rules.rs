@@ -23,7 +23,8 @@ impl DatabaseConfig {
         let data_centers = self.data_centers.iter();
         let settings = Settings {
             write_quorum: quorum(wildcard.write_quorum.unwrap_or(self.write_quorum)),
-            commits_in_zone: self.write_quorum == QuorumRule::LocalDataCenter,
+            commits_in_zone: self.commits_in_zone
+                || self.write_quorum == QuorumRule::LocalDataCenter,
             copies: self.copies,
             zone: self.zone.clone(),
             read_quorum: quorum(wildcard.read_quorum.unwrap_or(self.read_quorum)),

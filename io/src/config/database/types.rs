@@ -12,9 +12,9 @@ use crate::config::hazelcast::Located;
 /// Unknown keys are ignored with a [`Note`](crate::config::Note).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseConfig {
-    /// `autoDeploy` (true): whether a joining node downloads the databases automatically.
+    /// `autoSync` or `autoDeploy` (true): whether a joining node downloads the databases automatically.
     pub auto_deploy: bool,
-    /// `executionMode` (undefined).
+    /// `waitForWriteQuorum` or `executionMode` (undefined).
     pub execution_mode: ExecutionMode,
     /// `readQuorum` (1).
     pub read_quorum: QuorumRule,
@@ -35,14 +35,16 @@ pub struct DatabaseConfig {
     pub copies: Option<u8>,
     /// `zone` (none): the zone of the owners. A Quorate extension.
     pub zone: Option<String>,
+    /// `commitInZone` (false), which a `writeQuorum` of `localDataCenter` implies.
+    pub commits_in_zone: bool,
     /// `newNodeStrategy` (static).
     pub new_node_strategy: Registration,
-    /// `servers`: the role of each server by name, with `*` for all others (master). A server
+    /// `roles` or `servers`: the role of each server by name, with `*` for all others (master). A server
     /// listed here is static.
     pub servers: BTreeMap<String, Role>,
-    /// `dataCenters`, by name. For this database, they override the zones of the servers.
+    /// `zones` or `dataCenters`. For this database, they override the zones of the servers.
     pub data_centers: BTreeMap<String, DataCenter>,
-    /// `clusters`: the rules of each shard by name, with `*` for all others.
+    /// `shards` or `clusters`: the rules of each shard by name, with `*` for all others.
     pub shards: BTreeMap<String, ShardRules>,
     /// `version` (0).
     pub version: u64,
@@ -107,6 +109,7 @@ impl Default for DatabaseConfig {
             change_feed: None,
             copies: None,
             zone: None,
+            commits_in_zone: false,
             new_node_strategy: Registration::Static,
             servers: BTreeMap::from([("*".to_owned(), Role::Master)]),
             data_centers: BTreeMap::new(),

@@ -84,13 +84,13 @@ const BROKEN: &[&str] = &[
      hazelcast.heartbeat.interval.seconds",
     "trailing-comma.json:5: JSON syntax error: key must be a string (column 3)",
     "write-quorum.json:3: writeQuorum: invalid value \"most\"; expected a number from 1 to \
-     64, \"majority\", \"all\" or \"localDataCenter\"",
+     64, \"majority\" or \"all\"",
     "role.json:4: servers.europe-1: invalid value \"slave\"; expected \"master\" or \
      \"replica\"",
     "strategy.json:3: newNodeStrategy: invalid value \"elastic\"; expected \"static\" or \
      \"dynamic\"",
     "server-name.json:6: clusters.*.servers[1]: invalid value \"node.example.org\"; expected \
-     <NEW_NODE> or a server name (1 to 64 letters, digits, - or _)",
+     * or a server name (1 to 64 letters, digits, - or _)",
     "local-data-center.json:4: clusters.client.writeQuorum: invalid value \
      \"localDataCenter\"; expected a number from 1 to 64, \"majority\" or \"all\" \
      (\"localDataCenter\" is for the top level, and applies to all shards)",
