@@ -31,6 +31,15 @@ if ! is_installed python "${python_packages[@]}"; then
     echo "${python_packages[*]}" >"$directory/python/.installed"
 fi
 
+# Hypothesis is pinned too, because its version decides which requests a seed generates.
+api_packages=(schemathesis==4.32.5 hypothesis==6.179.0)
+if ! is_installed schemathesis "${api_packages[@]}"; then
+    python3 -m venv --clear "$directory/schemathesis"
+    "$directory/schemathesis/bin/pip" install --quiet --no-compile --disable-pip-version-check \
+        "${api_packages[@]}"
+    echo "${api_packages[*]}" >"$directory/schemathesis/.installed"
+fi
+
 if ! is_installed conda "${conda_packages[@]}"; then
     if ! command -v micromamba >/dev/null; then
         echo "micromamba is required to install Kubernetes; see https://mamba.readthedocs.io" >&2

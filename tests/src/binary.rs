@@ -41,8 +41,15 @@ pub fn tool_path(program: &str) -> PathBuf {
         || std::env::home_dir().expect("a home directory").join(".cache/quorate/cloud-tools"),
         PathBuf::from,
     );
-    let directories =
-        ["python/bin", "conda/bin", "prometheus/bin", "seaweedfs/bin", "rclone/bin", "/usr/sbin"];
+    let directories = [
+        "python/bin",
+        "conda/bin",
+        "prometheus/bin",
+        "seaweedfs/bin",
+        "rclone/bin",
+        "schemathesis/bin",
+        "/usr/sbin",
+    ];
     let mut paths = directories.into_iter().map(|bin| directory.join(bin).join(program));
     paths
         .find(|path| path.exists())

@@ -77,10 +77,23 @@ impl Node {
 
     /// Posts JSON with the admin token on a new connection. Returns the status code and the body.
     pub fn post(&self, path: &str, body: &Value) -> Result<(u16, Value), String> {
+        self.send("POST", path, body)
+    }
+
+    /// Creates a database with these settings. Any status other than 201 is an error.
+    pub fn put_database(&self, name: &str, settings: &Value) -> Result<(), String> {
+        match self.send("PUT", &format!("/db/{name}"), &json!({ "settings": settings }))? {
+            (201, _) => Ok(()),
+            (code, response) => Err(format!("{}: {code} {response}", self.name)),
+        }
+    }
+
+    /// Like [`Node::post`], with any method.
+    pub fn send(&self, method: &str, path: &str, body: &Value) -> Result<(u16, Value), String> {
         let token = self.admin_token();
         let headers = format!("host: node\r\nauthorization: Bearer {token}\r\n{JSON_CONTENT}");
         let (code, response) =
-            self.request("POST", path, &headers, &body.to_string(), RESPONSE_TIMEOUT)?;
+            self.request(method, path, &headers, &body.to_string(), RESPONSE_TIMEOUT)?;
         let (_, body) = response.split_once("\r\n\r\n").ok_or("no answer")?;
         Ok((code, serde_json::from_str(body).unwrap_or(Value::Null)))
     }

@@ -1,4 +1,4 @@
-//! Bodies of `/admin/activity` and `/admin/cancel`.
+//! The response of `/admin/activity`.
 
 use std::net::IpAddr;
 
@@ -31,24 +31,4 @@ pub(crate) struct ActivityView {
     pub(crate) holds_lock: bool,
     /// The start of its current SQL, or of the last if it is idle.
     pub(crate) sql: String,
-}
-
-/// The body of `/admin/cancel`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct CancelRequest {
-    /// An [`ActivityView::id`].
-    pub(crate) id: String,
-}
-
-/// The response of `/admin/cancel`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(tag = "outcome", rename_all = "kebab-case")]
-pub(crate) enum CancelResponse {
-    /// It was cancelled, or has completed in the meantime.
-    Ended,
-    /// Nothing had that id.
-    NotFound,
-    /// It is committing or still stopping, or its server has stopped responding.
-    StillRunning,
 }

@@ -1,70 +1,41 @@
 //! Bodies of the routes that change servers, merge clusters and stop a node.
 
-use quorate_core::configuration::Credentials;
+use quorate_core::configuration::{Credentials, Registration, Role};
 use serde::{Deserialize, Serialize};
 
-/// The body of `/admin/server`.
+use super::databases::ChangePlan;
+
+/// The body of `/admin/servers/{server}/role`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ChangeRequest {
-    /// Server name or ID.
-    pub(crate) server: String,
-    pub(crate) todo: ServerAction,
+pub(crate) struct RoleRequest {
+    pub(crate) role: Role,
 }
 
-/// An action on a server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum ServerAction {
-    /// Remove it from the cluster.
-    Remove,
-    /// Move its copies elsewhere, and then remove it.
-    Leave,
-    SetMaster,
-    SetReplica,
-    /// Keep it as a member while it is down.
-    SetStatic,
-    /// Remove it when it goes down.
-    SetDynamic,
-}
-
-/// The outcome of a configuration change. Always sent with status 200.
+/// The body of `/admin/servers/{server}/registration`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "outcome", rename_all = "kebab-case")]
-pub(crate) enum ChangeResponse {
-    /// Committed.
-    Done {
-        /// The new version of the cluster configuration.
-        version: u64,
-        /// Reachable servers on which the result was not yet usable when the wait timed out.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        pending: Vec<String>,
-        /// Parts of the request that were ignored, and effects that may be unintended.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        warnings: Vec<String>,
-    },
-    /// The change was rejected.
-    Refused { error: String },
-    /// No quorum is available. Nothing was changed.
-    NoQuorum {
-        /// The error message, which names the missing servers.
-        error: String,
-    },
-    /// The change may or may not have been committed.
-    OutcomeUnknown { error: String },
+#[serde(deny_unknown_fields)]
+pub(crate) struct RegistrationRequest {
+    pub(crate) registration: Registration,
 }
 
-impl ChangeResponse {
-    /// A committed change without warnings.
-    pub(crate) fn done(version: u64, pending: Vec<String>) -> Self {
-        Self::Done { version, pending, warnings: Vec::new() }
-    }
+/// The response to a change of the cluster configuration that was committed, or to a dry run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Change {
+    /// The resulting version of the cluster configuration.
+    pub(crate) version: u64,
+    /// Reachable servers on which the result was not yet usable when the wait timed out.
+    pub(crate) pending: Vec<String>,
+    /// Effects that may be unintended.
+    pub(crate) warnings: Vec<String>,
+    /// For a dry run: what would change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) plan: Option<ChangePlan>,
+}
 
-    /// Adds warnings if the change was committed.
+impl Change {
     pub(crate) fn with_warnings(mut self, added: impl IntoIterator<Item = String>) -> Self {
-        if let Self::Done { warnings, .. } = &mut self {
-            warnings.extend(added);
-        }
+        self.warnings.extend(added);
         self
     }
 }
@@ -81,7 +52,7 @@ pub(crate) struct StopRequest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StopResponse {
     /// Whether the cluster recorded a graceful departure.
-    pub(crate) in_good_order: bool,
+    pub(crate) graceful: bool,
     pub(crate) reason: String,
     /// The consequences of the server's absence.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -104,8 +75,15 @@ pub(crate) struct RestorationRequest {
     pub(crate) source: String,
     /// The time that is restored, in Unix microseconds.
     pub(crate) at_micros: Option<u64>,
-    /// If present, the restoration is finished with these. Otherwise it begins.
-    pub(crate) finish: Option<Credentials>,
+}
+
+/// The body of `/admin/restoration/finish`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct FinishRequest {
+    pub(crate) restoration: RestorationRequest,
+    /// Those of the backup's newest manifest.
+    pub(crate) credentials: Credentials,
 }
 
 /// The body of `/admin/merge`.

@@ -2,102 +2,58 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_core::configuration::UserRole;
 use serde::{Deserialize, Serialize};
 
-use super::db_config_json::DbConfigJson;
+use super::settings::SettingsJson;
 
-/// The body of `/admin/db` and of `/admin/db/preview`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
-pub(crate) enum DatabaseRequest {
-    Create {
-        name: String,
-        /// Configuration in OrientDB's JSON format. Defaults to the node's `--db-config`, or else
-        /// to a copy on every server and a majority write quorum.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        config: Option<String>,
-        /// The database whose configuration is the default instead.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        like: Option<String>,
-        /// Overrides parts of that configuration.
-        #[serde(default, skip_serializing_if = "Placement::is_empty")]
-        placement: Placement,
-    },
-    /// Reconfigure a running database.
-    Configure {
-        name: String,
-        /// The new configuration; omit it to keep the current one. Shards that it does not name use
-        /// the `*` entry.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        config: Option<String>,
-        /// Shards to drop, with their data.
-        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-        drop: BTreeSet<String>,
-        /// The changes that `/admin/db/preview` returned. The request is rejected if its effect
-        /// would now differ.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        shown: Option<PlannedChanges>,
-    },
-    /// Set or clear a shard's static owner.
-    SetOwner {
-        name: String,
-        /// Shard name. Defaults to `main`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        shard: Option<String>,
-        /// The static owner; omit it for automatic ownership.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        owner: Option<String>,
-    },
-    /// Take a copy offline or bring it back online.
-    SetOffline {
-        name: String,
-        /// Shard name. Defaults to `main`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        shard: Option<String>,
-        /// Name or ID of the server that holds the copy.
-        server: String,
-        /// `true` for offline, `false` for online.
-        offline: bool,
-    },
-    /// Drop a database on all servers, which archive its files.
-    Drop { name: String },
-}
-
-/// The settings that decide where a database's copies are, as flags and in a request.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, clap::Args)]
+/// The body of `PUT /db/{db}`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Placement {
-    /// Number of copies of each shard, which the cluster places and rebuilds; 0 for one on every
-    /// server
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=64))]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) copies: Option<u8>,
-    /// Zone whose servers own the shards; "" for none
-    #[arg(long, value_name = "ZONE")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) zone: Option<String>,
+pub(crate) struct CreateRequest {
+    /// The settings that differ from the node's defaults.
+    pub(crate) settings: SettingsJson,
+    /// The database whose settings are the defaults instead.
+    pub(crate) like: Option<String>,
+    /// Only describe the effect.
+    pub(crate) dry_run: bool,
 }
 
-impl Placement {
-    pub(crate) fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Overwrites the settings that it has a value for.
-    pub(crate) fn apply_to(&self, copies: &mut Option<u8>, zone: &mut Option<String>) {
-        *copies = self.copies.or(*copies).filter(|copies| *copies > 0);
-        *zone = self.zone.clone().or(zone.take()).filter(|zone| !zone.is_empty());
-    }
+/// The body of `PATCH /db/{db}`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct ConfigureRequest {
+    /// The settings to replace. Shards that are no longer named use the `*` entry.
+    pub(crate) settings: SettingsJson,
+    /// Shards to drop, with their data.
+    pub(crate) drop_shards: BTreeSet<String>,
+    /// The `moves` of a dry run. The request is refused if its effect would now differ.
+    pub(crate) expect: Option<PlannedChanges>,
+    /// Only describe the effect.
+    pub(crate) dry_run: bool,
 }
 
-/// The body of `/admin/db/recover`.
+/// The body of `/db/{db}/owner`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct OwnerRequest {
+    /// The static owner; `None` for automatic ownership.
+    pub(crate) server: Option<String>,
+    /// Only describe the effect.
+    pub(crate) dry_run: bool,
+}
+
+/// The body of `/db/{db}/copies/{server}`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CopyRequest {
+    pub(crate) offline: bool,
+}
+
+/// The body of `/db/{db}/recover`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RecoverRequest {
-    pub(crate) name: String,
-    /// Shard name. Defaults to `main`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) shard: Option<String>,
     /// The server whose copy is kept. Defaults to the one that has applied most.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) from: Option<String>,
@@ -117,9 +73,11 @@ pub(crate) struct DatabaseView {
     /// has no shards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) awaited_from: Option<String>,
-    /// The configuration in OrientDB's JSON format (`GET /db/{db}` only).
+    /// The caller's role on it.
+    pub(crate) role: Option<UserRole>,
+    /// In `GET /db/{db}` only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) config: Option<DbConfigJson>,
+    pub(crate) settings: Option<SettingsJson>,
 }
 
 /// One shard of a database.
@@ -141,19 +99,6 @@ pub(crate) struct ShardView {
     pub(crate) awaited: Vec<String>,
 }
 
-/// The result of a preview.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "outcome", rename_all = "kebab-case")]
-pub(crate) enum Preview {
-    /// The change would be accepted.
-    WouldDo(ChangePlan),
-    /// The change would be rejected.
-    Refused {
-        /// Every reason for the rejection.
-        errors: Vec<String>,
-    },
-}
-
 /// The effect of an acceptable change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ChangePlan {
@@ -161,8 +106,6 @@ pub(crate) struct ChangePlan {
     pub(crate) moves: PlannedChanges,
     /// A description of the data lost with each dropped shard.
     pub(crate) lost: Vec<String>,
-    /// Other warnings for the operator.
-    pub(crate) notes: Vec<String>,
 }
 
 /// Human-readable lists of changes.

@@ -10,9 +10,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SyncBody {
-    /// Sync only this shard.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) shard: Option<String>,
     /// Do a full sync even if replaying the log would be enough.
     #[serde(default)]
     pub(crate) full: bool,
@@ -83,7 +80,7 @@ pub(crate) struct RestoreResponse {
     /// Reachable servers on which the result was not yet usable when the wait timed out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) pending: Vec<String>,
-    /// For an import: the parts of the configuration that were ignored.
+    /// For an import: effects of its settings that may be unintended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Bodies of `/users` and `/admin/keys`.
+//! Bodies of `/admin/users` and `/admin/keys`.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,73 +7,57 @@ use quorate_core::configuration::{Grants, UserRole};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
-use super::admin::ChangeResponse;
+use super::admin::Change;
 
 /// Maximum token lifetime: 100 years.
 pub(crate) const EXPIRES_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// The body of `POST /users`.
+/// The body of `PUT /admin/users/{user}`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
-pub(crate) enum UserRequest {
-    Add {
-        user: String,
-        role: UserRole,
-        /// The patterns of the databases that the role is for. Without any, it is for the cluster.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        databases: Vec<String>,
-        /// Optional password. Without one, the user needs a token.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        password: Option<Password>,
-    },
-    /// Drop a user and all of the user's tokens.
-    Drop { user: String },
-    /// Set a user's role on the whole cluster.
-    SetRole { user: String, role: UserRole },
-    /// Set a user's role on the databases that match a pattern.
-    Grant { user: String, role: UserRole, database: String },
-    /// Remove a pattern from a user's grants.
-    Revoke { user: String, database: String },
-    /// Set or remove a user's password.
-    SetPassword {
-        user: String,
-        /// The new password; omit it to remove the password.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        password: Option<Password>,
-    },
-    AddToken {
-        user: String,
-        /// Token name. Generated if omitted.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        name: Option<String>,
-        /// Lifetime in seconds. If omitted, the token never expires.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        expires_seconds: Option<u64>,
-        /// The highest role that the token has.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        role: Option<UserRole>,
-        /// The patterns of the only databases that the token opens.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        databases: Vec<String>,
-    },
-    /// Revoke a token on all servers.
-    DropToken { user: String, name: String },
+#[serde(deny_unknown_fields)]
+pub(crate) struct UserRequest {
+    pub(crate) grants: Grants,
+    /// Without one, the user needs a token.
+    pub(crate) password: Option<Password>,
 }
 
-/// The response of `POST /users`.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct UserResponse {
-    #[serde(flatten)]
-    pub(crate) change: ChangeResponse,
-    /// The new token. It cannot be retrieved again.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) token: Option<String>,
-    /// The new token's name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+/// The body of `PUT /admin/users/{user}/grants/{pattern}`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GrantRequest {
+    pub(crate) role: UserRole,
+}
+
+/// The body of `PUT /admin/users/{user}/password`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PasswordRequest {
+    pub(crate) password: Password,
+}
+
+/// The body of `POST /admin/users/{user}/tokens`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct TokenRequest {
+    /// Generated if omitted.
     pub(crate) name: Option<String>,
+    /// If omitted, the token never expires.
+    pub(crate) expires_seconds: Option<u64>,
+    /// The most that the token may do.
+    pub(crate) limit: Option<Grants>,
 }
 
-/// A user in the response of `GET /users`.
+/// The response to a [`TokenRequest`].
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct NewToken {
+    #[serde(flatten)]
+    pub(crate) change: Change,
+    /// The secret. It cannot be retrieved again.
+    pub(crate) token: String,
+    pub(crate) name: String,
+}
+
+/// A user in the response of `GET /admin/users`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct UserView {
     pub(crate) user: String,
@@ -91,7 +75,7 @@ pub(crate) struct UserView {
 pub(crate) struct TokenView {
     pub(crate) name: String,
     /// Creation time in Unix seconds.
-    pub(crate) made: u64,
+    pub(crate) created: u64,
     /// Expiry time in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) expires: Option<u64>,
@@ -101,22 +85,12 @@ pub(crate) struct TokenView {
     pub(crate) limit: Option<Grants>,
 }
 
-/// The body of `POST /admin/keys`.
+/// The body of `PUT /admin/keys/{key}`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
-pub(crate) enum KeyRequest {
-    Add {
-        name: String,
-        /// An Ed25519 public key, in PEM format or URL-safe base64.
-        key: String,
-    },
-    Drop {
-        name: String,
-    },
-    /// Revoke the signed tokens that have been issued for a database so far.
-    Revoke {
-        database: String,
-    },
+#[serde(deny_unknown_fields)]
+pub(crate) struct KeyRequest {
+    /// An Ed25519 public key, in PEM format or URL-safe base64.
+    pub(crate) key: String,
 }
 
 /// A key in the response of `GET /admin/keys`.

@@ -1,6 +1,7 @@
 //! Blocking HTTP client that CLI commands use to call a running node, authenticated as a user or
 //! with the node's admin token.
 
+mod changes;
 mod credentials;
 mod endpoint;
 mod local;
@@ -15,6 +16,7 @@ use serde::de::DeserializeOwned;
 use ureq::Agent;
 use ureq::http::{Response, StatusCode};
 
+pub(crate) use self::changes::segment;
 use self::credentials::Authorization;
 pub(crate) use self::credentials::prompt_for_password;
 use self::endpoint::Endpoint;
@@ -233,7 +235,7 @@ impl Client {
             _ if field("kind") == OWNER_AWAY => Failure::OwnerAway(message),
             (401 | 403 | 429, "") => Failure::PermissionDenied(message),
             (503, _) => Failure::NoQuorum(message),
-            (_, "unknown") => Failure::OutcomeUnknown(message),
+            (_, "unknown") | (504, "") => Failure::OutcomeUnknown(message),
             (_, "done") => Failure::UnderReplicated(format!(
                 "{message}. The write was applied; do not retry it"
             )),

@@ -6,7 +6,7 @@ use quorate_core::configuration::Configuration;
 use quorate_core::sql::RequestError;
 
 use super::{Denial, Need, Principal};
-use crate::http::error_response;
+use crate::http::ApiError;
 
 /// The reason authentication failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -92,7 +92,10 @@ impl AuthRejection {
 
 impl IntoResponse for AuthRejection {
     fn into_response(self) -> Response {
-        let mut response = error_response(self.status, &self.message);
+        let error = ApiError::new(self.status, self.message);
+        let is_hidden = self.status == StatusCode::NOT_FOUND;
+        let mut response =
+            Response::from(if is_hidden { error.of_kind("unknown-database") } else { error });
         let headers = response.headers_mut();
         if self.challenge {
             for scheme in ["Bearer realm=\"quorate\"", "Basic realm=\"quorate\", charset=\"UTF-8\""]

@@ -102,7 +102,7 @@ impl Peer {
 
     /// Accepts an authenticated client, unless its user has too many connections.
     fn admit(&self, principal: Principal) -> Result<Principal, AuthError> {
-        let is_anonymous = matches!(principal.identity, Identity::Local);
+        let is_anonymous = principal.is_anonymous();
         let is_kept = is_anonymous || self.keep(principal.caller().map(|caller| caller.name()));
         if is_kept { Ok(principal) } else { Err(AuthError::TooManyConnections) }
     }

@@ -125,6 +125,18 @@ impl Principal {
         }
     }
 
+    pub(crate) fn is_anonymous(&self) -> bool {
+        matches!(self.identity, Identity::Local)
+    }
+
+    /// The role on a database, if any.
+    pub(crate) fn role_on(&self, database: &str, config: &Configuration) -> Option<UserRole> {
+        match self.rights(Some(config)) {
+            Some(rights) => rights.role_on(database),
+            None => self.cluster_role(Some(config)),
+        }
+    }
+
     /// Decides whether the client has the access `need`.
     pub(crate) fn check(
         &self,

@@ -2,9 +2,10 @@
 
 use clap::Args;
 use quorate_core::configuration::MAIN;
+use ureq::http::Method;
 
-use crate::api::activity::{ActivityList, ActivityView, CancelRequest, CancelResponse};
-use crate::api_client::Client;
+use crate::api::activity::{ActivityList, ActivityView};
+use crate::api_client::{Client, segment};
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
@@ -66,17 +67,9 @@ pub(crate) fn ps(Ps { database, json, target }: &Ps) -> Result<(), Failure> {
 }
 
 pub(crate) fn cancel(Cancel { id, target }: &Cancel) -> Result<(), Failure> {
-    let request = CancelRequest { id: id.clone() };
-    match Client::find(target)?.post("/admin/cancel", &request)? {
-        CancelResponse::Ended => print(&format!("{id} has ended\n")),
-        CancelResponse::NotFound => Err(Failure::Refused(format!(
-            "nothing has the ID '{id}'; it may have ended already. `quorate ps` lists the IDs"
-        ))),
-        CancelResponse::StillRunning => Err(Failure::OutcomeUnknown(format!(
-            "{id} has not ended: it is committing or still stopping, or its server does not \
-             respond. `quorate ps` shows which"
-        ))),
-    }
+    let path = format!("/admin/activity/{}", segment(id));
+    Client::find(target)?.change::<()>(Method::DELETE, &path, &())?;
+    print(&format!("{id} has ended\n"))
 }
 
 fn format_activity(activity: &[ActivityView]) -> String {

@@ -3,32 +3,27 @@
 use super::backup::fetch;
 use super::backups::working_dir;
 use super::database_file::DatabaseSource;
-use super::db_config::preview;
-use super::{commit_change, warn_if_pending};
-use crate::api::databases::{DatabaseRequest, DatabaseView, Placement};
+use super::{db, warn_if_pending};
+use crate::api::databases::{CreateRequest, DatabaseView};
+use crate::api::settings::SettingsJson;
 use crate::api_client::Client;
 use crate::cli::parse_database_name;
 use crate::exit::Failure;
 
-/// Creates `name` with the shards of `source`, and with its settings unless there is a `config`.
+/// Creates `name` with the shards of `source`, and with its settings apart from `settings`.
 /// Returns a description of the content.
 pub(super) fn create(
     client: &Client,
     name: &str,
-    (config, placement): (Option<String>, &Placement),
+    settings: SettingsJson,
     source: &str,
 ) -> Result<String, Failure> {
     let (source, None) = parse_database_name(source)? else {
         return Err(Failure::usage("--from-db takes a whole database, not a shard"));
     };
     let view: DatabaseView = client.get(&format!("/db/{source}"))?;
-    let request = DatabaseRequest::Create {
-        like: Some(source.to_owned()),
-        name: name.to_owned(),
-        config,
-        placement: placement.clone(),
-    };
-    preview(client, &request)?;
+    let request = CreateRequest { settings, like: Some(source.to_owned()), dry_run: false };
+    db::check_creation(client, name, request.clone())?;
     let (dir, mut files, mut bytes) = (working_dir(None)?, Vec::new(), 0);
     for shard in view.shards.keys() {
         let file = dir.path().join(format!("{shard}.sqlite"));
@@ -43,13 +38,12 @@ pub(super) fn create(
         files.push((shard, DatabaseSource::open(&file)?.into_database()?));
     }
     drop(dir);
-    commit_change(client, "/admin/db", &request)?;
+    db::create(client, name, &request)?;
     for (shard, file) in files {
         match file.upload(client, &format!("/db/{name}/restore?shard={shard}")) {
             Ok(response) => warn_if_pending(&response.pending),
             Err(failure) => {
-                let drop = DatabaseRequest::Drop { name: name.to_owned() };
-                if commit_change(client, "/admin/db", &drop).is_err() {
+                if db::remove(client, name).is_err() {
                     eprintln!("database {name} is incomplete; run `quorate db drop {name}`");
                 }
                 return Err(failure);

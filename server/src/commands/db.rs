@@ -4,16 +4,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use quorate_core::configuration::{MAIN, Rejection};
+use ureq::http::Method;
 
 use super::database_file::DatabaseSource;
-use super::db_config::{ConfigArgs, SettingArgs};
+use super::db_config::{ConfigArgs, Placement, SettingArgs};
 use super::usage::UsageArgs;
 use super::{clone, commit_change, db_config, print_warnings, warn_if_pending};
-use crate::api::databases::{DatabaseRequest, DatabaseView, Placement, Preview, RecoverRequest};
+use crate::api::admin::Change;
+use crate::api::databases::{CreateRequest, DatabaseView, RecoverRequest};
+use crate::api::settings::SettingsJson;
 use crate::api::sql::{SqlBody, SqlResponse};
-use crate::api::users::KeyRequest;
-use crate::api_client::Client;
+use crate::api_client::{Client, segment};
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
@@ -43,7 +45,7 @@ Examples:
     Create {
         /// Database name: 1 to 64 letters, digits, '-' and '_'
         name: String,
-        /// Shard placement and quorums, in OrientDB's JSON format
+        /// Settings as JSON, in the form that `quorate db config` prints
         #[arg(long, value_name = "FILE")]
         db_config: Option<PathBuf>,
         /// Fill the shard main from an SQLite database or SQL dump; - for standard input
@@ -133,6 +135,17 @@ The tokens of users are not affected.")]
         #[command(flatten)]
         target: Target,
     },
+    /// Show a database's shards, copies and settings
+    #[command(after_help = "Example:\n  quorate db show demo")]
+    Show {
+        /// Database name
+        name: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Show the size, quota, requests, errors and time of databases
     Usage(UsageArgs),
     /// List databases, their shards and the status of each copy
@@ -157,20 +170,13 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             settings,
             target,
         } => {
-            let config = db_config.as_deref().map(read_text_file).transpose()?;
+            let initial = placement.added_to(db_config::read_settings(db_config.as_deref())?);
             let details = match (from, from_db) {
-                (Some(file), _) => create_from(target, name, (config, placement), file)?,
-                (_, Some(source)) => {
-                    clone::create(&Client::find(target)?, name, (config, placement), source)?
-                }
+                (Some(file), _) => create_from(target, name, initial, file)?,
+                (_, Some(source)) => clone::create(&Client::find(target)?, name, initial, source)?,
                 (None, None) => {
-                    let request = DatabaseRequest::Create {
-                        like: None,
-                        name: name.clone(),
-                        config,
-                        placement: placement.clone(),
-                    };
-                    let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
+                    let request = CreateRequest { settings: initial, ..CreateRequest::default() };
+                    let version = create(&Client::find(target)?, name, &request)?;
                     format!("(configuration version {version})")
                 }
             };
@@ -198,8 +204,7 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
                 let question = format!("drop database {name} on all servers?");
                 confirm(&question, "pass --yes to drop it")?;
             }
-            let request = DatabaseRequest::Drop { name: name.clone() };
-            let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
+            let version = remove(&Client::find(target)?, name)?;
             println!("dropped database {name} (configuration version {version})");
             Ok(())
         }
@@ -210,20 +215,30 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
         Db::Recover { shards, stopped, from, target, .. } => {
             let client = Client::find(target)?;
             shards.iter().try_for_each(|full_name| {
-                let (name, shard) = parse_database_name(full_name)?;
-                let (name, shard) = (name.to_owned(), shard.map(str::to_owned));
-                let request =
-                    RecoverRequest { name, shard, from: from.clone(), stopped: stopped.clone() };
-                let version = commit_change(&client, "/admin/db/recover", &request)?;
+                let request = RecoverRequest { from: from.clone(), stopped: stopped.clone() };
+                let path = shard_path(full_name, "recover")?;
+                let version = commit_change(&client, Method::POST, &path, &request)?;
                 println!("recovered {full_name} (configuration version {version})");
                 Ok(())
             })
         }
         Db::RevokeTokens { name, target } => {
-            let request = KeyRequest::Revoke { database: name.clone() };
-            let version = commit_change(&Client::find(target)?, "/admin/keys", &request)?;
+            let path = format!("/db/{}/signed-tokens", segment(name));
+            let version = commit_change(&Client::find(target)?, Method::DELETE, &path, &())?;
             println!("revoked the signed tokens for {name} (configuration version {version})");
             Ok(())
+        }
+        Db::Show { name, json, target } => {
+            let view: DatabaseView = Client::find(target)?.get(&database_path(name)?)?;
+            if *json {
+                return print_json(&view);
+            }
+            let mut settings = table(&["SETTING", "VALUE"]);
+            for (key, value) in view.settings.iter().flat_map(SettingsJson::iter) {
+                let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                settings.add_row([key, if value.is_null() { "-" } else { &text }]);
+            }
+            print(&format!("{}\n{settings}\n", format_databases(&[view])))
         }
         Db::Usage(args) => super::usage::run(args),
         Db::Config(args) => db_config::run(args),
@@ -234,22 +249,49 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
     }
 }
 
+pub(super) fn create(client: &Client, name: &str, request: &CreateRequest) -> Result<u64, Failure> {
+    commit_change(client, Method::PUT, &database_path(name)?, request)
+}
+
+/// Fails if the cluster would refuse to create this database.
+pub(super) fn check_creation(
+    client: &Client,
+    name: &str,
+    request: CreateRequest,
+) -> Result<(), Failure> {
+    let request = CreateRequest { dry_run: true, ..request };
+    client.change::<Change>(Method::PUT, &database_path(name)?, &request).map(drop)
+}
+
+pub(super) fn remove(client: &Client, name: &str) -> Result<u64, Failure> {
+    commit_change(client, Method::DELETE, &database_path(name)?, &())
+}
+
+fn database_path(name: &str) -> Result<String, Failure> {
+    match name {
+        "" => Err(Failure::refused(Rejection::BadDatabaseName { name: String::new() })),
+        _ => Ok(format!("/db/{}", segment(name))),
+    }
+}
+
+/// The path of a `resource` of the shard `DB` or `DB/SHARD`.
+pub(super) fn shard_path(full_name: &str, resource: &str) -> Result<String, Failure> {
+    let (name, shard) = parse_database_name(full_name)?;
+    Ok(format!("/db/{name}/{resource}?shard={}", shard.unwrap_or(MAIN)))
+}
+
 /// Creates a database from a file, or nothing if that fails. Returns a description of the content.
 fn create_from(
     target: &Target,
     name: &str,
-    (config, placement): (Option<String>, &Placement),
+    settings: SettingsJson,
     file: &Path,
 ) -> Result<String, Failure> {
     /// Nodes accept 16 KiB of request line and headers.
     const PATH_BYTES_MAX: usize = 12 * 1024;
 
-    let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-    let copies = placement.copies.map(|copies| copies.to_string());
-    let params = [("config", &config), ("copies", &copies), ("zone", &placement.zone)];
-    let params =
-        params.iter().filter_map(|(key, it)| Some(format!("{key}={}", encode(it.as_ref()?))));
-    let path = format!("/db/{}/import?{}", encode(name), Vec::from_iter(params).join("&"));
+    let json = serde_json::json!(settings).to_string();
+    let path = format!("/db/{}/import?settings={}", segment(name), segment(&json));
     if path.len() > PATH_BYTES_MAX {
         return Err(Failure::usage(
             "the configuration is too long for --from; create the database, then run `quorate \
@@ -259,15 +301,7 @@ fn create_from(
     let source = DatabaseSource::open(file)?;
     let client = Client::find(target)?;
     // Catch an invalid request before reading a large dump.
-    let request = DatabaseRequest::Create {
-        like: None,
-        name: name.to_owned(),
-        config,
-        placement: placement.clone(),
-    };
-    if let Preview::Refused { errors } = client.post("/admin/db/preview", &request)? {
-        return Err(Failure::Refused(errors.join("\n")));
-    }
+    check_creation(&client, name, CreateRequest { settings, ..CreateRequest::default() })?;
     let source_name = source.name.clone();
     let response =
         source.into_database()?.upload(&client, &path).map_err(|failure| match failure {

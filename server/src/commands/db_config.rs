@@ -1,15 +1,18 @@
 //! `quorate db config`: shows a database's configuration, or previews and applies a change.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_core::feed::FeedSettings;
+use quorate_io::config::DatabaseConfig;
+use serde::Serialize;
+use serde_json::{Value, json};
+use ureq::http::Method;
 
-use super::commit_change;
 use super::db::{Switch, format_databases, read_text_file};
-use crate::api::databases::{ChangePlan, DatabaseRequest, DatabaseView, Placement, Preview};
-use crate::api::db_config_json::FeedJson;
+use super::{print_warnings, warn_if_pending};
+use crate::api::admin::Change;
+use crate::api::databases::{ChangePlan, ConfigureRequest, DatabaseView};
+use crate::api::settings::SettingsJson;
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
@@ -20,7 +23,7 @@ use crate::output::{print, print_json};
 pub(crate) struct ConfigArgs {
     /// Database name
     name: String,
-    /// New configuration, in OrientDB's JSON format
+    /// New settings, as JSON. Those that it omits return to their defaults
     #[arg(long, value_name = "FILE", conflicts_with_all = ["SettingArgs", "Placement"])]
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -51,22 +54,16 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
         return Err(Failure::Usage(problem));
     };
     let client = Client::find(&args.target)?;
-    let config = match &args.file {
-        Some(file) => Some(read_text_file(file)?),
-        None if !(args.settings.is_empty() && args.placement.is_empty()) => {
-            Some(args.settings.changed_config(&client, name, &args.placement)?)
-        }
-        None if args.drop.is_empty() => return show(&client, name, args.json),
-        None => None,
+    let settings = match &args.file {
+        Some(file) => read_settings(Some(file))?,
+        None => args.placement.added_to(args.settings.changes(&client, name)?),
     };
-    let drop: BTreeSet<String> = args.drop.iter().cloned().collect();
-    let request = |shown| DatabaseRequest::Configure {
-        name: name.to_owned(),
-        config: config.clone(),
-        drop: drop.clone(),
-        shown,
-    };
-    let plan = preview(&client, &request(None))?;
+    if settings == SettingsJson::default() && args.drop.is_empty() {
+        return show(&client, name, args.json);
+    }
+    let drop_shards = args.drop.iter().cloned().collect();
+    let request = ConfigureRequest { settings, drop_shards, expect: None, dry_run: true };
+    let plan = preview(&client, Method::PATCH, &format!("/db/{name}"), &request)?;
     if args.json && args.dry_run {
         return print_json(&plan);
     }
@@ -78,9 +75,53 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
         let hint = "pass --yes to apply the changes, or --dry-run to preview them";
         confirm("apply these changes?", hint)?;
     }
-    let version = commit_change(&client, "/admin/db", &request(Some(plan.moves)))?;
+    let request = ConfigureRequest { expect: Some(plan.moves), dry_run: false, ..request };
+    let version = configure(&client, name, &request)?;
     println!("changes applied (configuration version {version})");
     Ok(())
+}
+
+/// Commits a change whose warnings have been shown already.
+fn configure(client: &Client, name: &str, request: &ConfigureRequest) -> Result<u64, Failure> {
+    let change: Change = client.change(Method::PATCH, &format!("/db/{name}"), request)?;
+    warn_if_pending(&change.pending);
+    Ok(change.version)
+}
+
+/// Every setting according to `file`, which may be OrientDB's, or none without a file. Warns of the
+/// parts that have no effect.
+pub(super) fn read_settings(file: Option<&Path>) -> Result<SettingsJson, Failure> {
+    let Some(file) = file else { return Ok(SettingsJson::default()) };
+    let text = read_text_file(file)?;
+    let parsed = DatabaseConfig::parse(&file.display().to_string(), text.as_bytes());
+    let (config, notes) = parsed.map_err(|error| Failure::Usage(error.to_string()))?;
+    let json: Value = serde_json::from_str(&text).unwrap_or_default();
+    let ignored = ["newNodeStrategy", "autoRemoveOfflineServers"]
+        .into_iter()
+        .filter(|key| json.get(key).is_some())
+        .map(|key| format!("{key} is ignored: it was fixed when the cluster was bootstrapped"));
+    print_warnings(&Vec::from_iter(notes.iter().map(ToString::to_string).chain(ignored)));
+    Ok(SettingsJson::of(&config.rules()))
+}
+
+/// The flags that decide where a database's copies are.
+#[derive(Args, Debug)]
+pub(crate) struct Placement {
+    /// Number of copies of each shard, which the cluster places and rebuilds; 0 for one on every
+    /// server
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=64))]
+    copies: Option<u8>,
+    /// Zone whose servers own the shards; "" for none
+    #[arg(long, value_name = "ZONE")]
+    zone: Option<String>,
+}
+
+impl Placement {
+    pub(super) fn added_to(&self, mut settings: SettingsJson) -> SettingsJson {
+        settings.set("copies", self.copies.map(|copies| (copies > 0).then_some(copies)));
+        settings.set("zone", self.zone.clone());
+        settings
+    }
 }
 
 /// The flags that change single settings of a database.
@@ -125,47 +166,33 @@ impl SettingArgs {
         *self == Self::default()
     }
 
-    /// The feed's settings after these flags. Any of its limits or tables turns it on.
-    fn changed_feed(&self, current: Option<FeedJson>) -> Option<FeedJson> {
-        let (tables, max_age, max_size) =
-            (&self.change_feed_tables, self.change_feed_max_age, self.change_feed_max_size);
-        let is_on = current.is_some() || tables.is_some() || max_age.or(max_size).is_some();
-        let feed = current.unwrap_or_else(|| FeedJson::of(&FeedSettings::default()));
-        let tables = tables.clone().unwrap_or(feed.tables);
-        self.change_feed.map_or(is_on, |switch| switch == Switch::On).then(|| FeedJson {
-            tables: if tables == ["*"] { Vec::new() } else { tables },
-            max_age: max_age.unwrap_or(feed.max_age),
-            max_size: max_size.map_or(feed.max_size, u64::from),
-        })
-    }
-
-    /// The database's current configuration as JSON, with these settings changed.
-    fn changed_config(
-        &self,
-        client: &Client,
-        name: &str,
-        placement: &Placement,
-    ) -> Result<String, Failure> {
-        let config = client.get::<DatabaseView>(&format!("/db/{name}"))?.config;
-        let mut config = config.ok_or_else(|| {
-            Failure::Refused(format!("database {name} is still being imported; try again later"))
-        })?;
-        if let Some(switch) = self.concurrent_transactions {
-            config.concurrent_transactions = switch == Switch::On;
+    /// The settings that these flags replace. Any of the feed's limits or tables turns it on.
+    fn changes(&self, client: &Client, name: &str) -> Result<SettingsJson, Failure> {
+        let (mut settings, mut feed) = <(SettingsJson, SettingsJson)>::default();
+        settings
+            .set("concurrentTransactions", self.concurrent_transactions.map(|it| it == Switch::On));
+        settings.set("maxSize", self.max_size);
+        settings.set("statementTimeout", self.statement_timeout);
+        let tables = self.change_feed_tables.clone();
+        feed.set("tables", tables.map(|tables| if tables == ["*"] { Vec::new() } else { tables }));
+        feed.set("maxAge", self.change_feed_max_age);
+        feed.set("maxSize", self.change_feed_max_size);
+        if self.change_feed == Some(Switch::Off) {
+            settings.set("changeFeed", Some(false));
+        } else if self.change_feed.is_some() || feed != SettingsJson::default() {
+            let current = client.get::<DatabaseView>(&format!("/db/{name}"))?.settings;
+            let current = current.and_then(|it| it.get("changeFeed").cloned());
+            let mut merged = current.filter(Value::is_object).unwrap_or_else(|| json!({}));
+            feed.iter().for_each(|(key, value)| merged[key] = value.clone());
+            settings.set("changeFeed", Some(merged));
         }
-        placement.apply_to(&mut config.copies, &mut config.zone);
-        config.max_size = self.max_size.or(config.max_size);
-        config.statement_timeout = self.statement_timeout.or(config.statement_timeout);
-        config.change_feed = self.changed_feed(config.change_feed.take());
-        Ok(serde_json::json!(config).to_string())
+        Ok(settings)
     }
 
     /// Changes the settings of a database that has just been created.
     pub(super) fn apply(&self, client: &Client, name: &str) -> Result<(), Failure> {
-        let config = Some(self.changed_config(client, name, &Placement::default())?);
-        let (name, drop) = (name.to_owned(), BTreeSet::new());
-        let request = DatabaseRequest::Configure { name, config, drop, shown: None };
-        commit_change(client, "/admin/db", &request).map(|_| ())
+        let settings = self.changes(client, name)?;
+        configure(client, name, &ConfigureRequest { settings, ..Default::default() }).map(drop)
     }
 }
 
@@ -174,27 +201,28 @@ fn show(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     if json {
         return print_json(&view);
     }
-    print_json(&view.config)?;
+    print_json(&view.settings)?;
     // Use standard error, so that the JSON can be redirected to a file.
     eprint!("{}", format_databases(&[view]));
     Ok(())
 }
 
-/// Previews the effect of `request` without applying it.
-pub(super) fn preview(client: &Client, request: &DatabaseRequest) -> Result<ChangePlan, Failure> {
-    match client.post("/admin/db/preview", request)? {
-        Preview::WouldDo(plan) => Ok(plan),
-        Preview::Refused { errors } => Err(Failure::Refused(errors.join("\n"))),
-    }
+/// Sends a dry run, prints its warnings and returns its plan.
+pub(super) fn preview(
+    client: &Client,
+    method: Method,
+    path: &str,
+    request: &impl Serialize,
+) -> Result<ChangePlan, Failure> {
+    let change: Change = client.change(method, path, request)?;
+    print_warnings(&change.warnings);
+    change.plan.ok_or_else(|| Failure::refused("the node did not return a plan"))
 }
 
 pub(super) fn format_plan(name: &str, plan: &ChangePlan) -> String {
     let mut text = String::new();
-    for note in &plan.notes {
-        text += &format!("note: {note}\n");
-    }
     if plan.moves.is_empty() {
-        return text + &format!("{name} already has this configuration: nothing would change\n");
+        return format!("{name} already has this configuration: nothing would change\n");
     }
     for (heading, lines) in
         [("settings:", &plan.moves.settings), ("shard changes:", &plan.moves.shards)]

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use ureq::http::Method;
 
 use super::commit_change;
 use super::db::read_text_file;
 use crate::api::users::{KeyRequest, KeyView};
-use crate::api_client::Client;
+use crate::api_client::{Client, segment};
 use crate::auth::{format_public_key, parse_public_key};
 use crate::cli::Target;
 use crate::exit::Failure;
@@ -53,24 +54,25 @@ Example:
 }
 
 pub(crate) fn run(args: &Key) -> Result<(), Failure> {
-    let (request, target, done) = match args {
+    let (method, name, request, target, done) = match args {
         Key::Add { name, file, target } => {
             // Parsed here, so that a private key never leaves this machine.
             let key = parse_public_key(&read_text_file(file)?)
                 .map_err(|problem| Failure::Usage(format!("{}: {problem}", file.display())))?;
-            let request = KeyRequest::Add { name: name.clone(), key: format_public_key(key) };
-            (request, target, format!("added key {name}"))
+            let request = KeyRequest { key: format_public_key(key) };
+            (Method::PUT, name, Some(request), target, format!("added key {name}"))
         }
         Key::Drop { name, target } => {
             let done = format!("dropped key {name} and revoked its tokens");
-            (KeyRequest::Drop { name: name.clone() }, target, done)
+            (Method::DELETE, name, None, target, done)
         }
         Key::List { json, target } => {
             let keys: Vec<KeyView> = Client::find(target)?.get("/admin/keys")?;
             return if *json { print_json(&keys) } else { print(&format_keys(&keys)) };
         }
     };
-    let version = commit_change(&Client::find(target)?, "/admin/keys", &request)?;
+    let path = format!("/admin/keys/{}", segment(name));
+    let version = commit_change(&Client::find(target)?, method, &path, &request)?;
     println!("{done} (configuration version {version})");
     Ok(())
 }

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_core::State;
+use ureq::http::Method;
 
 use super::commit_change;
-use crate::api::admin::{ArchiveView, ChangeResponse, MergeRequest};
+use crate::api::admin::{ArchiveView, Change, MergeRequest};
 use crate::api::view::{ServerHealth, StatusView};
 use crate::api_client::Client;
 use crate::cli::Target;
@@ -47,7 +48,7 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
     let before: StatusView = client.get("/status")?;
     let request = MergeRequest { into: full_id(&args.into, &before)? };
     let old_archives: Vec<ArchiveView> = client.get("/admin/archives")?;
-    commit_change(&client, "/admin/merge", &request)?;
+    commit_change(&client, Method::POST, "/admin/merge", &request)?;
     let unknown = |why: String| {
         Failure::OutcomeUnknown(format!(
             "the merge is not confirmed: {why}. No data was deleted. Check `quorate status`, and \
@@ -73,10 +74,10 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
         }
         std::thread::sleep(POLL_INTERVAL);
         let renewal = (view.node == before.node)
-            .then(|| client.post::<ChangeResponse>("/admin/merge", &request));
+            .then(|| client.change::<Change>(Method::POST, "/admin/merge", &request));
         view = status()?;
         // A node that has dissolved meanwhile has a new id, and its refusal is irrelevant.
-        if let Some(Ok(ChangeResponse::Refused { error })) = renewal
+        if let Some(Err(Failure::Refused(error))) = renewal
             && view.node == before.node
         {
             return Err(Failure::Refused(error));

@@ -32,8 +32,9 @@ pub(crate) mod verify;
 
 use clap::CommandFactory as _;
 use serde::Serialize;
+use ureq::http::Method;
 
-use crate::api::admin::ChangeResponse;
+use crate::api::admin::Change;
 use crate::api_client::Client;
 use crate::cli::Cli;
 use crate::exit::Failure;
@@ -45,23 +46,6 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
     print(&String::from_utf8_lossy(&script))
-}
-
-/// Returns the version of the cluster configuration after a change.
-///
-/// # Errors
-/// The [`Failure`] that corresponds to an unsuccessful response.
-fn committed_version(response: ChangeResponse) -> Result<u64, Failure> {
-    match response {
-        ChangeResponse::Done { version, pending, warnings } => {
-            print_warnings(&warnings);
-            warn_if_pending(&pending);
-            Ok(version)
-        }
-        ChangeResponse::Refused { error } => Err(Failure::Refused(error)),
-        ChangeResponse::NoQuorum { error } => Err(Failure::NoQuorum(error)),
-        ChangeResponse::OutcomeUnknown { error } => Err(Failure::OutcomeUnknown(error)),
-    }
 }
 
 fn print_warnings(warnings: &[String]) {
@@ -79,7 +63,15 @@ fn warn_if_pending(servers: &[String]) {
     }
 }
 
-/// Posts a configuration change and returns the resulting version; see [`committed_version`].
-fn commit_change(client: &Client, path: &str, request: &impl Serialize) -> Result<u64, Failure> {
-    committed_version(client.post(path, request)?)
+/// Commits a change, prints its warnings, and returns the new version of the cluster configuration.
+fn commit_change(
+    client: &Client,
+    method: Method,
+    path: &str,
+    request: &impl Serialize,
+) -> Result<u64, Failure> {
+    let Change { version, pending, warnings, .. } = client.change(method, path, request)?;
+    print_warnings(&warnings);
+    warn_if_pending(&pending);
+    Ok(version)
 }

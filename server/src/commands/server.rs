@@ -1,13 +1,17 @@
 //! `quorate server`: removes servers and changes their roles, registrations and copies.
 
 use clap::Subcommand;
+use quorate_core::configuration::{self, Registration};
+use serde::Serialize;
+use ureq::http::Method;
 
 use super::commit_change;
+use super::db::shard_path;
 use super::db_config::{format_plan, preview};
-use crate::api::admin::{ChangeRequest, ServerAction, TieBreakerRequest};
-use crate::api::databases::DatabaseRequest;
-use crate::api_client::Client;
-use crate::cli::{Role, Target, parse_database_name};
+use crate::api::admin::{RegistrationRequest, RoleRequest, TieBreakerRequest};
+use crate::api::databases::{CopyRequest, OwnerRequest};
+use crate::api_client::{Client, segment};
+use crate::cli::{Role, Target};
 use crate::exit::Failure;
 use crate::output::print;
 
@@ -113,60 +117,71 @@ The copy stays offline, even across restarts, until it is set online. Its vote s
 }
 
 pub(crate) fn run(args: &Server) -> Result<(), Failure> {
-    let (server, action, target) = match args {
-        Server::Remove { server, target } => (server, ServerAction::Remove, target),
-        Server::SetRole { server, role, target } => match role {
-            Role::Master => (server, ServerAction::SetMaster, target),
-            Role::Replica => (server, ServerAction::SetReplica, target),
-        },
-        Server::SetStatic { server, target } => (server, ServerAction::SetStatic, target),
-        Server::SetDynamic { server, target } => (server, ServerAction::SetDynamic, target),
-        Server::SetTieBreaker { servers, target, .. } => return set_tie_breakers(servers, target),
+    match args {
+        Server::Remove { server, target } => {
+            change(target, (Method::DELETE, server, ""), &(), "was removed from the cluster")
+        }
+        Server::SetRole { server, role, target } => {
+            let (role, outcome) = match role {
+                Role::Master => (configuration::Role::Master, "is a master"),
+                Role::Replica => (configuration::Role::Replica, "is a replica"),
+            };
+            change(target, (Method::PUT, server, "/role"), &RoleRequest { role }, outcome)
+        }
+        Server::SetStatic { server, target } => {
+            let request = RegistrationRequest { registration: Registration::Static };
+            let outcome = "is static: it remains a member while it is down";
+            change(target, (Method::PUT, server, "/registration"), &request, outcome)
+        }
+        Server::SetDynamic { server, target } => {
+            let request = RegistrationRequest { registration: Registration::Dynamic };
+            let outcome = "is dynamic: it is removed when it goes down";
+            change(target, (Method::PUT, server, "/registration"), &request, outcome)
+        }
+        Server::SetTieBreaker { servers, target, .. } => set_tie_breakers(servers, target),
         Server::SetOwner { database, server, target, .. } => {
-            return set_owner(database, server.as_deref(), target);
+            set_owner(database, server.as_deref(), target)
         }
         Server::SetOffline { database, server, target } => {
-            return set_offline(database, server, true, target);
+            set_offline(database, server, true, target)
         }
         Server::SetOnline { database, server, target } => {
-            return set_offline(database, server, false, target);
+            set_offline(database, server, false, target)
         }
-    };
-    let request = ChangeRequest { server: server.clone(), todo: action };
-    let version = commit_change(&Client::find(target)?, "/admin/server", &request)?;
-    let outcome = match action {
-        ServerAction::Remove | ServerAction::Leave => "was removed from the cluster",
-        ServerAction::SetMaster => "is a master",
-        ServerAction::SetReplica => "is a replica",
-        ServerAction::SetStatic => "is static: it remains a member while it is down",
-        ServerAction::SetDynamic => "is dynamic: it is removed when it goes down",
-    };
+    }
+}
+
+fn change(
+    target: &Target,
+    (method, server, resource): (Method, &str, &str),
+    request: &impl Serialize,
+    outcome: &str,
+) -> Result<(), Failure> {
+    let path = format!("/admin/servers/{}{resource}", segment(server));
+    let version = commit_change(&Client::find(target)?, method, &path, request)?;
     println!("{server} {outcome} (configuration version {version})");
     Ok(())
 }
 
 fn set_tie_breakers(servers: &[String], target: &Target) -> Result<(), Failure> {
     let request = TieBreakerRequest { servers: servers.to_vec() };
-    let version = commit_change(&Client::find(target)?, "/admin/tie-breakers", &request)?;
+    let version =
+        commit_change(&Client::find(target)?, Method::PUT, "/admin/tie-breakers", &request)?;
     let choice = if servers.is_empty() { "none".to_owned() } else { servers.join(", then ") };
     println!("preferred tie-breaker: {choice} (configuration version {version})");
     Ok(())
 }
 
 fn set_owner(database: &str, server: Option<&str>, target: &Target) -> Result<(), Failure> {
-    let (name, shard) = parse_database_name(database)?;
-    let request = DatabaseRequest::SetOwner {
-        name: name.to_owned(),
-        shard: shard.map(str::to_owned),
-        owner: server.map(str::to_owned),
-    };
+    let path = shard_path(database, "owner")?;
+    let request = |dry_run| OwnerRequest { server: server.map(str::to_owned), dry_run };
     let client = Client::find(target)?;
-    let plan = preview(&client, &request)?;
+    let plan = preview(&client, Method::PUT, &path, &request(true))?;
     print(&format_plan(database, &plan))?;
     if plan.moves.is_empty() {
         return Ok(());
     }
-    let version = commit_change(&client, "/admin/db", &request)?;
+    let version = commit_change(&client, Method::PUT, &path, &request(false))?;
     match server {
         Some(server) => {
             println!("{server} is the static owner of {database} (configuration version {version})")
@@ -183,14 +198,9 @@ fn set_offline(
     offline: bool,
     target: &Target,
 ) -> Result<(), Failure> {
-    let (name, shard) = parse_database_name(database)?;
-    let request = DatabaseRequest::SetOffline {
-        name: name.to_owned(),
-        shard: shard.map(str::to_owned),
-        server: server.to_owned(),
-        offline,
-    };
-    let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
+    let path = shard_path(database, &format!("copies/{}", segment(server)))?;
+    let version =
+        commit_change(&Client::find(target)?, Method::PATCH, &path, &CopyRequest { offline })?;
     let outcome = match offline {
         true => "is offline until you run `quorate server set-online`",
         false => "is enabled and comes online as soon as it is up to date",

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use ureq::http::Method;
 
 use super::commit_change;
-use crate::api::admin::{ChangeRequest, ServerAction, StopRequest, StopResponse};
+use crate::api::admin::{StopRequest, StopResponse};
 use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
@@ -45,11 +46,11 @@ pub(crate) fn run(args: &Stop) -> Result<(), Failure> {
     if args.leave {
         return leave(&client);
     }
-    let StopResponse { in_good_order, reason, notes } =
+    let StopResponse { graceful, reason, notes } =
         client.post("/admin/stop", &StopRequest { force: args.force })?;
     notes.iter().for_each(|note| eprintln!("note: {}", printable(note)));
     let message = format!("the node at {} is no longer running: {reason}", client.label);
-    if !in_good_order {
+    if !graceful {
         return Err(Failure::LeaveUnconfirmed(message));
     }
     println!("{message}");
@@ -59,8 +60,7 @@ pub(crate) fn run(args: &Stop) -> Result<(), Failure> {
 /// Starts the server's departure, and reports its progress until the node has stopped.
 fn leave(client: &Client) -> Result<(), Failure> {
     let StatusView { node, name, .. } = client.get("/status")?;
-    let request = ChangeRequest { server: node.clone(), todo: ServerAction::Leave };
-    let since = commit_change(client, "/admin/server", &request)?;
+    let since = commit_change(client, Method::POST, &format!("/admin/servers/{node}/leave"), &())?;
     let mut remaining = None;
     while let Ok(status) = client.get::<StatusView>("/status") {
         let own = status.servers.iter().find(|server| server.id == node);

@@ -11,7 +11,7 @@ use quorate_core::node::ResyncStatus;
 use crate::api::copy_status::CopyStatusView;
 use crate::api::maintenance::{SyncBody, SyncStarted};
 use crate::api::view::StatusView;
-use crate::api_client::Client;
+use crate::api_client::{Client, segment};
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::progress_style;
@@ -66,9 +66,10 @@ pub(crate) struct SyncArgs {
 pub(crate) fn run(args: &SyncArgs) -> Result<(), Failure> {
     let (database, shard) = parse_database_name(&args.database)?;
     let client = Client::find(&args.target)?;
-    let shard = shard.or(args.shard.as_deref()).map(str::to_owned);
-    let body = SyncBody { shard, full: args.full, force: args.force };
-    let started: Vec<SyncStarted> = client.post(&format!("/db/{database}/sync"), &body)?;
+    let shard = shard.or(args.shard.as_deref());
+    let query = shard.map(|shard| format!("?shard={}", segment(shard))).unwrap_or_default();
+    let body = SyncBody { full: args.full, force: args.force };
+    let started: Vec<SyncStarted> = client.post(&format!("/db/{database}/sync{query}"), &body)?;
     if !args.json {
         print(&format_started(database, &started))?;
     }

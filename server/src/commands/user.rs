@@ -4,10 +4,15 @@ use std::io;
 
 use clap::{Subcommand, ValueEnum};
 use quorate_core::configuration::{Grants, UserRole as Role, WILDCARD};
+use serde::Serialize;
+use ureq::http::Method;
 
-use super::committed_version;
-use crate::api::users::{EXPIRES_MAX, Password, TokenView, UserRequest, UserResponse, UserView};
-use crate::api_client::{Client, prompt_for_password};
+use super::{commit_change, warn_if_pending};
+use crate::api::users::{
+    EXPIRES_MAX, GrantRequest, NewToken, Password, PasswordRequest, TokenRequest, TokenView,
+    UserRequest, UserView,
+};
+use crate::api_client::{Client, prompt_for_password, segment};
 use crate::auth::unix_time;
 use crate::cli::Target;
 use crate::exit::Failure;
@@ -208,17 +213,17 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
             let password = password_stdin.then(from_stdin).transpose()?;
             let with_password = password.is_some();
             let role = role_of(*role);
-            let (user, databases) = (name.clone(), databases.clone());
             let scope = if databases.is_empty() {
                 String::new()
             } else {
                 format!(" on {}", databases.join(", "))
             };
-            let request = UserRequest::Add { user, role, databases, password };
-            let version = send_change(target, &request)?;
+            let request = UserRequest { grants: grants(role, databases), password };
+            let version = send_change(target, Method::PUT, &[name], &request)?;
             println!("added user {name} with role {role}{scope} (configuration version {version})");
             // The first user turns authentication on.
-            let users: Vec<UserView> = Client::find(target)?.get("/users").unwrap_or_default();
+            let users: Vec<UserView> =
+                Client::find(target)?.get("/admin/users").unwrap_or_default();
             if users.len() == 1 {
                 println!(
                     "authentication is now required: every client needs a token or password. On a \
@@ -233,34 +238,43 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
             }
         }
         User::List { json, target } => {
-            let users: Vec<UserView> = Client::find(target)?.get("/users")?;
+            let users: Vec<UserView> = Client::find(target)?.get("/admin/users")?;
             return if *json { print_json(&users) } else { print(&list(&users, unix_time())) };
         }
         User::Drop { name, target } => {
-            let version = send_change(target, &UserRequest::Drop { user: name.clone() })?;
+            let version = send_change(target, Method::DELETE, &[name], &())?;
             println!(
                 "dropped user {name} and all of the user's tokens (configuration version \
                  {version})"
             );
             // This request fails if the caller has just dropped their own user.
-            let remaining: Result<Vec<UserView>, _> = Client::find(target)?.get("/users");
+            let remaining: Result<Vec<UserView>, _> = Client::find(target)?.get("/admin/users");
             if remaining.is_ok_and(|remaining| remaining.is_empty()) {
                 println!("no users remain: each node now accepts only local connections");
             }
         }
         User::Role { name, role, target } => {
             let role = role_of(*role);
-            let version = send_change(target, &UserRequest::SetRole { user: name.clone(), role })?;
+            let version = send_change(
+                target,
+                Method::PUT,
+                &[name, "grants", WILDCARD],
+                &GrantRequest { role },
+            )?;
             println!("{name} has the role {role} (configuration version {version})");
         }
         User::Grant { name, role, pattern, target } => {
-            let (user, role, database) = (name.clone(), role_of(*role), pattern.clone());
-            let version = send_change(target, &UserRequest::Grant { user, role, database })?;
+            let role = role_of(*role);
+            let version = send_change(
+                target,
+                Method::PUT,
+                &[name, "grants", pattern],
+                &GrantRequest { role },
+            )?;
             println!("{name} has the role {role} on {pattern} (configuration version {version})");
         }
         User::Revoke { name, pattern, target } => {
-            let request = UserRequest::Revoke { user: name.clone(), database: pattern.clone() };
-            let version = send_change(target, &request)?;
+            let version = send_change(target, Method::DELETE, &[name, "grants", pattern], &())?;
             println!("revoked the grant of {name} on {pattern} (configuration version {version})");
         }
         User::Password { name, password_stdin, none, target } => {
@@ -269,8 +283,9 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
                 (false, true) => Some(from_stdin()?),
                 (false, false) => Some(prompt_new_password(name)?),
             };
-            let request = UserRequest::SetPassword { user: name.clone(), password };
-            let version = send_change(target, &request)?;
+            let request = password.map(|password| PasswordRequest { password });
+            let method = if *none { Method::DELETE } else { Method::PUT };
+            let version = send_change(target, method, &[name, "password"], &request)?;
             let action = if *none { "password removed" } else { "password changed" };
             println!("{action} for {name} (configuration version {version})");
         }
@@ -282,18 +297,15 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
 fn token_command(args: &UserToken) -> Result<(), Failure> {
     match args {
         UserToken::Add { user, name, expires, databases, role, target } => {
-            let request = UserRequest::AddToken {
-                user: user.clone(),
+            let is_limited = role.is_some() || !databases.is_empty();
+            let request = TokenRequest {
                 name: name.clone(),
                 expires_seconds: expires.map(|lifetime| lifetime.0),
-                role: role.map(role_of),
-                databases: databases.clone(),
+                limit: is_limited.then(|| grants(role.map_or(Role::Admin, role_of), databases)),
             };
-            let response: UserResponse = Client::find(target)?.post("/users", &request)?;
-            committed_version(response.change)?;
-            let (Some(token), Some(name)) = (response.token, response.name) else {
-                return Err(Failure::refused("the node did not return a token"));
-            };
+            let NewToken { change, token, name } =
+                Client::find(target)?.change(Method::POST, &path(&[user, "tokens"]), &request)?;
+            warn_if_pending(&change.pending);
             eprintln!(
                 "created token '{name}' for {user}; it is shown only once (revoke it with \
                  `quorate user token drop {user} {name}`):"
@@ -301,16 +313,32 @@ fn token_command(args: &UserToken) -> Result<(), Failure> {
             print(&format!("{token}\n"))
         }
         UserToken::Drop { user, name, target } => {
-            let request = UserRequest::DropToken { user: user.clone(), name: name.clone() };
-            let version = send_change(target, &request)?;
+            let version = send_change(target, Method::DELETE, &[user, "tokens", name], &())?;
             println!("revoked token '{name}' of {user} (configuration version {version})");
             Ok(())
         }
     }
 }
 
-fn send_change(target: &Target, request: &UserRequest) -> Result<u64, Failure> {
-    committed_version(Client::find(target)?.post::<UserResponse>("/users", request)?.change)
+fn path(parts: &[&str]) -> String {
+    parts.iter().fold("/admin/users".to_owned(), |path, part| format!("{path}/{}", segment(part)))
+}
+
+fn send_change(
+    target: &Target,
+    method: Method,
+    parts: &[&str],
+    request: &impl Serialize,
+) -> Result<u64, Failure> {
+    commit_change(&Client::find(target)?, method, &path(parts), request)
+}
+
+/// `role` on each of `databases`, or on the whole cluster if there are none.
+fn grants(role: Role, databases: &[String]) -> Grants {
+    match databases.is_empty() {
+        true => Grants::cluster(role),
+        false => databases.iter().map(|pattern| (pattern.clone(), role)).collect(),
+    }
 }
 
 fn role_of(role: UserRole) -> Role {
@@ -370,7 +398,7 @@ fn format_grant((pattern, role): (&str, Role)) -> String {
 
 /// Formats a token's name, age, expiry and limit.
 fn format_token(token: &TokenView, now: u64) -> String {
-    let age = format_duration(now.saturating_sub(token.made));
+    let age = format_duration(now.saturating_sub(token.created));
     let expiry = match token.expires {
         None => String::new(),
         Some(_) if token.expired => ", expired".to_owned(),
@@ -399,7 +427,7 @@ mod tests {
     fn user_list_shows_token_age_and_expiry() {
         let token = |name: &str, expires, expired| TokenView {
             name: name.into(),
-            made: 1000,
+            created: 1000,
             expires,
             expired,
             limit: None,

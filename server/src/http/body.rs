@@ -1,11 +1,17 @@
 //! JSON body extractors whose rejections use the API's error format.
 
+use std::fmt;
+use std::marker::PhantomData;
+
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, Request};
 use axum::response::Response;
-use serde::de::DeserializeOwned;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{DeserializeOwned, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Map, Value};
 
 use super::error_response;
 
@@ -15,12 +21,36 @@ pub(crate) struct JsonBody<T>(pub(super) T);
 /// An optional JSON body.
 pub(crate) struct JsonBodyOrDefault<T>(pub(super) T);
 
+/// A value that must be written as an object. serde would also read a struct from an array.
+pub(super) struct Object<T>(pub(super) T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Fields<T>(PhantomData<T>);
+
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
+            type Value = T;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<T, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(map))
+            }
+        }
+
+        deserializer.deserialize_map(Fields(PhantomData)).map(Self)
+    }
+}
+
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = Response;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
-        let parsed = <Json<T> as FromRequest<S>>::from_request(request, state).await;
-        parsed.map(|Json(body)| Self(body)).map_err(|rejection| rejection_response(&rejection))
+        let parsed =
+            <Json<Map<String, Value>> as FromRequest<S>>::from_request(request, state).await;
+        parsed.and_then(typed).map(Self).map_err(|it| rejection_response(&it))
     }
 }
 
@@ -31,12 +61,41 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for JsonBodyO
         // Axum's optional extractor would ignore a body that lacks a content type.
         let parsed = match Bytes::from_request(request, state).await {
             Ok(bytes) if bytes.is_empty() => Ok(T::default()),
-            Ok(bytes) => Json::from_bytes(&bytes).map(|Json(body)| body),
+            Ok(bytes) => Json::from_bytes(&bytes).and_then(typed),
             Err(rejection) => Err(rejection.into()),
         };
         parsed.map(Self).map_err(|rejection| rejection_response(&rejection))
     }
 }
+
+/// Reads an object as a `T`. As in JSON Schema, `5.0` is an integer.
+fn typed<T: DeserializeOwned>(Json(object): Json<Map<String, Value>>) -> Result<T, JsonRejection> {
+    let mut value = Value::Object(object);
+    normalize_integers(&mut value);
+    Json::from_bytes(value.to_string().as_bytes()).map(|Json(body)| body)
+}
+
+fn normalize_integers(value: &mut Value) {
+    match value {
+        Value::Object(fields) => fields.values_mut().for_each(normalize_integers),
+        Value::Number(number) if number.is_f64() => {
+            let whole = number.as_f64().and_then(|real| real.to_string().parse::<i128>().ok());
+            if let Some(whole) = whole.and_then(serde_json::Number::from_i128) {
+                *number = whole;
+            }
+        }
+        _ => {}
+    }
+}
+
+/// The body of an operation that has no fields. Ignoring one such as `dry_run` would carry out a
+/// change that was not meant.
+pub(crate) type NoBody = JsonBodyOrDefault<Empty>;
+
+/// A body or a query without fields.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Empty {}
 
 pub(crate) fn rejection_response(rejection: &JsonRejection) -> Response {
     error_response(rejection.status(), &rejection.body_text())

@@ -18,6 +18,7 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use quorate_core::budget::SMALL_BYTES_MAX;
 
+use super::body::Object;
 use super::body_timeout::BodyReadTimeout;
 use super::routes::sql;
 use super::routes::sql::SqlAccess;
@@ -49,8 +50,8 @@ impl FastPath {
             Ok(read) => read,
             Err(error) => return Ok(error.into_response()),
         };
-        match serde_json::from_slice::<SqlBody>(&body) {
-            Ok(body) => {
+        match serde_json::from_slice::<Object<SqlBody>>(&body) {
+            Ok(Object(body)) => {
                 let node = Backend::Node(self.app, principal);
                 Ok(sql::run(&node, database, None, body, access).await)
             }
@@ -89,8 +90,10 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
             // The drivers send no passwords.
             None => true,
         };
+        // A database may be called `v2`, and no driver uses these methods.
+        let is_change = matches!(*request.method(), Method::PUT | Method::PATCH | Method::DELETE);
         if let Some(route) = hrana::match_route(&request)
-            && !route.shadowed_by().is_some_and(exists)
+            && !route.shadowed_by().is_some_and(|name| is_change || exists(name))
         {
             return Box::pin(hrana::serve(self.app.clone(), self.peer.clone(), route, request));
         }
@@ -147,7 +150,7 @@ mod tests {
             "/db/demo/x/query",
             "/db/demo/verify",
             "/db/demo",
-            "/admin/db",
+            "/admin/stop",
         ] {
             assert_eq!(match_sql_route(&plain(target)), None, "{target}");
         }

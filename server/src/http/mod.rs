@@ -1,44 +1,6 @@
 //! The HTTP API: status and metrics, the cluster layout, SQL, and administration.
 //!
-//! | Path | Method | Role | Purpose |
-//! |---|---|---|---|
-//! | `/`, `/console/{file}` | GET | none | the files of the web console |
-//! | `/openapi.yaml` | GET | none | the description of these routes |
-//! | `/healthz` | GET | none | 200 while the node is running |
-//! | `/readyz` | GET | none | 200, or 503 and the reason; `?mode=read`, `?db=NAME` |
-//! | `/status` | GET | monitor | [`StatusView`]; `?db=&latency=true&messages=true` |
-//! | `/overview` | GET | monitor | the status, problems, lag and recent events |
-//! | `/layout` | GET | monitor | [`LayoutView`], or 503 before the node has joined |
-//! | `/events` | GET | monitor | the layout and its changes, as server-sent events |
-//! | `/metrics` | GET | monitor | Prometheus metrics |
-//! | `/db` | GET | monitor | all databases, with shards and copies |
-//! | `/db/{db}` | GET | monitor | one database, with its configuration |
-//! | `/db/{db}/copies` | GET | monitor | the status of each copy |
-//! | `/db/{db}/query` | POST | reader | run a read-only transaction; `?shard=` |
-//! | `/db/{db}/changes` | GET | reader | the change feed; see [`crate::changes`] |
-//! | `/db/{db}/execute` | POST | writer | run a transaction; `?shard=` |
-//! | `/db/{db}/v2/pipeline` … | POST | reader or writer | the libSQL API; see [`crate::hrana`] |
-//! | `/db/{db}/session` | POST | writer | open a session for exactly-once writes; `?shard=` |
-//! | `/db/{db}/verify` | POST | admin | compare all copies; `?shard=` |
-//! | `/db/{db}/sync` | POST | admin | bring the node's copies up to date; `?shard=` |
-//! | `/db/{db}/backup` | GET | admin | download the node's copy; `?shard=` |
-//! | `/db/{db}/snapshot` | POST | admin | store a snapshot in the continuous backup; `?shard=` |
-//! | `/db/{db}/restore` | POST | admin | restore from the uploaded file; `?shard=` |
-//! | `/admin/db` | POST | admin | create, change or drop a database |
-//! | `/admin/db/preview` | POST | admin | preview a database change |
-//! | `/admin/server` | POST | admin | change or remove a server |
-//! | `/admin/tie-breakers` | POST | admin | choose the preferred tie-breakers |
-//! | `/admin/restoration` | POST | admin | begin or finish the restore of a whole cluster |
-//! | `/admin/backup-recipients` | POST | admin | set the keys of the continuous backup |
-//! | `/admin/merge` | POST | admin | start or renew a merge into another cluster |
-//! | `/admin/archives` | GET | admin | the databases that merges have archived on this node |
-//! | `/admin/stop` | POST | admin | stop the node, unless that ends a quorum |
-//! | `/admin/activity` | GET | admin | list running statements and open transactions |
-//! | `/admin/cancel` | POST | admin | end one of them |
-//! | `/admin/usage`, `/db/{db}/usage` | GET | admin | size, quota and load of all databases, or of one with its statements |
-//! | `/admin/keys` | GET, POST | admin | list or change the keys of signed tokens; revoke such tokens |
-//! | `/users` | GET | admin | list users |
-//! | `/users` | POST | admin | change a user or create a token |
+//! `server/openapi.yaml` describes every operation and its role, except those of [`crate::hrana`].
 //!
 //! While there are no users, only local connections are accepted. They can use the monitor's
 //! routes; everything else requires the node's admin token (see [`crate::auth`]).
@@ -55,6 +17,7 @@
 
 mod body;
 pub(crate) mod body_timeout;
+mod error;
 mod fast_path;
 mod header_timeout;
 pub(crate) mod layout_feed;
@@ -75,7 +38,7 @@ use std::time::Duration;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{delete, get, patch, post, put};
 use axum::{Extension, Json, Router, middleware};
 use futures_util::future::Either;
 use quorate_core::Status;
@@ -84,9 +47,9 @@ use quorate_core::engine::Work;
 use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
 use quorate_core::stats::ProcessInfo;
 use quorate_io::runtime::{Handle, Stopped};
-use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 
+pub(crate) use self::error::ApiError;
 use self::layout_feed::LayoutFeed;
 pub(crate) use self::server::serve;
 use self::timeline::Timeline;
@@ -254,9 +217,9 @@ impl AppState {
     }
 }
 
-/// Builds the standard error response, `{"error": "..."}`.
+/// Builds an error response with the general `kind` of its status.
 pub(crate) fn error_response(code: StatusCode, message: &str) -> Response {
-    (code, Json(json!({ "error": message }))).into_response()
+    ApiError::new(code, message).into()
 }
 
 /// A 503 response in the standard error format.
@@ -283,6 +246,7 @@ fn router(app: App) -> Router {
     let monitoring = Router::new()
         .route("/status", get(routes::status::serve))
         .route("/overview", get(routes::overview::serve))
+        .route("/admin/servers", get(routes::servers::list))
         .route("/metrics", get(routes::metrics::serve))
         .layer(middleware::from_fn(with_timeout))
         .layer(require(|_| Need::Monitor));
@@ -292,6 +256,7 @@ fn router(app: App) -> Router {
         .layer(middleware::from_fn(with_timeout))
         .layer(require(|database| Need::Inspect(database)));
     let listings = Router::new()
+        .route("/identity", get(routes::users::identity))
         .route("/layout", get(layout))
         .route("/db", get(routes::databases::list))
         .layer(middleware::from_fn(with_timeout))
@@ -322,30 +287,62 @@ fn router(app: App) -> Router {
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
         .layer(require(|database| Need::Database(database, UserRole::Admin)));
     let tenants = Router::new()
-        .route("/admin/db", post(routes::databases::change))
-        .route("/admin/db/preview", post(routes::databases::preview))
+        .route(
+            "/db/{db}",
+            put(routes::databases::create)
+                .patch(routes::databases::configure)
+                .delete(routes::databases::remove),
+        )
         .route("/db/{db}/import", post(routes::import::import))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
         .route("/admin/activity", get(routes::activity::list))
         .route("/admin/usage", get(routes::usage::of_all))
-        .route("/admin/cancel", post(routes::activity::cancel))
+        .route("/admin/activity/{id}", delete(routes::activity::cancel))
         .route_layer(middleware::from_fn(without_parameters))
         .layer(require(|_| Need::SomeAdmin));
     let databases = Router::new()
-        .route("/admin/db/recover", post(routes::recover::recover))
+        .route("/db/{db}/owner", put(routes::databases::set_owner))
+        .route("/db/{db}/copies/{server}", patch(routes::databases::change_copy))
+        .route("/db/{db}/signed-tokens", delete(routes::keys::revoke_tokens))
+        .route("/db/{db}/recover", post(routes::recover::recover))
         .route("/db/{db}/sync", post(routes::copies::sync))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
-        .route("/admin/backup-recipients", post(routes::admin::set_backup_recipients))
-        .route("/admin/restoration", post(routes::restoration::change))
+        .route(
+            "/admin/backup-recipients",
+            get(routes::admin::backup_recipients).put(routes::admin::set_backup_recipients),
+        )
+        .route("/admin/restoration", put(routes::restoration::begin))
+        .route("/admin/restoration/finish", post(routes::restoration::finish))
         .layer(DefaultBodyLimit::max(CREDENTIALS_BODY_BYTES_MAX));
     let admin = Router::new()
         .route("/admin/stop", post(routes::stop::stop))
         .route("/admin/merge", post(routes::admin::merge))
         .route("/admin/archives", get(routes::admin::archives))
-        .route("/admin/server", post(routes::admin::change))
-        .route("/admin/tie-breakers", post(routes::admin::set_tie_breakers))
-        .route("/admin/keys", get(routes::keys::list).post(routes::keys::change))
-        .route("/users", get(routes::users::list).post(routes::users::change))
+        .route("/admin/servers/{server}", delete(routes::servers::remove))
+        .route("/admin/servers/{server}/leave", post(routes::servers::leave))
+        .route("/admin/servers/{server}/role", put(routes::servers::set_role))
+        .route("/admin/servers/{server}/registration", put(routes::servers::set_registration))
+        .route(
+            "/admin/tie-breakers",
+            get(routes::admin::tie_breakers).put(routes::admin::set_tie_breakers),
+        )
+        .route("/admin/keys", get(routes::keys::list))
+        .route("/admin/keys/{key}", put(routes::keys::add).delete(routes::keys::remove))
+        .route("/admin/users", get(routes::users::list))
+        .route(
+            "/admin/users/{user}",
+            get(routes::users::show).put(routes::users::add).delete(routes::users::remove),
+        )
+        .route(
+            "/admin/users/{user}/grants/{pattern}",
+            put(routes::users::grant).delete(routes::users::revoke),
+        )
+        .route(
+            "/admin/users/{user}/password",
+            put(routes::users::set_password).delete(routes::users::remove_password),
+        )
+        .route("/admin/users/{user}/tokens", post(routes::users::add_token))
+        .route("/admin/users/{user}/tokens/{token}", delete(routes::users::remove_token))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .merge(databases)
         .route_layer(middleware::from_fn(without_parameters))
@@ -353,7 +350,8 @@ fn router(app: App) -> Router {
     let managed =
         listings.merge(monitoring).merge(placement).merge(maintenance).merge(tenants).merge(admin);
     let managed = managed.layer(middleware::from_fn_with_state(app.clone(), with_doubt));
-    open.merge(managed.merge(query).merge(streams).merge(write)).with_state(app)
+    let all = open.merge(managed.merge(query).merge(streams).merge(write));
+    all.layer(middleware::map_response(error::as_json)).with_state(app)
 }
 
 /// Withholds the answers that depend on knowing every database, if this node may not.

@@ -17,7 +17,7 @@ use serde_json::json;
 use thiserror::Error;
 use tokio::sync::Semaphore;
 
-use super::body::rejection_response;
+use super::body::{Object, rejection_response};
 use super::error_response;
 use crate::admission::{
     CHECK_INTERVAL, PartialRequest, RETRY_AFTER_SECONDS, budget, request_bytes_max,
@@ -146,9 +146,11 @@ impl<S: Send + Sync, T: DeserializeOwned + Send + 'static> FromRequest<S> for La
         // axum checks the content type only while extracting, so give it a trivial body.
         let headers_only = Request::from_parts(parts, Body::from("null"));
         let parsed = match Json::<IgnoredAny>::from_request(headers_only, state).await {
-            Ok(_) => parse_with(&body, Json::<T>::from_bytes).await,
+            Ok(_) => parse_with(&body, Json::<Object<T>>::from_bytes).await,
             Err(rejection) => Err(rejection),
         };
-        parsed.map(|Json(value)| Self(value, reservation)).map_err(|e| rejection_response(&e))
+        parsed
+            .map(|Json(Object(value))| Self(value, reservation))
+            .map_err(|e| rejection_response(&e))
     }
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join, join_all, try_join_all};
 use quorate_client::{Client, ClusterView};
 use quorate_tests::{Lab, Node};
-use serde_json::json;
 
 use crate::cluster::Quorate;
 use crate::report::{Samples, ms};
@@ -61,7 +60,6 @@ fn connect(urls: impl IntoIterator<Item = String>) -> Vec<Client> {
 fn propagation(nodes: &[Node], listeners: Vec<Client>, rounds: usize) {
     let round = |round: usize| {
         let name = format!("new{round}");
-        let request = json!({ "todo": "create", "name": name });
         let mut admin = Http::to_node(&nodes[round % nodes.len()]).expect("connect");
         block_on(async {
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -72,7 +70,7 @@ fn propagation(nodes: &[Node], listeners: Vec<Client>, rounds: usize) {
                 client.watch().wait_for(has).await.expect("the client is running");
                 ms(start.elapsed())
             }));
-            Samples::from_iter(join(admin.call("/admin/db", &request), arrivals).await.1)
+            Samples::from_iter(join(admin.create_database(&name), arrivals).await.1)
         })
     };
     let arrivals: Vec<Samples> = (1..=rounds).map(round).collect();

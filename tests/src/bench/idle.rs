@@ -87,9 +87,9 @@ pub(crate) fn create(node: &Node, name: &str) -> f64 {
     let started = Instant::now();
     // The request fails if the coordinator changes. It may have been applied nevertheless.
     eventually("the database and its table exist", TIMEOUT, || {
-        let created = node.post_ok("/admin/db", &json!({ "todo": "create", "name": name }))?;
+        let created = node.put_database(name, &json!({}));
         let table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, text TEXT)";
-        node.execute(name, table).map_err(|error| format!("{created}; {error}"))
+        node.execute(name, table).map_err(|error| format!("{created:?}; {error}"))
     });
     ms(started.elapsed())
 }

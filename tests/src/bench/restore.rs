@@ -64,10 +64,9 @@ impl Trial<'_> {
     /// Creates the databases, every tenth with settings of its own, and waits for their backup.
     fn fill(&self, node: &Node) {
         for (number, name) in self.names.iter().enumerate() {
-            let config =
-                if number % 10 == 0 { r#"{"writeQuorum": "all", "readQuorum": 2}"# } else { "{}" };
-            let request = json!({ "todo": "create", "name": name, "config": config });
-            node.post_ok("/admin/db", &request).expect("created");
+            let strict = json!({ "writeQuorum": "all", "readQuorum": 2 });
+            let settings = if number % 10 == 0 { strict } else { json!({}) };
+            node.put_database(name, &settings).expect("created");
             node.execute(name, FILL).expect("filled");
         }
         // The configuration is stored once per second.
@@ -82,12 +81,8 @@ impl Trial<'_> {
     }
 
     fn settings(&self, node: &Node) -> Vec<Value> {
-        let config = |name| {
-            let mut config =
-                node.get(&format!("/db/{name}")).expect("a response").1["config"].take();
-            config["version"].take();
-            config
-        };
+        let config =
+            |name| node.get(&format!("/db/{name}")).expect("a response").1["settings"].take();
         self.names.iter().map(config).collect()
     }
 
@@ -137,7 +132,7 @@ impl Trial<'_> {
         });
         assert_eq!(self.settings(&nodes[1]), settings);
         let address = nodes[2].http().expect("an address");
-        let users = self.lab.inside(1, || exchange(&address, "GET", "/users", &token, ""));
+        let users = self.lab.inside(1, || exchange(&address, "GET", "/admin/users", &token, ""));
         users.expect("a response").assert(200, &["root"]);
         seconds
     }

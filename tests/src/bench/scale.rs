@@ -159,7 +159,10 @@ fn memory(lab: &Lab, duration: Duration) {
     thread::sleep(idle::SETTLE);
     report("idle again", "at most 40");
     eventually("the database is dropped", TIMEOUT, || {
-        cluster.nodes[0].post_ok("/admin/db", &json!({ "todo": "drop", "name": "bench" }))
+        match cluster.nodes[0].send("DELETE", "/db/bench", &json!({}))? {
+            (200 | 404, _) => Ok(()),
+            (_, error) => Err(error.to_string()),
+        }
     });
     thread::sleep(idle::SETTLE / 3);
     report("without the database", "at most 40");

@@ -156,14 +156,19 @@ fn check_invalid_configs(lab: &Lab, node: &Node) {
         (r#"{"clusters": {"a.b": {"servers": ["n1"]}}}"#, "'a.b' is not a shard name"),
         (r#"{"clusters": {"../x": {}}}"#, "'../x' is not a shard name"),
         (r#"{"clusters": {"x": {"servers": ["n1"], "writeQuorum": 2}}}"#, "can never be met"),
-        (r#"{"writeQuorum": "most"}"#, "invalid value \"most\""),
         (r#"{"servers": {"*": "replica"}}"#, "has no master among its servers"),
+    ];
+    let malformed = [
+        (r#"{"writeQuorum": "most"}"#, "invalid value \"most\""),
+        (r#"{"shards": {}, "clusters": {}}"#, "clusters"),
         ("not JSON", "JSON"),
         ("", "JSON"),
     ];
-    for (text, fragment) in cases {
+    for (code, (text, fragment)) in
+        cases.map(|it| (1, it)).into_iter().chain(malformed.map(|it| (2, it)))
+    {
         let file = lab.file("wrong.json", text);
-        node.run(&["db", "create", "other", "--db-config", &file]).assert(1, &[fragment]);
+        node.run(&["db", "create", "other", "--db-config", &file]).assert(code, &[fragment]);
     }
     let (code, output) = node.run(&["db", "list"]);
     assert!(code == 0 && !output.contains("other"), "{output}");

@@ -100,10 +100,10 @@ fn strategies_distribute_requests_and_prefer_the_local_data_center() {
     // Put n2 and n3 in the client's data center.
     let output = nodes[0].run(&["db", "config", "demo", "--json"]).assert(0, &[]);
     let view: serde_json::Value = serde_json::from_str(&output).expect("JSON");
-    let mut config = view["config"].clone();
-    config["dataCenters"] = json!({
-        "rome": { "writeQuorum": "majority", "servers": ["n1"] },
-        "austin": { "writeQuorum": "majority", "servers": ["n2", "n3"] },
+    let mut config = view["settings"].clone();
+    config["zones"] = json!({
+        "rome": { "servers": ["n1"] },
+        "austin": { "servers": ["n2", "n3"] },
     });
     let file = lab.file("centers.json", &config.to_string());
     nodes[0].run_ok(&["db", "config", "demo", "--file", &file, "--yes"]);

@@ -69,8 +69,7 @@ fn server_and_user_changes_are_in_effect_on_return() {
     succeed(&nodes[2], &["sql", "demo", "INSERT INTO t (id) VALUES (1)"]);
 
     succeed(&nodes[0], &["user", "add", "ada", "--role", "admin"]);
-    let request = json!({ "todo": "add-token", "user": "ada" });
-    let (_, added) = nodes[1].post("/users", &request).expect("a response");
+    let (_, added) = nodes[1].post("/admin/users/ada/tokens", &json!({})).expect("a response");
     let token = added["token"].as_str().expect("a token");
     for node in &nodes {
         succeed(node, &["db", "list", "--token", token]);
@@ -83,8 +82,7 @@ fn the_refusal_of_a_large_restore_reaches_the_command() {
     let nodes = with_database(&lab, 1);
     succeed(&nodes[0], &["user", "add", "ada", "--role", "admin"]);
     succeed(&nodes[0], &["user", "add", "bob", "--role", "reader"]);
-    let request = json!({ "todo": "add-token", "user": "bob" });
-    let (_, added) = nodes[0].post("/users", &request).expect("a response");
+    let (_, added) = nodes[0].post("/admin/users/bob/tokens", &json!({})).expect("a response");
     let token = added["token"].as_str().expect("a token");
     let file = database_file(&lab, 20_000_000);
     let (code, output) = nodes[0].run(&["restore", "demo", &file, "--yes", "--token", token]);

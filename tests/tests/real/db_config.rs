@@ -5,10 +5,7 @@ use serde_json::{Value, json};
 
 fn db_view(node: &Node) -> Value {
     let output = node.run(&["db", "config", "demo", "--json"]).assert(0, &[]);
-    let mut db_view: Value = serde_json::from_str(&output).expect("JSON");
-    // Ignore the version: status reports from servers also increase it.
-    db_view["config"]["version"] = 0.into();
-    db_view
+    serde_json::from_str(&output).expect("JSON")
 }
 
 #[test]
@@ -17,12 +14,14 @@ fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
     let nodes = with_database(&lab, 3);
     let node = &nodes[1];
     let initial = db_view(node);
-    assert_eq!(initial["config"]["writeQuorum"], "majority", "{initial}");
-    assert_eq!(initial["config"]["clusters"]["*"]["servers"], json!(["<NEW_NODE>"]), "{initial}");
+    assert_eq!(initial["settings"]["writeQuorum"], "majority", "{initial}");
+    assert_eq!(initial["settings"]["shards"]["*"]["servers"], json!(["*"]), "{initial}");
     assert_eq!(initial["shards"]["main"]["copies"]["n3"], "ONLINE", "{initial}");
 
+    node.run(&["db", "show", "demo"]).assert(0, &["n3 ONLINE", "writeQuorum", "majority"]);
+
     // Applying the displayed configuration is a no-op.
-    let same = lab.file("same.json", &initial["config"].to_string());
+    let same = lab.file("same.json", &initial["settings"].to_string());
     node.run(&["db", "config", "demo", "--file", &same]).assert(0, &["nothing would change"]);
 
     // A real change: previewed, rejected without `--yes`, then applied.
@@ -33,11 +32,11 @@ fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
     node.run(&[&change[..], &["--dry-run"]].concat())
         .assert(0, &["writeQuorum: \"all\" (was \"majority\")", "demo/notes: is new; on n1, n2"]);
     node.run(&change).assert(2, &["nothing was changed: pass --yes"]);
-    assert_eq!(db_view(node)["config"], initial["config"]);
+    assert_eq!(db_view(node)["settings"], initial["settings"]);
     node.run(&[&change[..], &["--yes"]].concat()).assert(0, &["changes applied"]);
     let current = db_view(node);
-    assert_eq!(current["config"]["writeQuorum"], "all", "{current}");
-    assert_eq!(current["config"]["clusters"]["notes"]["servers"], json!(["n1", "n2"]), "{current}");
+    assert_eq!(current["settings"]["writeQuorum"], "all", "{current}");
+    assert_eq!(current["settings"]["shards"]["notes"]["servers"], json!(["n1", "n2"]), "{current}");
     for statement in ["CREATE TABLE n (id INTEGER PRIMARY KEY)", "INSERT INTO n VALUES (1), (2)"] {
         nodes[2].run_ok(&["sql", "demo/notes", statement]);
     }
@@ -98,7 +97,7 @@ fn check_invalid_configs(lab: &Lab, node: &Node) {
     }
     let broken = lab.file("broken.json", "{ \"writeQuorum\":\n \"most\" }");
     node.run(&["db", "config", "demo", "--file", &broken, "--yes"])
-        .assert(1, &[":2: writeQuorum: invalid value \"most\""]);
+        .assert(2, &[":2: writeQuorum: invalid value \"most\""]);
     node.run(&["db", "config", "demo", "--file", "/nowhere.json"]).assert(2, &["/nowhere.json"]);
     node.run(&["db", "config", "demo", "--drop", "main", "--yes"])
         .assert(1, &["the shard 'main' cannot be dropped"]);
@@ -111,19 +110,17 @@ fn check_invalid_configs(lab: &Lab, node: &Node) {
 /// Over HTTP, a change that no longer matches its preview is rejected.
 fn check_http_preview(node: &Node) {
     let (code, initial) = node.get("/db/demo").expect("a response");
-    assert_eq!((code, &initial["config"]["autoDeploy"]), (200, &json!(true)), "{initial}");
-    let config = json!({ "autoDeploy": false }).to_string();
-    let mut request = json!({ "todo": "configure", "name": "demo", "config": config });
-    let (code, preview) = node.post("/admin/db/preview", &request).expect("a response");
-    assert_eq!((code, preview["outcome"].as_str()), (200, Some("would-do")), "{preview}");
-    let lines = &preview["moves"]["settings"];
-    assert_eq!(*lines, json!(["autoDeploy: false (was true)"]), "{preview}");
-    request["shown"] = json!({ "settings": ["something else"], "shards": [] });
-    let (_, output) = node.post("/admin/db", &request).expect("a response");
-    assert_eq!(output["outcome"], "refused", "{output}");
-    request["shown"] = preview["moves"].clone();
-    let (_, output) = node.post("/admin/db", &request).expect("a response");
-    assert_eq!(output["outcome"], "done", "{output}");
+    assert_eq!((code, &initial["settings"]["autoSync"]), (200, &json!(true)), "{initial}");
+    let patch = |request| node.send("PATCH", "/db/demo", &request).expect("a response");
+    let settings = json!({ "autoSync": false });
+    let (code, preview) = patch(json!({ "settings": settings, "dry_run": true }));
+    let moves = &preview["plan"]["moves"];
+    assert_eq!((code, &moves["settings"]), (200, &json!(["autoSync: false (was true)"])));
+    let other = json!({ "settings": ["something else"], "shards": [] });
+    let (code, output) = patch(json!({ "settings": settings, "expect": other }));
+    assert_eq!((code, &output["kind"]), (409, &json!("conflict")), "{output}");
+    let (code, output) = patch(json!({ "settings": settings, "expect": moves }));
+    assert_eq!(code, 200, "{output}");
     let (code, output) = node.get("/db/nothing").expect("a response");
     assert_eq!(code, 404, "{output}");
 }
@@ -211,19 +208,21 @@ fn ignored_parts_of_a_request_are_reported() {
     }
     let output = node.run(&["db", "config", "demo", "--file", &file, "--yes"]).assert(0, &warnings);
     assert_eq!(output.matches(warnings[0]).count(), 1, "{output}");
-    for (todo, name) in [("create", "posted"), ("configure", "demo")] {
-        let request = json!({ "todo": todo, "name": name, "config": config });
-        let (code, response) = node.post("/admin/db", &request).unwrap();
-        (code, response["warnings"].to_string()).assert(200, &warnings);
-    }
-    node.await_log(warnings[0], SETTLE_TIMEOUT);
 
-    for (path, body) in [
-        ("/db/demo/execute?shards=other", json!({ "sql": "DROP TABLE t" })),
-        ("/admin/db?dry_run=true", json!({ "todo": "drop", "name": "demo" })),
-        ("/db/demo/session", json!({ "shard": "other" })),
+    // The API ignores nothing. `v2` is also the start of a path of Hrana.
+    for (method, path, body, status, kind) in [
+        ("PUT", "/db/v2", json!({ "settings": { "writeQuorom": "all" } }), 400, "invalid"),
+        ("PATCH", "/db/demo", json!({ "settings": { "shards": { "index": {} } } }), 400, "invalid"),
+        ("POST", "/db/demo/execute?shards=other", json!({ "sql": "DROP TABLE t" }), 400, "invalid"),
+        ("DELETE", "/db/demo?dry_run=true", json!({}), 400, "invalid"),
+        ("DELETE", "/db/demo?shard=other", json!({}), 400, "invalid"),
+        ("DELETE", "/db/demo", json!({ "dry_run": true }), 422, "invalid"),
+        ("POST", "/db/demo/session", json!({ "shard": "other" }), 422, "invalid"),
+        ("PUT", "/db/demo", json!({}), 409, "exists"),
+        ("DELETE", "/db/v2", json!({}), 404, "unknown-database"),
     ] {
-        assert!(matches!(node.post(path, &body), Ok((400 | 422, _))), "{path}");
+        let (code, error) = node.send(method, path, &body).unwrap();
+        assert_eq!((code, &error["kind"]), (status, &json!(kind)), "{method} {path}: {error}");
     }
     let untyped = format!("host: node\r\nauthorization: Bearer {}\r\n", node.admin_token());
     let sync = node.request("POST", "/db/demo/sync", &untyped, r#"{"ful": true}"#, SETTLE_TIMEOUT);

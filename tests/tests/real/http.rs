@@ -72,7 +72,7 @@ fn admin_endpoints_require_the_token() {
     for authorization in
         ["", "authorization: Bearer\r\n", &format!("authorization: Bearer {wrong}\r\n")]
     {
-        for path in ["/admin/stop", "/admin/server"] {
+        for path in ["/admin/stop", "/admin/merge"] {
             let request = format!(
                 "POST {path} HTTP/1.1\r\nhost: localhost\r\n{authorization}content-type: application/json\r\n\
                  content-length: 2\r\nconnection: close\r\n\r\n{{}}"
@@ -132,7 +132,7 @@ fn requests_over_the_limits_are_rejected() {
     let node = lab.cluster(1).remove(0);
     let token = node.admin_token();
     let long = format!(
-        "POST /admin/server HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\ncontent-type: \
+        "POST /admin/merge HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\ncontent-type: \
          application/json\r\ncontent-length: 100000\r\nconnection: close\r\n\r\n{}",
         " ".repeat(100_000)
     );
@@ -175,7 +175,7 @@ fn stalled_request_bodies_time_out_and_free_their_slots() {
     let token = node.admin_token();
     // One path for each handler: the router, the SQL fast path and Hrana.
     for (path, part) in
-        [("/admin/server", "{"), ("/db/demo/query", "{"), ("/db/demo/v3/pipeline", "{\"baton\":")]
+        [("/admin/merge", "{"), ("/db/demo/query", "{"), ("/db/demo/v3/pipeline", "{\"baton\":")]
     {
         let request = format!(
             "POST {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
@@ -211,10 +211,12 @@ fn client_that_never_reads_responses_is_disconnected() {
 fn events_after_the_first_list_only_the_databases_that_have_changed() {
     let lab = Lab::loopback();
     let node = lab.cluster(1).remove(0);
-    let change = |todo, name| {
-        node.post_ok("/admin/db", &serde_json::json!({ "todo": todo, "name": name })).expect(todo);
+    let change = |method, name| {
+        let (code, body) =
+            node.send(method, &format!("/db/{name}"), &serde_json::json!({})).unwrap();
+        assert!(code < 300, "{body}");
     };
-    ["kept", "gone"].into_iter().for_each(|name| change("create", name));
+    ["kept", "gone"].into_iter().for_each(|name| change("PUT", name));
     eventually("the layout is settled", Duration::from_secs(30), || {
         let (_, layout) = node.get("/layout")?;
         let shards = layout["shards"].as_array().ok_or("no shards")?;
@@ -223,8 +225,8 @@ fn events_after_the_first_list_only_the_databases_that_have_changed() {
     });
     // Each change is at least one event, so the stream cannot run short.
     let events = node.events(6, || {
-        change("drop", "gone");
-        ["a", "b", "c", "d"].into_iter().for_each(|name| change("create", name));
+        change("DELETE", "gone");
+        ["a", "b", "c", "d"].into_iter().for_each(|name| change("PUT", name));
     });
     let events = events.expect("events");
     assert_eq!(events[0].1["databases"], serde_json::json!(["gone", "kept"]));

@@ -1,6 +1,6 @@
 """Calls every operation of a node's OpenAPI description with its examples, in order.
 
-Usage: openapi.py URL READER_TOKEN WRITER_TOKEN ADMIN_TOKEN
+Usage: openapi.py URL MONITOR_TOKEN READER_TOKEN WRITER_TOKEN ADMIN_TOKEN
 """
 
 import json
@@ -16,6 +16,9 @@ import yaml
 url, *tokens = sys.argv[1:]
 ROLES = ["none", "monitor", "reader", "writer", "admin"]
 TOKENS = [None, *tokens]
+# The examples that a healthy cluster of one server must refuse.
+REFUSALS = {"recoverShard": 409, "beginRestoration": 409, "finishRestoration": 409, "mergeCluster": 409,
+            "leaveCluster": 409, "removeServer": 409, "cancelActivity": 404}
 opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -43,7 +46,10 @@ def resolve(node):
 
 def check(operation, response):
     responses = operation["responses"]
-    content = responses.get(str(response.status), responses.get("default"))["content"]
+    content = responses.get(str(response.status), responses.get("default")).get("content")
+    if content is None:
+        assert not response.read()
+        return
     media_type = response.headers.get_content_type()
     assert media_type in content or "*/*" in content, media_type
     if media_type == "application/json":
@@ -64,7 +70,7 @@ for path, operations in resolve(description["paths"]).items():
         if examples["query"]:
             target += "?" + urllib.parse.urlencode(examples["query"])
         print(method, target, flush=True)
-        allowed = set(send("PATCH", target, TOKENS[-1]).headers["allow"].lower().split(","))
+        allowed = set(send("TRACE", target, TOKENS[-1]).headers["allow"].lower().split(","))
         assert allowed - {"head"} == set(operations), allowed
 
         media_type, body = None, None
@@ -81,6 +87,7 @@ for path, operations in resolve(description["paths"]).items():
             assert denied.status in (401, 403), denied.status
             check(operation, denied)
         response = send(method, target, TOKENS[level], media_type, body)
-        assert response.status == 200, (response.status, response.read())
+        status = REFUSALS.get(operation["operationId"], int(next(iter(operation["responses"]))))
+        assert response.status == status, (response.status, response.read())
         check(operation, response)
 print("all done")

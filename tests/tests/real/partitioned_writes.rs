@@ -14,9 +14,7 @@ fn with_table(lab: &Lab, count: usize, config: &str) -> Vec<Node> {
     let file = lab.file("cluster.json", config);
     let mut nodes = lab.nodes_with(count, ["--db-config", &file]);
     lab.start(&mut nodes);
-    let create = json!({ "todo": "create", "name": "demo" });
-    let (_, response) = nodes[0].post("/admin/db", &create).expect("a response");
-    assert_eq!(response["outcome"], "done", "{response}");
+    nodes[0].put_database("demo", &json!({})).expect("created");
     nodes[0]
         .execute("demo", "CREATE TABLE t (id INTEGER PRIMARY KEY, side TEXT)")
         .expect("acknowledged");

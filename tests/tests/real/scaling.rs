@@ -70,8 +70,7 @@ fn cluster_grows_to_nine_servers_and_then_loses_four_without_a_failed_request() 
     lab.start(&mut nodes[..3]);
     for number in 0..databases {
         let name = format!("db{number}");
-        let response = nodes[0].post_ok("/admin/db", &json!({ "todo": "create", "name": name }));
-        assert_eq!(response.unwrap()["outcome"], "done");
+        nodes[0].put_database(&name, &json!({})).unwrap();
         nodes[0].execute(&name, TABLE).unwrap();
     }
     let (entries, written) =
@@ -225,7 +224,7 @@ fn admin_of_a_prefix_manages_its_databases_but_not_their_limits() {
     run(&["db", "create", "tenant_a", "--change-feed", "on"]).assert(0, &[]);
     node.run_ok(&["db", "config", "tenant_a", "--max-size", "5", "--yes"]);
     run(&["db", "create", "tenant_b", "--from-db", "tenant_a"]).assert(0, &[]);
-    assert_eq!(node.get("/db/tenant_b").unwrap().1["config"]["maxSize"], 5);
+    assert_eq!(node.get("/db/tenant_b").unwrap().1["settings"]["maxSize"], 5);
     run(&["ps"]).assert(0, &[]);
     let file = lab.file("db.json", "{}");
     for refused in [

@@ -6,6 +6,7 @@ The cluster has an admin `root` and the database `demo` with the table `t`.
 """
 
 import base64
+import collections
 import http.client
 import json
 import os
@@ -146,14 +147,13 @@ def routes():
     operations = [(path, *item) for path, items in description["paths"].items() for item in items.items()]
     for path, method, operation in operations:
         print(method, path, flush=True)
-        request = operation.get("requestBody", {})
-        shared = description["components"]["requestBodies"].get(request.get("$ref", "").split("/")[-1])
-        content = (shared or request).get("content", {})
+        content = operation.get("requestBody", {}).get("content", {})
         body = content["application/json"]["example"] if "application/json" in content else None
         has_parameter = any(it.get("in") == "query" and it["name"] == "db" for it in operation.get("parameters", []))
 
         def attempt(credentials, database, is_allowed=False):
-            url = node + path.format(db=database, file="style.css") + (f"?db={database}" if has_parameter else "")
+            names = collections.defaultdict(lambda: "x", db=database, file="style.css")
+            url = node + path.format_map(names) + (f"?db={database}" if has_parameter else "")
             is_upload = is_allowed and "application/vnd.sqlite3" in content
             status, text = send(method.upper(), url, credentials, sqlite_file if is_upload else body)
             return status, text.replace(database, "NAME") if "{db}" in path else text
@@ -169,7 +169,7 @@ def routes():
                 # The examples name no database of this client. `scaling.rs` tries its own.
                 hidden = attempt(credentials, OTHER)
                 assert hidden == attempt(credentials, MISSING) and OTHER not in hidden[1], hidden
-                assert hidden[0] == (200 if path in ("/admin/activity", "/admin/cancel", "/admin/usage") else 403), hidden
+                assert hidden[0] == (403 if "{db}" in path else 404 if "{id}" in path else 200), hidden
                 continue
             is_allowed = needed == 0 or ROLES.index(role) >= needed and "x-scope" in operation
             status, text = attempt(credentials, "demo", is_allowed)

@@ -72,11 +72,11 @@ const PATHS: [(&str, &str, &str, usize); 32] = [
     ("POST", "/db/demo/sync", "{}", 3),
     ("GET", "/db/demo/backup", "", 3),
     ("POST", "/db/demo/restore", "{}", 3),
-    ("POST", "/admin/db", r#"{"todo": "drop", "name": "nosuch"}"#, 3),
-    ("POST", "/admin/db/preview", r#"{"todo": "drop", "name": "nosuch"}"#, 3),
-    ("POST", "/admin/server", r#"{"server": "nosuch", "todo": "remove"}"#, 3),
-    ("GET", "/users", "", 3),
-    ("POST", "/users", r#"{"todo": "drop", "user": "nosuch"}"#, 3),
+    ("DELETE", "/db/nosuch", "", 3),
+    ("PATCH", "/db/nosuch", "{}", 3),
+    ("DELETE", "/admin/servers/nosuch", "", 3),
+    ("GET", "/admin/users", "", 3),
+    ("DELETE", "/admin/users/nosuch", "", 3),
     // Must be last, because it stops the node.
     ("POST", "/admin/stop", "{}", 3),
 ];
@@ -278,7 +278,7 @@ fn data_directories_and_logs_contain_no_plaintext_secrets() {
     nodes[0].run_with(&basic, &[("QUORATE_PASSWORD", PASSWORD)], "").assert(0, &[]);
     assert_eq!(status(&nodes[1], "GET", "/status", &bearer(&token), ""), 200);
     let admin_auth = bearer(&nodes[1].admin_token());
-    for path in ["/status", "/layout", "/metrics", "/users", "/db"] {
+    for path in ["/status", "/layout", "/metrics", "/admin/users", "/db"] {
         let (_, output) =
             send_request(&nodes[1], "GET", path, &admin_auth, "").expect("a response");
         assert!(!output.contains(&token) && !output.contains("argon2"), "{path}: {output}");
@@ -397,12 +397,11 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
     let admin = bearer(&add_token(node, "ada", "t"));
-    let change = |body: serde_json::Value| {
-        send_request(node, "POST", "/users", &admin, &body.to_string())
+    let change = |method, path: &str, body: serde_json::Value| {
+        send_request(node, method, &format!("/admin/users/{path}"), &admin, &body.to_string())
             .expect("a response")
-            .assert(200, &[])
     };
-    let output = change(json!({"todo": "add-token", "user": "eve", "expires_seconds": 1}));
+    let output = change("POST", "eve/tokens", json!({"expires_seconds": 1})).assert(201, &[]);
     assert!(output.contains(r#""name":"token-1""#), "{output}");
     let secret =
         output.split("quorate_").nth(1).and_then(|rest| rest.split('"').next()).expect("one");
@@ -410,39 +409,25 @@ fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
     eventually("the token expires", WAIT_TIMEOUT, || {
         send_request(node, "GET", "/status", &credentials, "")?.check(401, &["has expired"])
     });
-    for (body, part) in [
-        (json!({"todo": "add", "user": "ada", "role": "reader"}), "'ada' already"),
-        (
-            json!({"todo": "add", "user": "a:b", "role": "reader"}),
-            "'a:b' is not a valid user or token name",
-        ),
-        (json!({"todo": "drop", "user": "ada"}), "'ada' is the last admin"),
-        (json!({"todo": "set-role", "user": "ada", "role": "writer"}), "'ada' is the last admin"),
-        (json!({"todo": "set-role", "user": "zoe", "role": "writer"}), "no user 'zoe'"),
-        (json!({"todo": "add-token", "user": "ada", "name": "t"}), "already has a token 't'"),
-        (json!({"todo": "drop-token", "user": "eve", "name": "x"}), "no token 'x'"),
+    for (method, path, body, status, part) in [
+        ("PUT", "ada", json!({"grants": {}}), 409, "'ada' already"),
+        ("PUT", "a:b", json!({"grants": {}}), 400, "'a:b' is not a valid user or token name"),
+        ("DELETE", "ada", json!({}), 409, "'ada' is the last admin"),
+        ("PUT", "ada/grants/*", json!({"role": "writer"}), 409, "'ada' is the last admin"),
+        ("PUT", "zoe/grants/*", json!({"role": "writer"}), 404, "no user 'zoe'"),
+        ("POST", "ada/tokens", json!({"name": "t"}), 409, "already has a token 't'"),
+        ("DELETE", "eve/tokens/x", json!({}), 404, "no token 'x'"),
+        ("PUT", "x", json!({}), 422, "grants"),
+        ("PUT", "x", json!({"grants": {"*": "root"}}), 422, "root"),
     ] {
-        let output = change(body.clone());
-        assert!(
-            output.contains(r#""outcome":"refused""#) && output.contains(part),
-            "{body}: {output}"
-        );
-    }
-    for body in ["", "{}", r#"{"todo": "add"}"#, r#"{"todo": "add", "user": "x", "role": "root"}"#]
-    {
-        let (code, output) =
-            send_request(node, "POST", "/users", &admin, body).expect("a response");
-        assert!((400..=422).contains(&code) && output.contains("error"), "{body}: {output}");
+        change(method, path, body).assert(status, &[part, "\"kind\""]);
     }
     let listed = node.run_ok(&["user", "list"]);
     for part in ["ada", "admin", "bob", "writer", "eve", "reader", "token-1", "expired"] {
         assert!(listed.contains(part), "{part} is missing in\n{listed}");
     }
-    let output = change(json!({"todo": "add-token", "user": "eve", "name": "token-1"}));
-    assert!(
-        output.contains(r#""outcome":"done""#),
-        "an expired token's name must be reusable: {output}"
-    );
+    // The name of an expired token can be used again.
+    change("POST", "eve/tokens", json!({"name": "token-1"})).assert(201, &[]);
     for name in ["bob", "eve"] {
         node.run_ok(&["user", "drop", name]);
     }

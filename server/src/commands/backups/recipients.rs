@@ -2,6 +2,7 @@
 
 use clap::Args;
 use quorate_io::backup::recipient_keys;
+use ureq::http::Method;
 
 use crate::api::backup::RecipientsRequest;
 use crate::api::view::StatusView;
@@ -48,5 +49,10 @@ pub(super) fn run(args: &Recipients) -> Result<(), Failure> {
 
 /// Sets the keys, and returns the new configuration version.
 pub(crate) fn set(client: &Client, recipients: Vec<String>) -> Result<u64, Failure> {
-    commit_change(client, "/admin/backup-recipients", &RecipientsRequest { recipients })
+    commit_change(
+        client,
+        Method::PUT,
+        "/admin/backup-recipients",
+        &RecipientsRequest { recipients },
+    )
 }

@@ -17,11 +17,11 @@ use quorate_io::backup::{
 use serde_json::json;
 
 use super::{IdentityArgs, TimelineView, format_ranges, working_dir};
-use crate::api::databases::DatabaseRequest;
+use crate::api::databases::CreateRequest;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::parse_database_name;
-use crate::commands::commit_change;
+use crate::commands::db;
 use crate::commands::restore::{Restore, replace_contents};
 use crate::exit::Failure;
 use crate::output::{print, print_json};
@@ -88,13 +88,7 @@ pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     let dir = working_dir(None)?;
     let (file, _, point) = build(args, &reader, dir.path())?;
     if !exists {
-        let request = DatabaseRequest::Create {
-            like: None,
-            name: database.to_owned(),
-            config: None,
-            placement: Default::default(),
-        };
-        commit_change(&client, "/admin/db", &request)?;
+        db::create(&client, database, &CreateRequest::default())?;
         eprintln!(
             "note: {database} was created with the default settings. Change them with `quorate db \
              config`; `quorate restore-cluster` restores them with all databases"

@@ -9,17 +9,18 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Options;
 use quorate_core::State;
-use quorate_core::configuration::UserRole;
+use quorate_core::configuration::{Grants, UserRole};
+use ureq::http::Method;
 
 use super::nodes::{NodeProcess, ProcessState};
 use super::{DATABASE, ports};
-use crate::api::databases::DatabaseRequest;
-use crate::api::users::{UserRequest, UserResponse};
+use crate::api::databases::CreateRequest;
+use crate::api::users::{NewToken, UserRequest};
 use crate::api::view::{ServerHealth, StatusView};
 use crate::api_client::Client;
 use crate::auth::admin_token::random_hex;
 use crate::cli::Target;
-use crate::commands::{commit_change, committed_version};
+use crate::commands::{commit_change, db};
 use crate::exit::Failure;
 
 /// Timeout for the nodes to form a cluster.
@@ -133,33 +134,17 @@ fn members(ports: &[u16]) -> String {
 /// for the console.
 pub(super) fn provision(nodes: &[NodeProcess]) -> Result<(Options, String), Failure> {
     let client = Client::find(&Target::for_data_dir(&nodes[0].data))?;
-    let request = DatabaseRequest::Create {
-        like: None,
-        name: DATABASE.to_owned(),
-        config: None,
-        placement: Default::default(),
-    };
-    commit_change(&client, "/admin/db", &request)?;
+    db::create(&client, DATABASE, &CreateRequest::default())?;
     let add_user = |user: &str, role| {
-        let request =
-            UserRequest::Add { user: user.to_owned(), role, databases: Vec::new(), password: None };
-        committed_version(client.post::<UserResponse>("/users", &request)?.change)?;
-        let user = user.to_owned();
-        let request = UserRequest::AddToken {
-            user,
-            name: None,
-            expires_seconds: None,
-            role: None,
-            databases: Vec::new(),
-        };
-        let response: UserResponse = client.post("/users", &request)?;
-        committed_version(response.change)?;
-        Ok::<_, Failure>(response.token)
+        let path = format!("/admin/users/{user}");
+        let request = UserRequest { grants: Grants::cluster(role), password: None };
+        commit_change(&client, Method::PUT, &path, &request)?;
+        client.change::<NewToken>(Method::POST, &format!("{path}/tokens"), &()).map(|it| it.token)
     };
-    let admin_token = add_user("admin", UserRole::Admin)?.unwrap_or_default();
+    let admin_token = add_user("admin", UserRole::Admin)?;
     let address = |node: &NodeProcess| ("127.0.0.1".to_owned(), node.client_port);
     let mut options = Options::new(nodes.iter().map(address).collect());
-    options.token = add_user(USER, UserRole::Writer)?;
+    options.token = Some(add_user(USER, UserRole::Writer)?);
     options.timeout = Duration::from_secs(30);
     Ok((options, admin_token))
 }

@@ -14,16 +14,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use clap::Args;
 use indicatif::ProgressBar;
 use quorate_core::WallTime;
-use quorate_core::configuration::{Credentials, MAIN};
+use quorate_core::configuration::MAIN;
 use quorate_io::backup::{BackupReader, format_time};
 use serde_json::{Value, json};
+use ureq::http::Method;
 
 use self::plan::{DatabasePlan, Plan, ShardPlan};
 use super::backups::restore::{clock_warning, time};
 use super::backups::{IdentityArgs, recipients, working_dir};
-use super::{commit_change, warn_if_pending};
-use crate::api::admin::{RestorationRequest, TieBreakerRequest};
-use crate::api::databases::DatabaseRequest;
+use super::{commit_change, db, warn_if_pending};
+use crate::api::admin::{FinishRequest, RestorationRequest, TieBreakerRequest};
 use crate::api::maintenance::RestoreResponse;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
@@ -98,26 +98,24 @@ pub(crate) fn run(args: &RestoreCluster) -> Result<(), Failure> {
     if !args.yes {
         confirm("restore this into the cluster?", "pass --yes to restore it")?;
     }
-    let step = |finish: Option<Credentials>| {
-        let (source, at_micros) = (plan.source.to_string(), args.at.map(|time| time.0));
-        let request = RestorationRequest { source, at_micros, finish };
-        commit_change(&client, "/admin/restoration", &request)
-    };
-    step(None)?;
+    let (source, at_micros) = (plan.source.to_string(), args.at.map(|time| time.0));
+    let restoration = RestorationRequest { source, at_micros };
+    commit_change(&client, Method::PUT, "/admin/restoration", &restoration)?;
     if !plan.recipients.is_empty() {
         recipients::set(&client, plan.recipients.clone())?;
     }
     // An earlier run may have created them before it failed.
     for name in args.skip.iter().filter(|name| status.databases.contains(name)) {
-        commit_change(&client, "/admin/db", &DatabaseRequest::Drop { name: name.clone() })?;
+        db::remove(&client, name)?;
     }
     if !plan.tie_breakers.is_empty() {
         let request = TieBreakerRequest { servers: plan.tie_breakers.clone() };
-        commit_change(&client, "/admin/tie-breakers", &request)?;
+        commit_change(&client, Method::PUT, "/admin/tie-breakers", &request)?;
     }
     Restorer { reader: &reader, existing: &status.databases }
         .restore_all(&plan, &client, args.jobs)?;
-    step(Some(plan.credentials.clone()))?;
+    let request = FinishRequest { restoration, credentials: plan.credentials.clone() };
+    commit_change(&client, Method::POST, "/admin/restoration/finish", &request)?;
     let (databases, users) = (plan.databases.len(), plan.credentials.users.len());
     let point = args.at.map(|time| format!(" as of {}", format_time(time))).unwrap_or_default();
     print(&format!("restored the cluster{point}; databases: {databases}, users: {users}\n"))
@@ -172,11 +170,11 @@ impl Restorer<'_> {
         let (name, mut exists) = (&database.name, self.existing.contains(&database.name));
         // Someone else may have created an empty one, with other settings.
         if exists && !has_schema(client, name, MAIN)? {
-            commit_change(client, "/admin/db", &DatabaseRequest::Drop { name: name.clone() })?;
+            db::remove(client, name)?;
             exists = false;
         }
         if !exists {
-            commit_change(client, "/admin/db", &database.creation())?;
+            db::create(client, name, &database.creation())?;
         }
         for ShardPlan { history, target } in &database.shards {
             let shard = &history.timeline.shard;

@@ -11,11 +11,11 @@ use quorate_io::backup::{BackupReader, History, format_time};
 use super::RestoreCluster;
 use super::servers::ServerMap;
 use super::source::{self, Source};
-use crate::api::databases::DatabaseRequest;
-use crate::api::db_config_json::DbConfigJson;
+use crate::api::databases::CreateRequest;
+use crate::api::settings::SettingsJson;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
-use crate::commands::db_config::preview;
+use crate::commands::db::check_creation;
 use crate::exit::Failure;
 
 /// An error lists this many shards at most.
@@ -56,14 +56,8 @@ pub(super) struct ShardPlan {
 }
 
 impl DatabasePlan {
-    pub(super) fn creation(&self) -> DatabaseRequest {
-        let config = serde_json::json!(DbConfigJson::of(&self.rules, 0)).to_string();
-        DatabaseRequest::Create {
-            like: None,
-            name: self.name.clone(),
-            config: Some(config),
-            placement: Default::default(),
-        }
+    pub(super) fn creation(&self) -> CreateRequest {
+        CreateRequest { settings: SettingsJson::of(&self.rules), ..CreateRequest::default() }
     }
 }
 
@@ -169,7 +163,7 @@ impl Plan {
         let mut checked = Vec::new();
         for database in self.databases.iter().filter(|it| !status.databases.contains(&it.name)) {
             if !checked.contains(&&database.rules) {
-                preview(client, &database.creation())
+                check_creation(client, &database.name, database.creation())
                     .map_err(|it| it.with_context(&database.name))?;
                 checked.push(&database.rules);
             }

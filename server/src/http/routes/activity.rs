@@ -1,11 +1,11 @@
-//! `GET /admin/activity` and `POST /admin/cancel`: the cluster's running statements and open
-//! transactions.
+//! `/admin/activity`: lists and ends the cluster's running statements and open transactions.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use axum::extract::State;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
 use quorate_core::activity::{Activity, ActivityId};
@@ -16,10 +16,10 @@ use serde_json::json;
 
 use super::databases::not_in_cluster;
 use super::status::{STATS_TIMEOUT, collect};
-use crate::api::activity::{ActivityList, ActivityView, CancelRequest, CancelResponse};
+use crate::api::activity::{ActivityList, ActivityView};
 use crate::auth::{Need, Principal};
-use crate::http::body::JsonBody;
-use crate::http::{App, unavailable};
+use crate::http::body::NoBody;
+use crate::http::{App, error_response, unavailable};
 
 /// How long a cancellation waits for its effect, and how often it checks.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,8 +38,9 @@ pub(crate) async fn list(
 pub(crate) async fn cancel(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
-    JsonBody(CancelRequest { id: text }): JsonBody<CancelRequest>,
-) -> Result<Json<CancelResponse>, Response> {
+    Path(text): Path<String>,
+    _: NoBody,
+) -> Result<StatusCode, Response> {
     let is_silent = |list: &ActivityList| {
         text.split_once(':').is_some_and(|(name, _)| list.unanswered.iter().any(|it| it == name))
     };
@@ -51,18 +52,27 @@ pub(crate) async fn cancel(
     if is_silent(&list) {
         return Err(unavailable("the server that runs it does not respond; nothing was cancelled"));
     }
-    let Some(&(server, id)) = ids.get(&text) else { return Ok(Json(CancelResponse::NotFound)) };
+    let Some(&(server, id)) = ids.get(&text) else {
+        let problem = format!(
+            "nothing has the ID '{text}'; it may have ended already. `quorate ps` lists the IDs"
+        );
+        return Err(error_response(StatusCode::NOT_FOUND, &problem));
+    };
     let deadline = Instant::now() + CANCEL_TIMEOUT;
     // The command is repeated, because the message to another server can be lost.
     while Instant::now() < deadline {
         app.handle.command(Command::Cancel { server, id }).await.map_err(unavailable)?;
         let (list, ids) = listing(&app, &principal).await?;
         if !ids.contains_key(&text) && !is_silent(&list) {
-            return Ok(Json(CancelResponse::Ended));
+            return Ok(StatusCode::NO_CONTENT);
         }
         tokio::time::sleep(CANCEL_INTERVAL).await;
     }
-    Ok(Json(CancelResponse::StillRunning))
+    let problem = format!(
+        "{text} has not ended: it is committing or still stopping, or its server does not respond. \
+         `quorate ps` shows which"
+    );
+    Err(error_response(StatusCode::GATEWAY_TIMEOUT, &problem))
 }
 
 /// Lists the work in the databases of which `principal` is an admin.

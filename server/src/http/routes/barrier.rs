@@ -1,28 +1,46 @@
-//! Delays the response to a command until its result is usable on every reachable server.
+//! Commits a change, and delays the response until its result is usable on every reachable server.
 
 use std::time::Duration;
 
-use quorate_core::ClusterError;
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use quorate_core::configuration::ConfigCommand;
 use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, CommandError, CommandReply, ConfigVersion};
+use quorate_core::{ClusterError, Command, CommandReply, ConfigVersion};
 
-use super::admin::change_response;
-use crate::api::admin::ChangeResponse;
-use crate::http::App;
+use crate::api::admin::Change;
+use crate::http::{ApiError, App};
 
 /// After this time the response lists the servers that are not ready.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Commits a configuration change and waits for it to take effect.
-pub(crate) async fn commit(app: &App, command: Command, scope: BarrierScope) -> ChangeResponse {
+/// The response of a handler that changes the cluster configuration.
+pub(crate) type Changed = Result<Change, Response>;
+
+impl IntoResponse for Change {
+    fn into_response(self) -> Response {
+        Json(self).into_response()
+    }
+}
+
+/// Commits `command`, and waits until the reachable servers have applied it. [`ApiError`] maps a
+/// rejection to its status, which is 409 by default.
+pub(crate) async fn submit(app: &App, command: ConfigCommand) -> Changed {
+    commit(app, Command::Change(command), BarrierScope::Configuration).await
+}
+
+/// Like [`submit`], for any command, and waits until `scope` is usable.
+pub(crate) async fn commit(app: &App, command: Command, scope: BarrierScope) -> Changed {
+    let version = run(app, command).await?;
+    Ok(Change { version: version.0, pending: wait(app, version, scope).await, ..Change::default() })
+}
+
+/// Runs a command without waiting for other servers.
+pub(super) async fn run(app: &App, command: Command) -> Result<ConfigVersion, ApiError> {
     match app.handle.command(command).await {
-        Ok(CommandReply::Done { version }) => {
-            ChangeResponse::done(version.0, wait(app, version, scope).await)
-        }
-        Ok(reply) => change_response(reply),
-        Err(_) => change_response(CommandReply::Failed(CommandError::Cluster(
-            ClusterError::OutcomeUnknown,
-        ))),
+        Ok(CommandReply::Done { version }) => Ok(version),
+        Ok(CommandReply::Failed(error)) => Err(error.into()),
+        _ => Err(ClusterError::OutcomeUnknown.into()),
     }
 }
 

@@ -16,7 +16,6 @@ use quorate_core::{Command, CommandError, CommandReply, Index, Status, sql};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
 use serde_json::json;
 
-use super::admin::change_response;
 use super::databases::not_in_cluster;
 use super::remote_copy::RemoteCopy;
 use super::sql::ShardParam;
@@ -24,7 +23,7 @@ use crate::api::copy_status::{CopyStatusView, copy_views};
 use crate::api::maintenance::{SyncBody, SyncStarted};
 use crate::auth::Principal;
 use crate::http::body::JsonBodyOrDefault;
-use crate::http::{App, error_response, unavailable};
+use crate::http::{ApiError, App, unavailable};
 
 /// Timeout for each of the two steps before a backup: finding the latest acknowledged position, and
 /// catching up to it.
@@ -40,7 +39,9 @@ pub(crate) async fn list(
         let message = format!(
             "database '{database}' does not exist; run `quorate db list` to see all databases"
         );
-        return Err(error_response(StatusCode::NOT_FOUND, &message));
+        return Err(ApiError::new(StatusCode::NOT_FOUND, message)
+            .of_kind("unknown-database")
+            .into());
     }
     let mut copies = copy_views(configuration, &status.copies, &status.unreachable);
     copies.retain(|copy| copy.database == database);
@@ -66,9 +67,9 @@ pub(crate) async fn sync(
     Extension(principal): Extension<Principal>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
-    JsonBodyOrDefault(SyncBody { shard, full, force }): JsonBodyOrDefault<SyncBody>,
+    JsonBodyOrDefault(SyncBody { full, force }): JsonBodyOrDefault<SyncBody>,
 ) -> Response {
-    let shard = params.shard.or(shard);
+    let shard = params.shard;
     let detail = json!({ "database": database, "shard": shard, "full": full, "force": force });
     app.auth.audit.action(&principal, "sync requested", detail);
     let command = Command::Sync { database, shard, full, force };
@@ -79,25 +80,23 @@ pub(crate) async fn sync(
             let started = shards.into_iter().map(|(shard, start)| SyncStarted { shard, start });
             Json(started.collect::<Vec<_>>()).into_response()
         }
-        CommandReply::Failed(error @ CommandError::Cluster(ClusterError::Refused(_))) => {
-            error_response(StatusCode::NOT_FOUND, &error.to_string())
-        }
-        CommandReply::Failed(error) => unavailable(error),
-        reply => Json(change_response(reply)).into_response(),
+        CommandReply::Failed(error) => ApiError::from(error).into(),
+        _ => ApiError::from(ClusterError::OutcomeUnknown).into(),
     }
 }
 
-/// Maps the result of a snapshot request to an HTTP status and message.
+/// Maps the failure of a snapshot request to its status.
 pub(crate) fn snapshot_result<T>(
     result: Result<Result<T, SnapshotError>, Stopped>,
-) -> Result<T, (StatusCode, String)> {
-    match result.map_err(|stopped| (StatusCode::SERVICE_UNAVAILABLE, stopped.to_string()))? {
-        Ok(value) => Ok(value),
-        Err(error @ SnapshotError::UnknownShard { .. }) => {
-            Err((StatusCode::NOT_FOUND, error.to_string()))
+) -> Result<T, ApiError> {
+    let result =
+        result.map_err(|stopped| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, stopped))?;
+    result.map_err(|error| match error {
+        SnapshotError::UnknownShard { .. } => {
+            ApiError::new(StatusCode::NOT_FOUND, error).of_kind("unknown-shard")
         }
-        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
-    }
+        _ => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error),
+    })
 }
 
 /// Streams a snapshot of the node's copy of a shard, or of another server's if it has none. The
@@ -108,9 +107,8 @@ pub(crate) async fn backup(
     Query(params): Query<ShardParam>,
 ) -> Response {
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
-    let reject = |code, problem: &str| {
-        error_response(code, &format!("{problem}{}", holders_hint(&app, &database, &shard)))
-    };
+    let reject =
+        |problem: &str| unavailable(format!("{problem}{}", holders_hint(&app, &database, &shard)));
     let newest = catch_up(&app, &database, &shard).await;
     let config = app.handle.configuration();
     let listed = config.as_ref().and_then(|config| config.shard(&database, &shard));
@@ -124,10 +122,11 @@ pub(crate) async fn backup(
             let at_least = newest.map_or(Index::ZERO, |newest| newest.index);
             match RemoteCopy::open(&app, listed, at_least).await {
                 Ok(copy) => (copy.index.0, copy.shape.bytes, copy.into_body()),
-                Err(problem) => return reject(StatusCode::SERVICE_UNAVAILABLE, &problem),
+                Err(problem) => return reject(&problem),
             }
         }
-        (Err((code, problem)), _) => return reject(code, &problem),
+        (Err(error), Some(_)) => return reject(&error.message),
+        (Err(error), None) => return error.into(),
     };
     let may_lack_writes = newest.is_none_or(|newest| lsn < newest.index.0);
     if lsn == 0 && may_lack_writes {
@@ -135,7 +134,7 @@ pub(crate) async fn backup(
         // good backup.
         let problem = "cannot back up: this node's copy is empty, and the node could not confirm \
             that it is up to date";
-        return reject(StatusCode::SERVICE_UNAVAILABLE, problem);
+        return reject(problem);
     }
     let headers = [
         (header::CONTENT_TYPE, "application/vnd.sqlite3".to_owned()),

@@ -1,9 +1,8 @@
-//! Routes that list, create, configure and drop databases: `GET /db`, `GET /db/{db}`, `POST
-//! /admin/db` and `POST /admin/db/preview`.
+//! `/db` and `/db/{db}`: lists, creates, configures and drops databases.
 
 use std::collections::BTreeMap;
 
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
@@ -13,19 +12,26 @@ use quorate_core::configuration::{
 use quorate_core::node::{Cause, Condition};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};
-use quorate_io::config::DatabaseConfig;
-use serde_json::json;
+use serde_json::{Value, json};
 use tracing::warn;
 
-use super::{barrier, keys, preview};
-use crate::api::admin::ChangeResponse;
+use super::barrier::{self, Changed};
+use super::sql::ShardParam;
+use super::{keys, preview};
+use crate::api::admin::Change;
 use crate::api::copy_status::copy_status;
-use crate::api::databases::{DatabaseRequest, DatabaseView, Preview, ShardView};
-use crate::api::db_config_json::DbConfigJson;
+use crate::api::databases::{
+    ConfigureRequest, CopyRequest, CreateRequest, DatabaseView, OwnerRequest, ShardView,
+};
+use crate::api::settings::SettingsJson;
 use crate::auth::{AuthRejection, Need, Principal};
-use crate::http::body::JsonBody;
-use crate::http::{App, error_response, unavailable};
+use crate::http::body::{Empty, JsonBody, JsonBodyOrDefault, NoBody};
+use crate::http::{ApiError, App, unavailable};
 use crate::random::random_bytes;
+
+/// What an admin of some databases may set. Placement, quorums and limits stay with the cluster's
+/// admin.
+const TENANT_SETTINGS: [&str; 2] = ["changeFeed", "concurrentTransactions"];
 
 pub(crate) async fn list(
     State(app): State<App>,
@@ -33,7 +39,7 @@ pub(crate) async fn list(
 ) -> Result<Response, Response> {
     let status = app.status().await?;
     let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
-    let mut views = views(&app, configuration, &status);
+    let mut views = views(&app, &principal, configuration, &status);
     let visible = principal.visibility(Some(configuration));
     views.retain(|view| visible.includes(&view.name));
     Ok(Json(views).into_response())
@@ -41,15 +47,17 @@ pub(crate) async fn list(
 
 pub(crate) async fn show(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(name): Path<String>,
 ) -> Result<Response, Response> {
     let status = app.status().await?;
     let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
-    let view = views(&app, configuration, &status).into_iter().find(|view| view.name == name);
+    let view =
+        views(&app, &principal, configuration, &status).into_iter().find(|view| view.name == name);
     let (Some(mut view), Some(existing)) = (view, configuration.databases.get(&name)) else {
         return Err(not_found(&name));
     };
-    view.config = Some(DbConfigJson::of(&DatabaseRules::of(existing), configuration.version.0));
+    view.settings = Some(SettingsJson::of(&DatabaseRules::of(existing)));
     Ok(Json(view).into_response())
 }
 
@@ -58,21 +66,23 @@ pub(crate) fn not_in_cluster() -> Response {
 }
 
 pub(super) fn not_found(name: &str) -> Response {
-    error_response(StatusCode::NOT_FOUND, &unknown_database(name).to_string())
+    ApiError::from(Rejection::UnknownDatabase { name: format!("{name:.80}") }).into()
 }
 
-fn unknown_database(name: &str) -> Rejection {
-    Rejection::UnknownDatabase { name: name.chars().take(80).collect() }
-}
-
-fn views(app: &App, configuration: &Configuration, status: &Status) -> Vec<DatabaseView> {
+fn views(
+    app: &App,
+    principal: &Principal,
+    configuration: &Configuration,
+    status: &Status,
+) -> Vec<DatabaseView> {
     let layout = app.handle.layout();
     let view = |name: &str, id: DatabaseId, awaited_from| DatabaseView {
         name: name.to_owned(),
         id: id.to_string(),
         shards: BTreeMap::new(),
         awaited_from,
-        config: None,
+        role: principal.role_on(name, configuration),
+        settings: None,
     };
     let mut views: BTreeMap<&str, DatabaseView> = BTreeMap::new();
     for shard in configuration.shards() {
@@ -117,192 +127,163 @@ fn shard_view(shard: ShardRef<'_>, elected: Option<NodeId>, status: &Status) -> 
     }
 }
 
-pub(crate) async fn change(
+pub(crate) async fn create(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
-    JsonBody(request): JsonBody<DatabaseRequest>,
-) -> Response {
-    commit(&app, &principal, request).await.map(Json).into_response()
+    Path(name): Path<String>,
+    _: Query<Empty>,
+    JsonBodyOrDefault(request): JsonBodyOrDefault<CreateRequest>,
+) -> Result<(StatusCode, Change), Response> {
+    let status = if request.dry_run { StatusCode::OK } else { StatusCode::CREATED };
+    Ok((status, create_database(&app, &principal, &name, request).await?))
 }
 
-/// Whether `request` is within the rights of an admin of some databases. Placement, quorums and limits
-/// stay with the cluster's admin.
-fn is_tenant_request(app: &App, principal: &Principal, request: &DatabaseRequest) -> bool {
-    let administers =
-        |name: &String| app.check(principal, Need::Database(name, UserRole::Admin)).is_ok();
-    match request {
-        DatabaseRequest::Create { name, config: None, like, placement } => {
-            administers(name) && like.iter().all(administers) && placement.is_empty()
-        }
-        DatabaseRequest::Configure { name, config: Some(config), drop, .. }
-            if administers(name) =>
-        {
-            let configuration = app.handle.configuration();
-            let current = configuration.as_ref().and_then(|it| it.databases.get(name));
-            let Some((current, mut new)) = current.zip(rules(config).ok()) else { return false };
-            new.settings.change_feed.clone_from(&current.settings.change_feed);
-            new.settings.concurrent_transactions = current.settings.concurrent_transactions;
-            drop.is_empty() && new == DatabaseRules::of(current)
-        }
-        DatabaseRequest::Drop { name } => administers(name),
-        _ => false,
+pub(super) async fn create_database(
+    app: &App,
+    principal: &Principal,
+    name: &str,
+    request: CreateRequest,
+) -> Changed {
+    let is_basic = request.settings.iter().all(|(key, _)| TENANT_SETTINGS.contains(&key));
+    for name in request.like.as_deref().into_iter().chain([name]) {
+        authorize(app, principal, name, is_basic).map_err(IntoResponse::into_response)?;
     }
+    audit(app, principal, ("create", name), json!(request));
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let defaults = match &request.like {
+        Some(like) => DatabaseRules::of(config.databases.get(like).ok_or_else(|| not_found(like))?),
+        None => app.rules.clone(),
+    };
+    let rules = Box::new(request.settings.applied_to(&defaults).map_err(ApiError::invalid)?);
+    let random = random_bytes().map_err(|it| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, it));
+    let id = DatabaseId(u128::from_le_bytes(random?));
+    let command = ConfigCommand::CreateDatabase { name: name.to_owned(), id, rules };
+    apply(app, &config, name, command, request.dry_run).await
 }
 
+pub(crate) async fn configure(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(name): Path<String>,
+    _: Query<Empty>,
+    JsonBody(request): JsonBody<ConfigureRequest>,
+) -> Changed {
+    authorize(&app, &principal, &name, true).map_err(IntoResponse::into_response)?;
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let database = config.databases.get(&name).ok_or_else(|| not_found(&name))?;
+    let (mut rules, drop) = (DatabaseRules::of(database), request.drop_shards.clone());
+    let current = SettingsJson::of(&rules);
+    let mut changed = request.settings.iter().filter(|(key, new)| current.get(key) != Some(new));
+    let is_basic = drop.is_empty() && changed.all(|(key, _)| TENANT_SETTINGS.contains(&key));
+    authorize(&app, &principal, &name, is_basic).map_err(IntoResponse::into_response)?;
+    audit(&app, &principal, ("configure", &name), json!(request));
+    rules.shards.retain(|shard, _| !drop.contains(shard));
+    let rules = Box::new(request.settings.applied_to(&rules).map_err(ApiError::invalid)?);
+    let command = ConfigCommand::Configure { name: name.clone(), id: database.id, rules, drop };
+    preview::check(&config, &command)?;
+    if request.expect.as_ref().is_some_and(|moves| *moves != preview::moves(&config, &command)) {
+        let problem = "the cluster has changed since the preview, so the request would now have a \
+            different effect; no changes were made. Preview it again";
+        return Err(ApiError::conflict(problem).into());
+    }
+    apply(&app, &config, &name, command, request.dry_run).await
+}
+
+pub(crate) async fn remove(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(name): Path<String>,
+    _: Query<Empty>,
+    _: NoBody,
+) -> Changed {
+    drop_database(&app, &principal, name).await
+}
+
+pub(super) async fn drop_database(app: &App, principal: &Principal, name: String) -> Changed {
+    authorize(app, principal, &name, true).map_err(IntoResponse::into_response)?;
+    audit(app, principal, ("drop", &name), json!({}));
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    // Old tokens must not open a later database of this name. If the drop then fails, they stay
+    // revoked.
+    if config.databases.contains_key(&name) && config.signed_tokens.keys().next().is_some() {
+        keys::revoke(app, name.clone()).await?;
+    }
+    barrier::submit(app, ConfigCommand::DropDatabase { name }).await
+}
+
+pub(crate) async fn set_owner(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(name): Path<String>,
+    Query(params): Query<ShardParam>,
+    JsonBody(request): JsonBody<OwnerRequest>,
+) -> Changed {
+    let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
+    audit(&app, &principal, ("set-owner", &format!("{name}/{shard}")), json!(request));
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let database = config.databases.get(&name).ok_or_else(|| not_found(&name))?;
+    let (id, owner) = (database.id, request.server);
+    let command = ConfigCommand::SetOwner { name: name.clone(), id, shard, owner };
+    apply(&app, &config, &name, command, request.dry_run).await
+}
+
+pub(crate) async fn change_copy(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path((name, server)): Path<(String, String)>,
+    Query(params): Query<ShardParam>,
+    JsonBody(CopyRequest { offline }): JsonBody<CopyRequest>,
+) -> Changed {
+    let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
+    let detail = json!({ "server": server, "offline": offline });
+    audit(&app, &principal, ("set-offline", &format!("{name}/{shard}")), detail);
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    config.databases.get(&name).ok_or_else(|| not_found(&name))?;
+    let (log, node) = find_copy(&config, (&name, &shard), &server).map_err(ApiError::from)?;
+    apply(&app, &config, &name, ConfigCommand::SetOffline { log, node, offline }, false).await
+}
+
+/// Admits the cluster's admin, and if the change `is_basic` also an admin of the database `name`.
 fn authorize(
     app: &App,
     principal: &Principal,
-    request: &DatabaseRequest,
+    name: &str,
+    is_basic: bool,
 ) -> Result<(), AuthRejection> {
-    match is_tenant_request(app, principal, request) {
+    match is_basic && app.check(principal, Need::Database(name, UserRole::Admin)).is_ok() {
         true => Ok(()),
         false => app.authorize(principal, Need::Admin, || "a change of a database".to_owned()),
     }
 }
 
-/// Commits a change and waits for it to take effect.
-pub(super) async fn commit(
+fn audit(app: &App, principal: &Principal, (action, name): (&str, &str), mut detail: Value) {
+    if detail["dry_run"] != true {
+        (detail["change"], detail["name"]) = (json!(action), json!(name));
+        app.auth.audit.action(principal, "database change requested", detail);
+    }
+}
+
+/// Commits a change and waits until `database` is usable, or only describes the change.
+async fn apply(
     app: &App,
-    principal: &Principal,
-    request: DatabaseRequest,
-) -> Result<ChangeResponse, Response> {
-    authorize(app, principal, &request).map_err(IntoResponse::into_response)?;
-    app.auth.audit.action(principal, "database change requested", json!(request));
-    let Some(configuration) = app.handle.configuration() else {
-        return Err(not_in_cluster());
-    };
-    let command = match command(app, &configuration, &request) {
-        Ok(command) => command,
-        Err(RequestError::Refused(problem)) => return Ok(refused(&[problem])),
-        Err(RequestError::Invalid(code, problem)) => return Err(error_response(code, &problem)),
-    };
-    if let DatabaseRequest::Configure { shown, .. } = &request {
-        // Report all problems at once; applying the command would stop at the first.
-        let problems = preview::problems(&configuration, &command);
-        if !problems.is_empty() {
-            return Ok(refused(&problems));
-        }
-        let planned = preview::moves(&configuration, &command);
-        if shown.as_ref().is_some_and(|shown| *shown != planned) {
-            return Ok(refused(&[
-                "the cluster has changed since the preview, so the request would now have a \
-                 different effect; no changes were made. Preview it again"
-                    .to_owned(),
-            ]));
-        }
+    config: &Configuration,
+    database: &str,
+    command: ConfigCommand,
+    is_dry_run: bool,
+) -> Changed {
+    let warnings = preview::warnings(config, &command);
+    if is_dry_run {
+        preview::check(config, &command)?;
+        let plan = Some(preview::plan(app, config, &command).await);
+        return Ok(Change { version: config.version.0, pending: Vec::new(), warnings, plan });
     }
-    // Old tokens must not open a later database of this name. If the drop then fails, they stay
-    // revoked.
-    if let DatabaseRequest::Drop { name } = &request
-        && configuration.databases.contains_key(name)
-        && configuration.signed_tokens.keys().next().is_some()
-    {
-        match keys::commit(app, keys::revocation(name)).await {
-            ChangeResponse::Done { .. } => {}
-            failure => return Ok(failure),
-        }
-    }
-    // A client that has previewed the change has seen them.
-    let is_previewed = matches!(request, DatabaseRequest::Configure { shown: Some(_), .. });
-    let mut notes = preview::notes(&configuration, &request);
-    notes.extend(preview::zone_risk(&configuration, &command));
-    let scope = match request {
-        DatabaseRequest::Create { name, .. }
-        | DatabaseRequest::Configure { name, .. }
-        | DatabaseRequest::SetOwner { name, .. }
-        | DatabaseRequest::SetOffline { name, .. } => BarrierScope::Database(name),
-        DatabaseRequest::Drop { .. } => BarrierScope::Configuration,
-    };
-    let response = barrier::commit(app, Command::Change(command), scope.clone()).await;
-    if let (ChangeResponse::Done { .. }, BarrierScope::Database(database)) = (&response, scope) {
-        notes.iter().for_each(|note| warn!(database, note, "database configuration has a warning"));
-    }
-    Ok(response.with_warnings(notes.into_iter().filter(|_| !is_previewed)))
+    let scope = BarrierScope::Database(database.to_owned());
+    let change = barrier::commit(app, Command::Change(command), scope).await?;
+    warnings.iter().for_each(|note| warn!(database, note, "database configuration has a warning"));
+    Ok(change.with_warnings(warnings))
 }
 
-pub(crate) async fn preview(
-    State(app): State<App>,
-    Extension(principal): Extension<Principal>,
-    JsonBody(request): JsonBody<DatabaseRequest>,
-) -> Response {
-    if let Err(rejection) = authorize(&app, &principal, &request) {
-        return rejection.into_response();
-    }
-    let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
-    match command(&app, &configuration, &request) {
-        Ok(command) => {
-            Json(preview::preview(&app, &configuration, &request, &command).await).into_response()
-        }
-        Err(RequestError::Refused(problem)) => {
-            Json(Preview::Refused { errors: vec![problem] }).into_response()
-        }
-        Err(RequestError::Invalid(code, problem)) => error_response(code, &problem),
-    }
-}
-
-fn refused(problems: &[String]) -> ChangeResponse {
-    ChangeResponse::Refused { error: problems.join("\n") }
-}
-
-/// The reason a request was rejected before it was proposed.
-enum RequestError {
-    /// The cluster would reject it.
-    Refused(String),
-    /// The request is invalid, or this node cannot process it.
-    Invalid(StatusCode, String),
-}
-
-/// Builds the configuration command for `request`.
-fn command(
-    app: &App,
-    configuration: &Configuration,
-    request: &DatabaseRequest,
-) -> Result<ConfigCommand, RequestError> {
-    let id = |name: &str| match configuration.databases.get(name) {
-        Some(existing) => Ok(existing.id),
-        None => Err(RequestError::Refused(unknown_database(name).to_string())),
-    };
-    let invalid = |problem| RequestError::Invalid(StatusCode::BAD_REQUEST, problem);
-    let parse = |text: &Option<String>| text.as_deref().map(rules).transpose().map_err(invalid);
-    Ok(match request.clone() {
-        DatabaseRequest::Create { name, config, like, placement } => {
-            like.as_deref().map(id).transpose()?;
-            let model = like.map(|name| DatabaseRules::of(&configuration.databases[&name]));
-            let mut rules =
-                Box::new(parse(&config)?.or(model).unwrap_or_else(|| app.rules.clone()));
-            placement.apply_to(&mut rules.settings.copies, &mut rules.settings.zone);
-            let random = random_bytes().map_err(|error| {
-                RequestError::Invalid(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
-            });
-            let id = DatabaseId(u128::from_le_bytes(random?));
-            ConfigCommand::CreateDatabase { name, id, rules }
-        }
-        DatabaseRequest::Configure { name, config, drop, .. } => {
-            let id = id(&name)?;
-            let current_rules = || {
-                let mut rules = DatabaseRules::of(&configuration.databases[&name]);
-                rules.shards.retain(|shard, _| !drop.contains(shard));
-                rules
-            };
-            let rules = Box::new(parse(&config)?.unwrap_or_else(current_rules));
-            ConfigCommand::Configure { name, id, rules, drop }
-        }
-        DatabaseRequest::SetOwner { name, shard, owner } => {
-            let (id, shard) = (id(&name)?, shard.unwrap_or_else(|| MAIN.to_owned()));
-            ConfigCommand::SetOwner { name, id, shard, owner }
-        }
-        DatabaseRequest::SetOffline { name, shard, server, offline } => {
-            let (_, shard) = (id(&name)?, shard.unwrap_or_else(|| MAIN.to_owned()));
-            let copy = find_copy(configuration, (&name, &shard), &server);
-            let (log, node) =
-                copy.map_err(|rejection| RequestError::Refused(rejection.to_string()))?;
-            ConfigCommand::SetOffline { log, node, offline }
-        }
-        DatabaseRequest::Drop { name } => ConfigCommand::DropDatabase { name },
-    })
-}
-
-/// Resolves the copy named by a `SetOffline` request.
+/// Resolves the copy of a shard on the server with this name or ID.
 fn find_copy(
     configuration: &Configuration,
     (database, name): (&str, &str),
@@ -322,11 +303,4 @@ fn find_copy(
         return Err(Rejection::NoCopy { server, database, shard });
     }
     Ok((existing.shard.log, node))
-}
-
-/// Parses a configuration. [`preview::notes`] reports its warnings.
-fn rules(text: &str) -> Result<DatabaseRules, String> {
-    let parsed = DatabaseConfig::parse("the configuration", text.as_bytes());
-    let (config, _notes) = parsed.map_err(|error| error.to_string())?;
-    Ok(config.rules())
 }

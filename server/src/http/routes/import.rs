@@ -7,25 +7,21 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use tracing::warn;
 
 use super::databases;
 use super::restore::{self, RestoreParams};
-use crate::api::admin::ChangeResponse;
-use crate::api::databases::{DatabaseRequest, Placement};
+use crate::api::databases::CreateRequest;
 use crate::auth::Principal;
-use crate::http::{App, error_response, unavailable};
+use crate::http::{ApiError, App, unavailable};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ImportParams {
-    /// The database configuration as JSON text.
-    config: Option<String>,
-    /// As in [`Placement`].
-    copies: Option<u8>,
-    zone: Option<String>,
+    /// As in [`CreateRequest`], which cannot be sent because the body is the file.
+    settings: Option<String>,
 }
 
 pub(crate) async fn import(
@@ -44,21 +40,15 @@ async fn create_and_restore(
     app: App,
     principal: Principal,
     name: String,
-    ImportParams { config, copies, zone }: ImportParams,
+    ImportParams { settings }: ImportParams,
     body: Body,
 ) -> Response {
-    let placement = Placement { copies, zone };
-    let create = DatabaseRequest::Create { like: None, name: name.clone(), config, placement };
-    let warnings = match databases::commit(&app, &principal, create).await {
-        Ok(ChangeResponse::Done { warnings, .. }) => warnings,
-        Ok(ChangeResponse::Refused { error }) => {
-            return error_response(StatusCode::CONFLICT, &error);
-        }
-        Ok(ChangeResponse::NoQuorum { error }) => return unavailable(error),
-        Ok(ChangeResponse::OutcomeUnknown { error }) => {
-            let message = format!("{error}. If database {name} exists, it is empty; drop it");
-            return error_response(StatusCode::GATEWAY_TIMEOUT, &message);
-        }
+    let create = match serde_json::from_str(settings.as_deref().unwrap_or("{}")) {
+        Ok(settings) => CreateRequest { settings, ..CreateRequest::default() },
+        Err(error) => return ApiError::invalid(format!("settings: {error}")).into(),
+    };
+    let warnings = match databases::create_database(&app, &principal, &name, create).await {
+        Ok(change) => change.warnings,
         Err(response) => return response,
     };
     let id = || Some(app.handle.configuration()?.databases.get(&name)?.id);
@@ -68,11 +58,14 @@ async fn create_and_restore(
         restore::restore_with_warnings(app.clone(), name.clone(), params, body, warnings).await;
     // After a timeout, the restore may have taken effect and clients may have written since.
     let status = response.status();
-    if status.is_success() || status == StatusCode::GATEWAY_TIMEOUT || id() != created {
+    if status.is_success() {
+        return (StatusCode::CREATED, response).into_response();
+    }
+    if status == StatusCode::GATEWAY_TIMEOUT || id() != created {
         return response;
     }
-    match databases::commit(&app, &principal, DatabaseRequest::Drop { name: name.clone() }).await {
-        Ok(ChangeResponse::Done { .. }) => response,
+    match databases::drop_database(&app, &principal, name.clone()).await {
+        Ok(_) => response,
         _ => {
             warn!(database = name, "cannot drop the database of a failed import");
             unavailable(format!(

@@ -19,6 +19,7 @@ pub(crate) mod recover;
 mod remote_copy;
 pub(crate) mod restoration;
 pub(crate) mod restore;
+pub(crate) mod servers;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod sql;

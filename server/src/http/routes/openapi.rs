@@ -3,7 +3,7 @@
 use axum::http::header;
 use axum::response::IntoResponse;
 
-const DESCRIPTION: &str = include_str!("../../../../docs/reference/openapi.yaml");
+const DESCRIPTION: &str = include_str!("../../../openapi.yaml");
 
 pub(crate) async fn serve() -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/yaml")], DESCRIPTION)

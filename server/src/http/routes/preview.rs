@@ -7,20 +7,21 @@ use quorate_core::configuration::{
     ConfigCommand, Configuration, DatabaseRules, Settings, ShardPresence,
 };
 use quorate_core::sql::{Consistency, Reply, Value};
-use quorate_io::config::DatabaseConfig;
 
-use crate::api::databases::{ChangePlan, DatabaseRequest, PlannedChanges, Preview};
-use crate::api::db_config_json::DbConfigJson;
-use crate::http::App;
+use crate::api::databases::{ChangePlan, PlannedChanges};
+use crate::api::settings::SettingsJson;
+use crate::http::{ApiError, App};
 
 /// Timeout for each query that summarizes a shard to be dropped.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of dropped shards whose contents are summarized.
 const INSPECTED_SHARDS_MAX: usize = 16;
 
-/// Every reason why `command` would be rejected.
-pub(crate) fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<String> {
-    configuration::problems(config, command).iter().map(ToString::to_string).collect()
+/// Fails with every reason why `command` would be rejected. Applying it would stop at the first.
+pub(super) fn check(config: &Configuration, command: &ConfigCommand) -> Result<(), ApiError> {
+    let problems = configuration::problems(config, command);
+    let message = Vec::from_iter(problems.iter().map(ToString::to_string)).join("\n");
+    problems.into_iter().next().map_or(Ok(()), |first| Err(ApiError { message, ..first.into() }))
 }
 
 /// The changes that a valid command makes.
@@ -35,7 +36,7 @@ pub(crate) fn moves(config: &Configuration, command: &ConfigCommand) -> PlannedC
     };
     let to_json = |config: &Configuration| {
         let database_config = config.databases.get(name?)?;
-        Some(DbConfigJson::of(&DatabaseRules::of(database_config), 0))
+        Some(SettingsJson::of(&DatabaseRules::of(database_config)))
     };
     let settings = to_json(config).zip(after.as_ref().and_then(to_json));
     PlannedChanges {
@@ -44,23 +45,12 @@ pub(crate) fn moves(config: &Configuration, command: &ConfigCommand) -> PlannedC
     }
 }
 
-pub(crate) async fn preview(
-    app: &App,
-    config: &Configuration,
-    request: &DatabaseRequest,
-    command: &ConfigCommand,
-) -> Preview {
-    let errors = problems(config, command);
-    if !errors.is_empty() {
-        return Preview::Refused { errors };
-    }
-    let lost = lost(app, config, command).await;
-    let notes = notes(config, request).into_iter().chain(zone_risk(config, command)).collect();
-    Preview::WouldDo(ChangePlan { moves: moves(config, command), lost, notes })
+pub(super) async fn plan(app: &App, config: &Configuration, command: &ConfigCommand) -> ChangePlan {
+    ChangePlan { moves: moves(config, command), lost: lost(app, config, command).await }
 }
 
 /// The warning about the loss of a zone, if `command` makes a database commit there.
-pub(super) fn zone_risk(config: &Configuration, command: &ConfigCommand) -> Option<String> {
+fn zone_risk(config: &Configuration, command: &ConfigCommand) -> Option<String> {
     let (ConfigCommand::CreateDatabase { name, rules, .. }
     | ConfigCommand::Configure { name, rules, .. }) = command
     else {
@@ -157,35 +147,13 @@ async fn query(
     }
 }
 
-/// Parser warnings for the submitted configuration, and settings in it that have no effect.
-pub(super) fn notes(config: &Configuration, request: &DatabaseRequest) -> Vec<String> {
-    let (DatabaseRequest::Create { config: Some(text), .. }
-    | DatabaseRequest::Configure { config: Some(text), .. }) = request
-    else {
-        return Vec::new();
-    };
-    let Ok((parsed, notes)) = DatabaseConfig::parse("the configuration", text.as_bytes()) else {
-        return Vec::new();
-    };
-    let mut notes: Vec<String> = notes.iter().map(ToString::to_string).collect();
-    let json: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
-    let defaults = &config.defaults;
-    let strategy = parsed.new_node_strategy != defaults.new_node_strategy;
-    let auto_remove =
-        parsed.auto_remove.as_ref().is_some_and(|setting| setting.value != defaults.auto_remove);
-    for (key, differs) in [("newNodeStrategy", strategy), ("autoRemoveOfflineServers", auto_remove)]
-    {
-        if differs && json.get(key).is_some() {
-            notes.push(format!(
-                "{key} is ignored: it is a cluster-wide setting, fixed when the cluster was \
-                 bootstrapped"
-            ));
-        }
-    }
-    if let DatabaseRequest::Configure { name, drop, .. } = request
+/// The effects of `command` that may be unintended.
+pub(super) fn warnings(config: &Configuration, command: &ConfigCommand) -> Vec<String> {
+    let mut notes = Vec::from_iter(zone_risk(config, command));
+    if let ConfigCommand::Configure { name, rules, drop, .. } = command
         && let Some(database_config) = config.databases.get(name)
     {
-        let named = parsed.rules().shards;
+        let named = &rules.shards;
         let omitted = database_config.shards.keys().filter(|shard| {
             *shard != configuration::MAIN && !named.contains_key(*shard) && !drop.contains(*shard)
         });

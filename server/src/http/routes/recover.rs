@@ -1,10 +1,10 @@
-//! `POST /admin/db/recover`: continues a shard that has lost its quorum from one of its copies.
+//! `POST /db/{db}/recover`: continues a shard that has lost its quorum from one of its copies.
 
 use std::collections::BTreeSet;
 
-use axum::extract::State;
+use axum::Extension;
+use axum::extract::{Path, Query, State};
 use axum::response::Response;
-use axum::{Extension, Json};
 use quorate_core::configuration::{ConfigCommand, MAIN, Rejection, Role, ShardRef};
 use quorate_core::node::{Cause, Condition, Subject};
 use quorate_core::transfer::CopyState;
@@ -12,38 +12,38 @@ use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, NodeId, Status};
 use serde_json::json;
 
-use super::barrier;
+use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
-use crate::api::admin::ChangeResponse;
+use super::sql::ShardParam;
 use crate::api::databases::RecoverRequest;
 use crate::auth::Principal;
-use crate::http::App;
 use crate::http::body::JsonBody;
+use crate::http::{ApiError, App};
 
 pub(crate) async fn recover(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
+    Path(database): Path<String>,
+    Query(params): Query<ShardParam>,
     JsonBody(request): JsonBody<RecoverRequest>,
-) -> Result<Json<ChangeResponse>, Response> {
-    app.auth.audit.action(&principal, "recovery of a shard requested", json!(request));
+) -> Changed {
+    let name = params.shard.as_deref().unwrap_or(MAIN);
+    let detail = json!({ "name": database, "shard": name, "change": request });
+    app.auth.audit.action(&principal, "recovery of a shard requested", detail);
     let status = app.status().await?;
     let config = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
-    let (database, name) = (&request.name, request.shard.as_deref().unwrap_or(MAIN));
-    let refused = |error| Json(ChangeResponse::Refused { error });
-    let Some(shard) = config.shard(database, name) else {
+    let refused = |error: String| Response::from(ApiError::conflict(error));
+    let Some(shard) = config.shard(&database, name) else {
         let (database, shard) = (database.clone(), name.to_owned());
-        return Ok(refused(Rejection::UnknownShard { database, shard }.to_string()));
+        return Err(ApiError::from(Rejection::UnknownShard { database, shard }).into());
     };
     if !status.conditions.iter().any(|condition| is_quorum_loss(condition, shard)) {
-        return Ok(refused(format!(
+        return Err(refused(format!(
             "{database}/{name} is not known to have lost its quorum, so nothing was changed; \
              `quorate status --db {database}` shows its state"
         )));
     }
-    let survivor = match survivor(&status, shard, request.from.as_deref()) {
-        Ok(survivor) => survivor,
-        Err(problem) => return Ok(refused(problem)),
-    };
+    let survivor = survivor(&status, shard, request.from.as_deref()).map_err(refused)?;
     let (log, server) = (shard.shard.log, config.name_of(survivor));
     // A server that has just failed is not recorded as away yet, and the command would not need it.
     let holders =
@@ -51,7 +51,7 @@ pub(crate) async fn recover(
     if let Some(silent) =
         holders.map(|node| config.name_of(*node)).find(|it| is_silent(&status, it))
     {
-        return Ok(refused(format!(
+        return Err(refused(format!(
             "{silent} has only just become unreachable; try again in a few seconds"
         )));
     }
@@ -59,7 +59,7 @@ pub(crate) async fn recover(
     let command =
         ConfigCommand::RecoverShard { log, survivor, stopped: BTreeSet::from_iter(stopped) };
     let scope = BarrierScope::Database(database.clone());
-    let response = barrier::commit(&app, Command::Change(command), scope).await;
+    let response = barrier::commit(&app, Command::Change(command), scope).await?;
     let mut warnings = vec![format!(
         "{database}/{name} continues from the copy on {server}; writes that did not reach it are lost"
     )];
@@ -68,7 +68,7 @@ pub(crate) async fn recover(
             "{database} no longer has a zone, and commits with a majority of all its masters"
         ));
     }
-    Ok(Json(response.with_warnings(warnings)))
+    Ok(response.with_warnings(warnings))
 }
 
 fn is_quorum_loss(condition: &Condition, shard: ShardRef<'_>) -> bool {

@@ -59,7 +59,7 @@ pub(super) async fn restore_with_warnings(
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
     let file = match snapshot_result(app.handle.upload(&database, &shard).await) {
         Ok(file) => file,
-        Err((code, problem)) => return error_response(code, &problem),
+        Err(error) => return error.into(),
     };
     let file = file.with_foreign_keys(enforces_foreign_keys(&app, &database, &shard).await);
     let file = match receive_upload(file, body).await {

@@ -10,14 +10,13 @@ use quorate_core::sql::{
     IdempotencyKey, Op, Position, Reply, Request, RequestError, SessionId, Statements,
 };
 use quorate_core::{ClusterId, Index, LogId, Term};
-use serde::Deserialize;
 use serde_json::json;
 
 use super::sql::{ShardParam, shard_error_response};
 use crate::api::sql::OnceBody;
 use crate::auth::Principal;
 use crate::http::App;
-use crate::http::body::JsonBodyOrDefault;
+use crate::http::body::NoBody;
 
 /// Timeout for opening a session.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,17 +56,12 @@ fn parse_session(text: &str) -> Result<((ClusterId, LogId), SessionId), String> 
     parse().ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
 }
 
-/// The body of `/session`, which has no fields.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct SessionBody {}
-
 pub(crate) async fn open(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
-    _: JsonBodyOrDefault<SessionBody>,
+    _: NoBody,
 ) -> Response {
     let request = Request {
         database,

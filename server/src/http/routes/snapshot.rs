@@ -16,7 +16,7 @@ use super::sql::ShardParam;
 use crate::api::backup::{SnapshotBody, SnapshotView};
 use crate::auth::{Need, Principal};
 use crate::http::body::JsonBodyOrDefault;
-use crate::http::{App, error_response, unavailable};
+use crate::http::{ApiError, App, error_response, unavailable};
 
 /// Default and maximum time to wait for the upload.
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -38,7 +38,7 @@ pub(crate) async fn snapshot(
             Json(SnapshotView { shard, lsn, time }).into_response()
         }
         Ok(CommandReply::Failed(error @ CommandError::Cluster(ClusterError::Refused(_)))) => {
-            error_response(StatusCode::NOT_FOUND, &error.to_string())
+            ApiError::from(error).into()
         }
         Ok(CommandReply::Failed(
             error @ CommandError::BackupSnapshot(SnapshotFailure::Disabled),

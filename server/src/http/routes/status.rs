@@ -23,7 +23,7 @@ use serde::Deserialize;
 
 use crate::api::cluster_stats::{ClusterStats, ClusterStatsBuilder, StatsSections};
 use crate::api::view::StatusView;
-use crate::http::{App, error_response, unavailable};
+use crate::http::{ApiError, App, error_response, unavailable};
 
 /// Timeout for the other servers' statistics.
 pub(super) const STATS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +69,9 @@ pub(super) async fn view(app: &App, sections: &StatsSections) -> Result<StatusVi
     {
         let problem =
             format!("database '{name}' does not exist; run `quorate db list` to see all databases");
-        return Err(error_response(StatusCode::NOT_FOUND, &problem));
+        return Err(ApiError::new(StatusCode::NOT_FOUND, problem)
+            .of_kind("unknown-database")
+            .into());
     }
     view.gathered = match &status.configuration {
         Some(configuration) => {

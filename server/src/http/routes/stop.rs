@@ -52,9 +52,9 @@ async fn stop_or_refuse(app: App, StopRequest { force }: StopRequest) -> Respons
     };
     app.shutdown.advance(Phase::Announced);
     let reason = app.handle.stopped().await;
-    let in_good_order = matches!(reason, Some(StopReason::Left));
+    let graceful = matches!(reason, Some(StopReason::Left));
     let reason = reason.map_or_else(|| "the process has exited".to_owned(), |r| r.to_string());
-    Json(StopResponse { in_good_order, reason, notes: Vec::from_iter(note) }).into_response()
+    Json(StopResponse { graceful, reason, notes: Vec::from_iter(note) }).into_response()
 }
 
 /// Tells the other servers that this node is about to stop, and returns the quorums that this ends.

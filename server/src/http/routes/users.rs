@@ -1,47 +1,39 @@
-//! `/users`: user and token management for admins.
+//! `/admin/users`: user and token management for admins.
 
 use std::sync::Arc;
 
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::Command;
 use quorate_core::configuration::{
-    AccessToken, ConfigCommand, Configuration, Grants, User, UserChange, UserRole, WILDCARD,
+    AccessToken, ConfigCommand, Grants, Rejection, User, UserChange,
 };
-use quorate_core::wire::BarrierScope;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::barrier;
+use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
-use crate::api::admin::ChangeResponse;
-use crate::api::users::{EXPIRES_MAX, Password, TokenView, UserRequest, UserResponse, UserView};
-use crate::auth;
-use crate::auth::{Principal, is_expired, unix_time};
-use crate::http::body::JsonBody;
-use crate::http::{App, error_response};
+use crate::api::admin::Change;
+use crate::api::users::{
+    EXPIRES_MAX, GrantRequest, NewToken, PasswordRequest, TokenRequest, TokenView, UserRequest,
+    UserView,
+};
+use crate::auth::{self, Need, Principal, is_expired, unix_time};
+use crate::http::body::{JsonBody, JsonBodyOrDefault, NoBody};
+use crate::http::{ApiError, App};
 
-impl UserRequest {
-    fn user(&self) -> &str {
-        let (Self::Add { user, .. }
-        | Self::Drop { user }
-        | Self::SetRole { user, .. }
-        | Self::Grant { user, .. }
-        | Self::Revoke { user, .. }
-        | Self::SetPassword { user, .. }
-        | Self::AddToken { user, .. }
-        | Self::DropToken { user, .. }) = self;
-        user
-    }
-}
-
-/// `role` on each of `databases`, or on the whole cluster if there are none.
-fn grants(role: UserRole, databases: Vec<String>) -> Grants {
-    match databases.is_empty() {
-        true => Grants::cluster(role),
-        false => databases.into_iter().map(|pattern| (pattern, role)).collect(),
-    }
+/// `GET /identity`: the caller's own name and role.
+pub(crate) async fn identity(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+) -> Json<Value> {
+    Json(json!({
+        "user": principal.name(),
+        "role": principal.cluster_role(app.handle.configuration().as_deref()),
+        "anonymous": principal.is_anonymous(),
+        "administers_databases": app.check(&principal, Need::SomeAdmin).is_ok(),
+    }))
 }
 
 pub(crate) async fn list(State(app): State<App>) -> Response {
@@ -55,7 +47,7 @@ pub(crate) async fn list(State(app): State<App>) -> Response {
 fn view(name: &str, user: &User, now: u64) -> UserView {
     let token = |(name, token): (&String, &AccessToken)| TokenView {
         name: name.clone(),
-        made: token.created,
+        created: token.created,
         expires: token.expires,
         expired: is_expired(token, now),
         limit: token.limit.clone(),
@@ -69,74 +61,126 @@ fn view(name: &str, user: &User, now: u64) -> UserView {
     }
 }
 
-pub(crate) async fn change(
+pub(crate) async fn show(
+    State(app): State<App>,
+    Path(name): Path<String>,
+) -> Result<Json<UserView>, Response> {
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let unknown = || ApiError::from(Rejection::UnknownUser { name: format!("{name:.80}") });
+    Ok(Json(view(&name, config.users.get(&name).ok_or_else(unknown)?, unix_time())))
+}
+
+pub(crate) async fn add(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
+    Path(user): Path<String>,
     JsonBody(request): JsonBody<UserRequest>,
-) -> Response {
-    let mut detail = json!(request);
-    if let Some(password) = detail.get_mut("password") {
-        *password = "***".into();
-    }
-    app.auth.audit.action(&principal, "user change requested", detail);
-    let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
-    let user = request.user().to_owned();
-    if let UserRequest::AddToken { name, .. } = &request {
-        let blocking = expired(configuration.users.get(&user), name.as_deref());
-        for token in blocking {
-            let change = UserChange::DropToken { name: token };
-            let command = ConfigCommand::User { name: user.clone(), change };
-            // If this fails, adding the new token reports the conflict.
-            let _ = app.handle.command(Command::Change(command)).await;
-        }
-    }
-    let prepared = match prepare_change(&app, &configuration, request).await {
-        Ok(prepared) => prepared,
-        Err(response) => return response,
+) -> Result<(StatusCode, Change), Response> {
+    let password = match request.password {
+        Some(password) => Some(app.auth.hash(password).await?),
+        None => None,
     };
-    let command = ConfigCommand::User { name: user, change: prepared.change };
-    let change = barrier::commit(&app, Command::Change(command), BarrierScope::Configuration).await;
-    let committed = matches!(change, ChangeResponse::Done { .. });
-    let (token, name) = prepared.token.filter(|_| committed).unzip();
-    Json(UserResponse { change, token, name }).into_response()
+    let change = UserChange::Add { grants: request.grants, password };
+    Ok((StatusCode::CREATED, commit(&app, &principal, user, change).await?))
 }
 
-/// A user change and, for `AddToken`, the new token and its name.
-struct PreparedChange {
-    change: UserChange,
-    token: Option<(String, String)>,
+pub(crate) async fn remove(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(user): Path<String>,
+    _: NoBody,
+) -> Changed {
+    commit(&app, &principal, user, UserChange::Drop).await
 }
 
-async fn prepare_change(
-    app: &App,
-    configuration: &Configuration,
-    request: UserRequest,
-) -> Result<PreparedChange, Response> {
-    let hash = async |password: Option<Password>| match password {
-        Some(password) => app.auth.hash(password).await.map(Some),
-        None => Ok(None),
+pub(crate) async fn grant(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path((user, pattern)): Path<(String, String)>,
+    JsonBody(request): JsonBody<GrantRequest>,
+) -> Changed {
+    commit(&app, &principal, user, UserChange::Grant { pattern, role: request.role }).await
+}
+
+pub(crate) async fn revoke(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path((user, pattern)): Path<(String, String)>,
+    _: NoBody,
+) -> Changed {
+    commit(&app, &principal, user, UserChange::Revoke { pattern }).await
+}
+
+pub(crate) async fn set_password(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(user): Path<String>,
+    JsonBody(request): JsonBody<PasswordRequest>,
+) -> Changed {
+    let hash = app.auth.hash(request.password).await?;
+    commit(&app, &principal, user, UserChange::Password(Some(hash))).await
+}
+
+pub(crate) async fn remove_password(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(user): Path<String>,
+    _: NoBody,
+) -> Changed {
+    commit(&app, &principal, user, UserChange::Password(None)).await
+}
+
+pub(crate) async fn add_token(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(user): Path<String>,
+    JsonBodyOrDefault(request): JsonBodyOrDefault<TokenRequest>,
+) -> Result<(StatusCode, Json<NewToken>), Response> {
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let (secret, token) = new_token(request.expires_seconds, request.limit)?;
+    for name in expired(config.users.get(&user), request.name.as_deref()) {
+        let change = UserChange::DropToken { name };
+        let command = ConfigCommand::User { name: user.clone(), change };
+        // If this fails, adding the new token reports the conflict.
+        let _ = app.handle.command(Command::Change(command)).await;
+    }
+    let name = request.name.unwrap_or_else(|| free_name(config.users.get(&user)));
+    let change = UserChange::AddToken { name: name.clone(), token };
+    let change = commit(&app, &principal, user, change).await?;
+    Ok((StatusCode::CREATED, Json(NewToken { change, token: secret, name })))
+}
+
+pub(crate) async fn remove_token(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path((user, name)): Path<(String, String)>,
+    _: NoBody,
+) -> Changed {
+    commit(&app, &principal, user, UserChange::DropToken { name }).await
+}
+
+/// Logs a change without its hashes, and commits it.
+async fn commit(app: &App, principal: &Principal, user: String, change: UserChange) -> Changed {
+    let (action, mut detail) = match &change {
+        UserChange::Add { grants, password } => {
+            ("add", json!({ "grants": grants, "password": password.as_ref().map(|_| "***") }))
+        }
+        UserChange::Drop => ("drop", json!({})),
+        UserChange::Grant { pattern, role } => {
+            ("grant", json!({ "database": pattern, "role": role }))
+        }
+        UserChange::Revoke { pattern } => ("revoke", json!({ "database": pattern })),
+        UserChange::Password(hash) => {
+            ("set-password", json!({ "password": hash.as_ref().map(|_| "***") }))
+        }
+        UserChange::AddToken { name, token } => {
+            ("add-token", json!({ "name": name, "expires": token.expires, "limit": token.limit }))
+        }
+        UserChange::DropToken { name } => ("drop-token", json!({ "name": name })),
     };
-    let change = match request {
-        UserRequest::Add { role, databases, password, .. } => {
-            UserChange::Add { grants: grants(role, databases), password: hash(password).await? }
-        }
-        UserRequest::Drop { .. } => UserChange::Drop,
-        UserRequest::SetRole { role, .. } => {
-            UserChange::Grant { pattern: WILDCARD.to_owned(), role }
-        }
-        UserRequest::Grant { role, database, .. } => UserChange::Grant { pattern: database, role },
-        UserRequest::Revoke { database, .. } => UserChange::Revoke { pattern: database },
-        UserRequest::SetPassword { password, .. } => UserChange::Password(hash(password).await?),
-        UserRequest::AddToken { user, name, expires_seconds, role, databases } => {
-            let is_limited = role.is_some() || !databases.is_empty();
-            let limit = is_limited.then(|| grants(role.unwrap_or(UserRole::Admin), databases));
-            let name = name.unwrap_or_else(|| free_name(configuration.users.get(&user)));
-            return new_token(name, expires_seconds, limit)
-                .map_err(|(code, problem)| error_response(code, &problem));
-        }
-        UserRequest::DropToken { name, .. } => UserChange::DropToken { name },
-    };
-    Ok(PreparedChange { change, token: None })
+    (detail["change"], detail["user"]) = (json!(action), json!(user));
+    app.auth.audit.action(principal, "user change requested", detail);
+    barrier::submit(app, ConfigCommand::User { name: user, change }).await
 }
 
 /// Expired tokens that block a new one, because they have its name or the user is at the token
@@ -157,23 +201,21 @@ fn free_name(user: Option<&Arc<User>>) -> String {
     names.find(|name| !taken(name)).unwrap_or_default()
 }
 
+/// A new secret, and the token that the cluster stores for it.
 fn new_token(
-    name: String,
     expires_seconds: Option<u64>,
     limit: Option<Grants>,
-) -> Result<PreparedChange, (StatusCode, String)> {
+) -> Result<(String, AccessToken), ApiError> {
     if expires_seconds.is_some_and(|seconds| seconds == 0 || seconds > EXPIRES_MAX.as_secs()) {
         let problem = "\"expires_seconds\" must be between 1 and 3153600000 (100 years); omit it for a \
              token that does not expire";
-        return Err((StatusCode::BAD_REQUEST, problem.to_owned()));
+        return Err(ApiError::invalid(problem));
     }
-    let (token, hash) =
-        auth::generate().map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    let (token, hash) = auth::generate()
+        .map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))?;
     let created = unix_time();
     let expires = expires_seconds.map(|seconds| created + seconds);
-    let value = AccessToken { hash, created, expires, limit };
-    let change = UserChange::AddToken { name: name.clone(), token: value };
-    Ok(PreparedChange { change, token: Some((token.to_string(), name)) })
+    Ok((token.to_string(), AccessToken { hash, created, expires, limit }))
 }
 
 #[cfg(test)]
@@ -186,7 +228,7 @@ mod tests {
 
     #[test]
     fn request_debug_output_redacts_password() {
-        let text = r#"{"todo": "add", "user": "ada", "role": "admin", "password": "do-not-print"}"#;
+        let text = r#"{"grants": {"*": "admin"}, "password": "do-not-print"}"#;
         let request: UserRequest = serde_json::from_str(text).unwrap();
         assert!(!format!("{request:?}").contains("do-not-print"), "{request:?}");
         assert!(serde_json::to_string(&request).unwrap().contains("do-not-print"));
@@ -225,21 +267,15 @@ mod tests {
     #[test]
     fn token_lifetime_is_bounded() {
         for wrong in [0, EXPIRES_MAX.as_secs() + 1, u64::MAX] {
-            assert!(new_token("t".to_owned(), Some(wrong), None).is_err());
+            assert!(new_token(Some(wrong), None).is_err());
         }
-        let prepared = new_token("t".to_owned(), Some(60), None).unwrap_or_else(|_| panic!());
-        let UserChange::AddToken { token, .. } = prepared.change else { panic!() };
+        let (_, token) = new_token(Some(60), None).unwrap();
         assert_eq!(token.expires, Some(token.created + 60));
     }
 
     #[test]
-    fn response_with_token_round_trips() {
-        let change = ChangeResponse::done(3, Vec::new());
-        let response =
-            UserResponse { change, token: Some("x".to_owned()), name: Some("t".to_owned()) };
-        let text = serde_json::to_string(&response).unwrap();
-        assert_eq!(text, r#"{"outcome":"done","version":3,"token":"x","name":"t"}"#);
-        let parsed: UserResponse = serde_json::from_str(&text).unwrap();
-        assert_eq!(parsed.token.as_deref(), Some("x"));
+    fn response_of_a_later_release_is_understood() {
+        let text = r#"{"version":3,"pending":[],"warnings":[],"token":"x","name":"t","new":{}}"#;
+        assert_eq!(serde_json::from_str::<NewToken>(text).unwrap().token, "x");
     }
 }

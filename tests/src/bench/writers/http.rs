@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
-use hyper::{Request, StatusCode};
+use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use quorate_tests::Node;
 use serde_json::Value;
@@ -42,7 +42,23 @@ impl Http {
         path: &str,
         json: String,
     ) -> Result<(StatusCode, Bytes), Error> {
-        let request = Request::post(path)
+        self.send(Method::POST, path, json).await
+    }
+
+    pub(crate) async fn create_database(&mut self, name: &str) {
+        let sent = self.send(Method::PUT, &format!("/db/{name}"), String::new()).await;
+        assert_eq!(sent.expect("send a request").0, StatusCode::CREATED);
+    }
+
+    async fn send(
+        &mut self,
+        method: Method,
+        path: &str,
+        json: String,
+    ) -> Result<(StatusCode, Bytes), Error> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
             .header(HOST, HeaderValue::from_static("localhost"))
             .header(AUTHORIZATION, &self.authorization)
             .header(CONTENT_TYPE, HeaderValue::from_static("application/json"))

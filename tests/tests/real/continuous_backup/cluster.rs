@@ -51,9 +51,7 @@ fn opens(lab: &Lab, node: &Node, token: &str) -> bool {
 }
 
 fn config(node: &Node, database: &str) -> Value {
-    let mut config = node.get(&format!("/db/{database}")).expect("a response").1["config"].take();
-    config["version"].take();
-    config
+    node.get(&format!("/db/{database}")).expect("a response").1["settings"].take()
 }
 
 fn rebuild_by_the_runbook(store: &Store) {

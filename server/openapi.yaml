@@ -8,7 +8,8 @@ info:
     unless it has an `x-scope`. With `database`, a role on that database is enough, and without one the
     database appears not to exist. With `visible`, the response is limited to the caller's databases.
     With `own`, an admin of some databases may use the operation for those.
-    Responses may gain fields in later releases. The libSQL routes (`/db/{db}/v1` to `/v3`, and WebSocket) follow the Hrana
+    Any response may gain fields in a later release, even where its schema is shared with a request.
+    The libSQL routes (`/db/{db}/v1` to `/v3`, and WebSocket) follow the Hrana
     specification and are not described here. Nor is sqld's first HTTP API (`POST /db/{db}` and
     `GET /db/{db}/version`, also without `/db/{db}`).
 servers:
@@ -18,6 +19,7 @@ security: [{ token: [] }, { password: [] }]
 paths:
   /:
     get:
+      operationId: getConsole
       summary: The web console
       x-role: none
       security: []
@@ -25,6 +27,7 @@ paths:
         "200": { description: The page., content: { text/html: {} } }
   /console/{file}:
     get:
+      operationId: getConsoleFile
       summary: A static file of the web console
       x-role: none
       security: []
@@ -34,6 +37,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /openapi.yaml:
     get:
+      operationId: getDescription
       summary: This description
       x-role: none
       security: []
@@ -41,6 +45,7 @@ paths:
         "200": { description: The description., content: { application/yaml: {} } }
   /healthz:
     get:
+      operationId: checkLiveness
       summary: Whether the node is running, with or without a quorum
       x-role: none
       security: []
@@ -49,6 +54,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /readyz:
     get:
+      operationId: checkReadiness
       summary: Whether the node can serve requests
       x-role: none
       security: []
@@ -61,6 +67,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /status:
     get:
+      operationId: getStatus
       summary: The node's view of itself and the cluster
       description: Each parameter makes the node ask all servers, for up to 2 s.
       x-role: monitor
@@ -73,6 +80,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /overview:
     get:
+      operationId: getOverview
       summary: The status, problems, redundancy, lag and recent events
       x-role: monitor
       responses:
@@ -80,6 +88,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /layout:
     get:
+      operationId: getLayout
       summary: Servers, shards and owners, for clients
       x-role: monitor
       x-scope: visible
@@ -88,6 +97,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /events:
     get:
+      operationId: followLayout
       summary: The layout and each change of it
       x-role: monitor
       x-scope: visible
@@ -96,6 +106,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /metrics:
     get:
+      operationId: getMetrics
       summary: Prometheus metrics
       x-role: monitor
       responses:
@@ -103,6 +114,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db:
     get:
+      operationId: listDatabases
       summary: List the databases
       x-role: monitor
       x-scope: visible
@@ -113,15 +125,69 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}:
     get:
-      summary: One database, with its configuration
+      operationId: getDatabase
+      summary: One database, with its settings
       x-role: monitor
       x-scope: database
       parameters: [$ref: "#/components/parameters/db"]
       responses:
         "200": { description: The database., content: { application/json: { schema: { $ref: "#/components/schemas/Database" } } } }
         default: { $ref: "#/components/responses/Error" }
+    put:
+      operationId: createDatabase
+      summary: Create a database
+      x-role: admin
+      x-scope: own
+      parameters: [{ name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: orders }]
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                settings: { $ref: "#/components/schemas/Settings" }
+                like: { $ref: "#/components/schemas/OptionalName", description: The database whose settings replace the node's defaults. }
+                dry_run: { type: boolean, description: "Change nothing, and return 200 with `plan`." }
+            example: { settings: { changeFeed: true } }
+      responses:
+        "201": { $ref: "#/components/responses/Change" }
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+    patch:
+      operationId: configureDatabase
+      summary: Replace some settings of a database, or drop shards
+      x-role: admin
+      x-scope: own
+      parameters: [{ name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: orders }]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                settings: { $ref: "#/components/schemas/Settings" }
+                drop_shards: { type: array, items: { $ref: "#/components/schemas/Name" }, description: Their files are archived. }
+                expect: { anyOf: [$ref: "#/components/schemas/PlannedChanges", type: "null"], description: Refuse unless the `moves` of a dry run still hold. }
+                dry_run: { type: boolean, description: "Change nothing, and return 200 with `plan`." }
+            example: { settings: { maxSize: 500 } }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: dropDatabase
+      summary: Drop a database and archive its files
+      x-role: admin
+      x-scope: own
+      parameters: [{ name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: orders }]
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
   /db/{db}/copies:
     get:
+      operationId: listCopies
       summary: The state of each copy
       x-role: monitor
       x-scope: database
@@ -133,6 +199,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/query:
     post:
+      operationId: query
       summary: Run a read-only transaction
       x-role: reader
       x-scope: database
@@ -148,6 +215,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/execute:
     post:
+      operationId: execute
       summary: Run a transaction that may write
       x-role: writer
       x-scope: database
@@ -167,6 +235,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/changes:
     get:
+      operationId: readChanges
       summary: Read the change feed of a shard
       description: >-
         Returns a page, or server-sent events if `Accept` names `text/event-stream`. The status is 409 if
@@ -201,6 +270,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/session:
     post:
+      operationId: openSession
       summary: Open a session for exactly-once writes
       x-role: writer
       x-scope: database
@@ -212,6 +282,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/verify:
     post:
+      operationId: verifyShard
       summary: Compare the content of all copies of a shard
       x-role: admin
       x-scope: database
@@ -219,13 +290,14 @@ paths:
       requestBody:
         content:
           application/json:
-            schema: { type: object, additionalProperties: false, properties: { timeout_ms: { type: integer } } }
+            schema: { type: object, additionalProperties: false, properties: { timeout_ms: { $ref: "#/components/schemas/Timeout" } } }
             example: { timeout_ms: 30000 }
       responses:
         "200": { description: The comparison., content: { application/json: { schema: { $ref: "#/components/schemas/Comparison" } } } }
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/sync:
     post:
+      operationId: syncCopies
       summary: Start bringing this node's copies up to date
       x-role: admin
       parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
@@ -236,7 +308,6 @@ paths:
               type: object
               additionalProperties: false
               properties:
-                shard: { type: string }
                 full: { type: boolean, description: Transfer a snapshot even if the log would be enough. }
                 force: { type: boolean, description: "With `full`: replace even a healthy copy." }
             example: { full: false }
@@ -259,6 +330,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/snapshot:
     post:
+      operationId: snapshotShard
       summary: Store a snapshot of a shard in the continuous backup, and wait for it
       x-role: admin
       x-scope: database
@@ -270,7 +342,7 @@ paths:
               type: object
               additionalProperties: false
               properties:
-                timeout_ms: { type: integer, description: How long to wait. The default is one hour. }
+                timeout_ms: { $ref: "#/components/schemas/Timeout", description: How long to wait. The default is one hour. }
             example: { timeout_ms: 60000 }
       responses:
         "200":
@@ -287,6 +359,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/usage:
     get:
+      operationId: getUsage
       summary: The size, quota and load of a database, with its costliest statements
       x-role: admin
       x-scope: database
@@ -298,6 +371,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/backup:
     get:
+      operationId: downloadShard
       summary: Download this node's copy of a shard
       x-role: admin
       x-scope: database
@@ -312,6 +386,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/restore:
     post:
+      operationId: restoreShard
       summary: Replace a shard's content with a SQLite file
       x-role: admin
       x-scope: database
@@ -319,78 +394,230 @@ paths:
         - $ref: "#/components/parameters/db"
         - $ref: "#/components/parameters/shard"
         - { name: timeout_ms, in: query, description: Counted from the end of the upload., schema: { type: integer }, example: 60000 }
-      requestBody: { required: true, content: { application/vnd.sqlite3: {} } }
+      requestBody: { required: true, content: { application/vnd.sqlite3: {}, application/octet-stream: { schema: { type: string, format: binary } } } }
       responses:
         "200": { $ref: "#/components/responses/Restored" }
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/import:
     post:
+      operationId: importDatabase
       summary: Create a database from a SQLite file
       x-role: admin
       x-scope: own
       parameters:
-        - { name: db, in: path, required: true, schema: { type: string }, example: imported }
-        - { name: config, in: query, description: The database configuration as JSON text., schema: { type: string } }
-        - { name: copies, in: query, description: Overrides its `copies`., schema: { type: integer } }
-        - { name: zone, in: query, description: Overrides its `zone`., schema: { type: string } }
-      requestBody: { required: true, content: { application/vnd.sqlite3: {} } }
+        - { name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: imported }
+        - { name: settings, in: query, content: { application/json: { schema: { $ref: "#/components/schemas/Settings" } } } }
+      requestBody: { required: true, content: { application/vnd.sqlite3: {}, application/octet-stream: { schema: { type: string, format: binary } } } }
       responses:
-        "200": { $ref: "#/components/responses/Restored" }
+        "201": { $ref: "#/components/responses/Restored" }
+        "431": { description: "The settings exceed the 16 KiB of a request's head. Create the database, and then restore it." }
         default: { $ref: "#/components/responses/Error" }
-  /admin/db/preview:
-    post:
-      summary: Describe what a change of a database would do
+  /db/{db}/owner:
+    put:
+      operationId: setOwner
+      summary: Set or clear the static owner of a shard
       x-role: admin
-      x-scope: own
-      requestBody: { $ref: "#/components/requestBodies/DatabaseChange" }
-      responses:
-        "200":
-          description: The plan, or why the change would be refused.
-          content:
-            application/json:
-              schema:
-                type: object
-                required: [outcome]
-                properties:
-                  outcome: { enum: [would-do, refused] }
-                  moves: { $ref: "#/components/schemas/PlannedChanges" }
-                  lost: { $ref: "#/components/schemas/Strings" }
-                  notes: { $ref: "#/components/schemas/Strings" }
-                  errors: { $ref: "#/components/schemas/Strings" }
-        default: { $ref: "#/components/responses/Error" }
-  /admin/db:
-    post:
-      summary: Create, change or drop a database
-      x-role: admin
-      x-scope: own
-      requestBody: { $ref: "#/components/requestBodies/DatabaseChange" }
-      responses:
-        "200": { $ref: "#/components/responses/Change" }
-        default: { $ref: "#/components/responses/Error" }
-  /admin/db/recover:
-    post:
-      summary: Continue a shard that has lost its quorum from one of its copies
-      description: Writes that did not reach that copy are lost. It is refused while the shard has a quorum.
-      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
       requestBody:
         required: true
         content:
           application/json:
             schema:
               type: object
-              required: [name]
+              additionalProperties: false
               properties:
-                name: { type: string }
-                shard: { type: string }
-                from: { type: string, description: The server whose copy is kept. The default has applied most. }
-                stopped: { $ref: "#/components/schemas/Strings", description: Confirms that these servers are stopped. It must name all that are away and have a copy. }
-            example: { name: demo, stopped: [n2, n3] }
+                server: { $ref: "#/components/schemas/OptionalName", description: Null for automatic ownership. }
+                dry_run: { type: boolean, description: "Change nothing, and return 200 with `plan`." }
+            example: { server: n1 }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
-  /admin/server:
+  /db/{db}/copies/{server}:
+    patch:
+      operationId: changeCopy
+      summary: Take a copy offline, or bring it back
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard", $ref: "#/components/parameters/server"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [offline]
+              properties:
+                offline: { type: boolean }
+            example: { offline: false }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/recover:
     post:
-      summary: Change or remove a server
+      operationId: recoverShard
+      summary: Continue a shard that has lost its quorum from one of its copies
+      description: Writes that did not reach that copy are lost. It is refused while the shard has a quorum.
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                from: { type: [string, "null"], description: The server whose copy is kept. The default has applied most. }
+                stopped: { $ref: "#/components/schemas/Strings", description: Confirms that these servers are stopped. It must name all that are away and have a copy. }
+            example: { stopped: [n2, n3] }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/signed-tokens:
+    delete:
+      operationId: revokeSignedTokens
+      summary: Revoke the signed tokens that have been issued for a database so far
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db"]
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /identity:
+    get:
+      operationId: getIdentity
+      summary: The caller's name and role
+      x-role: monitor
+      x-scope: visible
+      responses:
+        "200": { description: The caller., content: { application/json: { schema: { $ref: "#/components/schemas/Identity" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/servers:
+    get:
+      operationId: listServers
+      summary: Each server's release, disk, certificate and recent load
+      x-role: monitor
+      responses:
+        "200": { description: The servers that answered within 2 s., content: { application/json: { schema: { $ref: "#/components/schemas/Processes" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/servers/{server}:
+    delete:
+      operationId: removeServer
+      summary: Remove a server from the cluster
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/server"]
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/servers/{server}/leave:
+    post:
+      operationId: leaveCluster
+      summary: Start moving a server's copies elsewhere, and then remove it
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/server"]
+      responses:
+        "202": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/servers/{server}/role:
+    put:
+      operationId: setRole
+      summary: Make a server a master or a replica
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/server"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [role]
+              properties:
+                role: { enum: [master, replica] }
+            example: { role: master }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/servers/{server}/registration:
+    put:
+      operationId: setRegistration
+      summary: Choose whether a server stays a member while it is down
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/server"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [registration]
+              properties:
+                registration: { enum: [static, dynamic] }
+            example: { registration: static }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/tie-breakers:
+    get:
+      operationId: getTieBreakers
+      summary: The preferred tie-breakers
+      x-role: admin
+      responses:
+        "200": { description: The servers., content: { application/json: { schema: { $ref: "#/components/schemas/TieBreakers" } } } }
+        default: { $ref: "#/components/responses/Error" }
+    put:
+      operationId: setTieBreakers
+      summary: Choose the preferred tie-breakers
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { $ref: "#/components/schemas/TieBreakers" }
+            example: { servers: [n1] }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/backup-recipients:
+    get:
+      operationId: getBackupRecipients
+      summary: The public keys to which the continuous backup is encrypted
+      x-role: admin
+      responses:
+        "200": { description: The keys., content: { application/json: { schema: { $ref: "#/components/schemas/Recipients" } } } }
+        default: { $ref: "#/components/responses/Error" }
+    put:
+      operationId: setBackupRecipients
+      summary: Replace those keys
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { $ref: "#/components/schemas/Recipients" }
+            example: { recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p] }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/restoration:
+    put:
+      operationId: beginRestoration
+      summary: Begin the restore of a whole cluster
+      description: For `quorate restore-cluster`. It begins only in a cluster without databases, which refuses writes until it is finished.
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { $ref: "#/components/schemas/Restoration" }
+            example: { source: 0123456789abcdef0123456789abcdef }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/restoration/finish:
+    post:
+      operationId: finishRestoration
+      summary: Finish the restore of a whole cluster
       x-role: admin
       requestBody:
         required: true
@@ -399,71 +626,18 @@ paths:
             schema:
               type: object
               additionalProperties: false
-              required: [server, todo]
+              required: [restoration, credentials]
               properties:
-                server: { type: string, description: Name or ID. }
-                todo: { enum: [remove, leave, set-master, set-replica, set-static, set-dynamic] }
-            example: { server: n1, todo: set-static }
-      responses:
-        "200": { $ref: "#/components/responses/Change" }
-        default: { $ref: "#/components/responses/Error" }
-  /admin/tie-breakers:
-    post:
-      summary: Choose the preferred tie-breakers
-      x-role: admin
-      requestBody:
-        required: true
-        content:
-          application/json:
-            schema:
-              type: object
-              required: [servers]
-              properties:
-                servers: { type: array, items: { type: string }, description: "Names of masters, best first. Empty for an automatic choice." }
-            example: { servers: [n1] }
-      responses:
-        "200": { $ref: "#/components/responses/Change" }
-        default: { $ref: "#/components/responses/Error" }
-  /admin/backup-recipients:
-    post:
-      summary: Set the public keys to which the continuous backup is encrypted
-      x-role: admin
-      requestBody:
-        required: true
-        content:
-          application/json:
-            schema:
-              type: object
-              required: [recipients]
-              properties:
-                recipients: { type: array, maxItems: 16, items: { type: string }, description: "Public keys of age, which replace the current ones. Empty for no encryption." }
-            example: { recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p] }
-      responses:
-        "200": { $ref: "#/components/responses/Change" }
-        default: { $ref: "#/components/responses/Error" }
-  /admin/restoration:
-    post:
-      summary: Begin or finish the restore of a whole cluster
-      description: For `quorate restore-cluster`. It begins only in a cluster without databases, which refuses writes until it is finished.
-      x-role: admin
-      requestBody:
-        required: true
-        content:
-          application/json:
-            schema:
-              type: object
-              required: [source]
-              properties:
-                source: { type: string, description: The ID of the cluster that wrote the backup. }
-                at_micros: { type: [integer, "null"], description: "The time that is restored, in Unix microseconds." }
-                finish: { type: [object, "null"], description: The `credentials` of the backup's newest manifest. Omit it to begin. }
-            example: { source: 0123456789abcdef0123456789abcdef }
+                restoration: { $ref: "#/components/schemas/Restoration" }
+                credentials: { type: object, description: Those of the backup's newest manifest. }
+            example: { restoration: { source: 0123456789abcdef0123456789abcdef }, credentials: { users: {}, signed_tokens: { keys: {}, revoked: {} } } }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
   /admin/merge:
     post:
-      summary: Merge this cluster into another
+      operationId: mergeCluster
+      summary: Start or renew a merge of this cluster into another
       x-role: admin
       requestBody:
         required: true
@@ -473,13 +647,15 @@ paths:
               type: object
               additionalProperties: false
               required: [into]
-              properties: { into: { type: string, description: The ID of the cluster that remains. } }
+              properties:
+                into: { $ref: "#/components/schemas/ClusterId" }
             example: { into: 0123456789abcdef0123456789abcdef }
       responses:
-        "200": { $ref: "#/components/responses/Change" }
+        "202": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
   /admin/archives:
     get:
+      operationId: listArchives
       summary: The databases that merges have archived on this node
       x-role: admin
       responses:
@@ -498,6 +674,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
   /admin/activity:
     get:
+      operationId: listActivity
       summary: The running statements and open transactions of the cluster
       x-role: admin
       x-scope: own
@@ -518,16 +695,18 @@ paths:
                       properties:
                         id: { type: string }
                         user: { type: string }
+                        client: { type: [string, "null"], description: The IP address of its client or proxy. }
                         database: { type: string }
                         shard: { type: string }
                         transaction: { type: boolean, description: Whether it is an interactive transaction. }
                         age_ms: { type: integer }
                         state: { enum: [running, idle, blocked, waiting, committing, stopping] }
                         holds_lock: { type: boolean }
-                        sql: { type: string, description: The first 500 bytes of its current statements. }
+                        sql: { type: string, description: The first 500 bytes of its current or last statements. }
         default: { $ref: "#/components/responses/Error" }
   /admin/usage:
     get:
+      operationId: listUsage
       summary: The size, quota and load of each database
       x-role: admin
       x-scope: own
@@ -536,26 +715,20 @@ paths:
           description: The report, without statements.
           content: { application/json: { schema: { $ref: "#/components/schemas/Usage" } } }
         default: { $ref: "#/components/responses/Error" }
-  /admin/cancel:
-    post:
-      summary: End a statement or a transaction, and wait up to 10 s for that
+  /admin/activity/{id}:
+    delete:
+      operationId: cancelActivity
+      summary: End a statement or a transaction
+      description: The status is 504 if it has not ended after 10 s.
       x-role: admin
       x-scope: own
-      requestBody:
-        required: true
-        content:
-          application/json:
-            schema: { type: object, additionalProperties: false, required: [id], properties: { id: { type: string } } }
-            example: { id: "n1:4711" }
+      parameters: [{ name: id, in: path, required: true, schema: { type: string, minLength: 1 }, example: "n1:4711" }]
       responses:
-        "200":
-          description: The outcome. `ended` includes a statement that has completed in the meantime.
-          content:
-            application/json:
-              schema: { type: object, required: [outcome], properties: { outcome: { enum: [ended, not-found, still-running] } } }
+        "204": { description: "It was cancelled, or has completed in the meantime." }
         default: { $ref: "#/components/responses/Error" }
   /admin/keys:
     get:
+      operationId: listKeys
       summary: List the keys that verify signed tokens
       x-role: admin
       responses:
@@ -570,27 +743,37 @@ paths:
                   required: [name, key]
                   properties: { name: { type: string }, key: { type: string, description: In URL-safe base64. } }
         default: { $ref: "#/components/responses/Error" }
-    post:
-      summary: Add or drop a key, or revoke the signed tokens of a database
+  /admin/keys/{key}:
+    put:
+      operationId: addKey
+      summary: Accept the tokens that a key has signed
       x-role: admin
+      parameters: [{ name: key, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: app }]
       requestBody:
         required: true
         content:
           application/json:
             schema:
               type: object
-              required: [todo]
+              additionalProperties: false
+              required: [key]
               properties:
-                todo: { enum: [add, drop, revoke] }
-                name: { type: string, description: "The key's name, for `add` and `drop`." }
-                key: { type: string, description: "For `add`: an Ed25519 public key, in PEM format or URL-safe base64." }
-                database: { type: string, description: For `revoke`. }
-            example: { todo: revoke, database: demo }
+                key: { type: string, description: "An Ed25519 public key, in PEM format or URL-safe base64." }
+            example: { key: "l0ZEzXzoZ9JitW16kDf-b8s5Jk9x70G7boiDDn5xguQ" }
+      responses:
+        "201": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: dropKey
+      summary: Drop a key, which revokes its tokens
+      x-role: admin
+      parameters: [{ name: key, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: app }]
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
-  /users:
+  /admin/users:
     get:
+      operationId: listUsers
       summary: List the users
       x-role: admin
       responses:
@@ -598,31 +781,131 @@ paths:
           description: The users.
           content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/User" } } } }
         default: { $ref: "#/components/responses/Error" }
-    post:
-      summary: Change a user, or create a token
+  /admin/users/{user}:
+    put:
+      operationId: addUser
+      summary: Add a user
       x-role: admin
+      parameters: [{ name: user, in: path, required: true, schema: { $ref: "#/components/schemas/UserName" }, example: guest }]
       requestBody:
         required: true
         content:
           application/json:
             schema:
               type: object
-              required: [todo, user]
+              additionalProperties: false
+              required: [grants]
               properties:
-                todo: { enum: [add, drop, set-role, grant, revoke, set-password, add-token, drop-token] }
-                user: { type: string }
-                role: { $ref: "#/components/schemas/Role", description: "For `add`, `set-role` and `grant`; an upper limit for `add-token`." }
-                database: { type: string, description: "For `grant` and `revoke`: a name, or a prefix followed by `*`." }
-                databases: { $ref: "#/components/schemas/Strings", description: "For `add` and `add-token`: limits access to these patterns." }
-                password: { type: string, description: "For `add` and `set-password`." }
-                name: { type: string, description: "The token's name, for `add-token` and `drop-token`." }
-                expires_seconds: { type: integer, description: For `add-token`. }
-            example: { todo: add-token, user: app, expires_seconds: 3600 }
+                grants: { $ref: "#/components/schemas/Grants" }
+                password: { anyOf: [$ref: "#/components/schemas/Password", type: "null"] }
+            example: { grants: { demo: reader } }
+      responses:
+        "201": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+    get:
+      operationId: getUser
+      summary: One user
+      x-role: admin
+      parameters: [{ name: user, in: path, required: true, schema: { $ref: "#/components/schemas/UserName" }, example: guest }]
+      responses:
+        "200": { description: The user., content: { application/json: { schema: { $ref: "#/components/schemas/User" } } } }
+        default: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: dropUser
+      summary: Drop a user with all tokens
+      x-role: admin
+      parameters: [{ name: user, in: path, required: true, schema: { $ref: "#/components/schemas/UserName" }, example: guest }]
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/users/{user}/grants/{pattern}:
+    put:
+      operationId: grant
+      summary: Set a user's role on the databases that match a pattern
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/user", { name: pattern, in: path, required: true, schema: { $ref: "#/components/schemas/Pattern" }, example: tenant_* }]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [role]
+              properties:
+                role: { $ref: "#/components/schemas/Role" }
+            example: { role: reader }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: revoke
+      summary: Remove a grant
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/user", { name: pattern, in: path, required: true, schema: { $ref: "#/components/schemas/Pattern" }, example: tenant_* }]
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/users/{user}/password:
+    put:
+      operationId: setPassword
+      summary: Set a user's password
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/user"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [password]
+              properties:
+                password: { $ref: "#/components/schemas/Password" }
+            example: { password: an example only }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: removePassword
+      summary: Leave a user only tokens
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/user"]
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/users/{user}/tokens:
+    post:
+      operationId: addToken
+      summary: Create a token
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/user"]
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                name: { anyOf: [$ref: "#/components/schemas/UserName", type: "null"] }
+                expires_seconds: { type: [integer, "null"], minimum: 1, maximum: 3153600000, description: By default it never expires. }
+                limit: { anyOf: [$ref: "#/components/schemas/Grants", type: "null"], description: The most that it may do. }
+            example: { name: ci, expires_seconds: 3600 }
+      responses:
+        "201": { description: The token., content: { application/json: { schema: { $ref: "#/components/schemas/NewToken" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/users/{user}/tokens/{token}:
+    delete:
+      operationId: dropToken
+      summary: Revoke a token
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/user", { name: token, in: path, required: true, schema: { $ref: "#/components/schemas/UserName" }, example: ci }]
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
   /admin/stop:
     post:
+      operationId: stopNode
       summary: Stop the node gracefully
       description: >-
         The node first fails `/readyz`, then closes its HTTP port and finishes the requests that it has accepted.
@@ -640,9 +923,9 @@ paths:
             application/json:
               schema:
                 type: object
-                required: [in_good_order, reason]
+                required: [graceful, reason]
                 properties:
-                  in_good_order: { type: boolean, description: Whether the cluster recorded the departure. }
+                  graceful: { type: boolean, description: Whether the cluster recorded the departure. }
                   reason: { type: string }
                   notes: { $ref: "#/components/schemas/Strings", description: The consequences of the server's absence. }
         default: { $ref: "#/components/responses/Error" }
@@ -652,32 +935,10 @@ components:
     token: { type: http, scheme: bearer, description: "A user's token, a signed token, or the node's admin token." }
     password: { type: http, scheme: basic, description: Not accepted from web pages. }
   parameters:
-    db: { name: db, in: path, required: true, schema: { type: string }, example: demo }
+    db: { name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: demo }
     shard: { name: shard, in: query, schema: { type: string, default: main }, example: main }
-  requestBodies:
-    DatabaseChange:
-      required: true
-      content:
-        application/json:
-          schema:
-            type: object
-            required: [todo, name]
-            properties:
-              todo: { enum: [create, configure, set-owner, set-offline, drop] }
-              name: { type: string }
-              config: { type: string, description: "For `create` and `configure`: OrientDB's JSON format, as text." }
-              like: { type: string, description: For `create` without `config`; the database whose configuration it gets. }
-              placement:
-                type: object
-                description: For `create`; overrides these keys of the configuration.
-                properties: { copies: { type: integer, minimum: 0, maximum: 64 }, zone: { type: string } }
-              drop: { $ref: "#/components/schemas/Strings", description: "For `configure`: shards to drop with their data." }
-              shown: { $ref: "#/components/schemas/PlannedChanges", description: "For `configure`: refuse unless the preview is still accurate." }
-              shard: { type: string, description: For `set-owner` and `set-offline`. }
-              owner: { type: string, description: For `set-owner`; omit it for automatic ownership. }
-              server: { type: string, description: For `set-offline`. }
-              offline: { type: boolean, description: For `set-offline`. }
-          example: { todo: create, name: orders }
+    server: { name: server, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: n1, description: Name or ID. }
+    user: { name: user, in: path, required: true, schema: { $ref: "#/components/schemas/UserName" }, example: app }
   responses:
     Error:
       description: The request failed.
@@ -685,28 +946,31 @@ components:
         application/json:
           schema:
             type: object
-            required: [error]
+            required: [error, kind]
             properties:
               error: { type: string }
               outcome: { enum: [nothing-done, done, unknown], description: Whether an SQL request was applied. }
-              kind: { type: string, description: See the error reference. }
+              kind: { type: string, description: Stable; see docs/reference/errors.md. New kinds may be added. }
               statement: { type: integer, description: The index of the failed statement. }
               code: { type: integer, description: "SQLite's extended result code, or 0." }
     Change:
-      description: The outcome of a configuration change. Check `outcome`, because a refusal also has status 200.
+      description: The change is committed, unless it was a dry run.
       content:
         application/json:
           schema:
             type: object
-            required: [outcome]
+            required: [version, pending, warnings]
             properties:
-              outcome: { enum: [done, refused, no-quorum, outcome-unknown] }
-              version: { type: integer }
+              version: { type: integer, description: Of the cluster configuration. }
               pending: { $ref: "#/components/schemas/Strings", description: Servers on which the result is not usable yet. }
-              warnings: { $ref: "#/components/schemas/Strings", description: "Ignored parts of a configuration, unless `shown` was sent; and effects that may be unintended." }
-              error: { type: string }
-              token: { type: string, description: A new token. It cannot be retrieved again. }
-              name: { type: string, description: The new token's name. }
+              warnings: { $ref: "#/components/schemas/Strings", description: Effects that may be unintended. }
+              plan:
+                type: object
+                description: The result of a dry run.
+                required: [moves, lost]
+                properties:
+                  moves: { $ref: "#/components/schemas/PlannedChanges" }
+                  lost: { $ref: "#/components/schemas/Strings", description: The content of the dropped shards. }
     Restored:
       description: The file is in effect.
       content:
@@ -720,7 +984,7 @@ components:
               bytes: { type: integer }
               recovered_from: { type: object, description: Set if the shard was stuck. }
               pending: { $ref: "#/components/schemas/Strings" }
-              warnings: { $ref: "#/components/schemas/Strings", description: Ignored parts of an import's configuration. }
+              warnings: { $ref: "#/components/schemas/Strings" }
     Sql:
       description: The transaction succeeded. A large result is streamed, and is complete only if the JSON is.
       content:
@@ -744,6 +1008,122 @@ components:
   schemas:
     Strings: { type: array, items: { type: string } }
     OptionalString: { type: [string, "null"] }
+    Timeout: { type: [integer, "null"], minimum: 0, maximum: 18446744073709551615 }
+    Name: { type: string, pattern: "^[A-Za-z0-9_-]{1,64}$" }
+    OptionalName: { anyOf: [$ref: "#/components/schemas/Name", type: "null"] }
+    NameOrOthers: { type: string, pattern: "^([A-Za-z0-9_-]{1,64}|[*])$" }
+    UserName: { type: string, pattern: "^[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}$" }
+    Pattern: { type: string, pattern: "^([A-Za-z0-9_-]{1,64}[*]?|[*])$" }
+    Password: { type: string, minLength: 8, maxLength: 1024, description: The limits count bytes of UTF-8. }
+    ClusterId: { type: string, pattern: "^[0-9a-fA-F]{32}$" }
+    Quorum: { anyOf: [{ type: integer, minimum: 1, maximum: 64 }, enum: [majority, all]] }
+    Settings:
+      type: object
+      description: See docs/guide/databases.md. A response has every key. In a request, each key replaces the whole of its value.
+      additionalProperties: false
+      properties:
+        writeQuorum: { $ref: "#/components/schemas/Quorum" }
+        waitForWriteQuorum: { type: boolean }
+        readQuorum: { $ref: "#/components/schemas/Quorum" }
+        readYourWrites: { type: boolean }
+        concurrentTransactions: { type: boolean }
+        maxSize: { type: [integer, "null"], minimum: 0, maximum: 4294967295, description: In megabytes. }
+        statementTimeout: { type: [number, "null"], minimum: 0, maximum: 4294967.295, multipleOf: 0.001, description: In seconds. }
+        changeFeed:
+          type: [boolean, object, "null"]
+          additionalProperties: false
+          properties:
+            tables: { type: array, maxItems: 256, items: { type: string, maxLength: 256 } }
+            maxAge: { type: integer, minimum: 1, maximum: 4294967295, description: In seconds. }
+            maxSize: { type: integer, minimum: 1, maximum: 4294967295, description: In megabytes. }
+        copies: { type: [integer, "null"], minimum: 1, maximum: 64 }
+        zone: { type: [string, "null"], pattern: "^[A-Za-z0-9_-]{0,64}$" }
+        commitInZone: { type: boolean }
+        zones:
+          type: object
+          propertyNames: { $ref: "#/components/schemas/Name" }
+          additionalProperties:
+            type: object
+            additionalProperties: false
+            required: [servers]
+            properties: { servers: { type: array, minItems: 1, uniqueItems: true, items: { $ref: "#/components/schemas/Name" } } }
+        autoSync: { type: boolean }
+        roles: { type: object, propertyNames: { $ref: "#/components/schemas/NameOrOthers" }, additionalProperties: { enum: [master, replica] } }
+        shards:
+          type: object
+          propertyNames: { $ref: "#/components/schemas/NameOrOthers" }
+          additionalProperties:
+            type: object
+            additionalProperties: false
+            properties:
+              servers: { type: array, uniqueItems: true, items: { $ref: "#/components/schemas/NameOrOthers" } }
+              owner: { type: [string, "null"], pattern: "^[A-Za-z0-9_-]{0,64}$" }
+              writeQuorum: { $ref: "#/components/schemas/Quorum" }
+              readQuorum: { $ref: "#/components/schemas/Quorum" }
+              readYourWrites: { type: boolean }
+    TieBreakers:
+      type: object
+      additionalProperties: false
+      required: [servers]
+      properties:
+        servers: { type: array, items: { $ref: "#/components/schemas/Name" }, description: "Masters, best first. Empty for an automatic choice." }
+    Recipients:
+      type: object
+      additionalProperties: false
+      required: [recipients]
+      properties:
+        recipients: { type: array, maxItems: 16, items: { type: string }, description: Public keys of age. Empty for no encryption. }
+    Restoration:
+      type: object
+      additionalProperties: false
+      required: [source]
+      properties:
+        source: { $ref: "#/components/schemas/ClusterId", description: The cluster that wrote the backup. }
+        at_micros: { type: [integer, "null"], minimum: 0, maximum: 18446744073709551615, description: "The time that is restored, in Unix microseconds." }
+    NewToken:
+      type: object
+      required: [token, name, version, pending, warnings]
+      properties:
+        token: { type: string, description: It cannot be retrieved again. }
+        name: { type: string }
+        version: { type: integer }
+        pending: { $ref: "#/components/schemas/Strings" }
+        warnings: { $ref: "#/components/schemas/Strings" }
+    Identity:
+      type: object
+      required: [user, role, anonymous, administers_databases]
+      properties:
+        user: { type: string }
+        role: { enum: [monitor, reader, writer, admin, null], description: The role on the whole cluster. }
+        anonymous: { type: boolean, description: A local client of a cluster without users. }
+        administers_databases: { type: boolean, description: Whether it is the admin of any database or prefix. }
+    Load: { type: object, properties: { requests: { type: integer }, errors: { type: integer }, time_us: { type: integer } } }
+    Processes:
+      type: object
+      required: [unix_seconds, sample_seconds, servers, unanswered]
+      properties:
+        unix_seconds: { type: integer, description: This node's time. }
+        sample_seconds: { type: integer }
+        unanswered: { $ref: "#/components/schemas/Strings" }
+        servers:
+          type: array
+          items:
+            type: object
+            properties:
+              name: { type: string }
+              software: { $ref: "#/components/schemas/OptionalString" }
+              certificate_expires: { type: [integer, "null"], description: Unix seconds. }
+              backup_location: { $ref: "#/components/schemas/OptionalString" }
+              disk: { type: [object, "null"], properties: { free_bytes: { type: integer }, total_bytes: { type: integer } } }
+              samples:
+                type: array
+                description: The latest intervals in which its clients sent requests.
+                items:
+                  type: object
+                  properties:
+                    unix_seconds: { type: integer }
+                    reads: { $ref: "#/components/schemas/Load" }
+                    writes: { $ref: "#/components/schemas/Load" }
     Usage:
       type: object
       required: [shards, statements, unanswered]
@@ -776,6 +1156,7 @@ components:
     Grants:
       type: object
       description: Roles by database name or by a prefix followed by `*`. `*` alone is the whole cluster.
+      propertyNames: { $ref: "#/components/schemas/Pattern" }
       additionalProperties: { $ref: "#/components/schemas/Role" }
     Value:
       anyOf:
@@ -783,6 +1164,7 @@ components:
         - { type: object, description: A BLOB., required: [base64], properties: { base64: { type: string } } }
     Args:
       anyOf:
+        - type: "null"
         - { type: array, items: { $ref: "#/components/schemas/Value" } }
         - { type: object, additionalProperties: { $ref: "#/components/schemas/Value" } }
     SqlRequest:
@@ -790,7 +1172,7 @@ components:
       description: Either `sql` or `statements`.
       additionalProperties: false
       properties:
-        sql: { type: string }
+        sql: { type: [string, "null"] }
         args: { $ref: "#/components/schemas/Args" }
         statements:
           type: array
@@ -799,13 +1181,13 @@ components:
             additionalProperties: false
             required: [sql]
             properties: { sql: { type: string }, args: { $ref: "#/components/schemas/Args" } }
-        timeout_ms: { type: integer }
+        timeout_ms: { $ref: "#/components/schemas/Timeout" }
         consistency:
-          enum: [local, linearizable]
+          enum: [local, linearizable, null]
           description: For `/query`. Without it, the node waits up to 1 s for the writes that the owner has acknowledged.
-        token: { type: string, description: "For `/query`: read at least the state of an earlier response." }
+        token: { type: [string, "null"], description: "For `/query`: read at least the state of an earlier response." }
         once:
-          type: object
+          type: [object, "null"]
           description: "For `/execute`: apply the request at most once."
           additionalProperties: false
           required: [session, sequence]
@@ -819,6 +1201,7 @@ components:
       properties: { ready: { type: boolean }, reason: { type: string } }
     PlannedChanges:
       type: object
+      required: [settings, shards]
       properties:
         settings: { $ref: "#/components/schemas/Strings" }
         shards: { $ref: "#/components/schemas/Strings" }
@@ -865,7 +1248,8 @@ components:
         name: { type: string }
         id: { type: string }
         awaited_from: { type: string }
-        config: { type: object, description: "OrientDB's JSON format, plus `changeFeed`, `concurrentTransactions`, `maxSize` and `statementTimeout`." }
+        role: { enum: [monitor, reader, writer, admin, null], description: The caller's role on it. }
+        settings: { $ref: "#/components/schemas/Settings" }
         shards:
           type: object
           additionalProperties:
@@ -909,7 +1293,7 @@ components:
             type: object
             properties:
               name: { type: string }
-              made: { type: integer, description: Unix seconds. }
+              created: { type: integer, description: Unix seconds. }
               expires: { type: integer, description: Unix seconds. }
               expired: { type: boolean }
               limit: { $ref: "#/components/schemas/Grants" }

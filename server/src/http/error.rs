@@ -1,0 +1,129 @@
+//! The error responses of the API: a status, a stable `kind` and a message.
+
+use axum::Json;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use quorate_core::configuration::Rejection;
+use quorate_core::{ClusterError, CommandError};
+use serde_json::json;
+
+use super::BODY_BYTES_MAX;
+
+/// A request that has failed.
+#[derive(Debug)]
+pub(crate) struct ApiError {
+    pub(crate) status: StatusCode,
+    pub(crate) kind: &'static str,
+    pub(crate) message: String,
+}
+
+impl ApiError {
+    /// An error with the general kind of its status.
+    pub(crate) fn new(status: StatusCode, message: impl ToString) -> Self {
+        let kind = match status.as_u16() {
+            401 => "not-let-in",
+            403 => "denied",
+            404 => "not-found",
+            409 => "conflict",
+            413 => "too-large",
+            429 => "busy",
+            503 => "unavailable",
+            504 => "outcome-unknown",
+            507 => "disk-full",
+            500.. => "internal",
+            _ => "invalid",
+        };
+        Self { status, kind, message: message.to_string() }
+    }
+
+    /// A request that no cluster would accept.
+    pub(crate) fn invalid(message: impl ToString) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    /// A request that the state of the cluster does not allow.
+    pub(crate) fn conflict(message: impl ToString) -> Self {
+        Self::new(StatusCode::CONFLICT, message)
+    }
+
+    pub(crate) fn of_kind(self, kind: &'static str) -> Self {
+        Self { kind, ..self }
+    }
+}
+
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> Self {
+        use Rejection as R;
+        let missing = || Self::new(StatusCode::NOT_FOUND, &rejection);
+        match &rejection {
+            R::BadName { .. }
+            | R::BadDatabaseName { .. }
+            | R::BadShardName { .. }
+            | R::BadUserName { .. }
+            | R::BadZoneName { .. }
+            | R::BadPattern { .. }
+            | R::BadPasswordHash { .. } => Self::invalid(rejection),
+            R::UnknownDatabase { .. } => missing().of_kind("unknown-database"),
+            R::UnknownShard { .. } | R::UnknownLog { .. } => missing().of_kind("unknown-shard"),
+            R::UnknownServer { .. }
+            | R::UnknownUser { .. }
+            | R::UnknownGrant { .. }
+            | R::UnknownToken { .. }
+            | R::UnknownKey { .. }
+            | R::NoCopy { .. } => missing(),
+            R::DatabaseExists { .. }
+            | R::UserExists { .. }
+            | R::TokenExists { .. }
+            | R::KeyExists { .. } => Self::conflict(rejection).of_kind("exists"),
+            _ => Self::conflict(rejection),
+        }
+    }
+}
+
+impl From<ClusterError> for ApiError {
+    fn from(error: ClusterError) -> Self {
+        let unavailable = Self::new(StatusCode::SERVICE_UNAVAILABLE, &error);
+        match error {
+            ClusterError::Refused(rejection) => rejection.into(),
+            ClusterError::Merge(_) => Self::conflict(error),
+            ClusterError::NoQuorum(_) => unavailable.of_kind("no-quorum"),
+            ClusterError::Busy => unavailable.of_kind("busy"),
+            ClusterError::NotMember { .. } | ClusterError::Stopping => unavailable,
+            ClusterError::OutcomeUnknown => Self::new(StatusCode::GATEWAY_TIMEOUT, error),
+        }
+    }
+}
+
+impl From<CommandError> for ApiError {
+    fn from(error: CommandError) -> Self {
+        match error {
+            CommandError::Cluster(error) => error.into(),
+            other => Self::new(StatusCode::SERVICE_UNAVAILABLE, other),
+        }
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        (self.status, Json(json!({ "error": self.message, "kind": self.kind }))).into_response()
+    }
+}
+
+impl From<ApiError> for Response {
+    fn from(error: ApiError) -> Self {
+        error.into_response()
+    }
+}
+
+/// Gives the same form to axum's own rejections of a method, a path or a query.
+pub(crate) async fn as_json(response: Response) -> Response {
+    let (status, media_type) = (response.status(), response.headers().get(header::CONTENT_TYPE));
+    if !status.is_client_error() || media_type.is_some_and(|it| it == "application/json") {
+        return response;
+    }
+    let text = axum::body::to_bytes(response.into_body(), BODY_BYTES_MAX).await.unwrap_or_default();
+    match text.is_empty() {
+        true => ApiError::new(status, status.canonical_reason().unwrap_or_default()).into(),
+        false => ApiError::new(status, String::from_utf8_lossy(&text)).into(),
+    }
+}

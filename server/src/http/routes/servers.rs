@@ -1,0 +1,103 @@
+//! `/admin/servers`: the servers' processes and load, and changes of their membership.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::{Extension, Json};
+use quorate_core::Command;
+use quorate_core::configuration::Role;
+use quorate_core::load::LoadSample;
+use quorate_core::node::Departure;
+use quorate_core::stats::{NodeStats, StatsDetail};
+use quorate_core::wire::BarrierScope;
+use serde_json::{Value, json};
+
+use super::barrier::{self, Changed};
+use super::databases::not_in_cluster;
+use super::status::{STATS_TIMEOUT, collect};
+use crate::api::admin::{Change, RegistrationRequest, RoleRequest};
+use crate::auth::{Principal, unix_time};
+use crate::http::App;
+use crate::http::body::{JsonBody, NoBody};
+
+pub(crate) async fn list(State(app): State<App>) -> Result<Json<Value>, Response> {
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let command = Command::CollectStats { timeout: STATS_TIMEOUT, detail: StatsDetail::Samples };
+    let (now, mut servers, mut unanswered) = (unix_time(), Vec::new(), Vec::new());
+    for (node, stats) in collect(&app, command).await? {
+        match stats {
+            Ok(NodeStats { process, disk, samples, .. }) => servers.push(json!({
+                "name": config.name_of(node),
+                "software": process.software,
+                "certificate_expires": process.certificate_expires,
+                "backup_location": process.backup_location,
+                "disk": disk,
+                "samples": samples,
+            })),
+            Err(_) => unanswered.push(config.name_of(node)),
+        }
+    }
+    Ok(Json(json!({
+        "unix_seconds": now,
+        "sample_seconds": LoadSample::SECONDS,
+        "servers": servers,
+        "unanswered": unanswered,
+    })))
+}
+
+pub(crate) async fn remove(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(server): Path<String>,
+    _: NoBody,
+) -> Changed {
+    audit(&app, &principal, &server, json!("remove"));
+    let loss = quorum_loss(&app, &server).await;
+    Ok(commit(&app, Command::RemoveServer { server }).await?.with_warnings(loss))
+}
+
+pub(crate) async fn leave(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(server): Path<String>,
+    _: NoBody,
+) -> Result<(StatusCode, Change), Response> {
+    audit(&app, &principal, &server, json!("leave"));
+    Ok((StatusCode::ACCEPTED, commit(&app, Command::Leave { server }).await?))
+}
+
+pub(crate) async fn set_role(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(server): Path<String>,
+    JsonBody(request): JsonBody<RoleRequest>,
+) -> Changed {
+    audit(&app, &principal, &server, json!(request));
+    let role = request.role;
+    let loss = quorum_loss(&app, &server).await.filter(|_| role == Role::Replica);
+    Ok(commit(&app, Command::SetRole { server, role }).await?.with_warnings(loss))
+}
+
+pub(crate) async fn set_registration(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(server): Path<String>,
+    JsonBody(request): JsonBody<RegistrationRequest>,
+) -> Changed {
+    audit(&app, &principal, &server, json!(request));
+    commit(&app, Command::SetRegistration { server, registration: request.registration }).await
+}
+
+fn audit(app: &App, principal: &Principal, server: &str, change: Value) {
+    let detail = json!({ "change": change, "server": server });
+    app.auth.audit.action(principal, "server change requested", detail);
+}
+
+async fn commit(app: &App, command: Command) -> Changed {
+    barrier::commit(app, command, BarrierScope::Membership).await
+}
+
+/// The warning about the quorums that end without the vote of `server`.
+async fn quorum_loss(app: &App, server: &str) -> Option<String> {
+    Some(app.handle.quorum_loss(Departure::Removal(server.to_owned())).await.ok()??.to_string())
+}
