@@ -1,7 +1,7 @@
 // Admin actions. Each asks for confirmation first.
 
-import { change, request, shardPath } from "./api.js";
-import { byId, confirmed, formatBytes, h, save, shardName } from "./dom.js";
+import { call, request, shardPath } from "./api.js";
+import { byId, confirmed, count, formatBytes, h, save, shardName } from "./dom.js";
 
 /** Why a requested full sync did not start, by the `how` of the response. */
 const NOT_STARTED = {
@@ -14,14 +14,29 @@ const NOT_STARTED = {
 const ACTIONS = {
   create: ({ name }) => [`Create database ${name}?`, "It is placed on the servers by this node's default rules.",
     async () => {
-      await change("admin/db", { todo: "create", name });
+      await call("PUT", ["db", name]);
       byId("new-name").value = "";
       return `Created database ${name}.`;
     }],
+  async settings({ name }) {
+    const { settings: before } = await call("GET", ["db", name]);
+    const lines = Object.entries(before).map(([key, value]) => `  "${key}": ${JSON.stringify(value)}`);
+    const field = h("textarea", { rows: lines.length + 4, spellcheck: "false", "aria-label": "Settings as JSON" }, `{\n${lines.join(",\n")}\n}`);
+    return [`Settings of ${name}`, [field, "The effect is shown before anything changes."], async () => {
+      const isEdited = ([key, value]) => JSON.stringify(value) !== JSON.stringify(before[key]);
+      const settings = Object.fromEntries(Object.entries(JSON.parse(field.value)).filter(isEdited));
+      const { plan: { moves }, warnings } = await call("PATCH", ["db", name], { settings, dry_run: true });
+      const effects = [...moves.settings, ...moves.shards];
+      const list = h("ul", {}, [...effects, ...warnings].map((line) => h("li", {}, line)));
+      if (effects.length === 0 || !(await confirmed(`Change ${name}?`, list))) return "Nothing was changed.";
+      await call("PATCH", ["db", name], { settings, expect: moves });
+      return `Changed the settings of ${name}.`;
+    }];
+  },
   remove: ({ name }) => [`Remove server ${name}?`,
     "It stops being a member and its copies are no longer updated. Do this only if the server is not coming back.",
     async () => {
-      const { warnings = [] } = await change("admin/server", { todo: "remove", server: name });
+      const { warnings } = await call("DELETE", ["admin", "servers", name]);
       return [`Removed server ${name}.`, ...warnings].join(" Warning: ");
     }],
   backup: (target) => [`Download a backup of ${shardName(target)}?`,
@@ -47,30 +62,45 @@ const ACTIONS = {
     }],
   cancel: ({ id, user }) => [`Cancel ${id} of ${user}?`, "Its changes are rolled back, and its client gets an error.",
     async () => {
-      const { outcome } = await (await request("admin/cancel", { body: { id } })).json();
-      if (outcome === "still-running") throw new Error(`${id} is committing or still stopping, or its server does not respond.`);
-      return outcome === "ended" ? `Ended ${id}.` : `${id} had already ended.`;
+      await request(`admin/activity/${encodeURIComponent(id)}`, { method: "DELETE" });
+      return `Ended ${id}.`;
     }],
   addUser: ({ user, role, databases }) => [`Add user ${user}?`,
     `The user is ${role} of ${databases.trim() || "the whole cluster"}. Once there are users, every client needs a token.`,
     async () => {
-      await change("users", { todo: "add", user, role, databases: databases.split(/[\s,]+/).filter(Boolean) });
+      const patterns = (databases.trim() || "*").split(/[\s,]+/).filter(Boolean);
+      await call("PUT", ["admin", "users", user], { grants: Object.fromEntries(patterns.map((pattern) => [pattern, role])) });
       byId("add-user").reset();
       return `Added user ${user}.`;
     }],
   dropUser: ({ user }) => [`Drop user ${user}?`, "All of the user's tokens are revoked, and running statements end.",
     async () => {
-      await change("users", { todo: "drop", user });
+      await call("DELETE", ["admin", "users", user]);
       return `Dropped user ${user}.`;
     }],
-  addToken: ({ user }) => [`Create a token for ${user}?`, "It has the user's roles and does not expire.",
+  addKey: ({ name, key }) => [`Add key ${name}?`, "Whoever has its private key can issue tokens for any database.",
     async () => {
-      const { name, token } = await change("users", { todo: "add-token", user });
-      return [`Copy the token ${name} now; it is not shown again: `, h("code", {}, token)];
+      if (key.includes("PRIVATE")) throw new Error("This is a private key, and was not sent. Enter the public one.");
+      await call("PUT", ["admin", "keys", name], { key });
+      byId("add-key").reset();
+      return `Added key ${name}.`;
     }],
+  dropKey: ({ name }) => [`Drop key ${name}?`, "All tokens that it has signed are revoked.",
+    async () => {
+      await call("DELETE", ["admin", "keys", name]);
+      return `Dropped key ${name}.`;
+    }],
+  addToken({ user }) {
+    const choices = [30, 90, 365, 1].map((days) => h("option", { value: days * 86_400 }, `in ${count(days, "day")}`));
+    const lifetime = h("select", { "aria-label": "Expiry" }, choices, h("option", { value: 0 }, "never"));
+    return [`Create a token for ${user}?`, ["It has the user's roles, and expires ", lifetime], async () => {
+      const { name, token } = await call("POST", ["admin", "users", user, "tokens"], { expires_seconds: Number(lifetime.value) || null });
+      return [`Copy the token ${name} now; it is not shown again: `, h("code", {}, token)];
+    }];
+  },
   dropToken: ({ user, name }) => [`Revoke token ${name} of ${user}?`, "Its running statements and transactions end.",
     async () => {
-      await change("users", { todo: "drop-token", user, name });
+      await call("DELETE", ["admin", "users", user, "tokens", name]);
       return `Revoked token ${name}.`;
     }],
 };
@@ -84,10 +114,14 @@ function report(text, tone) {
 }
 
 async function perform(action, subject) {
-  const [title, text, run] = ACTIONS[action](subject);
-  if (!(await confirmed(title, text))) return;
-  report("Working…", "muted");
-  await run().then((message) => report(message, "good"), (error) => report(error.message, "bad"));
+  try {
+    const [title, text, run] = await ACTIONS[action](subject);
+    if (!(await confirmed(title, text))) return;
+    report("Working…", "muted");
+    report(await run(), "good");
+  } catch (error) {
+    report(error.message, "bad");
+  }
 }
 
 document.addEventListener("click", ({ target }) => {
@@ -97,7 +131,9 @@ byId("create").addEventListener("submit", (event) => {
   event.preventDefault();
   perform("create", { name: byId("new-name").value.trim() });
 });
-byId("add-user").addEventListener("submit", (event) => {
-  event.preventDefault();
-  perform("addUser", Object.fromEntries(new FormData(event.target)));
-});
+for (const [id, action] of [["add-user", "addUser"], ["add-key", "addKey"]]) {
+  byId(id).addEventListener("submit", (event) => {
+    event.preventDefault();
+    perform(action, Object.fromEntries(new FormData(event.target)));
+  });
+}

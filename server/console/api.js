@@ -20,14 +20,14 @@ export class ApiError extends Error {
   }
 }
 
-/** Sends a GET, or a POST if there is a `body`. Throws `ApiError` unless the status is 2xx. */
-export async function request(path, { body, signal } = {}) {
+/** Sends a request. Throws `ApiError` unless the status is 2xx. */
+export async function request(path, { body, signal, method = body ? "POST" : "GET" } = {}) {
   const headers = {};
   if (hasToken()) headers.authorization = `Bearer ${encodeURIComponent(sessionStorage.getItem(TOKEN_KEY))}`;
   if (body) headers["content-type"] = "application/json";
   // Omitting credentials keeps the browser from prompting for a password.
-  const options = { headers, signal, credentials: "omit", cache: "no-store" };
-  const response = await fetch(path, body ? { ...options, method: "POST", body: JSON.stringify(body) } : options);
+  const options = { method, headers, signal, credentials: "omit", cache: "no-store" };
+  const response = await fetch(path, { ...options, body: JSON.stringify(body) });
   if (response.ok) return response;
   const failure = await response.json().catch(() => ({}));
   throw new ApiError(response.status, failure.error ?? `HTTP status ${response.status}`);
@@ -43,12 +43,8 @@ export async function query(target, sql, args = []) {
   return (await response.json()).results[0].rows;
 }
 
-/** Submits a change of the cluster configuration. Throws unless it was committed. */
-export async function change(path, body) {
-  const result = await (await request(path, { body })).json();
-  if (result.outcome !== "done") throw new Error(result.error);
-  return result;
-}
+/** Sends `method` to the resource whose path has these `parts`, and returns the JSON response. */
+export const call = async (method, parts, body) => (await request(parts.map(encodeURIComponent).join("/"), { method, body })).json();
 
 /** A function that passes a fresh response of `path` to `show`, or puts the error in the element `id`. */
 export function polled(path, id, show) {

@@ -14,7 +14,13 @@ function row(role, backup) {
     h("td", { class: "actions" }, role === "admin" && actionButton("snapshot", "Snapshot", shardName(backup), { database, shard })));
 }
 
-export function renderBackups({ status: { backup }, role }) {
+export function renderBackups({ status: { backup, backup_recipients: keys }, role, processes }) {
+  const locations = new Set(processes?.servers.map((server) => server.backup_location).filter(Boolean));
+  byId("backup-store").hidden = !backup;
+  patch(byId("backup-store"), [
+    h("div", {}, "Location: ", h("code", {}, [...locations].join(", ") || "unknown")),
+    h("div", { class: keys.length > 0 ? "good" : "warn" }, keys.length > 0 ? `Encrypted to ${count(keys.length, "key")}` : "Not encrypted"),
+  ]);
   const shards = [...(backup?.shards ?? [])];
   // Problems come first, so that the row limit never hides them.
   const rank = ({ error, current_until: until }) => (error ? 0 : until ? 2 : 1);

@@ -1,27 +1,34 @@
 // The problem list, and the view of servers and recent events.
 
-import { byId, count, h, patch, svg, table } from "./dom.js";
+import { byId, count, formatBytes, formatTime, h, patch, svg, table } from "./dom.js";
 
-const PROBLEMS_SHOWN = 5;
+/** Of each kind of problem, this many cases are listed. */
+const CASES_SHOWN = 20;
+const CERTIFICATE_WARNING_SECONDS = 14 * 86_400;
 const TONES = { critical: "bad", warning: "warn", info: "muted" };
 /** With more servers, the diagram has no room for names. */
 const LABELS_MAX = 12;
 
-export function renderProblems({ status }) {
-  const problems = [
-    ...status.conditions.map(({ title, message, next_step, severity }) => [`${title}: ${message}. ${next_step}.`, severity]),
-    ...status.warnings.map((warning) => [warning, "warning"]),
-  ];
-  const notices = problems.slice(0, PROBLEMS_SHOWN).map(([problem, severity]) => {
-    // Commands are quoted with backticks.
-    const parts = problem.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
-    return h("p", { class: `notice ${TONES[severity]}` }, h("span", {}, parts));
-  });
-  if (problems.length > PROBLEMS_SHOWN) {
-    const more = count(problems.length - PROBLEMS_SHOWN, "more problem");
-    notices.push(h("p", { class: "notice muted" }, `${more}; see `, h("code", {}, "quorate status")));
-  }
-  patch(byId("problems"), notices);
+/** One notice for all conditions with the same code. It names the subjects of those after the first. */
+function notice([{ title, message, next_step: step, severity }, ...others]) {
+  // Commands are quoted with backticks.
+  const parts = (title ? `${title}: ${message}. ${step}.` : message).split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+  const subject = ({ database, shard, server }) => [database && `${database}/${shard}`, server].filter(Boolean).join(" on ") || "another server";
+  const subjects = [...new Set(others.map(subject))];
+  const rest = subjects.length > CASES_SHOWN ? ` and ${subjects.length - CASES_SHOWN} more` : "";
+  const also = others.length > 0 && ` Likewise ${subjects.slice(0, CASES_SHOWN).join(", ")}${rest}.`;
+  return h("p", { class: `notice ${TONES[severity]}` }, h("span", {}, parts, also));
+}
+
+/** Shows the most urgent problem, and folds the others away. */
+export function renderProblems({ status: { conditions, warnings } = { conditions: [], warnings: [] } }) {
+  const groups = [...Map.groupBy(conditions, ({ code }) => code).values(), ...warnings.map((message) => [{ message, severity: "warning" }])];
+  const others = groups.slice(1);
+  byId("problems").hidden = groups.length === 0;
+  byId("more-problems").hidden = others.length === 0;
+  patch(byId("first-problem"), groups.slice(0, 1).map(notice));
+  byId("problem-count").textContent = count(others.length, "more problem");
+  patch(byId("other-problems"), others.map(notice));
 }
 
 /** Whether the server answered this node just now. Its recorded status lags by some seconds. */
@@ -50,7 +57,7 @@ function tiles({ status, shards }) {
   const tieBreak = quorum.tie_breaker_counts ? `, or ${quorum.voters / 2} with the tie-breaker` : "";
   return [
     tile("Servers online", [`${online} of ${servers.length}`, online === servers.length ? "good" : "warn"],
-      `group ${status.group}, this node: ${status.state}`),
+      `this node: ${status.state}`),
     tile("Coordinator", status.no_quorum || !coordinator ? ["no quorum", "bad"] : [coordinator.name, ""],
       `quorum: ${quorum.needed} of ${count(quorum.voters, "voter")}${tieBreak}`),
     tile("Databases", [status.databases.length.toLocaleString("en"), ""],
@@ -85,7 +92,17 @@ function ring(status) {
   ];
 }
 
-function serverRow({ status, role }, server) {
+function processCells(processes, name) {
+  const { software, disk, certificate_expires: expires } = processes?.servers.find((server) => server.name === name) ?? {};
+  const isExpiring = expires && expires - processes.unix_seconds < CERTIFICATE_WARNING_SECONDS;
+  return [
+    h("td", {}, software ?? "–"),
+    h("td", { title: disk && `of ${formatBytes(disk.total_bytes)}` }, disk ? formatBytes(disk.free_bytes) : "–"),
+    h("td", { class: isExpiring ? "bad" : null }, expires ? formatTime(expires * 1000).slice(0, 10) : "–"),
+  ];
+}
+
+function serverRow({ status, role, processes }, server) {
   const [state, tone] = health(status, server);
   const holds = ({ copies }) => copies.some((copy) => copy.server === server.name);
   const shards = status.shards ?? [];
@@ -97,11 +114,11 @@ function serverRow({ status, role }, server) {
   return h("tr", { "data-server": server.name },
     h("th", { scope: "row" }, h("a", { href: link }, server.name)),
     h("td", { class: tone }, state),
-    h("td", {}, server.role),
-    h("td", {}, server.registration),
+    h("td", {}, `${server.registration} ${server.role}`),
     h("td", {}, server.address),
     h("td", {}, `${owned} of ${shards.filter(holds).length}`),
-    h("td", { class: "muted" }, notes.filter(Boolean).join(", ")),
+    processCells(processes, server.name),
+    h("td", { class: "muted wrap" }, notes.filter(Boolean).join(", ")),
     h("td", { class: "actions" }, role === "admin" && !status.no_quorum
       && h("button", { "data-action": "remove", "data-name": server.name, "aria-label": `Remove ${server.name}` }, "Remove")));
 }
@@ -110,7 +127,7 @@ export function renderCluster(overview) {
   const { status, timeline } = overview;
   patch(byId("summary"), tiles(overview));
   patch(byId("ring"), ring(status));
-  const headings = ["Server", "Status", "Role", "Registration", "Address", "Shards owned", "", ""];
+  const headings = ["Server", "Status", "Role", "Address", "Owns", "Version", "Disk free", "TLS until", "", ""];
   patch(byId("servers"), [table(headings, status.servers.map((server) => serverRow(overview, server)))]);
   patch(byId("timeline"), timeline.toReversed().map(({ unix_ms, text }) =>
     h("li", {}, h("time", {}, new Date(unix_ms).toLocaleString("sv")), text)));

@@ -49,7 +49,8 @@ function shardRow({ status, role }, row) {
     h("td", { class: tone, title: row.why }, survives),
     h("td", { class: "number" }, sizeOf(row, role)),
     status.servers.map((server) => copyCell(status, row, server.name)),
-    h("td", { class: "actions" }, role === "admin" && [button("backup", "Back up"), isLocal && button("resync", "Resync")]));
+    h("td", { class: "actions" }, role === "admin" && [
+      actionButton("settings", "Settings", `of ${row.database}`, { name: row.database }), button("backup", "Back up"), isLocal && button("resync", "Resync")]));
 }
 
 export function renderDatabases(overview) {

@@ -36,11 +36,11 @@ export function patch(parent, children) {
   while (parent.childNodes.length > children.length) parent.lastChild.remove();
 }
 
-/** Shows a modal question and resolves to whether the user confirmed it. */
+/** Shows a modal question and resolves to whether the user confirmed it. `text` may include fields. */
 export function confirmed(title, text) {
   const dialog = byId("confirm");
   byId("confirm-title").textContent = title;
-  byId("confirm-text").textContent = text;
+  byId("confirm-text").replaceChildren(...[text].flat());
   dialog.returnValue = "no";
   dialog.showModal();
   return new Promise((resolve) => {

@@ -4,11 +4,12 @@ import { renderActivity } from "./activity.js";
 import { ApiError, hasToken, request, setToken } from "./api.js";
 import { renderBackups } from "./backups.js";
 import { renderChanges } from "./changes.js";
-import { drawCharts, recordSample } from "./charts.js";
+import { drawCharts } from "./charts.js";
 import { renderCluster, renderProblems } from "./cluster.js";
 import { renderDatabases } from "./databases.js";
 import { byId, h, patch } from "./dom.js";
 import { renderSql } from "./sql.js";
+import { renderOwnDatabases, shardsOf } from "./tenant.js";
 import { renderUsers } from "./users.js";
 import "./admin.js";
 
@@ -18,10 +19,8 @@ const VIEWS = {
   cluster: renderCluster, databases: renderDatabases, sql: renderSql, changes: renderChanges,
   activity: renderActivity, users: renderUsers, backups: renderBackups,
 };
-const ADMIN_VIEWS = ["activity", "users"];
-const DATA_VIEWS = ["sql", "changes"];
 
-/** The latest response of `/overview`; null while signed out. */
+/** The latest result of `load`; null while signed out. */
 let overview = null;
 let needsLogin = false;
 
@@ -33,11 +32,19 @@ function adoptTokenFromLink() {
   history.replaceState(null, "", "#/cluster");
 }
 
+/** The pages that this user can see, the default one first. */
+function allowedViews({ status, role, administers_databases: isAdmin }) {
+  const allowed = {
+    cluster: status, databases: true, sql: role !== "monitor", changes: role !== "monitor",
+    activity: isAdmin, users: role === "admin", backups: status,
+  };
+  return Object.keys(allowed).filter((view) => allowed[view]);
+}
+
 function render() {
   const [, name, argument] = location.hash.split("/");
-  const isAllowed = (view) =>
-    ADMIN_VIEWS.includes(view) ? overview?.role === "admin" : overview?.role !== "monitor" || !DATA_VIEWS.includes(view);
-  const current = Object.hasOwn(VIEWS, name) && isAllowed(name) ? name : "cluster";
+  const allowed = allowedViews(overview ?? {});
+  const current = allowed.includes(name) ? name : allowed[0];
   const isShown = overview !== null && !needsLogin;
   byId("login").hidden = !needsLogin;
   for (const element of [document.querySelector("nav"), byId("problems"), byId("session"), byId("identity")]) {
@@ -46,17 +53,17 @@ function render() {
   for (const view of Object.keys(VIEWS)) byId(view).hidden = !isShown || view !== current;
   if (!isShown) return;
   for (const link of document.querySelectorAll("nav a")) {
-    link.hidden = !isAllowed(link.hash.slice(2));
+    link.hidden = !allowed.includes(link.hash.slice(2));
     if (link.hash === `#/${current}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
   const { status, user, role } = overview;
-  document.title = `${status.name} · Quorate`;
-  byId("identity").textContent = `Node ${status.name} · ${user} (${role ?? "status only"})`;
+  document.title = status ? `${status.name} · Quorate` : "Quorate";
+  byId("identity").textContent = status ? `Node ${status.name} · ${user} (${role ?? "status only"})` : user;
   byId("session").textContent = hasToken() ? "Sign out" : "Sign in";
   renderProblems(overview);
-  VIEWS[current](overview, argument);
-  if (current === "cluster") drawCharts();
+  (current === "databases" && !status ? renderOwnDatabases : VIEWS[current])(overview, argument);
+  if (current === "cluster") drawCharts(overview.processes);
 }
 
 function showLogin(error) {
@@ -68,7 +75,7 @@ function showLogin(error) {
 
 /** Says that the data shown is outdated, and links to the other nodes' consoles. */
 function showDisconnected(error) {
-  const others = (overview?.status.servers ?? []).filter((server) => server.http && !server.answering);
+  const others = (overview?.status?.servers ?? []).filter((server) => server.http && !server.answering);
   const links = others.flatMap(({ name, http }) => [" ", h("a", { href: `${location.protocol}//${http}/` }, name)]);
   const reason = error instanceof ApiError ? error.message : "no response";
   const text = `Cannot reach this node (${reason}), so this page is outdated. Retrying.`;
@@ -76,12 +83,20 @@ function showDisconnected(error) {
   byId("disconnected").hidden = false;
 }
 
-async function refresh() {
+/** The caller's identity, with the state of the cluster or else with its own shards. */
+async function load() {
   const signal = AbortSignal.timeout(POLL_TIMEOUT_MS);
-  let metrics;
+  const get = async (path) => (await request(path, { signal })).json();
+  const identity = await get("identity");
+  if (!identity.role && !identity.anonymous) return { ...identity, shards: shardsOf(await get("db")) };
+  // A node that has not joined knows no servers.
+  const [cluster, processes] = await Promise.all([get("overview"), get("admin/servers").catch(() => null)]);
+  return { ...identity, ...cluster, processes };
+}
+
+async function refresh() {
   try {
-    overview = await (await request("overview", { signal })).json();
-    metrics = await (await request("metrics", { signal })).text();
+    overview = await load();
   } catch (error) {
     if (![401, 403, 429].includes(error.status)) return showDisconnected(error);
     // Without a token, 401 only means that the user has not signed in yet.
@@ -90,11 +105,10 @@ async function refresh() {
     return showLogin(message);
   }
   byId("disconnected").hidden = true;
-  if (hasToken() && overview.role === null) {
+  if (hasToken() && overview.anonymous) {
     setToken(null);
     return showLogin("This is not the admin token of this node.");
   }
-  recordSample(overview, metrics);
   render();
 }
 

@@ -9,6 +9,8 @@ const CELL_CHARACTERS_SHOWN = 500;
 /** A larger result is abandoned, because it would exhaust the tab's memory. */
 const RESULT_BYTES_MAX = 50_000_000;
 const TOKEN = /--[^\n]*|\/\*[^]*?(?:\*\/|$)|'[^']*'?|"[^"]*"?|`[^`]*`?|\[[^\]]*\]?|[\w$]+|\S/g;
+/** Leaves out the objects of SQLite and Quorate, and the tables in which a virtual table keeps its data. */
+const IS_OWN = "name NOT GLOB 'sqlite_*' AND name NOT GLOB '_quorate_*' AND name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow')";
 
 let role = null;
 /** The shard whose schema is shown. */
@@ -23,7 +25,7 @@ function splitScript(script) {
   const statements = [];
   let [start, words] = [0, []];
   const finish = (end) => {
-    if (words.length > 0) statements.push({ sql: script.slice(start, end), keyword: words[0] });
+    if (words.length > 0) statements.push({ sql: script.slice(start, end), keyword: words[0], isPlan: words.slice(0, 3).join(" ") === "explain query plan" });
     [start, words] = [end + 1, []];
   };
   for (const { 0: token, index } of script.matchAll(TOKEN)) {
@@ -63,13 +65,19 @@ function cell(value) {
   return h("td", {}, text.length > CELL_CHARACTERS_SHOWN ? `${text.slice(0, CELL_CHARACTERS_SHOWN)}…` : text);
 }
 
+/** Draws the rows of EXPLAIN QUERY PLAN below the step `parent`. */
+function planTree(rows, parent = "0") {
+  const steps = rows.filter((row) => row[1].number === parent);
+  return steps.length > 0 && h("ul", {}, steps.map(([id, , , detail]) => h("li", {}, detail, planTree(rows, id.number))));
+}
+
 function showResult(shown, outcome, tone) {
   result = shown;
   byId("outcome").textContent = outcome;
   byId("outcome").className = tone;
   byId("export").disabled = byId("result").hidden = !shown;
   const rows = shown?.rows.slice(0, ROWS_SHOWN).map((row) => h("tr", {}, row.map(cell)));
-  byId("result").replaceChildren(shown ? table(shown.columns, rows) : "");
+  byId("result").replaceChildren(shown ? (shown.isPlan && planTree(shown.rows)) || table(shown.columns, rows) : "");
 }
 
 async function run() {
@@ -88,6 +96,7 @@ async function run() {
   try {
     const results = await readResults(await request(shardPath(target, isRead ? "query" : "execute"), { body, signal }));
     const shown = results.findLast(({ columns }) => columns.length > 0);
+    if (shown) shown.isPlan = statements[results.indexOf(shown)].isPlan;
     const changed = results.reduce((sum, { affected }) => sum + Number(affected.number), 0);
     const parts = [
       shown && count(shown.rows.length, "row") + (shown.rows.length > ROWS_SHOWN ? `, first ${ROWS_SHOWN} shown` : ""),
@@ -139,7 +148,7 @@ async function loadSchema() {
   let content;
   try {
     const objects = await query(requested, "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL "
-      + "AND name NOT GLOB 'sqlite_*' AND name NOT GLOB '_quorate_*' ORDER BY type NOT IN ('table', 'view'), name");
+      + `AND ${IS_OWN} ORDER BY type NOT IN ('table', 'view'), name`);
     const tables = objects.filter(([type]) => type === "table" || type === "view");
     content = tables.length > 0 ? tables.map((entry) => schemaEntry(entry, objects)) : [h("p", { class: "muted" }, "No tables.")];
   } catch (error) {
@@ -148,7 +157,7 @@ async function loadSchema() {
   if (target === requested) byId("schema").replaceChildren(...content);
   // A view over a missing table fails this query, so views are completed without their columns.
   const columns = await query(requested, "SELECT t.name, iif(t.type = 'table', (SELECT json_group_array(name) "
-    + "FROM pragma_table_info(t.name)), '[]') FROM sqlite_schema t WHERE t.type IN ('table', 'view') AND t.name NOT GLOB '_quorate_*'",
+    + "FROM pragma_table_info(t.name)), '[]') FROM sqlite_schema t WHERE t.type IN ('table', 'view') AND " + IS_OWN,
   ).catch(() => []);
   if (target === requested) setSchema(Object.fromEntries(columns.map(([name, names]) => [name, JSON.parse(names)])));
 }
@@ -166,8 +175,9 @@ export function renderSql(overview, argument) {
   if (byId("target").value !== (name ?? "")) byId("target").value = name ?? "";
   if (name && !argument) history.replaceState(null, "", `#/sql/${encodeURIComponent(name)}`);
   byId("run").disabled = !selected;
-  if (name === previous && role === overview.role) return;
-  [target, role] = [selected, overview.role];
+  const currentRole = selected?.role ?? overview.role;
+  if (name === previous && role === currentRole) return;
+  [target, role] = [selected, currentRole];
   showResult(null, "", "");
   byId("schema").replaceChildren();
   if (selected) loadSchema();

@@ -1,4 +1,4 @@
-// Users, their grants and their tokens.
+// Users, their grants and their tokens, and the keys of signed tokens.
 
 import { polled } from "./api.js";
 import { actionButton, byId, count, formatTime, h, patch, table } from "./dom.js";
@@ -21,7 +21,7 @@ function row({ user, grants, password, tokens }) {
     h("td", { class: "actions" }, actionButton("addToken", "New token", `for ${user}`, { user }), actionButton("dropUser", "Drop", user, { user })));
 }
 
-export const renderUsers = polled("users", "user-list", (all) => {
+const renderList = polled("admin/users", "user-list", (all) => {
   const filter = byId("user-filter").value.trim().toLowerCase();
   const users = all.filter(({ user }) => user.toLowerCase().includes(filter));
   byId("user-count").textContent = count(users.length, "user") + (users.length > ROWS_MAX ? `; showing the first ${ROWS_MAX}` : "");
@@ -29,3 +29,11 @@ export const renderUsers = polled("users", "user-list", (all) => {
   const headings = ["User", "Roles", "Password", "Tokens", ""];
   patch(byId("user-list"), [users.length > 0 ? table(headings, users.slice(0, ROWS_MAX).map(row)) : empty]);
 });
+
+const renderKeys = polled("admin/keys", "key-list", (keys) => {
+  const rows = keys.map(({ name, key }) => h("tr", {}, h("th", { scope: "row" }, name), h("td", {}, h("code", {}, key)),
+    h("td", { class: "actions" }, actionButton("dropKey", "Drop", `key ${name}`, { name }))));
+  patch(byId("key-list"), [rows.length > 0 ? table(["Key", "Public key", ""], rows) : h("p", { class: "muted" }, "There are no keys.")]);
+});
+
+export const renderUsers = () => Promise.all([renderList(), renderKeys()]);

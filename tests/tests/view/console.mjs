@@ -3,6 +3,7 @@
 // Prints a line such as `kill n3` when the cluster must change, and waits for a line on standard input.
 
 import assert from "node:assert/strict";
+import { generateKeyPairSync } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { chromium } from "playwright-core";
@@ -38,6 +39,14 @@ const see = (selector, hasText) => page.locator(selector, { hasText }).first().w
 const press = (name) => page.getByRole("button", { name, exact: true }).press("Enter");
 const open = (name) => page.getByRole("link", { name, exact: true }).press("Enter");
 const screenshot = (name) => page.screenshot({ path: `${screenshots}/console-${name}.png` });
+/** Checks the page on a phone, where `control` must be in view. */
+async function onPhone(name, control) {
+  await page.setViewportSize({ width: 375, height: 667 });
+  await screenshot(`${name}-phone`);
+  const [header, box] = [await page.locator("header").boundingBox(), await page.locator(control).first().boundingBox()];
+  assert.ok(header.height < 100 && box.x + box.width <= 375 && box.y < 500, JSON.stringify([header, box]));
+  await page.setViewportSize({ width: 1360, height: 860 });
+}
 const editor = page.getByLabel("SQL text");
 async function run(sql) {
   await page.locator("#run:enabled").waitFor();
@@ -60,6 +69,16 @@ try {
   await page.keyboard.press("Enter");
   await see("#summary", "3 of 3");
   await see("#summary", "1 failure");
+  await see('#servers tr[data-server="n2"]', /\d\.\d+\.\d.* [MGT]B/);
+
+  // The charts count the clients of other nodes.
+  const { servers } = await (await fetch(`${url}status`, { headers: { authorization: `Bearer ${readerToken}` } })).json();
+  const failing = setInterval(() => fetch(`http://${servers[1].http}/db/demo/query`, {
+    method: "POST", body: JSON.stringify({ sql: "SELECT missing" }),
+    headers: { authorization: `Bearer ${readerToken}`, "content-type": "application/json" },
+  }), 500);
+  await see("#chart-errors .u-series:nth-child(2) .u-value", /[1-9]/);
+  clearInterval(failing);
 
   // Queries, markup in data and in names, exact integers, and CSV.
   await open("SQL");
@@ -75,6 +94,12 @@ try {
   assert.equal(await download(() => press("Export CSV")),
     `id,<u>body</u>\r\n1,x'00ff'\r\n2,\r\n9007199254740993,"${MARKUP.replaceAll('"', '""')}"\r\n`);
   await screenshot("sql");
+  await run("CREATE VIRTUAL TABLE search USING fts5(body)");
+  await see("#schema summary", "search");
+  assert.equal(await page.locator("#schema summary", { hasText: "search" }).count(), 1, "shadow tables are hidden");
+  await run("EXPLAIN QUERY PLAN SELECT id FROM t UNION SELECT number FROM t");
+  await see("#result li li li", "SCAN t");
+  await screenshot("plan");
   await run("SELECT * FROM missing");
   await see("#outcome.bad", "no such table: missing");
 
@@ -103,6 +128,7 @@ try {
   await open("Activity");
   await see("#activity-count", "2 statements");
   await screenshot("activity");
+  await onPhone("activity", "#activity-list button");
   await page.locator("#activity-list tr", { hasText: "viewer" }).getByRole("button").press("Enter");
   await press("Confirm");
   assert.equal((await (await endless).json()).kind, "cancelled");
@@ -126,6 +152,12 @@ try {
   assert.equal((await fetch(`${url}db/demo`, { headers })).status, 200);
   const revoke = page.getByRole("button", { name: /^Revoke .* of shop$/ });
   await revoke.waitFor();
+  await see('tr[data-user="shop"]', "expires");
+  await page.getByLabel("Name of the new key").fill("app");
+  await page.getByLabel("Public key").fill(generateKeyPairSync("ed25519").publicKey.export({ type: "spki", format: "pem" }));
+  await press("Add key");
+  await press("Confirm");
+  await see("#key-list th", "app");
   await screenshot("users");
   await revoke.press("Enter");
   await press("Confirm");
@@ -133,6 +165,7 @@ try {
   assert.equal((await fetch(`${url}db/demo`, { headers })).status, 401);
 
   await open("Backups");
+  await see("#backup-store", /store.*Not encrypted/);
   await see('#backup-list tr[data-name="demo"]', /behind.*Z.*Z/);
   await press("Snapshot demo");
   await press("Confirm");
@@ -190,6 +223,28 @@ try {
   await open("Databases");
   await see(copyOnN3, /^(copy|owner)$/);
 
+  // The admin of a prefix sees and manages only its own databases.
+  const asAdmin = { authorization: `Bearer ${adminToken}`, "content-type": "application/json" };
+  const limit = JSON.stringify({ limit: { "tenant_*": "admin" } });
+  const { token } = await (await fetch(`${url}admin/users/root/tokens`, { method: "POST", headers: asAdmin, body: limit })).json();
+  await press("Sign out");
+  await page.getByLabel("Token", { exact: true }).fill(token);
+  await page.keyboard.press("Enter");
+  await see("#shards", "You have no databases");
+  assert.deepEqual(await page.locator("nav a:visible").allTextContents(), ["Databases", "SQL", "Changes", "Activity"]);
+  await page.getByLabel("Name of the new database").fill("tenant_a");
+  await press("Create");
+  await press("Confirm");
+  await see("#message.good", "Created");
+  await press("Settings of tenant_a");
+  const settings = page.getByLabel("Settings as JSON");
+  await settings.fill((await settings.inputValue()).replace('"changeFeed": false', '"changeFeed": true'));
+  await onPhone("settings", "dialog textarea");
+  await press("Confirm");
+  await see("dialog li", "changeFeed");
+  await press("Confirm");
+  await see("#message.good", "Changed the settings");
+
   // A link signs in, and the token leaves the address bar. A reader can only read.
   await press("Sign out");
   await page.getByLabel("Token").waitFor();
@@ -217,6 +272,10 @@ try {
   await see("#timeline", "Problem (no quorum)");
   await see("#timeline", "Problem (server unreachable)");
   await see("#summary", "Unavailable for writes");
+  assert.equal(await page.locator("#problems .notice:visible").count(), 1);
+  await onPhone("no-quorum", "#summary");
+  await page.locator("#problem-count").click();
+  await see("#other-problems", /demo.*Likewise second.main, tenant_a.main/);
   await screenshot("no-quorum");
   await ask("kill n1");
   await see("#disconnected", "Cannot reach this node");

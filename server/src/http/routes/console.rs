@@ -37,6 +37,7 @@ const FILES: &[(&str, &str)] = embed![
     "" "editor.js",
     "" "main.js",
     "" "sql.js",
+    "" "tenant.js",
     "" "users.js",
     "vendor/" "codemirror.min.js",
     "vendor/" "codemirror.LICENSE",
