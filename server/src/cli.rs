@@ -2,10 +2,11 @@
 //!
 //! Doc comments on clap types, here and in [`crate::commands`], are the `--help` text.
 
-use std::path::{Path, PathBuf};
+mod target;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand, ValueEnum};
 
+pub(crate) use self::target::{DATA_DEFAULT, SERVICE_DATA, Target, default_data_dir};
 use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;
@@ -30,9 +31,6 @@ use crate::commands::user::User;
 use crate::commands::verify::Verify;
 use crate::exit;
 use crate::exit::Failure;
-
-/// Default data directory.
-pub(crate) const DATA_DEFAULT: &str = "./quorate-data";
 
 const QUICK_START: &str = "\
 Start three nodes on one machine; they discover each other and form a cluster:
@@ -118,41 +116,6 @@ pub(crate) enum Command {
     },
 }
 
-/// Flags that select the node to connect to and the credentials to use.
-#[derive(Args, Debug, Clone, Default)]
-pub(crate) struct Target {
-    /// Data directory of a local node, from which its address and admin token are read
-    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
-    pub(crate) data: PathBuf,
-    /// HTTP address of a node, instead of --data: http://HOST:PORT or https://HOST:PORT
-    #[arg(long, env = "QUORATE_URL", value_name = "URL")]
-    pub(crate) http: Option<String>,
-    /// User token. Prefer the environment variable, which other local users cannot see
-    #[arg(long, env = "QUORATE_TOKEN", value_name = "TOKEN", hide_env_values = true)]
-    pub(crate) token: Option<String>,
-    /// File containing a user token or a node's admin token [default: admin.token in --data, unless
-    /// --http points to a different host or port]
-    #[arg(long, env = "QUORATE_TOKEN_FILE", value_name = "FILE")]
-    pub(crate) token_file: Option<PathBuf>,
-    /// Authenticate as this user instead of with a token. The password is read from
-    /// QUORATE_PASSWORD or prompted for
-    #[arg(id = "as_user", long = "user", env = "QUORATE_USER", value_name = "NAME")]
-    pub(crate) user: Option<String>,
-    /// Connect with TLS, as with an https:// address
-    #[arg(long, env = "QUORATE_TLS")]
-    pub(crate) tls: bool,
-    /// PEM file of trusted CA certificates [default: the system trust store]
-    #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
-    pub(crate) tls_ca: Option<PathBuf>,
-}
-
-impl Target {
-    /// Targets the node running on `data`, using its admin token.
-    pub(crate) fn for_data_dir(data: &Path) -> Self {
-        Self { data: data.to_owned(), ..Self::default() }
-    }
-}
-
 /// A server's role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Role {
@@ -199,6 +162,21 @@ mod tests {
         let status = command.find_subcommand("status").unwrap();
         let token = status.get_arguments().find(|arg| arg.get_id() == "token").unwrap();
         assert!(token.is_hide_env_values_set());
+    }
+
+    fn leaves(command: &clap::Command) -> Vec<clap::Command> {
+        match command.has_subcommands() {
+            true => command.get_subcommands().flat_map(leaves).collect(),
+            false => vec![command.clone()],
+        }
+    }
+
+    #[test]
+    fn every_command_that_uses_a_cluster_has_the_same_flags_for_it() {
+        let mut others = leaves(&Cli::command());
+        others.retain(|command| !command.get_groups().any(|group| group.get_id() == "Target"));
+        let names = Vec::from_iter(others.iter().map(clap::Command::get_name));
+        assert_eq!(names, ["start", "playground", "recover", "completions"]);
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub(crate) fn layout(count: u128, away: u128, owner: u128, copies: &[CopyStatus]
         node: NodeId(number),
         name: format!("n{number}"),
         address: None,
+        http: None,
         data_centers: Vec::new(),
         is_online: number != away,
         is_impaired: false,

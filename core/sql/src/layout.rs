@@ -33,6 +33,8 @@ pub struct LayoutServer {
     pub name: String,
     /// The server's client address, if it accepts clients.
     pub address: Option<SocketAddr>,
+    /// Its HTTP address, if other hosts can reach that.
+    pub http: Option<SocketAddr>,
     /// The data centres that list the server.
     pub data_centers: Vec<String>,
     /// Whether the cluster configuration marks the server as online.

@@ -82,18 +82,19 @@ impl PointerFile {
             return Err(format!("the file is too large; {EXPECTED}"));
         }
         let text = fs::read_to_string(&self.path).map_err(unreadable)?;
-        let (mut url, mut token_file, mut local_reads) = (None, None, None);
+        let (mut url, mut name, mut token_file, mut local_reads) = (None, None, None, None);
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             let setting = line.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
             let (slot, value) = match setting {
                 _ if line.is_empty() || line.starts_with('#') => continue,
                 Some(("url", value)) => (&mut url, value),
+                Some(("database", value)) => (&mut name, value),
                 Some(("token-file", value)) => (&mut token_file, value),
                 Some(("local-reads", value)) => (&mut local_reads, value),
                 // The line may hold a token, so it is not quoted.
                 _ => {
                     return Err(format!(
-                        "line {number} must start with `url =`, `token-file =` or `local-reads =`"
+                        "line {number} must set `url`, `database`, `token-file` or `local-reads`"
                     ));
                 }
             };
@@ -101,9 +102,13 @@ impl PointerFile {
                 return Err(format!("line {number} repeats a setting"));
             }
         }
-        let (mut options, database, shard) =
-            Options::parse(url.ok_or(EXPECTED)?).map_err(|error| error.to_string())?;
-        if options.token.is_some() && metadata.mode() & 0o077 != 0 {
+        let (mut options, database, shard) = match (url, name) {
+            (Some(url), None) => Options::parse(url).map_err(|error| error.to_string())?,
+            (None, Some(name)) => in_inherited_cluster(name)?,
+            (None, None) => return Err(EXPECTED.to_owned()),
+            (Some(_), Some(_)) => return Err("it has both `url` and `database`".to_owned()),
+        };
+        if url.is_some() && options.token.is_some() && metadata.mode() & 0o077 != 0 {
             return Err(
                 "it holds a token, but other users have access to it; run `chmod 600` on it, \
                         or use `token-file`"
@@ -121,6 +126,19 @@ impl PointerFile {
             .map(|root| self.path.with_file_name(root).join(&database));
         Ok(Target { database, shard, options, local_reads })
     }
+}
+
+/// Finds `DB` or `DB/SHARD` in the cluster that `quorate run` has selected.
+fn in_inherited_cluster(
+    name: &str,
+) -> std::result::Result<(Options, String, Option<String>), String> {
+    let url = std::env::var("QUORATE_LIBRARY_URL")
+        .map_err(|_| "it names no cluster; start the program with `quorate run --url URL`")?;
+    let (options, ..) = Options::parse_cluster(&url).map_err(|error| error.to_string())?;
+    Ok(match name.split_once('/') {
+        Some((database, shard)) => (options, database.to_owned(), Some(shard.to_owned())),
+        None => (options, name.to_owned(), None),
+    })
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorizatio
     if !local {
         return Ok(Authorization::Missing);
     }
-    let file = admin_token::path(&target.data);
+    let file = admin_token::path(&target.data_dir());
     match fs::read_to_string(&file) {
         Ok(text) => bearer("admin.token", text.trim()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Authorization::Missing),

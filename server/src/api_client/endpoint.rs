@@ -13,7 +13,7 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::api::node_info;
 use crate::api::node_info::NodeInfo;
-use crate::cli::Target;
+use crate::cli::{SERVICE_DATA, Target};
 use crate::exit::Failure;
 use crate::http::certificates;
 
@@ -33,7 +33,7 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// The endpoint for an explicit `--http` address.
+    /// The endpoint for an HTTP URL.
     ///
     /// # Errors
     /// [`Failure::Usage`] if an `http://` address is combined with TLS flags.
@@ -43,7 +43,7 @@ impl Endpoint {
         let url = match url.split_once("://") {
             Some(("http", _)) if tls => {
                 return Err(Failure::Usage(format!(
-                    "--http {address} conflicts with --tls and --tls-ca: use https://"
+                    "--url {address} conflicts with --tls and --tls-ca: use https://"
                 )));
             }
             Some(_) => url.to_owned(),
@@ -53,10 +53,10 @@ impl Endpoint {
         let uri = url.parse::<Uri>().ok();
         let port = uri.as_ref().and_then(Uri::port_u16);
         // Check the port: another local process could listen on it to capture the admin token.
-        let is_node_port = || match running_node(&target.data) {
+        let is_node_port = || match running_node(&target.data_dir()) {
             Ok(info) => info.http.is_some_and(|http| Some(http.port()) == port),
             // Treat an unreadable directory as local, so that the permission error is reported.
-            Err(_) => std::fs::read_dir(&target.data)
+            Err(_) => std::fs::read_dir(&target.data_dir())
                 .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied),
         };
         let host = uri.as_ref().and_then(Uri::host);
@@ -114,22 +114,31 @@ pub(crate) fn running_node(data: &Path) -> Result<NodeInfo, Failure> {
     let dir = data.display();
     if !data.is_dir() {
         return Err(Failure::NoNode(format!(
-            "data directory {dir} does not exist: specify the node with --data DIR or --http \
+            "data directory {dir} does not exist: specify the node with --data DIR or --url \
              http://HOST:PORT"
         )));
     }
     let info = NodeInfo::read(data).map_err(|error| {
-        Failure::NoNode(format!("cannot read {}: {error}", node_info::path(data).display()))
+        Failure::NoNode(format!(
+            "cannot read {}: {error}. Run the command as root or as the node's user, or pass --url \
+             and a token",
+            node_info::path(data).display()
+        ))
     })?;
+    // Started by hand, the service's node would lack its settings.
+    let start = match data == Path::new(SERVICE_DATA) {
+        true => "systemctl start quorate".to_owned(),
+        false => format!("quorate start --data {dir}"),
+    };
     let Some(info) = info else {
         return Err(Failure::NoNode(format!(
-            "no node is running on {dir}: start it with `quorate start --data {dir}`"
+            "no node is running on {dir}: start it with `{start}`"
         )));
     };
     if !info.is_running(data) {
         return Err(Failure::NoNode(format!(
             "no node is running on {dir}: its last process, {}, exited without a graceful \
-             shutdown. Restart it with `quorate start --data {dir}`",
+             shutdown. Restart it with `{start}`",
             info.pid
         )));
     }

@@ -4,7 +4,7 @@
 mod changes;
 mod credentials;
 mod endpoint;
-mod local;
+mod native;
 mod socket;
 
 use std::io;
@@ -20,7 +20,8 @@ pub(crate) use self::changes::segment;
 use self::credentials::Authorization;
 pub(crate) use self::credentials::prompt_for_password;
 use self::endpoint::Endpoint;
-pub(crate) use self::local::{add_credentials, local_node_options};
+pub(crate) use self::endpoint::running_node;
+pub(crate) use self::native::NativeTarget;
 use self::socket::ConnectedFlag;
 use crate::api::sql::OWNER_AWAY;
 use crate::cli::Target;
@@ -62,9 +63,12 @@ impl Client {
     /// [`Failure::NoNode`] if no node is running there; [`Failure::Usage`] for an unusable file or
     /// address.
     pub(crate) fn find(target: &Target) -> Result<Self, Failure> {
-        let endpoint = match &target.http {
+        if target.cluster_url().is_some() {
+            return Self::find(&native::http_target(target)?);
+        }
+        let endpoint = match &target.url() {
             Some(address) => Endpoint::from_address(address, target)?,
-            None => Endpoint::for_data_dir(&target.data)?,
+            None => Endpoint::for_data_dir(&target.data_dir())?,
         };
         let authorization = credentials::authorization(target, endpoint.local)?;
         let config = Agent::config_builder()
@@ -327,7 +331,7 @@ impl Client {
                 format!("cannot connect to a node at {label}: connection refused by {}", self.url),
             ),
             ureq::Error::BadUri(_) | ureq::Error::Http(_) => Failure::Usage(format!(
-                "invalid --http address {label}: expected http://HOST:PORT or https://HOST:PORT"
+                "invalid --url {label}: expected quorate://HOST,HOST or http[s]://HOST:PORT"
             )),
             // Nothing was sent. The error kind cannot show this, because the same kinds also occur
             // on established connections.

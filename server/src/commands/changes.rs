@@ -13,9 +13,10 @@ use quorate_core::sql::{RequestError, Value};
 use quorate_io::backup::format_time;
 
 use super::script::literals::{blob_literal, quoted};
-use super::shell::connect::{ConnectArgs, connect};
+use super::shell::connect::connect;
 use crate::changes::json::{self, Encoder};
 use crate::changes::parse_start;
+use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::print;
 use crate::output::terminal::{self, printable};
@@ -60,7 +61,7 @@ pub(crate) struct Changes {
     #[arg(long)]
     rows_only: bool,
     #[command(flatten)]
-    connect: ConnectArgs,
+    target: Target,
 }
 
 pub(crate) fn run(args: &Changes) -> Result<(), Failure> {
@@ -68,7 +69,7 @@ pub(crate) fn run(args: &Changes) -> Result<(), Failure> {
 }
 
 async fn follow(args: &Changes) -> Result<(), Failure> {
-    let connection = connect(Some(&args.database), &args.connect).await?;
+    let connection = connect(Some(&args.database), &args.target).await?;
     let database = connection.database.unwrap_or_default();
     let encoder = Encoder::new(&database, connection.shard.as_deref().unwrap_or(MAIN));
     let default = if args.follow || args.snapshot { Start::Now } else { Start::Earliest };

@@ -44,7 +44,7 @@ pub(crate) struct Merge {
 
 /// Repeats the request until the node and its former peers have joined the other cluster.
 pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
-    let client = Client::find(&args.target)?;
+    let client = Client::find(args.target.one_node()?)?;
     let before: StatusView = client.get("/status")?;
     let request = MergeRequest { into: full_id(&args.into, &before)? };
     let old_archives: Vec<ArchiveView> = client.get("/admin/archives")?;

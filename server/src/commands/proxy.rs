@@ -12,8 +12,8 @@ use tracing::{info, warn};
 use super::logging::LogArgs;
 use super::{logging, signals};
 use crate::admission::RequestSizeArgs;
-use crate::api_client::{add_credentials, local_node_options};
-use crate::cli::{DATA_DEFAULT, Target};
+use crate::api_client::NativeTarget;
+use crate::cli::Target;
 use crate::exit::Failure;
 use crate::http::Tls;
 use crate::listener::{bind_exact, raise_open_files};
@@ -28,10 +28,10 @@ const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate proxy --data a                           a cluster on this machine; no token needed
-  quorate proxy --to quorate://db1,db2             then use http://127.0.0.1:8081/db/NAME/
-  quorate proxy --to quorate://db1,db2/demo        demo is the default database for drivers
-  quorate proxy --to quorate://db1 --tls-ca ca.pem --token-file app.token
+  quorate proxy --data a                            lends the admin token of the node in a
+  quorate proxy --url quorate://db1,db2             then use http://127.0.0.1:8081/db/NAME/
+  quorate proxy --url quorate://db1,db2/demo        demo is the default database for drivers
+  quorate proxy --url quorate://db1 --tls-ca ca.pem --token-file app.token
 
 The proxy serves POST /db/NAME/query and /db/NAME/execute, the libSQL API (/db/NAME/v1 to v3), and
 GET /layout, /events, /healthz and /readyz. If a node fails, requests fail over to another node and
@@ -46,37 +46,20 @@ node; an admin token only on its node's host.
 On SIGTERM or SIGINT (Ctrl-C), /readyz fails at once. After --shutdown-delay the port closes, and
 in-flight requests get up to 15 seconds to finish.")]
 pub(crate) struct ProxyArgs {
-    /// Cluster URL listing one or more servers: `quorate://HOST[:PORT],HOST[/DB][?key=value]`.
-    /// Keys: strategy, data-center, reading, tls, tls-ca
-    #[arg(long, env = "QUORATE_TO", value_name = "URL", hide_env_values = true)]
-    #[arg(required_unless_present = "data")]
-    to: Option<String>,
-    /// The data directory of a running node on this machine, instead of --to. Unless a token is
-    /// given, requests without one use the node's admin token
-    #[arg(long, value_name = "DIR", conflicts_with = "to")]
-    data: Option<PathBuf>,
     /// Listen address: IP:PORT
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:8081")]
     listen: SocketAddr,
-    /// User token for requests that carry none. Prefer the environment variable, which other local
-    /// users cannot see
-    #[arg(long, env = "QUORATE_TOKEN", value_name = "TOKEN", hide_env_values = true)]
-    token: Option<String>,
-    /// File containing the token, instead of --token
-    #[arg(long, env = "QUORATE_TOKEN_FILE", value_name = "FILE")]
-    token_file: Option<PathBuf>,
     /// Also use the proxy's token for remote clients, when --listen is not a loopback address
     #[arg(long)]
     lend_token: bool,
-    /// Connect to the cluster with TLS, trusting the CA certificates in this PEM file
-    #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
-    tls_ca: Option<PathBuf>,
     /// PEM certificate chain; enables TLS on the listen address
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
     /// PEM private key for --tls-cert
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    target: Target,
     #[command(flatten)]
     request_size: RequestSizeArgs,
     #[command(flatten)]
@@ -158,27 +141,22 @@ async fn serve(
 
 /// Returns the client options and the default database for libSQL drivers.
 fn client_options(args: &ProxyArgs) -> Result<(Options, Option<String>), Failure> {
-    let data = args.data.as_deref().unwrap_or(DATA_DEFAULT.as_ref());
-    let (mut options, database, shard) = match &args.to {
-        Some(url) => Options::parse_cluster(url)
-            .map_err(|error| Failure::Usage(format!("--to {}: {error}", without_query(url))))?,
-        None => (local_node_options(data)?, None, None),
-    };
+    let NativeTarget { mut options, database, shard } = NativeTarget::find(&args.target)?;
+    // Every local user gets the proxy's rights, so it lends the admin token only on request.
+    if options.token_is_local && args.target.data.is_none() {
+        (options.token, options.token_is_local) = (None, false);
+    }
     if let Some(shard) = shard {
         let hint = "requests select a shard with ?shard=";
         return Err(Failure::Usage(format!(
-            "--to must not name a shard: remove '/{shard}'; {hint}"
+            "--url must not name a shard: remove '/{shard}'; {hint}"
         )));
     }
     if options.timeout != Options::new(Vec::new()).timeout {
         return Err(Failure::usage(
-            "--to must not set timeout-ms: each request sets its own timeout with \"timeout_ms\"",
+            "--url must not set timeout-ms: each request sets its own timeout with \"timeout_ms\"",
         ));
     }
-    let (token, token_file) = (args.token.clone(), args.token_file.clone());
-    let tls_ca = args.tls_ca.clone();
-    let target = Target { token, token_file, tls_ca, ..Target::for_data_dir(data) };
-    add_credentials(&mut options, &target, args.data.is_some())?;
     if options.token.is_some() && !args.listen.ip().is_loopback() && !args.lend_token {
         return Err(Failure::Usage(format!(
             "--listen {} would let any remote client use the proxy's token. Omit the token so \
@@ -187,11 +165,6 @@ fn client_options(args: &ProxyArgs) -> Result<(Options, Option<String>), Failure
         )));
     }
     Ok((options, database))
-}
-
-/// Strips the query string, which may contain a token.
-fn without_query(url: &str) -> &str {
-    url.split('?').next().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -217,35 +190,33 @@ mod tests {
 
     #[test]
     fn url_gives_servers_and_optional_database() {
-        let (options, database) = client_options(&args(&["--to", "quorate://a,b:7"])).unwrap();
+        let (options, database) = client_options(&args(&["--url", "quorate://a,b:7"])).unwrap();
         assert_eq!((options.servers.len(), database), (2, None));
-        let (_, database) = client_options(&args(&["--to", "quorate://a/demo"])).unwrap();
+        let (_, database) = client_options(&args(&["--url", "quorate://a/demo"])).unwrap();
         assert_eq!(database.as_deref(), Some("demo"));
-        assert!(problem(&["--to", "http://a"]).contains("quorate://"));
-        assert!(problem(&["--to", "quorate://a/demo/usa"]).contains("?shard="));
-        assert!(problem(&["--to", "quorate://a?timeout-ms=5"]).contains("timeout_ms"));
+        assert!(problem(&["--url", "quorate://a/demo/usa"]).contains("?shard="));
+        assert!(problem(&["--url", "quorate://a?timeout-ms=5"]).contains("timeout_ms"));
     }
 
     #[test]
     fn remote_use_of_token_requires_lend_token() {
-        let to = ["--to", "quorate://a", "--listen", "0.0.0.0:8081"];
+        let to = ["--url", "quorate://a", "--listen", "0.0.0.0:8081"];
         let (options, _) = client_options(&args(&to)).unwrap();
         assert_eq!(options.token, None);
         let with_token = [&to[..], &["--token", "secret"]].concat();
         assert!(problem(&with_token).contains("--lend-token"));
-        let in_url = ["--to", "quorate://a?token=secret", "--listen", "10.0.0.1:1"];
+        let in_url = ["--url", "quorate://a?token=secret", "--listen", "10.0.0.1:1"];
         assert!(problem(&in_url).contains("--lend-token"));
         let (options, _) =
             client_options(&args(&[&with_token[..], &["--lend-token"]].concat())).unwrap();
         assert_eq!(options.token.as_deref(), Some("secret"));
-        let on_loopback = ["--to", "quorate://a", "--token", "secret", "--listen", "[::1]:1"];
+        let on_loopback = ["--url", "quorate://a", "--token", "secret", "--listen", "[::1]:1"];
         assert_eq!(client_options(&args(&on_loopback)).unwrap().0.token.as_deref(), Some("secret"));
     }
 
     #[test]
     fn errors_do_not_reveal_token_in_url() {
-        let message = problem(&["--to", "quorate://a/x/y?token=secret"]);
+        let message = problem(&["--url", "quorate://a/x/y?token=secret"]);
         assert!(!message.contains("secret"), "{message}");
-        assert_eq!(without_query("quorate://a?token=secret"), "quorate://a");
     }
 }

@@ -16,7 +16,7 @@ use quorate_io::log_store::{OfflineView, StoreError};
 use quorate_io::snapshot::CopyFiles;
 
 use super::start::directory::switch_to_owner;
-use crate::cli::DATA_DEFAULT;
+use crate::cli::default_data_dir;
 use crate::exit::Failure;
 use crate::random::random_bytes;
 
@@ -35,7 +35,7 @@ It also recovers a server that reports DAMAGED, if there is no intact one; the c
 copies are kept.")]
 pub(crate) struct Recover {
     /// Data directory of the stopped node
-    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value_os_t = default_data_dir())]
     data: PathBuf,
     /// Accept that acknowledged writes may be lost
     #[arg(long = "unsafe")]

@@ -22,9 +22,9 @@ const CLEAR: &str = "\x1b[2J\x1b[H";
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate status                          the node in ./quorate-data
+  quorate status                          the node on this machine
   quorate status --data /srv/quorate
-  quorate status --http http://127.0.0.1:2481 --json
+  quorate status --url http://127.0.0.1:2481 --json
   quorate status --watch                  refresh every second until Ctrl-C
   quorate status --db                     owner (X) and copies (o) of each shard
   quorate status --db shop --latency      one database, plus replication latency
@@ -146,8 +146,8 @@ fn show(view: &StatusView, args: &Status, watching: bool) -> Result<(), Failure>
     let colors = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let screen = Screen { width: comfy_table::Table::new().width().map(usize::from), colors };
     let mut view = view.clone();
-    if args.target.http.is_none() {
-        let directory = shell_quote(&args.target.data);
+    if args.target.url().is_none() {
+        let directory = shell_quote(&args.target.data_dir());
         view.conditions.iter_mut().for_each(|c| c.set_data_dir(&view.name, &directory));
     }
     let text = render(&view, args.shows_servers(), screen);

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate stop                       the node in ./quorate-data
+  quorate stop                       the node on this machine
   quorate stop --data /srv/quorate
   quorate stop --force               each node, to stop a whole cluster
   quorate stop --leave               take the server out of the cluster for good
@@ -42,7 +42,7 @@ pub(crate) struct Stop {
 }
 
 pub(crate) fn run(args: &Stop) -> Result<(), Failure> {
-    let client = Client::find(&args.target)?;
+    let client = Client::find(args.target.one_node()?)?;
     if args.leave {
         return leave(&client);
     }

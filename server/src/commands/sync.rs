@@ -65,7 +65,7 @@ pub(crate) struct SyncArgs {
 
 pub(crate) fn run(args: &SyncArgs) -> Result<(), Failure> {
     let (database, shard) = parse_database_name(&args.database)?;
-    let client = Client::find(&args.target)?;
+    let client = Client::find(args.target.one_node()?)?;
     let shard = shard.or(args.shard.as_deref());
     let query = shard.map(|shard| format!("?shard={}", segment(shard))).unwrap_or_default();
     let body = SyncBody { full: args.full, force: args.force };

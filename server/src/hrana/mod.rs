@@ -386,7 +386,7 @@ fn database(
         None => format!(
             "no database specified, and there are {} databases: use http://HOST:PORT/db/NAME/ with \
              its trailing slash, or set a default with `quorate start --default-database` or \
-             `quorate proxy --to quorate://HOST/NAME`",
+             `quorate proxy --url quorate://HOST/NAME`",
             known.len()
         ),
     };

@@ -114,7 +114,7 @@ impl FaultyCluster {
         };
         let proxies = ["sticky", "round-robin-request"].map(|strategy| {
             let to = url(&nodes, &format!("strategy={strategy}")).replace("/demo", "");
-            Proxy::start(&lab, strategy, &["--to", &to])
+            Proxy::start(&lab, strategy, &["--url", &to])
         });
         Self { fault, victim, token, proxies, mounts, nodes, lab }
     }

@@ -14,7 +14,7 @@ use quorate_tests::{CheckOutput as _, Lab, Process, create_copy, eventually, lis
 fn start_backup(lab: &Lab, host: usize, listener: &TcpListener, file: &Path) -> Process {
     let port = listener.local_addr().expect("an address").port();
     let address = if host == 1 { "127.0.0.1" } else { "10.77.0.1" };
-    let mut command = lab.command(host, &["backup", "demo/main", "--token", "secret", "--http"]);
+    let mut command = lab.command(host, &["backup", "demo/main", "--token", "secret", "--url"]);
     command.arg(format!("http://{address}:{port}")).arg(file);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     Process::spawn(&mut command)

@@ -78,14 +78,14 @@ fn recover_requires_a_stopped_node_and_confirmation_and_restores_quorum() {
 fn commands_suggest_a_next_step_when_no_node_is_found() {
     let lab = Lab::loopback();
     let nowhere = lab.path_string("nowhere");
-    lab.run(1, &["status", "--data", &nowhere]).assert(3, &["--data", "--http"]);
+    lab.run(1, &["status", "--data", &nowhere]).assert(3, &["--data", "--url"]);
     let mut node = lab.cluster(1).remove(0);
     node.kill();
     node.run(&["status"]).assert(3, &["quorate start"]);
-    let (code, output) = lab.run(1, &["stop", "--http", "http://127.0.0.1:9"]);
+    let (code, output) = lab.run(1, &["stop", "--url", "http://127.0.0.1:9"]);
     assert_eq!(code, 12, "no token is available: {output}");
     assert!(output.contains("--token-file") && output.contains("--user"), "{output}");
-    lab.run(1, &["status", "--http", "http://127.0.0.1:9"]).assert(3, &[]);
+    lab.run(1, &["status", "--url", "http://127.0.0.1:9"]).assert(3, &[]);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn slow_shutdown_does_not_remove_the_next_process_node_json() {
 #[test]
 fn unreachable_host_is_distinguished_from_an_unknown_outcome() {
     let lab = Lab::loopback();
-    let stop = |address: &str| lab.run(1, &["stop", "--token", "secret", "--http", address]);
+    let stop = |address: &str| lab.run(1, &["stop", "--token", "secret", "--url", address]);
     // A loopback-only host has no route to this address.
     stop("http://10.77.0.1:2480").assert(3, &["cannot connect to a node"]);
     // This server reads the request and closes the connection, so the outcome is unknown.
@@ -133,7 +133,7 @@ fn sql_runs_queries_for_a_reader_and_without_a_quorum() {
     let (mut nodes, _) = with_user(&lab, 3);
     let token = add_user_with_token(&nodes[0], "viewer", "reader");
     let address = format!("http://{}", nodes[0].http().unwrap());
-    let as_reader = |sql| lab.run(1, &["sql", "demo", sql, "--http", &address, "--token", &token]);
+    let as_reader = |sql| lab.run(1, &["sql", "demo", sql, "--url", &address, "--token", &token]);
     let count = "WITH n AS (SELECT count(*) AS c FROM t) SELECT 'rows ' || c FROM n";
     eventually("the reader can query", SETTLE_TIMEOUT, || as_reader(count).check(0, &["rows 0"]));
     as_reader("PRAGMA table_info(t)").assert(0, &["number"]);
@@ -143,4 +143,23 @@ fn sql_runs_queries_for_a_reader_and_without_a_quorum() {
     nodes[2].kill();
     nodes[0].sql("demo", count).assert(0, &["rows 0"]);
     nodes[0].run(&["sql", "demo", count, "--linearizable", "--timeout", "1"]).assert(4, &[]);
+}
+
+#[test]
+fn either_kind_of_url_serves_every_command() {
+    let lab = Lab::loopback();
+    let (mut nodes, token) = with_user(&lab, 3);
+    let (cluster, http) = (quorate_tests::url(&nodes, ""), nodes[1].http().unwrap());
+    nodes[0].kill();
+    let run = |url: &str, args: &[&str]| {
+        let variables = [("QUORATE_URL", url), ("QUORATE_TOKEN", &token)];
+        lab.run_with(1, args, &variables, "SELECT 6 * 7;")
+    };
+    for url in [&cluster, &format!("http://{http}")] {
+        assert!(run(url, &["shell", "demo"]).assert(0, &[]).contains("42"));
+        assert!(run(url, &["sql", "demo", "SELECT 6 * 7"]).assert(0, &[]).contains("42"));
+    }
+    run(&cluster, &["stop"]).assert(2, &["acts on one node"]);
+    let status = run(&http, &["status", "--data", &nodes[2].data_dir()]).assert(0, &[]);
+    assert!(status.contains("node n3 ("), "a flag overrides a variable: {status}");
 }

@@ -16,7 +16,7 @@ fn url_without_its_slash_never_reaches_the_default_database() {
     node.run_ok(&["db", "create", "v2"]);
     node.sql("v2", CREATE_T).assert(0, &[]);
     let token = add_writer(&nodes);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &url(&nodes, "")]);
     let addresses = [node.http().unwrap(), proxy.address.clone()];
 
     let (program, script) = script(Language::JavaScript, "slash.mjs");

@@ -104,7 +104,7 @@ fn jdbc_requests_work_at_a_node_and_at_the_proxy() {
     let lab = Lab::loopback();
     let (nodes, writer) = with_user(&lab, 1);
     let reader = add_user_with_token(&nodes[0], "viewer", "reader");
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &url(&nodes, "")]);
     for address in [&nodes[0].http().unwrap(), &proxy.address] {
         let connection = Connection { lab: &lab, address, path: "/db/demo/", token: &writer };
         check_connecting(connection);

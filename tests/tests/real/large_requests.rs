@@ -19,7 +19,7 @@ fn large_parameters_are_stored_through_every_node_and_the_proxy() {
     for node in &nodes[..2] {
         node.post_ok("/db/demo/execute", &json!({ "sql": insert, "args": [text] })).unwrap();
     }
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &url(&nodes, "")]);
     let stmt = json!({ "sql": insert, "args": [{ "type": "text", "value": text }] });
     let body = json!({ "requests": [{ "type": "execute", "stmt": stmt }] }).to_string();
     let (_, response) =

@@ -52,7 +52,7 @@ fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
         let second = view.server("n2").expect("a member");
         assert_eq!(second.address, "10.77.0.2:12434");
         let http = format!("http://{}", second.http.as_ref().expect("an HTTP address"));
-        lab.run(4, &["status", "--http", &http, "--token", &token]).assert(0, &["node n2 ("]);
+        lab.run(4, &["status", "--url", &http, "--token", &token]).assert(0, &["node n2 ("]);
 
         let url = format!("quorate://10.77.0.1:12424/demo?token={token}&timeout-ms=30000");
         lab.run_async(4, async || {

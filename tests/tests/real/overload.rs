@@ -123,7 +123,7 @@ fn full_budget_refuses_large_requests_but_not_the_commit_that_they_wait_for() {
 fn slow_sender_gives_up_its_memory_at_a_proxy() {
     let lab = Lab::loopback();
     let nodes = start(&lab);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, ""), "--request-memory", "1"]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &url(&nodes, ""), "--request-memory", "1"]);
     let head = format!(
         "POST /db/demo/execute HTTP/1.1
 {}",

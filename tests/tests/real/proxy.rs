@@ -19,7 +19,7 @@ use super::databases::restart_killed;
 /// The number of concurrent writers.
 const WRITERS: usize = 8;
 
-/// The value of `--to`, with `nodes` as seeds.
+/// The value of `--url`, with `nodes` as seeds.
 pub(super) fn seed_url(nodes: &[Node], database: &str) -> String {
     let seeds: Vec<String> =
         nodes.iter().map(|node| node.client().expect("a client address")).collect();
@@ -109,7 +109,7 @@ fn write(
 fn http_writes_apply_exactly_once_without_errors_during_faults() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let results = under_load(
         WRITERS,
         |writer, running| lab.inside(1, || write(&proxy.address, &token, writer, running)),
@@ -139,7 +139,7 @@ fn javascript_driver_sees_no_errors_over_websocket_during_faults() {
 fn run_javascript_writers_during_faults(scheme: &str) {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let (program, script) = script(Language::JavaScript, "writers.mjs");
     let url = format!("{scheme}://{}/db/demo/", proxy.address);
     let mut command = lab.program_command(1, &program);
@@ -167,7 +167,7 @@ fn run_javascript_writers_during_faults(scheme: &str) {
 fn transaction_is_replayed_after_owner_failure_unless_its_results_differ() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let authorization = bearer(&token);
     let request = |baton: &Value, statements: &[&str]| {
         let execute = |sql: &&str| json!({ "type": "execute", "stmt": { "sql": sql } });
@@ -249,7 +249,7 @@ fn run_driver_script(language: Language, name: &str, slash: &str) {
     let (nodes, token) = with_user(&lab, 3);
     let (program, script) = script(language, name);
     let proxies = ["one", "two"].map(|name| {
-        Proxy::start(&lab, name, &["--to", &seed_url(&nodes, ""), "--max-request-size", "8"])
+        Proxy::start(&lab, name, &["--url", &seed_url(&nodes, ""), "--max-request-size", "8"])
     });
     let urls = proxies.each_ref().map(|proxy| format!("http://{}/db/demo{slash}", proxy.address));
     let args = [script.to_str().expect("a UTF-8 path"), &urls[0], &urls[1], &token];
@@ -283,7 +283,7 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     let (nodes, writer) = with_user(&lab, 2);
     let reader = add_user_with_token(&nodes[0], "eyes", "reader");
     let url = seed_url(&nodes, "");
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &url]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &url]);
     let insert = json!({ "sql": "INSERT INTO t VALUES (1, 1, 1)" }).to_string();
     let count = json!({ "sql": "SELECT count(*) FROM t" }).to_string();
     let (sql, hrana_path) = ("/db/demo/execute", "/db/demo/v2/pipeline");
@@ -324,7 +324,7 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     assert_eq!(send(sql, &bearer(&writer), &insert).0, 200);
 
     // The proxy's own token applies only to requests without one, and never to browser requests.
-    let with_token = Proxy::start(&lab, "lending", &["--to", &url, "--token", &writer]);
+    let with_token = Proxy::start(&lab, "lending", &["--url", &url, "--token", &writer]);
     with_token.send(&lab, "POST", "/db/demo/query", "", &count).unwrap().assert(200, &["[1]"]);
     let (code, output) =
         with_token.send(&lab, "POST", "/db/demo/query", "Bearer wrong", &count).unwrap();
@@ -337,7 +337,7 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
 fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
-    let flags = ["--to", &seed_url(&nodes, "/demo"), "--max-request-size", "8"];
+    let flags = ["--url", &seed_url(&nodes, "/demo"), "--max-request-size", "8"];
     let proxy = Proxy::start(&lab, "proxy", &flags);
     let authorization = bearer(&token);
     let long = "x".repeat(10_000_000);
@@ -371,7 +371,7 @@ fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
         let output: String = output.chars().take(400).collect();
         assert!(status == code && output.contains(part), "{method} {path}: {status} {output}");
     }
-    let flags = ["proxy", "--to", "quorate://127.0.0.1:1", "--listen", &proxy.address];
+    let flags = ["proxy", "--url", "quorate://127.0.0.1:1", "--listen", &proxy.address];
     lab.run(1, &flags).assert(2, &["in use", "--listen"]);
 }
 
@@ -379,7 +379,7 @@ fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
 fn proxy_event_stream_reports_every_layout_change() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let mut listener = lab.inside(1, || TcpStream::connect(&proxy.address).expect("connected"));
     listener.set_read_timeout(Some(SETTLE_TIMEOUT)).expect("the timeout is set");
     let get =
@@ -404,7 +404,7 @@ fn requests_wait_for_a_server_until_their_timeout_and_list_those_tried() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 2);
     // Without the request's own timeout, the HTTP client would give up first.
-    let flags = ["--to", "quorate://127.0.0.1:1,127.0.0.1:2", "--request-timeout", "600"];
+    let flags = ["--url", "quorate://127.0.0.1:1,127.0.0.1:2", "--request-timeout", "600"];
     let nowhere = Proxy::start(&lab, "nowhere", &flags);
     let started = Instant::now();
     let body = json!({ "sql": "SELECT 1", "timeout_ms": 700 }).to_string();
@@ -420,7 +420,7 @@ fn requests_wait_for_a_server_until_their_timeout_and_list_those_tried() {
     // A proxy can start before its cluster does.
     let url = seed_url(&nodes, "");
     nodes.iter_mut().for_each(Node::kill);
-    let proxy = Proxy::start(&lab, "early", &["--to", &url]);
+    let proxy = Proxy::start(&lab, "early", &["--url", &url]);
     let insert =
         json!({ "sql": "INSERT INTO t VALUES (5, 5, 5)", "timeout_ms": 60_000 }).to_string();
     let authorization = bearer(&token);
@@ -439,7 +439,7 @@ fn requests_wait_for_a_server_until_their_timeout_and_list_those_tried() {
 fn terminated_proxy_finishes_in_flight_requests() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
-    let mut proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let mut proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let authorization = bearer(&token);
     let insert =
         json!({ "sql": "INSERT INTO t VALUES (9, 9, 9)", "timeout_ms": 30_000 }).to_string();

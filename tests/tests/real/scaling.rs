@@ -219,7 +219,7 @@ fn admin_of_a_prefix_manages_its_databases_but_not_their_limits() {
     node.run_ok(&["user", "grant", "saas", "admin", "tenant_*"]);
     let url = format!("http://{}", node.http().unwrap());
     let run = |args: &[&str]| {
-        lab.run_with(1, &[args, &["--http", &url]].concat(), &[("QUORATE_TOKEN", &token)], "")
+        lab.run_with(1, &[args, &["--url", &url]].concat(), &[("QUORATE_TOKEN", &token)], "")
     };
     run(&["db", "create", "tenant_a", "--change-feed", "on"]).assert(0, &[]);
     node.run_ok(&["db", "config", "tenant_a", "--max-size", "5", "--yes"]);

@@ -137,7 +137,7 @@ fn errors_name_the_problem_and_set_the_exit_code() {
     run_shell(&lab, &["nope", "--data", &data], "SELECT 1;").assert(1, &["'nope'", "demo"]);
     run_shell(&lab, &["demo/usa", "--data", &data], "SELECT 1;").assert(1, &["'usa'", "main"]);
     run_shell(&lab, &["demo", "--data", "/none"], "SELECT 1;").assert(3, &["--data"]);
-    run_shell(&lab, &["--url", "http://127.0.0.1/demo"], "SELECT 1;").assert(2, &[]);
+    run_shell(&lab, &["--url", "quorate://127.0.0.1:x/demo"], "SELECT 1;").assert(2, &[]);
     let unreachable_url = "quorate://127.0.0.1:1/demo?timeout-ms=500";
     run_shell(&lab, &["--url", unreachable_url], "SELECT 1;")
         .assert(3, &["127.0.0.1:1", "quorate status"]);

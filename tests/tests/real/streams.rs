@@ -41,7 +41,7 @@ impl Cluster {
             "quorate://{}?strategy=round-robin-request",
             nodes[0].client().expect("a client port")
         );
-        let proxy = Proxy::start(&lab, "proxy", &["--to", &to]);
+        let proxy = Proxy::start(&lab, "proxy", &["--url", &to]);
         let cluster = Self { proxy, nodes, lab, writer, reader };
         cluster.create_database();
         cluster
@@ -623,7 +623,7 @@ fn repeated_commit_is_never_reported_as_lost_after_it_has_succeeded() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let to = seed_url(&nodes, "");
-    let proxies = ["first", "second"].map(|name| Proxy::start(&lab, name, &["--to", &to]));
+    let proxies = ["first", "second"].map(|name| Proxy::start(&lab, name, &["--url", &to]));
     let killed = owner(&mut nodes).name.clone();
     let survivor = nodes.iter().find(|node| node.name != killed).expect("another node");
     let at_node = Stream::at(&lab, survivor, &token);

@@ -22,7 +22,7 @@ fn run(scenario: &str, count: usize) -> String {
     add_writer(&nodes);
     nodes[0].run_ok(&["user", "drop", "app"]);
     await_copies_online(&nodes);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let node = &nodes[count - 1];
     let args = [
         lab.file("tenants.py", include_str!("tenants.py")),

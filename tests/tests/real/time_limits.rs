@@ -28,7 +28,7 @@ impl Cluster {
         let bearer = format!("Bearer {}", add_writer(&nodes));
         await_copies_online(&nodes);
         // One attempt of the proxy lasts 3 s, and its reply must not race with the deadline.
-        let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, ""), flag, "4"]);
+        let proxy = Proxy::start(&lab, "proxy", &["--url", &url(&nodes, ""), flag, "4"]);
         Self { proxy, nodes, lab, bearer }
     }
 

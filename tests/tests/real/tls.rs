@@ -71,7 +71,7 @@ fn address(node: &Node) -> String {
 
 /// Runs `quorate status` against `url` with the node's admin token and extra `flags`.
 fn status_at(node: &Node, url: &str, flags: &[&str]) -> (i32, String) {
-    node.run(&[&["status", "--http", url], flags].concat())
+    node.run(&[&["status", "--url", url], flags].concat())
 }
 
 #[test]
@@ -81,10 +81,10 @@ fn all_commands_work_over_tls() {
     let pair = authority.sign(&lab, "n1", &LOCAL_NAMES, 2099);
     let node = start_tls_node(&lab, &pair);
     let url = format!("https://{}", address(&node));
-    // With `--data` alone, the node's own certificate is trusted. With `--http`, `--tls-ca` is
+    // With `--data` alone, the node's own certificate is trusted. With `--url`, `--tls-ca` is
     // needed.
     node.run_ok(&["db", "create", "demo"]);
-    let ca = ["--http", &url, "--tls-ca", &authority.file];
+    let ca = ["--url", &url, "--tls-ca", &authority.file];
     node.run_ok(&[&["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"], &ca[..]].concat());
     node.run_ok(&[&["sql", "demo", "INSERT INTO t VALUES (4711)"], &ca[..]].concat());
     let output = node.run_ok(&[&["sql", "demo", "SELECT id FROM t", "--query"], &ca[..]].concat());
@@ -102,7 +102,7 @@ fn all_commands_work_over_tls() {
     .assert(0, &["quorate_tls_certificate_expiry_timestamp_seconds 4102358400"]);
     node.run_ok(&["user", "add", "ada", "--role", "admin"]);
     let token = node.run_ok(&["user", "token", "add", "ada"]);
-    let flags = ["status", "--http", &url, "--tls-ca", &authority.file, "--data", "none"];
+    let flags = ["status", "--url", &url, "--tls-ca", &authority.file, "--data", "none"];
     lab.run_with(1, &flags, &[("QUORATE_TOKEN", token.trim())], "").assert(0, &[]);
     lab.run_with(1, &flags, &[], "").assert(12, &["authentication required"]);
     let backup = lab.path_string("demo.sqlite");
@@ -315,7 +315,7 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
     let client = nodes[0].client().expect("an address");
     let port = client.rsplit(':').next().expect("a port");
     let to = format!("quorate://localhost:{port}");
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &to, "--tls-ca", &authority.file]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &to, "--tls-ca", &authority.file]);
     let token = format!("Bearer {}", token.trim());
     let insert = r#"{"sql": "INSERT INTO t DEFAULT VALUES", "timeout_ms": 20000}"#;
     let write =
@@ -338,22 +338,22 @@ fn proxy_uses_tls_upstream_and_on_its_own_port() {
 
     let cert_flags = ["--tls-cert", &pair.certificate, "--tls-key", &pair.key];
     let proxy =
-        Proxy::start(&lab, "proxy", &[&["--to", &to], &trust[..], &cert_flags[..]].concat());
+        Proxy::start(&lab, "proxy", &[&["--url", &to], &trust[..], &cert_flags[..]].concat());
     let url = format!("https://{}", proxy.address);
-    let sql = ["sql", "demo", "SELECT 41 + 1", "--http", &url, "--token", &token];
+    let sql = ["sql", "demo", "SELECT 41 + 1", "--url", &url, "--token", &token];
     lab.run(1, &[&sql[..], &trust[..]].concat()).assert(0, &["42"]);
 
     let other = Authority::new(&lab, "other");
     let body = r#"{"sql": "SELECT 1", "timeout_ms": 5000}"#;
     for (name, flags) in [("plain", vec![]), ("stranger", vec!["--tls-ca", &other.file])] {
-        let proxy = Proxy::start(&lab, name, &[&["--to", &to], &flags[..]].concat());
+        let proxy = Proxy::start(&lab, name, &[&["--url", &to], &flags[..]].concat());
         let authorization = format!("Bearer {token}");
         let response = proxy.send(&lab, "POST", "/db/demo/query", &authorization, body);
         let output = response.expect("a response").assert(503, &["nothing-done"]);
         assert!(flags.is_empty() || output.contains("TLS"), "{name}: {output}");
     }
     let (code, output) =
-        lab.run(1, &["proxy", "--to", &to, "--tls-ca", "/nowhere.pem", "--listen", "127.0.0.1:0"]);
+        lab.run(1, &["proxy", "--url", &to, "--tls-ca", "/nowhere.pem", "--listen", "127.0.0.1:0"]);
     assert!(code == 2 && output.contains("/nowhere.pem"), "{code} {output}");
 
     // Renew both the authority and the node's certificate under the same file names.

@@ -30,7 +30,7 @@ fn run_transactions_during(rows: &str, disrupt: impl Fn(&mut [Node], usize)) {
     let (program, script) = script(Language::JavaScript, "transactions.mjs");
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let mut command = lab.program_command(1, &program);
     command.arg(script).args([&format!("http://{}/db/demo/", proxy.address), &token, rows]);
     let mut driver =

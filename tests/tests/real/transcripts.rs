@@ -52,7 +52,7 @@ fn responses_match_the_transcripts() {
     });
     lab.await_cluster(&nodes);
     await_copies_online(&nodes);
-    let proxy = Proxy::start(&lab, "proxy", &[PATIENCE, "--to", &seed_url(&nodes[1..], "")]);
+    let proxy = Proxy::start(&lab, "proxy", &[PATIENCE, "--url", &seed_url(&nodes[1..], "")]);
     let cluster = Cluster { lab: &lab, nodes: &nodes, proxy: &proxy, writer, reader };
 
     let differences = lab.inside(1, || in_parallel(&FILES, |file| check(&cluster, file))).concat();

@@ -455,7 +455,7 @@ fn without_users_only_the_local_machine_may_connect() {
     }
     let token_file = nodes[0].data.join("admin.token").display().to_string();
     let run_remotely = |args: &[&str]| {
-        lab.run(2, &[args, &["--http", "http://10.77.0.1:2480", "--data", "none"]].concat())
+        lab.run(2, &[args, &["--url", "http://10.77.0.1:2480", "--data", "none"]].concat())
     };
     for command in [
         &["status"][..],

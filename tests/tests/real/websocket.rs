@@ -40,7 +40,7 @@ fn run_everywhere(name: &str, count: usize) {
     let writer = add_writer(&nodes);
     let reader = add_user_with_token(&nodes[0], "viewer", "reader");
     await_copies_online(&nodes);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, ""), flag, megabytes]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, ""), flag, megabytes]);
     for url in urls(&nodes, &proxy) {
         assert_passes(scenario(&lab, &[name, &url, &writer, &reader]));
     }
@@ -80,7 +80,7 @@ fn libsql_client_connects_over_tls() {
 fn web_page_does_not_get_the_proxy_token() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 1);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, ""), "--token", &token]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, ""), "--token", &token]);
     assert_passes(scenario(&lab, &["webPage", &format!("ws://{}", proxy.address), &token]));
 }
 
@@ -89,7 +89,7 @@ fn revocation_and_shutdown_close_open_connections() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 1);
     let revoked = add_token(&nodes[0], "app", "revoked");
-    let mut proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let mut proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let urls = urls(&nodes, &proxy);
     let connect = |url: &str, token: &str| {
         let mut client = Piped::start(scenario(&lab, &["awaitClose", url, token]));

@@ -28,6 +28,7 @@ use self::output::OutputMode;
 pub(crate) use self::server_tracker::ServerTracker;
 use self::session::Session;
 use super::script::{standard_input, statement};
+use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::terminal;
 use crate::output::terminal::printable;
@@ -41,7 +42,7 @@ const COMPLETION_TTL: Duration = Duration::from_secs(20);
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate shell demo                              connect to the node in ./quorate-data
+  quorate shell demo                              connect to the node on this machine
   quorate shell --url quorate://db1,db2/demo      connect to any server; token in QUORATE_TOKEN
   quorate shell demo < tables.sql                 run a script, stopping at the first error
   echo .dump | quorate shell demo > demo.sql      export the database as SQL
@@ -54,7 +55,7 @@ pub(crate) struct Shell {
     /// DB or DB/SHARD [default: the only database, shard main]
     database: Option<String>,
     #[command(flatten)]
-    connect: connect::ConnectArgs,
+    target: Target,
     /// Output format for results
     #[arg(long, value_enum, default_value_t = OutputMode::Table)]
     mode: OutputMode,
@@ -63,7 +64,7 @@ pub(crate) struct Shell {
 pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
     // The client keeps running in the background while the user types.
     let runtime = terminal::runtime()?;
-    let connected = runtime.block_on(connect::connect(args.database.as_deref(), &args.connect))?;
+    let connected = runtime.block_on(connect::connect(args.database.as_deref(), &args.target))?;
     let mut session = Session::new(runtime, connected, args.mode)?;
     let result = match terminal::is_interactive() {
         true => session.catch_interrupts().and_then(|()| interactive(&mut session)),

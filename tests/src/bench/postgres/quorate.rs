@@ -70,7 +70,7 @@ impl<'a> Cluster<'a> {
         let node = &nodes[(owner + usize::from(variant == Variant::NonOwner)) % nodes.len()];
         let proxy = (variant == Variant::Proxy).then(|| {
             let url = format!("quorate://{}", node.client().expect("the client address"));
-            Proxy::start(self.lab, "proxy", &["--to", &url])
+            Proxy::start(self.lab, "proxy", &["--url", &url])
         });
         let address = match &proxy {
             Some(proxy) => proxy.address.clone(),

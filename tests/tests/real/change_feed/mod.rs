@@ -122,7 +122,7 @@ fn first_read_of_a_recreated_database_succeeds_at_the_proxy() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     let token = format!("Bearer {}", add_writer(&nodes));
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &url(&nodes, "")]);
     let send = |(method, path, body)| proxy.send(&lab, method, path, &token, body).unwrap();
     let query = ("POST", "/db/demo/query", r#"{"sql": "SELECT 1"}"#);
     for read in [query, ("GET", "/db/demo/changes", "")] {
@@ -185,7 +185,7 @@ fn pages_are_the_same_at_every_node_and_at_the_proxy() {
     nodes[1].run(&["changes", "demo"]).assert(0, &printed);
 
     let token = format!("Bearer {}", add_writer(&nodes));
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &url(&nodes, "")]);
     let path = format!("/db/demo/changes?{start}");
     let (status, body) = proxy.send(&lab, "GET", &path, &token, "").unwrap();
     assert_eq!((status, serde_json::from_str(&body).unwrap()), (200, page(&nodes[0], &start)));
@@ -334,7 +334,7 @@ fn node_that_has_not_joined_yet_ends_no_event_source() {
     let proxy = Proxy::start(
         &lab,
         "proxy",
-        &["--to", "quorate://127.0.0.1:2424", "--request-timeout", "1"],
+        &["--url", "quorate://127.0.0.1:2424", "--request-timeout", "1"],
     );
     for expected in ["3", "1"] {
         let mut node =
@@ -422,7 +422,7 @@ fn clients_receive_every_change_once_while_nodes_are_killed_and_a_restore_resets
     // All nodes may be killed within `fail_timeout`. A browser gives up after the 502 that follows.
     let config = config.replace("fail_timeout=1s", "max_fails=0");
     let _nginx = start_balancer(&lab, &nodes, ("quorate.conf", &config), nginx);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, &format!("token={token}"))]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &url(&nodes, &format!("token={token}"))]);
 
     let feed = |address: &str| format!("http://{address}/db/demo/changes?snapshot=true");
     let script = lab.file("consumer.py", include_str!("consumer.py"));

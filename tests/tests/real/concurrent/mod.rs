@@ -97,7 +97,7 @@ fn shells_run_side_by_side_and_report_a_conflict() {
 fn proxy_keeps_random_values_times_and_ids_when_the_owner_is_killed() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let flags = ["--to", &seed_url(&nodes, ""), "--request-timeout=60"];
+    let flags = ["--url", &seed_url(&nodes, ""), "--request-timeout=60"];
     let proxy = Proxy::start(&lab, "proxy", &flags);
     let mut other = Stream::to(&lab, &proxy.address, &token);
     other.run("CREATE TABLE u (id INTEGER PRIMARY KEY, a, b)").unwrap();

@@ -30,7 +30,7 @@ fn random_transactions_under_kills_and_partitions_equal_a_serial_replay() {
     };
     let mut nodes = with_database_on(&lab, (2..=4).map(node).collect());
     let token = add_writer(&nodes);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--url", &seed_url(&nodes, "")]);
     let mut command = lab.program_command(CLIENTS, Path::new("python3"));
     command.args([SCRIPT, &token, &proxy.address]);
     command.args(nodes.iter().map(|node| node.http().expect("an address")));

@@ -47,3 +47,17 @@ impl Site {
         out.into_owned()
     }
 }
+
+#[test]
+fn pointer_file_can_leave_the_cluster_to_quorate_run() {
+    let site = Site::start(1);
+    let _ = site.lab.file("named.quorate", "database = demo\n");
+    let python =
+        "import sqlite3; sqlite3.connect('named.quorate').execute('CREATE TABLE made (a)')";
+    let data = site.nodes[0].data_dir();
+    let run =
+        |flags| format!("quorate run --data {data} {flags} -- /usr/bin/python3 -c \"{python}\"");
+    assert!(!site.script(&run("")).output().unwrap().status.success(), "the admin token leaked");
+    site.run(&run("--token-file token"));
+    site.nodes[0].run_ok(&["sql", "demo", "SELECT * FROM made"]);
+}

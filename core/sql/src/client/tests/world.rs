@@ -719,6 +719,7 @@ fn layout_server(number: u8) -> LayoutServer {
         node: NodeId(number.into()),
         name: format!("n{number}"),
         address: Some(address(number)),
+        http: None,
         data_centers: vec![if number % 2 == 1 { "odd" } else { "even" }.to_owned()],
         is_online: true,
         is_impaired: false,
