@@ -44,6 +44,7 @@ static OVERDRAFT: Semaphore = Semaphore::const_new(1);
 
 /// The flags that limit the size and memory of requests.
 #[derive(Args, Debug)]
+#[command(next_help_heading = "Size limits")]
 pub(crate) struct RequestSizeArgs {
     /// Maximum size of one SQL request with its parameters, in megabytes
     /// [default: 256, or 1/32 of the available memory if that is less]

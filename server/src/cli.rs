@@ -119,9 +119,7 @@ pub(crate) enum Command {
 /// A server's role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Role {
-    /// Votes, and can be coordinator or shard owner.
     Master,
-    /// Replicates data but does not count towards any quorum.
     Replica,
 }
 
@@ -177,6 +175,17 @@ mod tests {
         others.retain(|command| !command.get_groups().any(|group| group.get_id() == "Target"));
         let names = Vec::from_iter(others.iter().map(clap::Command::get_name));
         assert_eq!(names, ["start", "playground", "recover", "completions"]);
+    }
+
+    #[test]
+    fn variables_of_start_are_named_after_their_flags() {
+        let command = Cli::command();
+        for arg in command.find_subcommand("start").unwrap().get_arguments() {
+            let flag = arg.get_long().unwrap();
+            let name = format!("QUORATE_{}", flag.to_uppercase().replace('-', "_"));
+            let is_exempt = arg.is_hide_set() || flag == "new-identity";
+            assert!(is_exempt || arg.get_env() == Some(name.as_ref()), "--{flag}");
+        }
     }
 
     #[test]

@@ -84,7 +84,7 @@ pub struct Settings {
 impl Settings {
     /// Builds the settings from the two optional files and returns notes about their values.
     /// Without a `hazelcast.xml`, the settings match the file that OrientDB ships (multicast to
-    /// 235.1.1.1:2434), except that Quorate's faster timings apply.
+    /// 235.1.1.1:2434), except that Quorate's group name and faster timings apply.
     ///
     /// # Errors
     /// [`ConfigError::HeartbeatTimeoutTooShort`]. Everything else was validated when the files were
@@ -124,11 +124,11 @@ impl Settings {
         Ok((settings, notes.finish()))
     }
 
-    /// Whether the password is empty or the well-known default. It then provides no authentication,
+    /// Whether the password is empty or a well-known default. It then provides no authentication,
     /// and the node warns about it at startup.
     #[must_use]
     pub fn password_is_public(&self) -> bool {
-        self.password.is_empty() || self.password.expose() == DEFAULT_GROUP
+        ["", DEFAULT_GROUP, "orientdb"].contains(&self.password.expose())
     }
 }
 

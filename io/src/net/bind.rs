@@ -19,8 +19,7 @@ const BACKLOG: u32 = 1_024;
 pub enum StartError {
     /// All ports of the configured range are in use.
     #[error(
-        "no free port on {ip}: ports {first} to {last} are all in use; choose another with \
-         --port, or raise port-count in hazelcast.xml"
+        "no free port on {ip}: ports {first} to {last} are all in use; choose another with --port"
     )]
     NoFreePort {
         /// The bind address.
@@ -31,10 +30,7 @@ pub enum StartError {
         last: u16,
     },
     /// The only configured port is in use.
-    #[error(
-        "port {port} on {ip} is already in use; choose another with --port, or set \
-         auto-increment=\"true\" in hazelcast.xml"
-    )]
+    #[error("port {port} on {ip} is already in use; choose another with --port")]
     PortInUse {
         /// The bind address.
         ip: IpAddr,
@@ -52,8 +48,7 @@ pub enum StartError {
     },
     /// No local address matches the `interfaces` filter.
     #[error(
-        "no local address matches <interfaces> {filter}; correct the list in hazelcast.xml, or \
-         disable it"
+        "no local address matches <interfaces> {filter}; correct the list in the --config file"
     )]
     NoInterface {
         /// The filter.
@@ -71,10 +66,7 @@ pub enum StartError {
     #[error("cannot list this host's network interfaces: {0}")]
     Interfaces(io::Error),
     /// The multicast socket cannot be opened.
-    #[error(
-        "cannot receive multicast on {group}: {error}; choose another multicast-port, or disable \
-         multicast and list the members under <tcp-ip>"
-    )]
+    #[error("cannot receive multicast on {group}: {error}; list the nodes with --join instead")]
     Multicast {
         /// The multicast group and port.
         group: SocketAddr,

@@ -18,6 +18,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The logging flags of long-running commands.
 #[derive(Args, Debug)]
+#[command(next_help_heading = "Logging")]
 pub(crate) struct LogArgs {
     /// Log output format
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
@@ -29,9 +30,7 @@ pub(crate) struct LogArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum LogFormat {
-    /// Human-readable text.
     Text,
-    /// One JSON object per line.
     Json,
 }
 

@@ -11,9 +11,8 @@ use crate::config::provider::ProviderConfig;
 use crate::config::public_address::PublicAddress;
 use crate::config::secret::Secret;
 
-/// The group name and password in OrientDB's default files. The value is public, so it provides no
-/// authentication.
-pub const DEFAULT_GROUP: &str = "orientdb";
+/// The default group name and password. The value is public, so it provides no authentication.
+pub const DEFAULT_GROUP: &str = "quorate";
 
 /// A parsed `hazelcast.xml`.
 ///

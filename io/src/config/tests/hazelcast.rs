@@ -123,7 +123,7 @@ fn all_settings_are_parsed_with_a_namespace_prefix() {
 #[test]
 fn empty_file_uses_defaults_and_multicast() {
     let (config, notes) = read("<hazelcast/>");
-    assert_eq!(config.group.name, "orientdb");
+    assert_eq!(config.group.name, "quorate");
     assert_eq!(config.network.port, Port { first: 2434, auto_increment: true, count: 100 });
     assert!(config.network.outbound_ports.is_empty());
     assert!(config.network.reuse_address);

@@ -35,7 +35,7 @@ fn warnings(notes: &[Note]) -> usize {
 fn defaults_are_quorate_timings_and_orientdb_network() {
     let (settings, notes) = Settings::new(None, None).expect("settings");
     assert_eq!(settings.timings, Timings::default());
-    assert_eq!(settings.group, "orientdb");
+    assert_eq!(settings.group, "quorate");
     assert!(settings.password_is_public());
     assert_eq!(settings.port.first, 2434);
     let multicast = settings.multicast.expect("on");

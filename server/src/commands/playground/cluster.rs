@@ -81,33 +81,29 @@ fn is_formed(view: &StatusView, count: usize) -> bool {
         && view.coordinator.is_some()
 }
 
-/// Writes the configuration and returns the nodes, not yet started. They find each other through a
+/// Writes the password and returns the nodes, not yet started. They find each other through a
 /// static member list on loopback.
 fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> {
     let write_error = |error: std::io::Error| {
         Failure::Storage(format!("cannot write to {}: {error}", dir.display()))
     };
     let ports = ports::free(3 * count)?;
-    let (password, config) = (dir.join("password"), dir.join("hazelcast.xml"));
+    let password = dir.join("password");
     let mut file = fs::OpenOptions::new();
     let mut file =
         file.write(true).create_new(true).mode(0o600).open(&password).map_err(write_error)?;
     writeln!(file, "{}", random_hex().map_err(Failure::refused)?).map_err(write_error)?;
-    fs::write(&config, members(&ports[..count])).map_err(write_error)?;
-    let text = |path: &Path| {
-        let text = path.to_str().map(str::to_owned);
-        text.ok_or_else(|| {
-            Failure::Usage(format!("--dir {}: the path is not valid UTF-8", dir.display()))
-        })
-    };
-    let (password, config) = (text(&password)?, text(&config)?);
+    let password = password.to_str().ok_or_else(|| {
+        Failure::Usage(format!("--dir {}: the path is not valid UTF-8", dir.display()))
+    })?;
+    let members = Vec::from_iter(ports[..count].iter().map(|port| format!("127.0.0.1:{port}")));
     let node = |index: usize| {
         let (port, http, client) = (ports[index], ports[count + index], ports[2 * count + index]);
         let args = [
             ("--bind", "127.0.0.1".to_owned()),
-            ("--config", config.clone()),
+            ("--join", members.join(",")),
             ("--group", "playground".to_owned()),
-            ("--password-file", password.clone()),
+            ("--password-file", password.to_owned()),
             ("--port", port.to_string()),
             ("--http", http.to_string()),
             ("--client", client.to_string()),
@@ -118,16 +114,6 @@ fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> 
         NodeProcess::new(format!("n{}", index + 1), dir, (http, client), args)
     };
     Ok((0..count).map(node).collect())
-}
-
-fn members(ports: &[u16]) -> String {
-    let members: Vec<String> =
-        ports.iter().map(|port| format!("<member>127.0.0.1:{port}</member>")).collect();
-    format!(
-        "<hazelcast><network><join><multicast enabled=\"false\"/><tcp-ip enabled=\"true\">{}</tcp-ip>\
-         </join></network></hazelcast>\n",
-        members.concat()
-    )
 }
 
 /// Creates the database and the users. Returns client options for the writer, and an admin's token
@@ -147,21 +133,4 @@ pub(super) fn provision(nodes: &[NodeProcess]) -> Result<(Options, String), Fail
     options.token = Some(add_user(USER, UserRole::Writer)?);
     options.timeout = Duration::from_secs(30);
     Ok((options, admin_token))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn generated_member_list_is_valid_configuration() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("hazelcast.xml");
-        fs::write(&file, members(&[1, 2])).unwrap();
-        let variables = quorate_io::config::Variables::environment();
-        let (hazelcast, _) = quorate_io::config::Hazelcast::load(&file, &variables).unwrap();
-        let (settings, _) = quorate_io::config::Settings::new(Some(hazelcast), None).unwrap();
-        assert!(settings.multicast.is_none());
-        assert_eq!(settings.members.unwrap().list.len(), 2);
-    }
 }

@@ -27,123 +27,146 @@ Examples:
 
 Across machines, create a cluster password once and copy the file to each of them:
   (umask 077; head -c 32 /dev/urandom | base64 > password)
-  quorate start --password-file password --name db1 --data /srv/quorate
-  quorate start --password-file password --expect 3
-  quorate start --password-file password --config hazelcast.xml --db-config db-config.json
-  quorate start --password-file password --http 0.0.0.0:2480 --tls-cert n1.pem --tls-key n1.key
+  quorate start --password-file password --join db1,db2,db3 --expect 3
+For TLS, users and backup, see docs/operations/production.md.
 
-Precedence, highest first: flag, environment variable, configuration file, default.
+Every flag but --new-identity has a variable, such as QUORATE_PASSWORD_FILE for --password-file. A
+flag overrides its variable, which overrides the configuration files.
 SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown; a second signal stops the node immediately.")]
+#[command(mut_args = |arg| arg.hide_env(true))]
 pub(crate) struct Start {
-    /// Network configuration file, in the Hazelcast format that OrientDB uses [default: none]
-    #[arg(long, env = "QUORATE_CONFIG", value_name = "HAZELCAST.XML")]
-    pub(super) config: Option<PathBuf>,
-    /// Defaults for databases and servers, in OrientDB's JSON format [default: none]
-    #[arg(long, env = "QUORATE_DB_CONFIG", value_name = "FILE")]
-    pub(super) db_config: Option<PathBuf>,
-    /// Server name, unique in the cluster [default: the previous name, or a generated one]
-    #[arg(long, env = "QUORATE_NAME")]
-    pub(super) name: Option<String>,
     /// Data directory, created if missing. If root starts the node on another user's directory, the
     /// node switches to that user, who must be able to read the files named by the other flags
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    #[arg(help_heading = "Cluster")]
     pub(super) data: PathBuf,
-    /// Address for node-to-node traffic and multicast [default: all interfaces with --password-file
-    /// or --config, otherwise 127.0.0.1]
-    #[arg(long, env = "QUORATE_BIND", value_name = "IP")]
-    pub(super) bind: Option<IpAddr>,
-    /// Port for node-to-node traffic, also assumed for members listed without a port. If omitted,
-    /// the node reuses its previous port or takes the next free one [default: 2434]
-    #[arg(long, env = "QUORATE_PORT")]
-    pub(super) port: Option<u16>,
-    /// HTTP listen address: PORT, IP:PORT or `off`. An explicit port must be free [default:
-    /// 127.0.0.1:2480 or the next free port, kept across restarts]
-    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
-    pub(super) http: Option<Listen>,
-    /// Database for libSQL drivers whose URL has no database path, such as http://HOST:PORT
-    /// [default: the only database]
-    #[arg(long, env = "QUORATE_DEFAULT_DATABASE", value_name = "NAME")]
-    pub(super) default_database: Option<String>,
-    /// Native-protocol listen address: PORT, IP:PORT or `off` [default: 127.0.0.1:2424 or the next
-    /// free port, kept across restarts]
-    #[arg(long, env = "QUORATE_CLIENT", value_name = "ADDR")]
-    pub(super) client: Option<Listen>,
-    /// PEM certificate chain; enables TLS on the HTTP and client ports. Reloaded when the file
-    /// changes and on SIGHUP
-    #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
-    pub(super) tls_cert: Option<PathBuf>,
-    /// PEM private key for --tls-cert
-    #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
-    pub(super) tls_key: Option<PathBuf>,
+    /// Server name, unique in the cluster [default: the previous name, or a generated one]
+    #[arg(long, env = "QUORATE_NAME")]
+    #[arg(help_heading = "Cluster")]
+    pub(super) name: Option<String>,
+    /// A file whose first line is the cluster password, the same on every node. Without it,
+    /// --config or --bind, only nodes on this machine can join
+    #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
+    #[arg(help_heading = "Cluster")]
+    pub(super) password_file: Option<PathBuf>,
     /// Nodes to join, instead of using multicast. The list may include this node, so all nodes can
     /// be started with the same one. Names that do not resolve yet are retried
     #[arg(long, env = "QUORATE_JOIN", value_name = "HOST[:PORT],...", value_delimiter = ',')]
+    #[arg(help_heading = "Cluster")]
     pub(super) join: Vec<String>,
+    /// Refuse to create the first database until N servers have been members at the same time. Only
+    /// the bootstrapping node's value counts, so pass it to all initial nodes [default: 0]
+    #[arg(long, env = "QUORATE_EXPECT", value_name = "N")]
+    #[arg(help_heading = "Cluster")]
+    pub(super) expect: Option<u32>,
     /// Find nodes through a provider, instead of using multicast: `dns:NAME[:PORT]`, `srv:NAME`,
     /// `aws:region=REGION,tag-key=KEY,tag-value=VALUE` or `k8s:service-name=NAME,namespace=NS`.
     /// May be repeated
     // Parsed later, because clap's errors would repeat credentials in the value.
     #[arg(long, env = "QUORATE_DISCOVER", value_name = "PROVIDER", hide_env_values = true)]
+    #[arg(help_heading = "Cluster")]
     pub(super) discover: Vec<String>,
-    /// Cluster group name; only nodes of the same group form a cluster [default: orientdb]
+    /// Cluster group name; only nodes of the same group form a cluster [default: quorate]
     #[arg(long, env = "QUORATE_GROUP", value_name = "NAME")]
+    #[arg(help_heading = "Cluster")]
     pub(super) group: Option<String>,
-    /// A file whose first line is the cluster password, the same on every node. Without it,
-    /// --config or --bind, only nodes on this machine can join
-    #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
-    pub(super) password_file: Option<PathBuf>,
-    /// Refuse to create the first database until N servers have been members at the same time. Only
-    /// the bootstrapping node's value counts, so pass it to all initial nodes [default: 0]
-    #[arg(long, env = "QUORATE_EXPECT", value_name = "N")]
-    pub(super) expect: Option<u32>,
+    /// HTTP listen address: PORT, IP:PORT or `off`. An explicit port must be free [default:
+    /// 127.0.0.1:2480 or the next free port, kept across restarts]
+    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
+    #[arg(help_heading = "Ports and TLS")]
+    pub(super) http: Option<Listen>,
+    /// Native-protocol listen address: PORT, IP:PORT or `off` [default: 127.0.0.1:2424 or the next
+    /// free port, kept across restarts]
+    #[arg(long, env = "QUORATE_CLIENT", value_name = "ADDR")]
+    #[arg(help_heading = "Ports and TLS")]
+    pub(super) client: Option<Listen>,
+    /// PEM certificate chain; enables TLS on the HTTP and client ports. Reloaded when the file
+    /// changes and on SIGHUP
+    #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
+    #[arg(help_heading = "Ports and TLS")]
+    pub(super) tls_cert: Option<PathBuf>,
+    /// PEM private key for --tls-cert
+    #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
+    #[arg(help_heading = "Ports and TLS")]
+    pub(super) tls_key: Option<PathBuf>,
+    /// Address for node-to-node traffic and multicast [default: all interfaces with --password-file
+    /// or --config, otherwise 127.0.0.1]
+    #[arg(long, env = "QUORATE_BIND", value_name = "IP")]
+    #[arg(help_heading = "Ports and TLS")]
+    pub(super) bind: Option<IpAddr>,
+    /// Port for node-to-node traffic, also assumed for members listed without a port. If omitted,
+    /// the node reuses its previous port or takes the next free one [default: 2434]
+    #[arg(long, env = "QUORATE_PORT")]
+    #[arg(help_heading = "Ports and TLS")]
+    pub(super) port: Option<u16>,
+    /// Database for libSQL drivers whose URL has no database path, such as http://HOST:PORT
+    /// [default: the only database]
+    #[arg(long, env = "QUORATE_DEFAULT_DATABASE", value_name = "NAME")]
+    #[arg(help_heading = "Ports and TLS")]
+    pub(super) default_database: Option<String>,
+    #[command(flatten)]
+    pub(super) backup: BackupArgs,
+    #[command(flatten)]
+    pub(super) membership: Membership,
+    /// Move the contents of the data directory aside, deleting nothing, and start as a new node.
+    /// Use this after a StaleDisk error
+    #[arg(long)]
+    #[arg(help_heading = "Membership")]
+    pub(super) new_identity: bool,
+    /// Memory for SQLite, for all databases together, in megabytes; statements that need more get a
+    /// retryable error [default: 4000, or half of the available memory if that is less]
+    #[arg(long, env = "QUORATE_SQL_MEMORY", value_name = "MB",
+        value_parser = clap::value_parser!(u32).range(16..))]
+    #[arg(help_heading = "Size limits")]
+    pub(super) sql_memory: Option<u32>,
     /// Maximum size of the results of one request, in megabytes. Results above 4 MiB are kept on
     /// this node's disk until the client has read them; smaller ones are always allowed
     #[arg(long, env = "QUORATE_MAX_RESULT_SIZE", value_name = "MB",
         default_value_t = RESULT_BYTES_DEFAULT / 1_000_000,
         value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    #[arg(help_heading = "Size limits")]
     pub(super) max_result_size: u64,
-    /// Memory for SQLite, for all databases together, in megabytes; statements that need more get a
-    /// retryable error [default: 4000, or half of the available memory if that is less]
-    #[arg(long, env = "QUORATE_SQL_MEMORY", value_name = "MB",
-        value_parser = clap::value_parser!(u32).range(16..))]
-    pub(super) sql_memory: Option<u32>,
-    /// Rate limit for each incoming full sync, in megabytes per second, to leave bandwidth for
-    /// writes [default: unlimited]
-    #[arg(long, env = "QUORATE_COPY_RATE", value_name = "MB/S",
-        value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    pub(super) copy_rate: Option<u64>,
-    #[command(flatten)]
-    pub(super) request_size: RequestSizeArgs,
-    #[command(flatten)]
-    pub(super) local_reads: LocalReadArgs,
     /// Size limit for the changes of one transaction, in megabytes. The value at the shard's owner
     /// counts [default: 64000]
     #[arg(long, env = "QUORATE_MAX_TRANSACTION_SIZE", value_name = "MB",
         value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    #[arg(help_heading = "Size limits")]
     pub(super) max_transaction_size: Option<u64>,
-    /// Move the contents of the data directory aside, deleting nothing, and start as a new node.
-    /// Use this after a StaleDisk error
-    #[arg(long)]
-    pub(super) new_identity: bool,
+    /// Rate limit for each incoming full sync, in megabytes per second, to leave bandwidth for
+    /// writes [default: unlimited]
+    #[arg(long, env = "QUORATE_COPY_RATE", value_name = "MB/S",
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    #[arg(help_heading = "Size limits")]
+    pub(super) copy_rate: Option<u64>,
     #[command(flatten)]
-    pub(super) membership: Membership,
+    pub(super) request_size: RequestSizeArgs,
     #[command(flatten)]
-    pub(super) backup: BackupArgs,
+    pub(super) timeouts: NodeTimeouts,
+    #[command(flatten)]
+    pub(super) log: LogArgs,
     /// Log SQL requests that take at least this many milliseconds, without their parameters and
     /// literals. 0 disables the log
     #[arg(long, env = "QUORATE_SLOW_QUERY_MS", value_name = "MS", default_value_t = 1000)]
+    #[arg(help_heading = "Logging")]
     pub(super) slow_query_ms: u64,
+    #[command(flatten)]
+    pub(super) local_reads: LocalReadArgs,
+    /// Defaults for databases and servers, in JSON
+    #[arg(long, env = "QUORATE_DB_CONFIG", value_name = "FILE")]
+    #[arg(help_heading = "Configuration files")]
+    pub(super) db_config: Option<PathBuf>,
+    /// Network settings and failure timeouts in XML; see docs/reference/configuration.md
+    #[arg(long, env = "QUORATE_CONFIG", value_name = "FILE")]
+    #[arg(help_heading = "Configuration files")]
+    pub(super) config: Option<PathBuf>,
     /// Exit when this parent process exits. Used by the playground
     #[arg(long, hide = true, value_name = "PID")]
     pub(super) ends_with: Option<u32>,
-    #[command(flatten)]
-    pub(super) log: LogArgs,
-    #[command(flatten)]
-    pub(super) timeouts: NodeTimeouts,
 }
 
 /// Flags that control how the node joins a cluster.
 #[derive(Args, Debug)]
+#[command(next_help_heading = "Membership")]
 pub(super) struct Membership {
     /// The address at which other nodes reach this one, for example behind NAT [default: a local
     /// address, and the node port]
@@ -157,8 +180,8 @@ pub(super) struct Membership {
     /// host in place of 0.0.0.0]
     #[arg(long, env = "QUORATE_ADVERTISE_CLIENT", value_name = "HOST[:PORT]", value_parser = address)]
     pub(super) advertise_client: Option<PublicAddress>,
-    /// This server's role, applied at every start. A replica never bootstraps a cluster [default:
-    /// its current role, or the cluster's default]
+    /// This server's role, applied at every start. A replica does not vote, and never bootstraps a
+    /// cluster [default: its current role, or the cluster's default]
     #[arg(long, env = "QUORATE_ROLE", ignore_case = true)]
     role: Option<Role>,
     /// The group of servers that may fail together with this one, such as a data center. Databases
@@ -169,8 +192,8 @@ pub(super) struct Membership {
     /// elsewhere. The coordinator's value counts, so pass it to all masters
     #[arg(long, env = "QUORATE_REPLACE_AFTER", value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
     pub(super) replace_after: std::time::Duration,
-    /// How this server is registered when it joins. If it bootstraps the cluster, this is also the
-    /// default for all later servers [default: the cluster's default, initially static]
+    /// Whether this server remains a member while it is down (static) or is removed (dynamic). The
+    /// first server sets the cluster's default [default: the cluster's default, initially static]
     #[arg(long, env = "QUORATE_NEW_NODE_STRATEGY", value_name = "STRATEGY", ignore_case = true)]
     new_node_strategy: Option<Strategy>,
     /// Never archive a database in order to join a cluster that has one of the same name; report a
@@ -182,9 +205,7 @@ pub(super) struct Membership {
 /// How the cluster treats a server that stops or becomes unreachable.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Strategy {
-    /// A stopped server remains a member and counts towards the quorum.
     Static,
-    /// A stopped server is removed, and the quorum shrinks.
     Dynamic,
 }
 

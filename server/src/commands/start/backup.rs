@@ -16,6 +16,7 @@ const DURATION_MIN: Duration = Duration::from_millis(50);
 
 /// Flags for continuous backup.
 #[derive(Args, Debug)]
+#[command(next_help_heading = "Continuous backup")]
 pub(super) struct BackupArgs {
     /// Back up all databases continuously to s3://BUCKET/PREFIX or to a directory that all nodes
     /// share. Pass the same location to every node. S3 is configured by the AWS_* variables

@@ -8,6 +8,7 @@ use quorate_io::runtime::LocalGrant;
 use crate::exit::Failure;
 
 #[derive(Args, Debug)]
+#[command(next_help_heading = "Local reads")]
 pub(super) struct LocalReadArgs {
     /// Let the members of a Unix group read this node's copy of a database in their own processes,
     /// without a token. Repeat it for more databases

@@ -65,7 +65,7 @@ fn write_summary(text: &mut String, view: &StatusView) {
     };
     let StatusView { group, version, name, state, log: LogView { term, last, commit }, .. } = view;
     let (quorum, node) = (quorum(view), short(&view.node));
-    let _ = writeln!(text, "group {group}  {cluster}  configuration {version}  quorum {quorum}");
+    let _ = writeln!(text, "{cluster}  group {group}  configuration {version}  quorum {quorum}");
     let start = view.start.map_or_else(String::new, |n| format!(", incarnation {n}"));
     let _ =
         writeln!(text, "node {name} ({node}), {state}{start}, log {commit}/{last} in term {term}");

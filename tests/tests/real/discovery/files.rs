@@ -32,7 +32,7 @@ fn interfaces_may_name_the_loopback_address() {
 #[test]
 fn a_file_without_join_uses_multicast() {
     let lab = Lab::bridged(2);
-    let group = "<group><name>orientdb</name><password>orientdb</password></group>";
+    let group = "<group><name>quorate</name><password>quorate</password></group>";
     let multicast = "<network><join><multicast enabled='true'>\
         <multicast-group>235.1.1.1</multicast-group><multicast-port>2434</multicast-port>\
         </multicast></join></network>";
