@@ -161,6 +161,9 @@ impl Runtime {
         let (events, network) = mpsc::channel(NETWORK_EVENTS_MAX);
         let transport = Transport::start(net, id, events)?;
         config.addresses = addresses(transport.advertised_addr(), (http, client));
+        if config.name.is_none() && recovered.identity.name.is_none() {
+            config.name = name_from_host(transport.local_addr());
+        }
         config.use_announce_source_ip = !transport.is_advertised_addr_configured();
         config.seed_sources = discovery.pending();
         let (seed_updates, seeds) = mpsc::channel(1);
@@ -413,4 +416,15 @@ impl Drop for EventLoop {
     fn drop(&mut self) {
         drop(self.shared.take());
     }
+}
+
+/// The first label of the host name, for the one node of this host that has the default port on a
+/// network. Others must not share it, because a new node replaces an absent server of its name.
+fn name_from_host(listening: SocketAddr) -> Option<String> {
+    if listening.ip().is_loopback() || listening.port() != crate::net::PORT_DEFAULT {
+        return None;
+    }
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    let name = host.trim().split('.').next().filter(|name| *name != "localhost")?;
+    quorate_core::configuration::check_server_name(name).ok().map(|()| name.to_owned())
 }

@@ -40,7 +40,8 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
     #[arg(help_heading = "Cluster")]
     pub(super) data: PathBuf,
-    /// Server name, unique in the cluster [default: the previous name, or a generated one]
+    /// Server name, unique in the cluster [default: the previous name, or the host name; generated
+    /// on loopback or a port other than 2434]
     #[arg(long, env = "QUORATE_NAME")]
     #[arg(help_heading = "Cluster")]
     pub(super) name: Option<String>,
