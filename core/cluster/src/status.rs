@@ -253,16 +253,17 @@ impl Cluster {
         let voters = raft.membership().voters();
         let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(**v)).copied().collect();
         let tie = raft.membership().incoming.tie_breaker.filter(|tie| missing.contains(tie));
-        let enough = |tie: NodeId| {
-            Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == tie)
+        let enough = |back: NodeId| {
+            Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == back)
         };
+        let tie = tie.filter(|tie| missing.iter().all(|node| enough(*node) == (node == tie)));
         let advice = advice::recovery_advice(cx, self.lifecycle.joining(), &missing).map(Box::new);
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
         names.sort();
         Some(NoQuorum {
             missing: names,
             advice,
-            tie_breaker: tie.filter(|tie| enough(*tie)).map(name),
+            tie_breaker: tie.map(name),
             voters: u32::try_from(voters.len()).unwrap_or(u32::MAX),
         })
     }

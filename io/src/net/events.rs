@@ -173,13 +173,6 @@ pub enum NetNotice {
     /// No interface is usable for multicast.
     #[error("no usable interface for multicast discovery; waiting for one to come up")]
     NoMulticastInterface,
-    /// The host has only IPv6 connectivity, so IPv4 announcements do not leave it.
-    #[error(
-        "multicast discovery cannot find nodes on other hosts: it requires IPv4, and this host \
-         has no IPv4 address other than loopback; list the nodes under <tcp-ip> in the --config \
-         file"
-    )]
-    NoIpv4Interface,
 }
 
 /// Transport counters since startup.

@@ -126,6 +126,19 @@ pub(crate) fn best(
     chosen.or(filter.0.is_empty().then_some(Ipv4Addr::LOCALHOST.into()))
 }
 
+/// Whether the host is on a network, but only by IPv6, so that multicast does not leave it.
+#[must_use]
+pub fn has_only_ipv6(bind: IpAddr, filter: &Patterns) -> bool {
+    let hosts = list().unwrap_or_default();
+    let is_routed = |host: &HostAddress| match host.ip {
+        IpAddr::V6(ip) => host.up && !ip.is_loopback() && !ip.is_unicast_link_local(),
+        IpAddr::V4(_) => false,
+    };
+    !bind.is_loopback()
+        && for_multicast(&hosts, bind, filter).iter().all(|interface| interface.ip.is_loopback())
+        && hosts.iter().any(is_routed)
+}
+
 /// Returns the loopback address to listen on if the filter allows one and no other local address.
 #[must_use]
 pub fn loopback_only(filter: &Patterns) -> Option<IpAddr> {

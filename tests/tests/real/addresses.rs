@@ -56,6 +56,11 @@ fn ipv6_only_nodes_form_a_cluster_from_a_member_list() {
         lab.ip(number, "-4 addr flush dev eth0");
         lab.ip(number, &format!("addr add fd77::{number}/64 dev eth0 nodad"));
     }
+    let mut by_multicast = [lab.named("alone", 1)];
+    lab.start(&mut by_multicast);
+    let status = by_multicast[0].run_ok(&["status"]);
+    assert!(status.contains("! DISCOVERY") && status.contains("--join"), "{status}");
+    by_multicast[0].kill();
     let list = "<hazelcast><network><join><multicast enabled=\"false\"/><tcp-ip enabled=\"true\">\
                 <member>fd77::1</member><member>fd77::2</member><member>fd77::3</member>\
                 </tcp-ip></join></network></hazelcast>";

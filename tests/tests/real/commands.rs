@@ -163,3 +163,16 @@ fn either_kind_of_url_serves_every_command() {
     let status = run(&http, &["status", "--data", &nodes[2].data_dir()]).assert(0, &[]);
     assert!(status.contains("node n3 ("), "a flag overrides a variable: {status}");
 }
+
+#[test]
+fn status_names_a_missing_backup_and_no_tie_breaker_if_any_server_would_do() {
+    let lab = Lab::loopback();
+    let mut nodes = quorate_tests::with_database(&lab, 3);
+    let view = lab.await_cluster(&nodes);
+    nodes.sort_by_key(|node| view.server(&node.name).unwrap().tie_breaker);
+    nodes[1..].iter_mut().for_each(quorate_tests::Node::kill);
+    let status = eventually("both are missed", SETTLE_TIMEOUT, || {
+        nodes[0].run(&["status"]).check(0, &["2 of 3 voters are missing", "backup: none"])
+    });
+    assert!(!status.contains("alone would be enough"), "{status}");
+}

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub struct NoQuorum {
     /// The names of the unreachable voters.
     pub missing: Vec<String>,
-    /// The tie-breaker, if it is unreachable and its return alone would restore the quorum.
+    /// The tie-breaker, if it is the only voter whose return alone would restore the quorum.
     pub tie_breaker: Option<String>,
     /// The total number of voters.
     pub voters: u32,

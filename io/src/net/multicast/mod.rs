@@ -76,16 +76,6 @@ impl Multicast {
         if this.interface_states().is_empty() {
             this.shared.report_notice(NetNotice::NoMulticastInterface);
         }
-        let routed = |host: &HostAddress| match host.ip {
-            IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
-            IpAddr::V4(_) => false,
-        };
-        if !bind.is_loopback()
-            && this.interface_states().keys().all(|interface| interface.ip.is_loopback())
-            && hosts.iter().any(|host| host.up && routed(host))
-        {
-            this.shared.report_notice(NetNotice::NoIpv4Interface);
-        }
         this.shared.tasks.spawn(this.clone().run(receiver));
         Ok(this)
     }

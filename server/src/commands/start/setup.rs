@@ -58,15 +58,15 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         check_server_name(name)
             .map_err(|rejection| Failure::Usage(format!("--name: {rejection}")))?;
     }
-    let warnings = warnings(args, &settings);
-    for warning in &warnings {
-        warn!("{warning}");
-    }
     let mut net = net(args, &settings);
     let loopback_default = loopback::applies(args, &settings);
     if loopback_default {
         loopback::check_discovery(&settings)?;
         loopback::confine(&mut net);
+    }
+    let warnings = warnings(args, &settings, &net);
+    for warning in &warnings {
+        warn!("{warning}");
     }
     let advertise = Advertise::new(args, settings.public_address.as_ref(), net.bind)?;
     let copy_rate_max = args.copy_rate.map(|megabytes| megabytes * 1_000_000);
@@ -234,8 +234,15 @@ fn password(path: &Path) -> Result<Secret, Failure> {
     Ok(Secret::new(line.to_owned()))
 }
 
-fn warnings(args: &Start, settings: &Settings) -> Vec<String> {
+fn warnings(args: &Start, settings: &Settings, net: &NetConfig) -> Vec<String> {
     let mut warnings = Vec::new();
+    if net.multicast.is_some() && net::has_only_ipv6(net.bind, &net.interfaces) {
+        warnings.push(
+            "DISCOVERY: multicast needs IPv4 to find other hosts, but this host had only IPv6 when \
+             the node started. Start every node with --join HOST,HOST,HOST."
+                .to_owned(),
+        );
+    }
     if settings.password_is_public() && !loopback::applies(args, settings) {
         warnings.push(
             "PASSWORD: the cluster password is the default one, which everyone knows: anyone who \

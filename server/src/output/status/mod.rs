@@ -85,7 +85,11 @@ fn write_summary(text: &mut String, view: &StatusView) {
     if view.moving > 0 {
         let _ = writeln!(text, "shards moving: {}", view.moving);
     }
-    text.extend(view.backup.as_ref().map(backup::summary));
+    match &view.backup {
+        Some(backup) => text.push_str(&backup::summary(backup)),
+        None if view.databases.is_empty() => {}
+        None => text.push_str("backup: none; start every node with --backup-to URL\n"),
+    }
 }
 
 fn quorum(view: &StatusView) -> String {
