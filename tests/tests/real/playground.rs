@@ -88,9 +88,8 @@ fn writes_rejected_without_quorum_set_the_exit_code_and_nothing_is_lost() {
         (0, 0),
         "{output}{errors}"
     );
-    // Whether a write is rejected or only delayed depends on timing.
-    let refused = number_before(summary, "refused");
-    assert_eq!(code, if refused > 0 { 4 } else { 0 }, "{output}{errors}");
+    assert_eq!((code, number_before(summary, "outages")), (4, 1), "{output}{errors}");
+    assert!(!output.contains("killed ONLINE") && !output.contains("killed X"), "{output}");
 }
 
 /// Starts a long-running playground and waits until its writer has started.

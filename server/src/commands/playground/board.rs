@@ -34,6 +34,21 @@ pub(super) struct NodeRow {
     pub(super) lsn: Option<u64>,
 }
 
+impl NodeRow {
+    pub(super) fn is_up(&self) -> bool {
+        matches!(self.process, ProcessState::Running | ProcessState::Leaving)
+    }
+
+    /// The status of the copy. Without a quorum, the cluster cannot record that a server is away.
+    pub(super) fn copy_label(&self) -> String {
+        match self.copy {
+            None => "-".to_owned(),
+            Some(_) if !self.is_up() && self.online == Some(true) => "UNREACHABLE".to_owned(),
+            Some(status) => status.to_string(),
+        }
+    }
+}
+
 /// The writer's statistics.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct WriterStats {
@@ -44,6 +59,8 @@ pub(super) struct WriterStats {
     pub(super) last_error: Option<String>,
     /// Attempts that were rejected for lack of a quorum and then retried.
     pub(super) refused: u64,
+    /// How often the running nodes ceased to be a majority. Writes in flight then wait.
+    pub(super) outages: u64,
     /// Duration of the last stall. The next field holds the slowest write.
     pub(super) last_stall: Duration,
     pub(super) longest: Duration,
@@ -71,6 +88,18 @@ pub(super) struct BoardState {
     owner: Option<NodeId>,
     /// When a fault was last injected into each node, to measure the failover time.
     faults: BTreeMap<String, Instant>,
+}
+
+impl BoardState {
+    pub(super) fn has_majority(&self) -> bool {
+        2 * self.rows.iter().filter(|row| row.is_up()).count() > self.rows.len()
+    }
+
+    /// Whether `row` acts as the owner. The writer's layout keeps the last one until an election.
+    pub(super) fn is_owner(&self, row: &NodeRow) -> bool {
+        let mut blocked = self.obstacle.iter().flat_map(|obstacle| &obstacle.blocks);
+        row.owns && row.is_up() && !blocked.any(|what| *what == Blocked::LinearizableReads)
+    }
 }
 
 /// The shared state and the playground's start time.

@@ -55,7 +55,7 @@ Examples:
 All traffic stays on this machine. Keys: 1 to 9 select a node, k kills it, f freezes or resumes it,
 s restarts it, t stops it gracefully, q quits. Commands for --script: kill N, stop N, start N,
 freeze N [SECONDS], thaw N, wait SECONDS, quit. The exit code is 0 if no write failed or was lost,
-and 4 if some writes were rejected because there was no quorum.")]
+and 4 if writes had to wait because there was no quorum.")]
 pub(crate) struct PlaygroundArgs {
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
@@ -117,10 +117,10 @@ fn watch_signals(runtime: &Runtime, interrupted: &Arc<AtomicBool>) -> Result<(),
 
 /// Prints a one-line summary and converts it to the command's result.
 fn summarize(stats: &WriterStats) -> Result<(), Failure> {
-    let WriterStats { written, errors, refused, lost, duplicated, .. } = stats;
+    let WriterStats { written, errors, refused, outages, lost, duplicated, .. } = stats;
     print_line(&format!(
-        "{written} writes, {errors} errors, {lost} lost, {duplicated} duplicated; {refused} \
-         refused without quorum; longest wait {}",
+        "{written} writes, {errors} errors, {lost} lost, {duplicated} duplicated; {outages} \
+         outages without quorum, {refused} refused; longest wait {}",
         screen::format_duration(stats.longest)
     ));
     if *errors > 0 || *lost > 0 || *duplicated > 0 {
@@ -129,10 +129,9 @@ fn summarize(stats: &WriterStats) -> Result<(), Failure> {
             "some writes failed, were lost or were duplicated; last error: {last}"
         )));
     }
-    if *refused > 0 {
+    if *refused > 0 || *outages > 0 {
         return Err(Failure::NoQuorum(
-            "a majority of the nodes was down for a while, so some writes were refused; none were \
-             lost"
+            "there was no quorum for a while, so writes waited or were refused; none were lost"
                 .to_owned(),
         ));
     }
@@ -280,17 +279,19 @@ impl Playground {
 
     fn show_processes(&self) {
         let mut state = self.board.lock();
+        let had_majority = state.has_majority();
         for (row, node) in state.rows.iter_mut().zip(&self.nodes) {
             row.process = node.process;
         }
+        state.stats.outages += u64::from(had_majority && !state.has_majority());
     }
 
     /// Prints a one-line status.
     fn print_status(&self) {
         let state = self.board.lock();
         let node = |row: &board::NodeRow| {
-            let owns = if row.owns { " X" } else { "" };
-            let copy = row.copy.map_or_else(|| "-".to_owned(), |copy| copy.to_string());
+            let owns = if state.is_owner(row) { " X" } else { "" };
+            let copy = row.copy_label();
             let lsn = row.lsn.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string());
             format!("{} {}{owns} {copy} {lsn}", row.name, row.process.label())
         };

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_core::configuration::CopyStatus;
-use quorate_core::node::Blocked;
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Length, Min};
 use ratatui::layout::{Layout, Rect};
@@ -60,24 +59,21 @@ fn why_writes_wait(state: &BoardState) -> Option<String> {
 fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &BoardState, selected: usize) {
     let head = ["", "NODE", "PROCESS", "SERVER", "OWNER", "COPY", "LSN", ""];
     let widths = [2, 5, 8, 11, 6, 14, 9].map(Length).into_iter().chain([Min(6)]);
-    // The writer's layout keeps the last owner until another is elected.
-    let mut blocked = state.obstacle.iter().flat_map(|obstacle| &obstacle.blocks);
-    let has_owner = !blocked.any(|what| *what == Blocked::LinearizableReads);
     let rows = state.rows.iter().enumerate();
-    let rows = rows.map(|(index, row)| node_row(row, index == selected, has_owner));
+    let rows = rows.map(|(index, row)| node_row(row, index == selected, state.is_owner(row)));
     let table = Table::new(rows, widths)
         .header(Row::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
         .block(Block::bordered().title(format!(" quorate playground: database {DATABASE} ")));
     frame.render_widget(table, area);
 }
 
-fn node_row(row: &NodeRow, selected: bool, has_owner: bool) -> Row<'static> {
+fn node_row(row: &NodeRow, selected: bool, is_owner: bool) -> Row<'static> {
     let color = match row.process {
         ProcessState::Running => Color::Green,
         ProcessState::Frozen | ProcessState::Leaving => Color::Yellow,
         ProcessState::Killed | ProcessState::Stopped | ProcessState::Exited => Color::Red,
     };
-    let is_up = matches!(row.process, ProcessState::Running | ProcessState::Leaving);
+    let is_up = row.is_up();
     let server = match row.online {
         Some(true) if is_up => "ONLINE",
         // Without a quorum, the cluster cannot record that a server is away.
@@ -85,19 +81,14 @@ fn node_row(row: &NodeRow, selected: bool, has_owner: bool) -> Row<'static> {
         Some(false) => "AWAY",
         None => "-",
     };
-    let copy = match row.copy {
-        None => "-".to_owned(),
-        Some(_) if !is_up && row.online == Some(true) => "UNREACHABLE".to_owned(),
-        Some(status) => status.to_string(),
-    };
     let is_online = is_up && row.copy == Some(CopyStatus::Online);
     let cells = [
         Cell::from(if selected { ">" } else { "" }),
         Cell::from(row.name.clone()),
         Cell::from(row.process.label()).style(Style::new().fg(color)),
         Cell::from(server),
-        Cell::from(if row.owns && is_up && has_owner { "X" } else { "" }),
-        Cell::from(copy).style(if is_online {
+        Cell::from(if is_owner { "X" } else { "" }),
+        Cell::from(row.copy_label()).style(if is_online {
             Style::new()
         } else {
             Style::new().fg(Color::Yellow)
