@@ -217,3 +217,15 @@ fn interactive_shell_supports_multiline_input_completion_and_history() {
     reopened.send(".quit\r");
     assert!(reopened.wait_for_exit().success());
 }
+
+#[test]
+fn schema_and_plans_are_shown_without_their_internals() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let shell = |input| nodes[0].run_with(&["shell"], &[], input).assert(0, &[]);
+    shell("CREATE VIRTUAL TABLE notes USING fts5(body); CREATE INDEX by_id ON t (id);");
+    assert_eq!(shell(".tables\n.indexes\n.indexes notes\n"), "notes\nt\nby_id\n");
+    assert_eq!(shell(".headers off\n.mode csv\nSELECT 1 AS a;"), "1\n");
+    let plan = shell("EXPLAIN QUERY PLAN SELECT 1 UNION ALL SELECT 2;");
+    assert!(plan.contains("\n    - SCAN CONSTANT ROW\n  - UNION ALL\n"), "{plan}");
+}

@@ -72,8 +72,10 @@ fn complete_command(names: &CompletionNames, line: &str) -> (usize, Vec<String>)
     match line.split(' ').next().unwrap_or_default() {
         ".use" => matching(names.databases.clone()),
         ".mode" => matching(OutputMode::NAMES.map(str::to_owned).to_vec()),
-        ".timer" => matching(vec!["on".to_owned(), "off".to_owned()]),
-        ".schema" => matching(names.tables.iter().map(|(table, _)| table.clone()).collect()),
+        ".timer" | ".headers" => matching(vec!["on".to_owned(), "off".to_owned()]),
+        ".schema" | ".indexes" => {
+            matching(names.tables.iter().map(|(table, _)| table.clone()).collect())
+        }
         _ => (begin, Vec::new()),
     }
 }

@@ -14,11 +14,13 @@ use crate::output::table;
 use crate::output::terminal::printable;
 
 /// Name, arguments and help text of each command.
-pub(super) const COMMANDS: [(&str, &str, &str); 15] = [
+pub(super) const COMMANDS: [(&str, &str, &str); 17] = [
     (".databases", "", "list databases with their shards, owners and copies"),
     (".dump", "[TABLE...]", "write the database as SQL; --data-only, --preserve-rowids"),
+    (".headers", "on|off", "show the names of the columns in tables and CSV"),
     (".help", "", "show this help"),
     (".import", "FILE TABLE", "load a CSV file; --skip N, --colsep CHAR, --ascii"),
+    (".indexes", "[TABLE]", "list the indexes of all tables, or of one"),
     (".layout", "", "show the owner (X) and copies (o) of each shard"),
     (".mode", "table|json|csv", "set the output format"),
     (".quit", "", "exit the shell (or press Ctrl-D)"),
@@ -32,9 +34,10 @@ pub(super) const COMMANDS: [(&str, &str, &str); 15] = [
     (".version", "", "show the version of this shell"),
 ];
 
-/// SQL condition that excludes SQLite's and Quorate's internal tables.
-const USER_OBJECTS: &str =
-    "name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT LIKE '\\_quorate%' ESCAPE '\\'";
+/// SQL condition that excludes SQLite's and Quorate's internal tables, and those in which a virtual
+/// table keeps its data.
+const USER_OBJECTS: &str = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT LIKE '\\_quorate%' ESCAPE '\\' \
+     AND tbl_name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow')";
 
 /// Runs one dot command and returns its output, or `None` if the shell should exit.
 pub(super) fn run(shell: &mut Interpreter<'_>, line: &str) -> Result<Option<String>, ShellError> {
@@ -57,6 +60,11 @@ pub(super) fn run(shell: &mut Interpreter<'_>, line: &str) -> Result<Option<Stri
         (".layout", []) => cluster_tables::layout(&session.layout()),
         (".sync", []) => sync(session)?,
         (".tables", []) => tables(session)?,
+        (".indexes", [] | [_]) => indexes(session, rest.first().copied())?,
+        (".headers", [state @ ("on" | "off")]) => {
+            session.headers = *state == "on";
+            String::new()
+        }
         (".schema", []) => schema(session, None)?,
         (".schema", [name]) => schema(session, Some(name))?,
         (".use", [name]) => {
@@ -141,12 +149,25 @@ fn tables(session: &mut Session) -> Result<String, ShellError> {
     Ok(rows.iter().map(|row| first_column(row) + "\n").collect())
 }
 
-fn schema(session: &mut Session, table: Option<&str>) -> Result<String, ShellError> {
+fn indexes(session: &mut Session, table: Option<&str>) -> Result<String, ShellError> {
+    let sql = format!(
+        "SELECT name FROM sqlite_schema WHERE type = 'index' AND {USER_OBJECTS}{} ORDER BY name",
+        of_table(table)
+    );
+    Ok(session.run(&sql)?.rows.iter().map(|row| first_column(row) + "\n").collect())
+}
+
+/// The SQL that limits a condition on `sqlite_schema` to one table.
+fn of_table(table: Option<&str>) -> String {
     let filter =
-        table.map(|name| format!(" AND lower(tbl_name) = lower('{}')", name.replace('\'', "''")));
+        |name: &str| format!(" AND lower(tbl_name) = lower('{}')", name.replace('\'', "''"));
+    table.map(filter).unwrap_or_default()
+}
+
+fn schema(session: &mut Session, table: Option<&str>) -> Result<String, ShellError> {
     let sql = format!(
         "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND {USER_OBJECTS}{} ORDER BY rowid",
-        filter.unwrap_or_default()
+        of_table(table)
     );
     let rows = session.run(&sql)?.rows;
     if let Some(name) = table.filter(|_| rows.is_empty()) {

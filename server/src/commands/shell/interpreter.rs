@@ -8,7 +8,7 @@ use quorate_core::sql::lexer::Tokens;
 
 use super::dot;
 use super::errors::ShellError;
-use super::output::{OutputMode, RowFormatter, row_count};
+use super::output::{OutputMode, RowFormatter, query_plan, row_count};
 use super::session::Session;
 use super::write_queue::{Write, WriteQueue};
 use crate::commands::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement};
@@ -168,8 +168,15 @@ impl<'s> Interpreter<'s> {
         let began = Instant::now();
         let mut result = self.session.start(statement)?;
         let elapsed = began.elapsed();
-        if !result.head.columns.is_empty() {
-            let mut formatter = RowFormatter::new(self.session.mode, &result.head.columns);
+        let is_plan =
+            keyword == "EXPLAIN" && result.head.columns.iter().any(|it| it.name == "detail");
+        if is_plan && self.session.mode == OutputMode::Table {
+            while let Some(batch) = self.session.next_batch(&mut result)? {
+                self.show(&query_plan(&batch))?;
+            }
+        } else if !result.head.columns.is_empty() {
+            let mut formatter =
+                RowFormatter::new(self.session.mode, self.session.headers, &result.head.columns);
             while let Some(batch) = self.session.next_batch(&mut result)? {
                 self.show(&formatter.rows(&batch))?;
             }

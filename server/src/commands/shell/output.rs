@@ -36,22 +36,29 @@ impl OutputMode {
 pub(super) struct RowFormatter {
     mode: OutputMode,
     columns: Vec<String>,
+    headers: bool,
     count: u64,
 }
 
 impl RowFormatter {
-    pub(super) fn new(mode: OutputMode, columns: &[Column]) -> Self {
-        Self { mode, columns: columns.iter().map(|column| column.name.clone()).collect(), count: 0 }
+    pub(super) fn new(mode: OutputMode, headers: bool, columns: &[Column]) -> Self {
+        Self {
+            mode,
+            headers,
+            columns: columns.iter().map(|column| column.name.clone()).collect(),
+            count: 0,
+        }
     }
 
     pub(super) fn rows(&mut self, rows: &[Vec<Value>]) -> String {
         let is_first = self.count == 0;
         self.count += rows.len() as u64;
+        let header = self.headers.then_some(self.columns.as_slice());
         match self.mode {
-            OutputMode::Table => as_table(&self.columns, rows),
+            OutputMode::Table => as_table(header, rows),
             OutputMode::Json if is_first => format!("[{}", as_json(&self.columns, rows)),
             OutputMode::Json => format!(",\n{}", as_json(&self.columns, rows)),
-            OutputMode::Csv => as_csv(is_first.then_some(self.columns.as_slice()), rows),
+            OutputMode::Csv => as_csv(header.filter(|_| is_first), rows),
         }
     }
 
@@ -70,8 +77,21 @@ pub(super) fn row_count(rows: u64) -> String {
     if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") }
 }
 
-fn as_table(columns: &[String], rows: &[Vec<Value>]) -> String {
-    let mut output = table(columns);
+/// Formats the rows of `EXPLAIN QUERY PLAN` as a tree. Each step comes after its parent.
+pub(super) fn query_plan(rows: &[Vec<Value>]) -> String {
+    let (mut text, mut ancestors) = ("QUERY PLAN\n".to_owned(), Vec::new());
+    for row in rows {
+        let [id, parent, _, detail] = row.as_slice() else { continue };
+        ancestors.truncate(ancestors.iter().position(|it| *it == parent).map_or(0, |at| at + 1));
+        text += &format!("{}- {}\n", "  ".repeat(ancestors.len()), cell(detail));
+        ancestors.push(id);
+    }
+    text
+}
+
+fn as_table(header: Option<&[String]>, rows: &[Vec<Value>]) -> String {
+    let mut output = header.map_or_else(comfy_table::Table::new, table);
+    output.load_style(comfy_table::presets::NOTHING);
     for row in rows {
         output.add_row(row.iter().map(cell));
     }
@@ -186,8 +206,8 @@ mod tests {
             (OutputMode::Json, "[]\n", "[{\"a\":1},\n{\"a\":2}]\n"),
             (OutputMode::Csv, "a\n", "a\n1\n2\n"),
         ] {
-            assert_eq!(RowFormatter::new(mode, &columns).finish(), empty);
-            let mut formatter = RowFormatter::new(mode, &columns);
+            assert_eq!(RowFormatter::new(mode, true, &columns).finish(), empty);
+            let mut formatter = RowFormatter::new(mode, true, &columns);
             let batches = [1, 2].map(|value| formatter.rows(&[vec![Value::Integer(value)]]));
             assert_eq!(batches.concat() + &formatter.finish(), full);
         }

@@ -41,6 +41,7 @@ pub(super) struct Session {
     shard: Option<String>,
     pub(super) mode: OutputMode,
     pub(super) timer: bool,
+    pub(super) headers: bool,
     /// If set, Ctrl-C interrupts the running statement instead of exiting.
     interrupts: Option<Signal>,
     tracker: ServerTracker,
@@ -68,6 +69,7 @@ impl Session {
             shard: None,
             mode,
             timer: false,
+            headers: true,
             interrupts: None,
             tracker,
         };
