@@ -63,7 +63,7 @@ pub(crate) enum Command {
     Status(Status),
     /// Shut down a running node gracefully
     Stop(Stop),
-    /// Remove a server, or change its role, registration or copies
+    /// List or remove servers, or change their roles, registrations or copies
     #[command(subcommand)]
     Server(Server),
     /// Create, drop, configure and list databases

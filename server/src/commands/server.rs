@@ -18,6 +18,14 @@ use crate::output::print;
 /// Subcommands of `quorate server`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Server {
+    /// List the servers with their roles, status and addresses
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Remove a server from the cluster, leaving its data directory untouched
     #[command(after_help = "Example:\n  quorate server remove db3")]
     Remove {
@@ -118,6 +126,7 @@ The copy stays offline, even across restarts, until it is set online. Its vote s
 
 pub(crate) fn run(args: &Server) -> Result<(), Failure> {
     match args {
+        Server::List { json, target } => super::status::list_servers(target, *json),
         Server::Remove { server, target } => {
             change(target, (Method::DELETE, server, ""), &(), "was removed from the cluster")
         }

@@ -11,7 +11,7 @@ use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;
-use crate::output::status::{Screen, render};
+use crate::output::status::{Screen, render, servers};
 use crate::output::terminal::shell_quote;
 use crate::output::{print, print_json};
 
@@ -112,6 +112,12 @@ pub(crate) fn run(args: &Status) -> Result<(), Failure> {
         }
         thread::sleep(pause);
     }
+}
+
+/// `quorate server list`.
+pub(super) fn list_servers(target: &Target, json: bool) -> Result<(), Failure> {
+    let view: StatusView = Client::find(target)?.get("/status")?;
+    if json { print_json(&view.servers) } else { print(&(servers(&view, false).trim_fmt() + "\n")) }
 }
 
 /// Polls `/readyz`. After `timeout`, returns the last reason why the node was not ready.

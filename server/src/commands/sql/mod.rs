@@ -9,6 +9,7 @@ use quorate_io::sqlite::is_query;
 use serde_json::Value;
 
 use self::tables::PrintedResult;
+use super::script::statement::split;
 use crate::api::sql::{ConsistencyBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
@@ -24,7 +25,7 @@ Examples:
   quorate sql demo/client_usa \"SELECT * FROM t\" --json
   quorate sql demo \"CREATE INDEX by_name ON t (name)\"
 
-To run several statements in one transaction, pass each as a separate argument. If all of them are
+Several statements, in one argument or in many, run as one transaction. If all of them are
 queries, they run as a read, on the node's local copy unless the database's readQuorum is above 1.")]
 pub(crate) struct Sql {
     /// DB or DB/SHARD [default shard: main]
@@ -60,7 +61,9 @@ pub(crate) struct Sql {
 pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     let (database, shard) = parse_database_name(&args.database)?;
     let mut body = SqlBody { timeout_ms: Some(args.timeout * 1000), ..SqlBody::default() };
-    match (args.statements.as_slice(), args.args.is_empty()) {
+    let statements = args.statements.iter().flat_map(|text| split(text));
+    let statements = Vec::from_iter(statements.map(|statement| statement.text.to_owned()));
+    match (statements.as_slice(), args.args.is_empty()) {
         ([sql], _) => {
             body.sql = Some(sql.clone());
             let values = args.args.iter().map(|text| parse_parameter(text));
@@ -83,7 +86,7 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     let is_read = args.query
         || args.linearizable
         || args.since.is_some()
-        || args.statements.iter().all(|sql| is_query(sql));
+        || statements.iter().all(|sql| is_query(sql));
     let endpoint = if is_read { "query" } else { "execute" };
     let query = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
     let path = format!("/db/{database}/{endpoint}{query}");

@@ -113,7 +113,7 @@ fn quorum(view: &StatusView) -> String {
     text
 }
 
-fn servers(view: &StatusView, colors: bool) -> Table {
+pub(crate) fn servers(view: &StatusView, colors: bool) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     if !colors {
