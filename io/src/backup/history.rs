@@ -81,7 +81,8 @@ impl History {
 
     /// Whether `self` replaced `other`: it is a later database of the same cluster, or it began
     /// after `other` had ended.
-    fn supersedes(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn supersedes(&self, other: &Self) -> bool {
         if self.timeline.cluster == other.timeline.cluster {
             return self.timeline.log > other.timeline.log;
         }

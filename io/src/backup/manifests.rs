@@ -67,7 +67,7 @@ impl BackupStore {
     }
 
     /// The timelines of a manifest; `None` if it or its index is missing or damaged.
-    async fn indexed_timelines(
+    pub(super) async fn indexed_timelines(
         &self,
         cluster: ClusterId,
         name: ManifestName,

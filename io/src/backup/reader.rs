@@ -91,6 +91,32 @@ impl BackupReader {
         self.runtime.block_on(self.store.get_manifest(cluster, name))
     }
 
+    /// The timelines of a manifest, for which no key is needed. `None` if it is damaged.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn manifest_timelines(
+        &self,
+        cluster: ClusterId,
+        name: ManifestName,
+    ) -> Result<Option<BTreeSet<Timeline>>, BackupError> {
+        self.runtime.block_on(self.store.indexed_timelines(cluster, name))
+    }
+
+    /// Whether `history` certainly has nothing but a database without tables. Works in `dir`.
+    #[must_use]
+    pub fn is_blank(&self, history: &History, dir: &std::path::Path) -> bool {
+        let end = RestoreTarget::Index(history.last_index());
+        history.catalog.snapshots.len() == 1
+            && history.catalog.segments.iter().all(|segment| segment.first_committed.is_none())
+            && self.restore(history, end, dir).is_ok_and(|(file, _)| {
+                matches!(
+                    crate::sqlite::user_content(&file),
+                    Ok(quorate_core::wire::Content::NoTables)
+                )
+            })
+    }
+
     /// The names of the databases of all clusters.
     ///
     /// # Errors

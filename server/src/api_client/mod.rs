@@ -20,7 +20,6 @@ pub(crate) use self::changes::segment;
 use self::credentials::Authorization;
 pub(crate) use self::credentials::prompt_for_password;
 use self::endpoint::Endpoint;
-pub(crate) use self::endpoint::running_node;
 pub(crate) use self::native::NativeTarget;
 use self::socket::ConnectedFlag;
 use crate::api::sql::OWNER_AWAY;

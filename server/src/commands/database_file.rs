@@ -36,6 +36,12 @@ impl DatabaseSource {
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let is_stdin = path == Path::new("-");
         let name = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
+        if name.contains("://") || !is_stdin && path.is_dir() {
+            return Err(Failure::usage(
+                "expected an SQLite file or a dump; for a continuous backup, run `quorate restore \
+                 DB --from URL`, with `--as NAME` for a new database",
+            ));
+        }
         let read_error = |error: io::Error| Failure::Usage(format!("cannot read {name}: {error}"));
         let file =
             if is_stdin { standard_input() } else { File::open(path) }.map_err(read_error)?;

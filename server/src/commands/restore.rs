@@ -12,6 +12,7 @@ use super::database_file::DatabaseSource;
 use super::warn_if_pending;
 use crate::api::databases::DatabaseView;
 use crate::api::maintenance::RestoreResponse;
+use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
@@ -41,7 +42,8 @@ pub(crate) struct Restore {
     /// DB or DB/SHARD [default shard: main]
     pub(super) database: String,
     /// SQL dump, or SQLite database that is not open in another program; - for standard input
-    #[arg(required_unless_present = "from", conflicts_with = "from")]
+    #[arg(conflicts_with = "from",
+        required_unless_present_any = ["from", "at", "lsn", "timeline", "new_name", "output"])]
     file: Option<PathBuf>,
     #[command(flatten)]
     pub(super) backup: PointInTime,
@@ -79,6 +81,13 @@ pub(super) fn replace_contents(
     let name = description.unwrap_or_else(|| source.name.clone());
     let client = Client::find(&args.target)?;
     // Catch a misspelled name before uploading the file.
+    let lacks_it = |status: StatusView| !status.databases.iter().any(|name| name == database);
+    if client.get("/status").is_ok_and(lacks_it) {
+        return Err(Failure::Refused(format!(
+            "database '{database}' does not exist; to create it with this content, run `quorate db \
+             create {database} --from FILE`"
+        )));
+    }
     let view: DatabaseView = client.get(&format!("/db/{database}"))?;
     if !view.shards.contains_key(shard) {
         let problem = format!(

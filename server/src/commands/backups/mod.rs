@@ -1,6 +1,7 @@
 //! `quorate backups`: lists and verifies continuous backups, which needs no running node, and
 //! requests snapshots and changes of the keys.
 
+mod fate;
 pub(crate) mod recipients;
 pub(crate) mod restore;
 mod snapshot;
@@ -16,7 +17,9 @@ use quorate_io::sqlite::scratch_directory;
 use serde::Serialize;
 use tempfile::TempDir;
 
-use crate::cli::parse_database_name;
+use self::fate::{Fate, fates};
+use crate::api_client::Client;
+use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
 
@@ -55,31 +58,51 @@ stored stay as they are.")]
 pub(crate) struct Selection {
     /// DB or DB/SHARD [default: all]
     database: Option<String>,
-    /// The location given to `quorate start --backup-to`
-    #[arg(long, value_name = "URL")]
-    from: String,
     #[command(flatten)]
-    identities: IdentityArgs,
+    store: StoreArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    target: Target,
 }
 
-/// The keys that decrypt a backup.
+/// The location and the keys of a continuous backup.
 #[derive(Args, Debug)]
-pub(crate) struct IdentityArgs {
+pub(crate) struct StoreArgs {
+    /// Location of the continuous backup [default: the node's --backup-to]
+    #[arg(long, value_name = "URL")]
+    from: Option<String>,
     /// File with a private key of an encrypted backup, from age-keygen. May be repeated
     #[arg(long, env = "QUORATE_BACKUP_IDENTITY", value_name = "FILE")]
     identity: Vec<PathBuf>,
 }
 
-impl IdentityArgs {
-    /// Opens the backup at `location` with these keys.
-    pub(super) fn open(&self, location: &str) -> Result<BackupReader, Failure> {
+impl StoreArgs {
+    /// Opens the backup. Only without `--from` does it need the node.
+    pub(super) fn open(&self, target: &Target) -> Result<BackupReader, Failure> {
+        let location = self.from.clone().map_or_else(|| location_at(target), Ok)?;
         let identities = Identities::read(&self.identity);
         let identities =
             identities.map_err(|error| Failure::Usage(format!("--identity {error}")))?;
-        Ok(BackupReader::open(location)?.with_identities(identities))
+        Ok(BackupReader::open(&location)?.with_identities(identities))
+    }
+}
+
+/// The location to which the servers back up.
+fn location_at(target: &Target) -> Result<String, Failure> {
+    let report: serde_json::Value = Client::find(target)
+        .and_then(|client| client.get("/admin/servers"))
+        .inspect_err(|_| eprintln!("note: with --from URL, reading a backup needs no node"))?;
+    let servers = report["servers"].as_array().into_iter().flatten();
+    let mut locations = Vec::from_iter(servers.filter_map(|it| it["backup_location"].as_str()));
+    locations.dedup();
+    match locations.as_slice() {
+        // A relative path means something else in this process.
+        [only] if only.starts_with('/') || only.contains("://") => Ok((*only).to_owned()),
+        _ => Err(Failure::usage(
+            "the servers share no absolute --backup-to location; pass --from URL",
+        )),
     }
 }
 
@@ -89,6 +112,7 @@ struct TimelineView {
     database: String,
     shard: String,
     timeline: String,
+    ended: Option<Fate>,
     snapshots: usize,
     segments: usize,
     newest_snapshot_lsn: Option<u64>,
@@ -108,7 +132,12 @@ struct RangeView {
 }
 
 impl TimelineView {
-    fn new(history: &History) -> Self {
+    fn all(reader: &BackupReader, histories: &[History]) -> Result<Vec<Self>, BackupError> {
+        let all = histories.iter().zip(fates(reader, histories)?);
+        Ok(all.map(|(history, ended)| Self::new(history, ended)).collect())
+    }
+
+    fn new(history: &History, ended: Option<Fate>) -> Self {
         let view = |range: &RestorableRange| {
             // A restore entry is the first point that the range does not cover.
             let excluded = u64::from(range.ends_with_restore);
@@ -125,6 +154,7 @@ impl TimelineView {
             database: history.timeline.database.clone(),
             shard: history.timeline.shard.clone(),
             timeline: timeline_id(&history.timeline),
+            ended,
             snapshots: history.catalog.snapshots.len(),
             segments: history.catalog.segments.len(),
             newest_snapshot_lsn: history.catalog.snapshots.last().map(|newest| newest.at.index.0),
@@ -151,7 +181,7 @@ pub(crate) fn run(args: &Backups) -> Result<(), Failure> {
     };
     let (database, shard) =
         selection.database.as_deref().map(parse_database_name).transpose()?.unzip();
-    let reader = selection.identities.open(&selection.from)?;
+    let reader = selection.store.open(&selection.target)?;
     let mut timelines = reader.timelines(database)?;
     timelines.retain(|timeline| shard.flatten().is_none_or(|shard| timeline.shard == shard));
     if matches!(args, Backups::Verify(_)) && database.is_none() {
@@ -165,12 +195,12 @@ pub(crate) fn run(args: &Backups) -> Result<(), Failure> {
         timelines.dedup();
     }
     let histories = reader.histories(timelines)?;
-    let mut views: Vec<TimelineView> = histories.iter().map(TimelineView::new).collect();
+    let mut views = TimelineView::all(&reader, &histories)?;
     if matches!(args, Backups::List(_)) {
         return if selection.json { print_json(&views) } else { print(&format_ranges(&views)) };
     }
     if histories.is_empty() {
-        return Err(Failure::Refused(format!("no matching backups in {}", selection.from)));
+        return Err(Failure::refused("no matching backups at this location"));
     }
     let dir = working_dir(None)?;
     for (history, view) in histories.iter().zip(&mut views) {
@@ -199,14 +229,26 @@ fn format_ranges(views: &[TimelineView]) -> String {
     if views.is_empty() {
         return "no backups; enable them with `quorate start --backup-to URL`\n".to_owned();
     }
-    let mut table = table(&["SHARD", "TIMELINE", "FROM", "UNTIL", "LSN"]);
-    for TimelineView { database, shard, timeline, ranges, .. } in views {
+    let mut table = table(&["SHARD", "TIMELINE", "FROM", "UNTIL", "LSN", "ENDED"]);
+    for TimelineView { database, shard, timeline, ended, ranges, .. } in views {
+        let ended = match ended {
+            Some(Fate::Dropped) => "dropped",
+            Some(Fate::Continued) => "continued in a rebuilt cluster",
+            None => "",
+        };
         let name = format!("{database}/{shard}");
         if ranges.is_empty() {
             table.add_row([&name, timeline, "no snapshot", "-", "-"]);
         }
         for RangeView { first_lsn, last_lsn, from, until } in ranges {
-            table.add_row([&name, timeline, from, until, &format!("{first_lsn}-{last_lsn}")]);
+            table.add_row([
+                name.as_str(),
+                timeline,
+                from,
+                until,
+                &format!("{first_lsn}-{last_lsn}"),
+                ended,
+            ]);
         }
     }
     format!("{table}\n")

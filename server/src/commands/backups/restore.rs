@@ -16,7 +16,8 @@ use quorate_io::backup::{
 };
 use serde_json::json;
 
-use super::{IdentityArgs, TimelineView, format_ranges, working_dir};
+use super::fate::{Fate, fates};
+use super::{StoreArgs, TimelineView, format_ranges, working_dir};
 use crate::api::databases::CreateRequest;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
@@ -34,11 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Flags of `quorate restore` for continuous backups.
 #[derive(Args, Debug)]
 pub(crate) struct PointInTime {
-    /// Restore from the continuous backup at this location instead of a file
-    #[arg(long, value_name = "URL")]
-    from: Option<String>,
     #[command(flatten)]
-    identities: IdentityArgs,
+    store: StoreArgs,
     /// Include exactly the transactions committed by this time, such as 2026-03-01T12:00:05Z
     /// [default: everything in the backup]
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with_all = ["lsn", "file"])]
@@ -66,7 +64,7 @@ pub(crate) fn time(text: &str) -> Result<WallTime, &'static str> {
 
 pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     let options = &args.backup;
-    let reader = options.identities.open(options.from.as_deref().unwrap_or_default())?;
+    let reader = options.store.open(&args.target)?;
     if let Some(output) = &options.output {
         return to_file(args, &reader, output);
     }
@@ -136,7 +134,7 @@ fn build(
     dir: &Path,
 ) -> Result<(PathBuf, Timeline, RestorePoint), Failure> {
     let PointInTime { at, lsn, .. } = args.backup;
-    let mut history = find_history(args, reader)?;
+    let mut history = find_history(args, reader, dir)?;
     while let Some(time) = at.filter(|time| is_expected_soon(&history, *time)) {
         std::thread::sleep(POLL_INTERVAL.min(RECENT.saturating_sub(wall_clock().since(time))));
         history = reader.histories(vec![history.timeline])?.remove(0);
@@ -184,7 +182,7 @@ fn is_expected_soon(history: &History, time: WallTime) -> bool {
     !covered && time <= now && now.since(time) < RECENT
 }
 
-fn find_history(args: &Restore, reader: &BackupReader) -> Result<History, Failure> {
+fn find_history(args: &Restore, reader: &BackupReader, dir: &Path) -> Result<History, Failure> {
     let (database, named_shard) = parse_database_name(&args.database)?;
     let shard = named_shard.unwrap_or(MAIN);
     let mut timelines = reader.timelines(Some(database))?;
@@ -209,12 +207,37 @@ fn find_history(args: &Restore, reader: &BackupReader) -> Result<History, Failur
         )));
     }
     let histories = reader.histories(timelines)?;
-    select_history(&histories, args.backup.at).cloned().ok_or_else(|| {
-        let views: Vec<TimelineView> = histories.iter().map(TimelineView::new).collect();
-        Failure::Usage(format!(
-            "{database}/{shard} has several timelines, from different clusters or because it was \
-             recreated; nothing was changed. Choose one with --timeline:\n{}",
-            format_ranges(&views).trim_end()
-        ))
-    })
+    if let Some(history) = select_history(&histories, args.backup.at) {
+        return Ok(history.clone());
+    }
+    // An LSN means something else in each timeline.
+    if args.backup.at.is_none()
+        && args.backup.lsn.is_none()
+        && let [only] = with_latest_data(reader, &histories, dir)?.as_slice()
+    {
+        let id = timeline_id(&only.timeline);
+        eprintln!("note: using timeline {id}; `quorate backups list {database}` shows the others");
+        return Ok(only.clone());
+    }
+    Err(Failure::Usage(format!(
+        "{database}/{shard} has several timelines, from different clusters or because it was \
+         recreated; nothing was changed. Choose one with --timeline:\n{}",
+        format_ranges(&TimelineView::all(reader, &histories)?).trim_end()
+    )))
+}
+
+/// Leaves out the timelines that never held a table, and those that another one continues.
+fn with_latest_data(
+    reader: &BackupReader,
+    histories: &[History],
+    dir: &Path,
+) -> Result<Vec<History>, Failure> {
+    let mut used = Vec::new();
+    for history in histories {
+        if !reader.is_blank(history, working_dir(Some(dir.to_owned()))?.path()) {
+            used.push(history.clone());
+        }
+    }
+    let all = fates(reader, &used)?.into_iter().zip(used);
+    Ok(all.filter(|(fate, _)| *fate != Some(Fate::Continued)).map(|(_, it)| it).collect())
 }

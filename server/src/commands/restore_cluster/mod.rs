@@ -21,7 +21,7 @@ use ureq::http::Method;
 
 use self::plan::{DatabasePlan, Plan, ShardPlan};
 use super::backups::restore::{clock_warning, time};
-use super::backups::{IdentityArgs, recipients, working_dir};
+use super::backups::{StoreArgs, recipients, working_dir};
 use super::{commit_change, db, warn_if_pending};
 use crate::api::admin::{FinishRequest, RestorationRequest, TieBreakerRequest};
 use crate::api::maintenance::RestoreResponse;
@@ -48,11 +48,8 @@ newest backup, whatever --at says, so that revoked tokens stay revoked.
 
 Clients cannot write until it has finished. If it is interrupted, run it again to continue.")]
 pub(crate) struct RestoreCluster {
-    /// The location given to `quorate start --backup-to`
-    #[arg(long, value_name = "URL")]
-    from: String,
     #[command(flatten)]
-    identities: IdentityArgs,
+    store: StoreArgs,
     /// Restore the databases that existed at this time, with exactly the transactions committed by
     /// then [default: everything in the backup]
     #[arg(long, value_name = "TIME", value_parser = time)]
@@ -83,7 +80,7 @@ pub(crate) struct RestoreCluster {
 }
 
 pub(crate) fn run(args: &RestoreCluster) -> Result<(), Failure> {
-    let reader = args.identities.open(&args.from)?;
+    let reader = args.store.open(&args.target)?;
     let client = Client::find(&args.target)?;
     let status: StatusView = client.get("/status")?;
     let plan = Plan::new(args, &reader, &status)?;

@@ -308,3 +308,34 @@ fn only_the_cluster_that_dropped_a_database_prunes_its_backup() {
     });
     assert!(remaining[0]["timeline"].to_string().contains(cluster.as_str().expect("an id")));
 }
+
+#[test]
+fn after_a_rebuild_restore_chooses_the_timeline_with_the_latest_data() {
+    let lab = Lab::loopback();
+    let store = Store { lab: &lab, url: lab.path_string("store") };
+    let old = with_database_on(&lab, vec![store.node("n1")]);
+    old[0].run_ok(&["db", "create", "gone"]);
+    old[0].run_ok(&["sql", "gone", "CREATE TABLE notes AS SELECT 'a note'"]);
+    await_current(&old[0]);
+    old[0].run_ok(&["db", "drop", "gone"]);
+    eventually("the drop is listed", DEADLINE, || {
+        old[0].run(&["backups", "list", "gone"]).check(0, &["dropped"])
+    });
+    destroy(old);
+
+    let mut new = [store.node("m1")];
+    lab.start(&mut new);
+    new[0].run_ok(&["restore-cluster", "--yes"]);
+    let dump = lab.file("dump.sql", "");
+    new[0].run(&["restore", "gone", &dump]).assert(1, &["db create gone --from"]);
+    new[0].run(&["db", "create", "gone", "--from", &store.url]).assert(2, &["quorate restore"]);
+    new[0].run_ok(&["db", "create", "gone"]);
+    insert_all(&new[0], 0..3);
+    await_current(&new[0]);
+    eventually("the rebuild is listed", DEADLINE, || {
+        store.run(&["backups", "list", "demo"]).check(0, &["continued"])
+    });
+    assert_eq!(store.ids(&[]), (0..3).collect());
+    store.run(&["restore", "gone", "--yes", "--data", &new[0].data_dir()]).assert(0, &[]);
+    new[0].sql("gone", "SELECT * FROM notes").assert(0, &["a note"]);
+}
