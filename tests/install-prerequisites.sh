@@ -8,6 +8,10 @@ for pair in ip:iproute2 npm:npm sqlite3:sqlite3 sqldiff:sqlite3-tools chromium:c
     age:age zstd:zstd bindfs:bindfs; do
     command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
 done
+# For the production page.
+for pair in systemctl:systemd pgrep:procps openssl:openssl curl:curl; do
+    command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
+done
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 # For the client library.
 for name in valgrind libsqlite3-dev rake ruby-railties ruby-activerecord ruby-sqlite3 \

@@ -34,7 +34,7 @@ pub fn start_seaweedfs(lab: &Lab) -> Process {
     command.args(["-m", "sh", "-c", WITH_PRIVATE_TMP]).arg(tool_path("weed")).env_remove("TMPDIR");
     command.current_dir(lab.path("weed")).envs(S3_VARIABLES).args(
         "server -dir=. -ip=127.0.0.1 -master.telemetry=false -master.volumeSizeLimitMB=64 \
-         -volume.max=50 -volume.minFreeSpace=0 -s3 -s3.port.iceberg=0"
+         -volume.max=50 -volume.minFreeSpace=0 -s3 -s3.port.iceberg=0 -ip.bind=0.0.0.0"
             .split_whitespace(),
     );
     let process = Process::spawn_logged(&mut command, &lab.path("weed.log"));

@@ -67,6 +67,7 @@ mod packaging;
 mod partitioned_writes;
 mod partitions;
 mod playground;
+mod production;
 mod prometheus;
 mod proxy;
 mod query_plans;

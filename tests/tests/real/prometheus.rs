@@ -25,7 +25,7 @@ fn api(lab: &Lab, path: &str) -> Result<Value, String> {
 
 /// Waits until the PromQL expression `query` yields `count` series.
 #[track_caller]
-fn await_series(lab: &Lab, query: &str, count: usize) {
+pub(super) fn await_series(lab: &Lab, query: &str, count: usize) {
     let encoded: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
     eventually(query, 2 * SETTLE_TIMEOUT, || {
         let data = api(lab, &format!("query?query={encoded}"))?;
