@@ -202,7 +202,17 @@ impl Client {
         seconds: u64,
     ) -> Result<ureq::Body, Failure> {
         let timeout = Duration::from_secs(seconds).saturating_add(STATEMENT_TIMEOUT);
-        match self.send("SQL", path, body, timeout)? {
+        let response = if self.authorization == Authorization::Missing {
+            // A proxy may lend its token.
+            let request = self.agent.post(format!("{}{path}", self.url));
+            request.config().timeout_global(Some(timeout)).build().send_json(body)
+        } else {
+            self.send("SQL", path, body, timeout)?
+        };
+        if response.as_ref().is_ok_and(|it| it.status() == StatusCode::UNAUTHORIZED) {
+            self.require_auth_header("SQL")?;
+        }
+        match response {
             Ok(response) if response.status().is_success() => Ok(response.into_body()),
             failed => {
                 self.parse_outcome::<serde_json::Value>(failed)?;

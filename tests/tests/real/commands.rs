@@ -176,3 +176,14 @@ fn status_names_a_missing_backup_and_no_tie_breaker_if_any_server_would_do() {
     });
     assert!(!status.contains("alone would be enough"), "{status}");
 }
+
+#[test]
+fn sql_runs_several_statements_with_the_token_of_a_proxy() {
+    let lab = Lab::loopback();
+    let (nodes, _) = with_user(&lab, 1);
+    let proxy = quorate_tests::Proxy::start(&lab, "proxy", &["--data", &nodes[0].data_dir()]);
+    let sql = |url: &str| lab.run(1, &["sql", "demo", "SELECT 6 * 7; SELECT 7 * 8;", "--url", url]);
+    sql(&proxy.address).assert(0, &["42", "56"]);
+    sql(&nodes[0].http().unwrap()).assert(12, &["--token-file"]);
+    nodes[0].run(&["server", "list"]).assert(0, &["n1", "ONLINE"]);
+}
