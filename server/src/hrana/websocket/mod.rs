@@ -45,7 +45,7 @@ use super::{Gateway, RequestContext};
 use crate::admission::{budget, request_bytes_max};
 use crate::gateway::Backend;
 use crate::http::request_body::parse_with;
-use crate::http::server::{HEADER_TIMEOUT, IDLE_TIMEOUT};
+use crate::http::server::HEADER_TIMEOUT;
 use crate::http::upgrade::UpgradeGuard;
 use crate::shutdown::Phase;
 
@@ -54,7 +54,8 @@ use crate::shutdown::Phase;
 const HELLO_BYTES_MAX: u64 = 64 * 1024;
 /// Interval between checks for revoked access and silent clients.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A client is pinged after this long without traffic, and disconnected after [`IDLE_TIMEOUT`].
+/// A client is pinged after this long without traffic, so that balancers keep the connection and
+/// TCP notices a dead peer. No pong is required: some drivers read only while a call is running.
 const PING_AFTER: Duration = Duration::from_secs(30);
 /// Time allowed for open transactions and cursors when the server drains.
 const TRANSACTION_GRACE: Duration = Duration::from_secs(5);
@@ -253,9 +254,9 @@ impl Connection {
                     if login.is_revoked() {
                         return Err(Disconnect::revoked());
                     }
-                    // While reading is paused, the client's pongs would not be seen.
-                    if dispatcher.has_capacity() {
-                        self.keep_alive(last_traffic.elapsed()).await?;
+                    if last_traffic.elapsed() >= PING_AFTER {
+                        self.send(Message::Ping(Default::default())).await?;
+                        last_traffic = Instant::now();
                     }
                 }
                 () = &mut draining, if !dispatcher.is_draining => dispatcher.is_draining = true,
@@ -303,17 +304,6 @@ impl Connection {
                     Error::malformed(format!("malformed request: {error}; no changes were made"));
                 self.send(ServerMessage::ResponseError { request_id, error }).await?;
             }
-        }
-        Ok(())
-    }
-
-    /// Pings or disconnects a client after a long `silence`.
-    async fn keep_alive(&mut self, silence: Duration) -> Result<(), Disconnect> {
-        if silence >= IDLE_TIMEOUT {
-            return Err(Disconnect::ByServer(CloseCode::Away, "no response to pings".to_owned()));
-        }
-        if silence >= PING_AFTER {
-            self.send(Message::Ping(Default::default())).await?;
         }
         Ok(())
     }
