@@ -239,7 +239,8 @@ paths:
       summary: Read the change feed of a shard
       description: >-
         Returns a page, or server-sent events if `Accept` names `text/event-stream`. The status is 409 if
-        the feed is off, and 410 if the position is gone. A stream gets the event `wait` instead of an error
+        the feed is off or its next event cannot be sent as requested, and 410 if the position is gone.
+        A stream gets the event `wait` instead of an error
         that may pass, such as a refusal by a node that has not joined. The guide describes the events.
       x-role: reader
       x-scope: database
@@ -250,7 +251,9 @@ paths:
         - { name: Last-Event-ID, in: header, description: A position that replaces `after`., schema: { type: string } }
         - { name: tables, in: query, description: Names separated by commas., schema: { type: string } }
         - { name: snapshot, in: query, description: "List all rows at `now`, or if the position is gone.", schema: { type: boolean }, example: true }
-        - { name: limit, in: query, description: The most events in a page that is not a snapshot., schema: { type: integer, minimum: 1, default: 1000 } }
+        - { name: limit, in: query, description: The most events in a page., schema: { type: integer, minimum: 1, default: 1000 } }
+        - { name: format, in: query, description: "`typed` gives each column one JSON type, and `connect` adds Kafka Connect's key and schemas.", schema: { enum: [plain, typed, connect], default: plain } }
+        - { name: on_mismatch, in: query, description: What those do with a value that does not fit its column., schema: { enum: [error, "null"], default: error } }
         - { name: wait_ms, in: query, description: "How long a page waits for an event, up to a minute.", schema: { type: integer, default: 0 } }
       responses:
         "200":
@@ -260,12 +263,14 @@ paths:
             application/json:
               schema:
                 type: object
-                required: [changes, schemas, reset, next, more]
+                required: [changes, schemas, reset, next, lsn, snapshot, more]
                 properties:
                   changes: { type: array, items: { type: object }, description: "Row events, in Debezium's envelope. The integer `source.lsn` orders them." }
                   schemas: { type: array, items: { type: object } }
-                  reset: { type: boolean, description: The page is a snapshot that replaces everything so far. }
+                  reset: { type: boolean, description: The page begins a snapshot that replaces everything so far. }
                   next: { type: string, description: The position after this page. }
+                  lsn: { type: integer, description: The `source.lsn` up to which the feed has been read. }
+                  snapshot: { type: boolean, description: The rest of a snapshot follows. }
                   more: { type: boolean, description: Further events may be available at once. }
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/session:
@@ -995,6 +1000,11 @@ components:
             properties:
               lsn: { type: integer }
               token: { type: string, description: A consistency token for later queries. }
+              feed:
+                type: object
+                description: The end of the change feed in the state that was read or left, if requested and the feed is on.
+                required: [position, lsn]
+                properties: { position: { type: string }, lsn: { type: integer } }
               results:
                 type: array
                 items:
@@ -1186,6 +1196,7 @@ components:
           enum: [local, linearizable, null]
           description: For `/query`. Without it, the node waits up to 1 s for the writes that the owner has acknowledged.
         token: { type: [string, "null"], description: "For `/query`: read at least the state of an earlier response." }
+        feed: { type: boolean, description: Report the place in the change feed. }
         once:
           type: [object, "null"]
           description: "For `/execute`: apply the request at most once."

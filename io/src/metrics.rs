@@ -9,6 +9,10 @@ use prometheus_client::metrics::histogram::Histogram;
 pub static FSYNC_SECONDS: LazyLock<Histogram> = LazyLock::new(latency_histogram);
 /// Time from the end of a batch's execution until Raft has committed it, in seconds.
 pub static COMMIT_SECONDS: LazyLock<Histogram> = LazyLock::new(latency_histogram);
+/// Age of the oldest event in each read of a change feed, in seconds. The buckets reach to a week.
+pub static FEED_LAG_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
+    Histogram::new([0.01, 0.1, 1.0, 10.0, 60.0, 600.0, 3600.0, 21_600.0, 86_400.0, 604_800.0])
+});
 /// Elections of a shard owner that this node has seen complete, including planned transfers.
 pub static OWNER_ELECTIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
 /// Reads that ran on the thread of their client, without passing through the node.

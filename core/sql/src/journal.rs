@@ -41,8 +41,15 @@ impl Digest {
     fn of(result: Result<&[Rows], &SqlError>, state: Option<&StateChange>) -> Self {
         let results = result.map(|results| {
             let comparable = results.iter().map(|result| {
-                let Rows { columns, rows, spooled, description, affected, last_insert_rowid } =
-                    result;
+                let Rows {
+                    columns,
+                    rows,
+                    spooled,
+                    description,
+                    affected,
+                    last_insert_rowid,
+                    feed_position: _,
+                } = result;
                 // Each execution writes its own spool, so only the content counts.
                 let spooled = spooled.as_ref().map(|spooled| spooled.digest);
                 (columns, rows, spooled, description, affected, last_insert_rowid)

@@ -107,6 +107,9 @@ pub struct Statements {
     /// How long the request waits for another transaction's write lock before it fails with
     /// [`Busy`](super::RequestError::Busy). With `None` it waits until its timeout.
     pub busy_timeout: Option<Duration>,
+    /// Whether the last result of a read or a write has [`Rows::feed_position`]. Not for a step of
+    /// an interactive transaction, whose events have no position yet.
+    pub wants_feed_position: bool,
 }
 
 impl Statements {
@@ -121,6 +124,7 @@ impl Statements {
             raw_text: false,
             suspects: None,
             busy_timeout: None,
+            wants_feed_position: false,
         }
     }
 
@@ -205,7 +209,11 @@ pub struct Rows {
     pub affected: u64,
     /// The rowid of the last row that the statement inserted, if it inserted one.
     pub last_insert_rowid: Option<i64>,
+    /// The end of the change feed in the state that the transaction has read or left. See
+    /// [`Statements::wants_feed_position`].
+    pub feed_position: Option<Box<crate::feed::FeedPosition>>,
 }
+
 impl Rows {
     /// Approximate memory size in bytes.
     #[must_use]

@@ -9,12 +9,14 @@
 //! |---|---|---|
 //! | [`Recorder`] | The owner's engine | Encodes the events of the running transaction |
 //! | [`FeedWriter`] | The owner's engine | Begins and ends the feed, appends to it and prunes it |
-//! | [`read_page`] | Any copy's engine | Answers a [`FeedQuery`] |
+//! | [`read_page`], [`read_chunk`] | Any copy's engine | Answer a [`FeedQuery`] |
 //! | [`Cursor`] | The consumer | Chooses the reads, and verifies that they continue its position |
+//! | [`SnapshotCursor`] | The consumer | Merges the chunks of a snapshot with the events between them |
 //!
 //! The table alone decides whether changes are captured. The configuration only reaches it through
 //! a [`FeedOrder`], so an owner whose configuration lags cannot leave a gap.
 
+mod chunk;
 mod recorder;
 mod table;
 #[cfg(test)]
@@ -22,6 +24,7 @@ mod tests;
 
 use serde::Serialize;
 
+pub use self::chunk::{ListedTable, read_chunk};
 pub use self::recorder::{Buffer, Recorder, RecorderMark};
 pub use self::table::{
     Definition, FeedRows, FeedRowsMut, FeedWriter, StoredRow, read_head, read_page,
@@ -43,6 +46,12 @@ pub struct FeedOrder {
     pub version: ConfigVersion,
     /// `None` if the feed is off.
     pub settings: Option<FeedSettings>,
+}
+
+/// The value that answers a [`FeedQuery`]. `answer` is `None` if the copy has no feed.
+#[must_use]
+pub fn encode_answer(answer: Option<impl Serialize>) -> Vec<u8> {
+    encode(&answer, Vec::new())
 }
 
 fn encode(value: &impl Serialize, out: Vec<u8>) -> Vec<u8> {

@@ -208,12 +208,3 @@ impl<B: Buffer> Recorder<B> {
         records
     }
 }
-
-impl Recorder<Vec<u8>> {
-    /// Takes the events for [`decode_changes`](super::decode_changes), if they fill a record or
-    /// `is_end`.
-    pub fn take(&mut self, is_end: bool) -> Option<Vec<u8>> {
-        let is_due = !self.closed.is_empty() || is_end && !self.is_empty();
-        is_due.then(|| std::mem::take(self).buffer)
-    }
-}

@@ -214,7 +214,7 @@ impl<R: FeedRowsMut> FeedWriter<R> {
                     // A feed that cannot be decoded must still be removable.
                     let last = self.rows.header(None)?;
                     let last = last.and_then(|(key, header)| Entry::decode(key, &header).ok());
-                    origin = origin.max(last.map_or(0, |last| last.lsn() + 1));
+                    origin = origin.max(last.map_or(0, |last| last.position().lsn() + 1));
                     self.rows.destroy()?;
                 }
                 wanted.map_or(Ok(()), |wanted| self.begin(&wanted, at, origin))?;
@@ -343,13 +343,13 @@ impl<R: FeedRowsMut> FeedWriter<R> {
     }
 }
 
-/// The value that answers [`FeedQuery::Page`](super::FeedQuery::Page).
+/// Answers [`FeedQuery::Page`](super::FeedQuery::Page).
 ///
 /// # Errors
 /// The engine fails.
-pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8>, R::Error> {
+pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Option<Page>, R::Error> {
     if !rows.exists()? {
-        return Ok(encode(&None::<Page>, Vec::new()));
+        return Ok(None);
     }
     let (base, head) = (find_entry(rows, Some(0))?, find_entry(rows, None)?);
     let (start, end) = (base.position(), head.position());
@@ -362,7 +362,7 @@ pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8
             bytes < PAGE_BYTES
         })?;
     }
-    Ok(encode(&Some(Page { start, end, records, feed_bytes }), Vec::new()))
+    Ok(Some(Page { start, end, records, feed_bytes }))
 }
 
 /// Reads the [`FeedHead`] from a table that exists.
@@ -372,10 +372,5 @@ pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8
 pub fn read_head<R: FeedRows>(rows: &mut R) -> Result<FeedHead, R::Error> {
     let (base, head) = (find_entry(rows, Some(0))?, find_entry(rows, None)?);
     let feed_bytes = head.header.total_bytes.saturating_sub(base.header.total_bytes);
-    Ok(FeedHead {
-        position: head.position(),
-        time_ms: head.header.time_ms,
-        lsn: head.lsn(),
-        feed_bytes,
-    })
+    Ok(FeedHead { position: head.position(), time_ms: head.header.time_ms, feed_bytes })
 }

@@ -70,11 +70,9 @@ fn old_events_are_pruned_and_recent_ones_are_kept() {
 #[test]
 fn numbers_of_a_new_feed_exceed_those_of_the_feed_that_it_replaces() {
     let head = |copy: &mut MemoryEngine| {
-        let op = Op::ReadFeed(Consistency::Local, FeedQuery::Snapshot(Arc::default()));
-        let query = Work::of(&op, Statements::default(), None);
-        let rows = copy.query(&query, &SqlLimits::default()).unwrap().1.result.unwrap();
-        let Value::Blob(bytes) = &rows[0].rows[0][0] else { panic!("{rows:?}") };
-        FeedHead::decode(bytes).unwrap().lsn
+        let mut cursor = Cursor::new(Start::Now);
+        read(&mut cursor, copy).unwrap();
+        cursor.position().unwrap().lsn()
     };
     let follow = |copy: &mut MemoryEngine, log| {
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(log) };

@@ -2,20 +2,21 @@
 //! which the server shares.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use quorate_sql::feed::{
-    Change, ColumnOrigin, Event, FeedError, FeedHead, FeedPosition, Row, RowChange, RowOp,
-    SchemaChange, Start, Table, TableColumn,
+    Bookmark, Change, ColumnOrigin, ColumnType, Event, FeedError, FeedPosition, Row, RowChange,
+    RowOp, SchemaChange, SnapshotItem, Start, Table, TableColumn,
 };
-use quorate_sql::feed::{Cursor, FeedQuery, MalformedFeed, TableFilter, decode_changes};
-use quorate_sql::{Consistency, Op, RequestError, Response, Statements, Value};
+use quorate_sql::feed::{Cursor, MalformedFeed, SnapshotCursor, SnapshotPart, TableFilter};
+use quorate_sql::{Op, Reply, RequestError, Response, Statements};
 
 use super::Client;
 use super::spool::{RowAssembler, SpoolLease};
 
-/// A larger snapshot is spooled on the server that reads it.
+/// A larger chunk of a snapshot is spooled on the server that reads it.
 const SNAPSHOT_INLINE_BYTES: u32 = 256 * 1024;
 /// How long a [`ChangeStream`] waits after a failed read.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -24,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangeOptions {
     /// Where to begin.
-    pub start: Start,
+    pub start: Start<Bookmark>,
     /// The tables to follow, or all if this is empty.
     pub tables: Vec<String>,
     /// Whether to list all rows at [`Start::Now`], and whenever the position is gone. Otherwise
@@ -43,10 +44,10 @@ impl Default for ChangeOptions {
 pub enum Message {
     /// A committed change. Under a table filter, [`Event::is_last`] marks the last selected one.
     Event(Event),
-    /// Discard everything received so far. A snapshot of this state follows, up to [`Self::Ready`].
-    Reset(FeedHead),
-    /// A table or a row of the snapshot.
-    Snapshot(Change),
+    /// Discard everything received so far. A snapshot follows, up to [`Self::Ready`].
+    Reset,
+    /// A table or a row of the snapshot, or a later change to one.
+    Snapshot(SnapshotItem),
     /// The following events are those after this position.
     Ready(FeedPosition),
     /// There are no further events for now. Sent about once a second while that is so.
@@ -101,10 +102,10 @@ impl ChangeStream {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             match self.subscription.next().await {
-                Ok(Update::Reset(head)) => return Ok(Message::Reset(head)),
                 Ok(Update::Ready(position)) => return Ok(Message::Ready(position)),
-                Ok(Update::Snapshot(_, changes)) => {
-                    self.received.extend(changes.into_iter().map(Message::Snapshot));
+                Ok(Update::Snapshot(SnapshotPart { is_first, items, .. })) => {
+                    self.received.extend(is_first.then_some(Message::Reset));
+                    self.received.extend(items.into_iter().map(Message::Snapshot));
                 }
                 Ok(Update::Events { events, position, is_caught_up }) => {
                     let event = |(event, is_last)| Message::Event(Event { is_last, ..event });
@@ -180,10 +181,8 @@ pub async fn read_events<F: Future<Output = Response>>(
 /// A step of a [`Subscription`]. See [`Message`].
 #[derive(Debug)]
 pub enum Update<E> {
-    /// A snapshot begins.
-    Reset(FeedHead),
-    /// A part of that snapshot.
-    Snapshot(FeedHead, Vec<Change>),
+    /// A part of a snapshot.
+    Snapshot(SnapshotPart),
     /// Events follow from this position.
     Ready(FeedPosition),
     /// The feed has been read further.
@@ -203,8 +202,11 @@ enum State<E> {
     /// The events that were read at the start, to be delivered after [`Update::Ready`].
     Started(Vec<E>),
     Following,
-    NeedsSnapshot,
-    Listing(FeedHead, SnapshotValues),
+    /// A snapshot begins, or continues after this position.
+    NeedsSnapshot(Option<Bookmark>),
+    Listing(Box<SnapshotCursor>),
+    /// A snapshot has ended at this position.
+    Listed(FeedPosition),
 }
 
 /// One consumer's progress through a feed.
@@ -214,27 +216,43 @@ pub struct Subscription<S: FeedSource> {
     cursor: Cursor,
     filter: TableFilter<S::Event>,
     wants_snapshot: bool,
+    items_max: NonZeroU32,
     state: State<S::Event>,
 }
 
 impl<S: FeedSource> Subscription<S> {
     /// Reads nothing yet.
     pub fn new(source: S, ChangeOptions { start, tables, snapshot }: ChangeOptions) -> Self {
-        let state =
-            if snapshot && start == Start::Now { State::NeedsSnapshot } else { State::Starting };
+        let (start, state) = match start {
+            Start::Now if snapshot => (Start::Now, State::NeedsSnapshot(None)),
+            Start::Now => (Start::Now, State::Starting),
+            Start::Earliest => (Start::Earliest, State::Starting),
+            Start::After(it) if it.is_in_snapshot() => (Start::Now, State::NeedsSnapshot(Some(it))),
+            Start::After(it) => (Start::After(it.at()), State::Starting),
+        };
         let (cursor, filter) = (Cursor::new(start), TableFilter::new(tables));
-        Self { source, cursor, filter, wants_snapshot: snapshot, state }
+        Self { source, cursor, filter, wants_snapshot: snapshot, items_max: NonZeroU32::MAX, state }
+    }
+
+    /// Reads at most this many tables and rows of a snapshot at a time.
+    #[must_use]
+    pub fn listing_at_most(self, items_max: NonZeroU32) -> Self {
+        Self { items_max, ..self }
+    }
+
+    /// See [`SnapshotCursor::holds_rows`].
+    pub fn holds_rows(&self) -> bool {
+        matches!(&self.state, State::Listing(snapshot) if snapshot.holds_rows())
     }
 
     /// Waits for the next update, for about a second if nothing changes. Safe to cancel.
     ///
     /// # Errors
-    /// See [`FeedError`]. After a transient one, the subscription continues where it was, or repeats
-    /// an unfinished snapshot.
+    /// See [`FeedError`]. After a transient one, the subscription continues where it was.
     pub async fn next(&mut self) -> Result<Update<S::Event>, FeedError> {
         match self.step().await {
             Err(error) if error.is_gone() && self.wants_snapshot => {
-                self.state = State::NeedsSnapshot;
+                self.state = State::NeedsSnapshot(None);
                 self.step().await
             }
             result => result,
@@ -250,22 +268,23 @@ impl<S: FeedSource> Subscription<S> {
             }
             State::Started(events) => std::mem::take(events),
             State::Following => self.source.read(&mut self.cursor).await?,
-            State::NeedsSnapshot => {
-                let (head, values) = snapshot(&self.source, self.filter.tables()).await?;
-                self.filter.reset();
-                self.state = State::Listing(head, values);
-                return Ok(Update::Reset(head));
-            }
-            State::Listing(head, values) => {
-                let (head, value) = (*head, values.next().await);
-                if let Ok(Some(bytes)) = value {
-                    return Ok(Update::Snapshot(head, decode_changes(&bytes)?));
+            State::NeedsSnapshot(after) => {
+                let mut snapshot = SnapshotCursor::new(self.filter.tables(), self.items_max);
+                if let Some(position) = after {
+                    snapshot = snapshot.resume(position)?;
                 }
-                self.state = State::NeedsSnapshot;
-                value?;
-                (self.cursor, self.state) =
-                    (Cursor::new(Start::After(head.position)), State::Following);
-                return Ok(Update::Ready(head.position));
+                let part = read_part(&self.source, &mut snapshot).await?;
+                self.filter.reset();
+                self.state = State::Listing(Box::new(snapshot));
+                return Ok(self.on_part(part));
+            }
+            State::Listing(snapshot) => {
+                let part = read_part(&self.source, snapshot).await?;
+                return Ok(self.on_part(part));
+            }
+            &mut State::Listed(end) => {
+                (self.cursor, self.state) = (Cursor::new(Start::After(end)), State::Following);
+                return Ok(Update::Ready(end));
             }
         };
         self.state = State::Following;
@@ -279,54 +298,37 @@ impl<S: FeedSource> Subscription<S> {
         let is_caught_up = self.cursor.caught_up_at().is_some();
         Ok(Update::Events { events: selected, position, is_caught_up })
     }
-}
 
-/// The values of a snapshot. Its query has ended, so reading them slowly pins nothing.
-#[derive(Debug)]
-enum SnapshotValues {
-    Inline(std::vec::IntoIter<Vec<Value>>),
-    Spooled(Box<RowAssembler>),
-}
-
-impl SnapshotValues {
-    async fn next(&mut self) -> Result<Option<Vec<u8>>, FeedError> {
-        let row = match self {
-            Self::Inline(rows) => rows.next(),
-            Self::Spooled(rows) => {
-                rows.next().await.map_err(|error| RequestError::Unavailable(error.to_string()))?
-            }
-        };
-        match row.and_then(|mut row| row.pop()) {
-            Some(Value::Blob(bytes)) => Ok(Some(bytes)),
-            Some(_) => Err(MalformedFeed.into()),
-            None => Ok(None),
+    fn on_part(&mut self, part: SnapshotPart) -> Update<S::Event> {
+        if !part.position.is_in_snapshot() {
+            self.state = State::Listed(part.position.at());
         }
+        Update::Snapshot(part)
     }
 }
 
-async fn snapshot(
+async fn read_part(
     source: &impl FeedSource,
-    tables: &[String],
-) -> Result<(FeedHead, SnapshotValues), FeedError> {
-    // A copy that lags could still have the feed that has just been found gone.
-    let mut cursor = Cursor::at_owner();
-    read_events(&mut cursor, |op, transaction| source.send(op, transaction)).await?;
-    let consistency = Consistency::AtLeast(cursor.caught_up_at().unwrap_or_default());
-    let op = Op::ReadFeed(consistency, FeedQuery::Snapshot(tables.into()));
-    let mut transaction = Statements::default();
-    transaction.inline_bytes = Some(SNAPSHOT_INLINE_BYTES);
-    let rows = source.send(op, transaction).await.reply.into_rows()?.pop().unwrap_or_default();
-    let mut values = match rows.spooled {
-        Some(handle) => {
+    snapshot: &mut SnapshotCursor,
+) -> Result<SnapshotPart, FeedError> {
+    loop {
+        let mut transaction = Statements::default();
+        transaction.inline_bytes = Some(SNAPSHOT_INLINE_BYTES);
+        let mut reply = source.send(snapshot.read(), transaction).await.reply;
+        if let Reply::Done { rows, .. } = &mut reply
+            && let Some(result) = rows.first_mut()
+            && let Some(handle) = result.spooled.take()
+        {
             let source = Arc::new(source.clone());
             let lease = SpoolLease::new(handle.id, move |op| {
                 let source = Arc::clone(&source);
                 async move { source.send(op, Statements::default()).await }
             });
-            SnapshotValues::Spooled(Box::new(RowAssembler::new(&lease, *handle)))
+            let row = RowAssembler::new(&lease, *handle).next().await;
+            result.rows.extend(row.map_err(|error| RequestError::Unavailable(error.to_string()))?);
         }
-        None => SnapshotValues::Inline(rows.rows.into_iter()),
-    };
-    let head = values.next().await?.ok_or_else(FeedError::not_begun)?;
-    Ok((FeedHead::decode(&head)?, values))
+        if let Some(part) = snapshot.on_reply(reply)? {
+            return Ok(part);
+        }
+    }
 }

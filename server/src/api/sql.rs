@@ -36,6 +36,9 @@ pub(crate) struct SqlBody {
     /// For `/execute`: an idempotency key for exactly-once execution.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) once: Option<OnceBody>,
+    /// Whether the response has its place in the change feed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) feed: bool,
 }
 
 /// One statement.
@@ -100,8 +103,19 @@ pub(crate) struct SqlResponse<R = ResultBody> {
     /// A consistency token. A later query with it, on any node, sees at least this state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<String>,
+    /// Present if it was requested and the change feed is on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) feed: Option<FeedPlace>,
     /// The result of each statement.
     pub(crate) results: Vec<R>,
+}
+
+/// The end of the change feed in the state that a transaction has read or left.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct FeedPlace {
+    pub(crate) position: String,
+    /// The state reflects exactly the events whose `source.lsn` is at most this.
+    pub(crate) lsn: u64,
 }
 
 /// The result of one statement.

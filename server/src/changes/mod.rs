@@ -1,14 +1,19 @@
 //! `GET /db/{db}/changes` at a node or a proxy: a shard's change feed, as server-sent events or as
 //! JSON pages. See `docs/guide/change-feed.md`.
 
+mod connect;
+mod consumer;
 pub(crate) mod json;
 mod output;
 mod page;
+pub(crate) mod position_file;
 pub(crate) mod reconnect;
 mod shared;
 mod stream;
+pub(crate) mod typed;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::num::{NonZeroU32, NonZeroU64};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Json;
@@ -16,24 +21,22 @@ use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use quorate_client::changes::{ChangeOptions, Subscription, Update};
+use quorate_client::changes::{ChangeOptions, Subscription};
 use quorate_core::configuration::MAIN;
-use quorate_core::feed::{FeedError, FeedSettings, MalformedPosition, Start};
-use quorate_core::sql::RequestError;
+use quorate_core::feed::{Bookmark, FeedSettings, MalformedPosition, Start};
 use serde::Deserialize;
-use serde_json::json;
 
+use self::consumer::{Consumer, Refusal};
+use self::json::Format;
 use self::page::PageLimits;
 pub(crate) use self::shared::Feeds;
-use self::shared::{EncodedEvent, Source};
-use crate::gateway::{Backend, errors};
+use self::typed::OnMismatch;
+use crate::gateway::Backend;
 use crate::http::error_response;
-use crate::shutdown::{Phase, Shutdown};
+use crate::shutdown::Shutdown;
 
-const PAGE_EVENTS: usize = 1000;
+const PAGE_EVENTS: NonZeroU32 = NonZeroU32::new(1000).expect("not zero");
 const WAIT_MAX: Duration = Duration::from_secs(60);
-
-type ServerUpdate = Update<Arc<EncodedEvent>>;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -43,13 +46,17 @@ pub(crate) struct ChangesParams {
     tables: Option<String>,
     #[serde(default)]
     snapshot: bool,
-    limit: Option<std::num::NonZeroUsize>,
+    limit: Option<NonZeroU64>,
+    #[serde(default)]
+    format: Format,
+    #[serde(default)]
+    on_mismatch: OnMismatch,
     #[serde(default)]
     wait_ms: u64,
 }
 
 /// Parses `now`, `earliest` or a position.
-pub(crate) fn parse_start(text: &str) -> Result<Start, MalformedPosition> {
+pub(crate) fn parse_start(text: &str) -> Result<Start<Bookmark>, MalformedPosition> {
     match text {
         "now" => Ok(Start::Now),
         "earliest" => Ok(Start::Earliest),
@@ -78,29 +85,6 @@ impl ChangesParams {
     }
 }
 
-/// A client that is following a feed.
-struct Consumer {
-    subscription: Subscription<Source>,
-    source: Source,
-    shutdown: Shutdown,
-}
-
-impl Consumer {
-    async fn next(&mut self) -> Result<ServerUpdate, FeedError> {
-        // Other clients share this thread, and a backlog would never make this task wait.
-        tokio::task::consume_budget().await;
-        let update = tokio::select! {
-            biased;
-            () = self.shutdown.reached(Phase::Draining) => {
-                Err(RequestError::Unavailable("this server is shutting down".to_owned()).into())
-            }
-            update = self.subscription.next() => update,
-        };
-        let is_revoked = update.is_ok() && self.source.is_revoked();
-        if is_revoked { Err(RequestError::access_revoked().into()) } else { update }
-    }
-}
-
 /// Serves a request whose client may read `database`, or is a proxy's.
 pub(crate) async fn serve(
     (backend, feeds, shutdown): (Backend, &Feeds, &Shutdown),
@@ -114,22 +98,17 @@ pub(crate) async fn serve(
         Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
     };
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
-    let source = feeds.source(backend.clone(), database, shard);
-    let subscription = Subscription::new(source.clone(), options);
-    let mut consumer = Consumer { subscription, source, shutdown: shutdown.clone() };
-    let limits = PageLimits {
-        events: params.limit.map_or(PAGE_EVENTS, usize::from),
-        wait: Duration::from_millis(params.wait_ms).min(WAIT_MAX),
+    let source = feeds.source(backend, database, shard, params.format);
+    let events = params.limit.map_or(PAGE_EVENTS, |it| it.try_into().unwrap_or(NonZeroU32::MAX));
+    let subscription = Subscription::new(source.clone(), options).listing_at_most(events);
+    let consumer = Consumer::new(subscription, source, shutdown.clone(), params.on_mismatch);
+    let response = if wants_stream(headers) {
+        stream::respond(consumer).await
+    } else {
+        let wait = Duration::from_millis(params.wait_ms).min(WAIT_MAX);
+        page::respond(consumer, PageLimits { events: events.get(), wait }).await
     };
-    let response = match consumer.next().await {
-        Ok(first) if wants_stream(headers) => Ok(stream::respond(consumer, first)),
-        Ok(first) => page::respond(consumer, first, limits).await,
-        Err(error) => Err(error),
-    };
-    response.unwrap_or_else(|error| {
-        let (status, body) = describe(&backend, &error);
-        (status, Json(body)).into_response()
-    })
+    response.unwrap_or_else(|Refusal(status, body)| (status, Json(body)).into_response())
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -139,16 +118,4 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn wants_stream(headers: &HeaderMap) -> bool {
     let mut accepted = headers.get_all(header::ACCEPT).iter().filter_map(|it| it.to_str().ok());
     accepted.any(|types| types.contains("text/event-stream"))
-}
-
-/// The status and the body that report `error`.
-fn describe(backend: &Backend, error: &FeedError) -> (StatusCode, serde_json::Value) {
-    let ((status, kind), message) = match error {
-        FeedError::Off => ((StatusCode::CONFLICT, "feed-off"), error.to_string()),
-        FeedError::Pruned => ((StatusCode::GONE, "position-pruned"), error.to_string()),
-        FeedError::OtherHistory => ((StatusCode::GONE, "position-unknown"), error.to_string()),
-        FeedError::Request(error) => (errors::classify(error), backend.describe_error(error)),
-    };
-    let status = if error.is_transient() { StatusCode::SERVICE_UNAVAILABLE } else { status };
-    (status, json!({ "error": message, "outcome": "nothing-done", "kind": kind }))
 }

@@ -23,7 +23,7 @@ const PIECE_BYTES: usize = 64 * 1024;
 #[derive(Debug)]
 pub(super) struct Intake {
     slots: Arc<Semaphore>,
-    state: Mutex<(usize, Option<OwnedSemaphorePermit>)>,
+    state: Mutex<(usize, Option<Arc<OwnedSemaphorePermit>>)>,
 }
 
 impl Intake {
@@ -46,14 +46,16 @@ impl Intake {
             let busy =
                 || RequestError::Unavailable("other consumers are being sent large rows".into());
             let slot = slot.await.ok().and_then(Result::ok).ok_or_else(busy)?;
-            lock(&self.state).1 = Some(slot);
+            lock(&self.state).1 = Some(Arc::new(slot));
         }
         Ok(())
     }
 
-    /// Passes the slot, if there is one, to the `text` that encodes what has been read.
-    pub(super) fn settle(&self, text: Vec<u8>) -> Bytes {
-        match std::mem::take(&mut *lock(&self.state)) {
+    /// Passes the slot, if there is one, to the `text` that encodes what has been read. A consumer
+    /// that `holds_more` keeps the slot too.
+    pub(super) fn settle(&self, text: Vec<u8>, holds_more: bool) -> Bytes {
+        let state = &mut *lock(&self.state);
+        match if holds_more { state.clone() } else { std::mem::take(state) } {
             (_, Some(slot)) => Bytes::from_owner(Held { text, _slot: slot }),
             (_, None) => text.into(),
         }
@@ -62,7 +64,7 @@ impl Intake {
 
 struct Held {
     text: Vec<u8>,
-    _slot: OwnedSemaphorePermit,
+    _slot: Arc<OwnedSemaphorePermit>,
 }
 
 impl AsRef<[u8]> for Held {
@@ -92,6 +94,14 @@ impl Output {
         self.pieces.extend(text.chunks(PIECE_BYTES).map(|piece| text.slice_ref(piece)));
     }
 
+    pub(super) fn append(&mut self, other: Self) {
+        if !other.pieces.is_empty() {
+            self.end_piece();
+            self.pieces.extend(other.pieces);
+        }
+        self.tail.extend(other.tail);
+    }
+
     fn end_piece(&mut self) {
         self.pieces.extend((!self.tail.is_empty()).then(|| std::mem::take(&mut self.tail).into()));
     }
@@ -99,13 +109,5 @@ impl Output {
     pub(super) fn into_pieces(mut self) -> Vec<Bytes> {
         self.end_piece();
         self.pieces
-    }
-}
-
-impl From<Bytes> for Output {
-    fn from(text: Bytes) -> Self {
-        let mut output = Self::default();
-        output.push(&text);
-        output
     }
 }

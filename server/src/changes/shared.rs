@@ -11,14 +11,15 @@ use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use quorate_client::changes::{FeedSource, read_events};
-use quorate_core::feed::{Change, Cursor, Event, FeedError, FeedPosition, FeedQuery};
+use quorate_core::feed::{Bookmark, Change, Cursor, FeedError, FeedPosition, FeedQuery};
 use quorate_core::sql::{Op, Request, RequestError, Response, Statements};
 use quorate_io::runtime::Stopped;
 use tokio::sync::{OnceCell, Semaphore};
 
-use super::json::Encoder;
+use super::json::{Encoder, Format, Placed};
 use super::lock;
 use super::output::{Intake, LARGE_BYTES, SLOTS};
+use super::typed::Mismatch;
 use crate::gateway::Backend;
 use crate::proxy::TokenKey;
 
@@ -35,8 +36,11 @@ const PAUSE_PER_CONSUMER: Duration = Duration::from_micros(100);
 /// An event in the form that all consumers get.
 #[derive(Debug)]
 pub(crate) struct EncodedEvent {
-    pub(super) position: FeedPosition,
+    pub(super) position: Bookmark,
     pub(super) is_schema: bool,
+    /// See [`Placed::is_listed`].
+    pub(super) is_listed: bool,
+    pub(super) mismatch: Option<Mismatch>,
     /// See [`Encoder::begin_event`].
     pub(super) json: Bytes,
     /// The text of `position`.
@@ -58,9 +62,10 @@ struct Batch {
 impl Batch {
     /// The events after `position`, if there are some.
     fn after(&self, position: FeedPosition) -> Option<&[Arc<EncodedEvent>]> {
-        let seen = self.events.partition_point(|it| it.position.sequence() <= position.sequence());
+        let seen =
+            self.events.partition_point(|it| it.position.at().sequence() <= position.sequence());
         let (seen, rest) = self.events.split_at(seen);
-        let is_same = seen.last().map_or(self.start, |event| event.position) == position;
+        let is_same = seen.last().map_or(self.start, |event| event.position.at()) == position;
         Some(rest).filter(|rest| is_same && !rest.is_empty())
     }
 }
@@ -121,8 +126,9 @@ impl Recent {
     }
 }
 
-/// A database, a shard, and at a proxy the token. Only the cluster knows what a token may read.
-type FeedKey = (String, String, Option<TokenKey>);
+/// A database, a shard, a format, and at a proxy the token. Only the cluster knows what a token may
+/// read.
+type FeedKey = (String, String, Format, Option<TokenKey>);
 
 /// The feeds that have consumers at this node or proxy.
 #[derive(Default, Debug)]
@@ -133,13 +139,20 @@ pub(crate) struct Feeds {
 
 impl Feeds {
     /// The source for one more consumer.
-    pub(super) fn source(&self, backend: Backend, database: String, shard: String) -> Source {
+    pub(super) fn source(
+        &self,
+        backend: Backend,
+        database: String,
+        shard: String,
+        format: Format,
+    ) -> Source {
         let token = if let Backend::Cluster(it) = &backend { Some(it.token_key()) } else { None };
-        let (key, mut feeds) = ((database, shard, token), lock(&self.feeds));
+        let (key, mut feeds) = ((database, shard, format, token), lock(&self.feeds));
         let feed = feeds.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             feeds.retain(|_, feed| feed.strong_count() > 0);
-            let (database, shard, _) = key.clone();
-            let (encoder, encoded) = (Encoder::new(&database, &shard), Arc::clone(&self.encoded));
+            let (database, shard, ..) = key.clone();
+            let (encoder, encoded) =
+                (Encoder::new(&database, &shard, format), Arc::clone(&self.encoded));
             let (recent, slots) = (Mutex::default(), Arc::new(Semaphore::new(SLOTS)));
             let listings = Semaphore::new(SLOTS);
             let feed =
@@ -188,7 +201,7 @@ impl Source {
         &self.0.1
     }
 
-    pub(super) fn intake(&self) -> &Intake {
+    fn intake(&self) -> &Intake {
         &self.0.2
     }
 
@@ -222,25 +235,36 @@ impl Source {
     async fn read_alone(&self, cursor: &mut Cursor) -> Result<Vec<Arc<EncodedEvent>>, FeedError> {
         let events = read_events(cursor, |op, query| self.send_shared(op, query)).await?;
         self.feed().encoded.fetch_add(events.len() as u64, Ordering::Relaxed);
-        let (mut text, mut ranges) = (Vec::new(), Vec::with_capacity(events.len()));
-        for event in &events {
+        Ok(self.encode(events.iter().map(Into::into), false))
+    }
+
+    /// Encodes what has been read. See [`Intake::settle`] for `holds_more`.
+    pub(super) fn encode<'a>(
+        &self,
+        events: impl Iterator<Item = Placed<'a>>,
+        holds_more: bool,
+    ) -> Vec<Arc<EncodedEvent>> {
+        let mut text = Vec::new();
+        let written = Vec::from_iter(events.map(|event| {
             let start = text.len();
-            self.encoder().begin_event(&mut text, event);
-            ranges.push(start..text.len());
-        }
+            let mismatch = self.encoder().begin_event(&mut text, &event);
+            (event, start..text.len(), mismatch)
+        }));
         text.shrink_to_fit();
-        let text = self.intake().settle(text);
-        let encoded = |(event, range): (&Event, _)| {
+        let text = self.intake().settle(text, holds_more);
+        let encoded = |(event, range, mismatch): (Placed<'_>, _, _)| {
             Arc::new(EncodedEvent {
+                id: event.position.to_string().into(),
                 position: event.position,
                 is_schema: matches!(event.change, Change::Schema(_)),
+                is_listed: event.is_listed,
+                mismatch,
                 json: text.slice(range),
-                id: event.position.to_string().into(),
                 table: event.change.table().map(Into::into),
                 is_last: event.is_last,
             })
         };
-        Ok(events.iter().zip(ranges).map(encoded).collect())
+        written.into_iter().map(encoded).collect()
     }
 
     async fn read_for_all(

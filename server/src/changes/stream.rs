@@ -7,36 +7,42 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderName, header};
+use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
-use quorate_client::changes::Update;
-use quorate_core::feed::{Change, FeedError, FeedPosition};
+use quorate_core::feed::Bookmark;
 
+use super::consumer::{Consumer, Delivery, Refusal, Stage};
+use super::json;
 use super::output::Output;
-use super::{Consumer, ServerUpdate, describe, json};
 
 /// An idle stream sends its position this often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Makes clients reconnect after this many milliseconds, instead of their default of seconds.
 const RETRY: &str = "retry: 250\n";
 
-/// Streams `first`, and the updates of `consumer` that follow it.
-pub(super) fn respond(consumer: Consumer, first: ServerUpdate) -> Response {
-    let stream = EventStream { consumer, last_sent: Instant::now() };
-    let first = stream.encode(first).into_pieces();
+/// Streams the deliveries of `consumer`.
+pub(super) async fn respond(consumer: Consumer) -> Result<Response, Refusal> {
+    let mut stream = EventStream { consumer, last_sent: Instant::now() };
+    let delivery = stream.consumer.next().await?;
+    let mut first = stream.encode(&delivery);
+    if delivery.stage == Stage::Ready {
+        // These events have been read already. If the first is refused, only a status keeps
+        // `EventSource` from reconnecting forever.
+        let delivery = stream.consumer.next().await?;
+        first.extend(stream.encode(&delivery));
+    }
     let rest = stream::unfold(Some(stream), async |stream| {
         let mut stream = stream?;
         Some(match stream.next().await {
             Ok(pieces) => (pieces, Some(stream)),
-            Err(error) => {
-                let (_, body) = describe(stream.consumer.source.backend(), &error);
-                (vec![last_event(error.is_transient(), body).into()], None)
+            Err(Refusal(status, body)) => {
+                (vec![last_event(status == StatusCode::SERVICE_UNAVAILABLE, body).into()], None)
             }
         })
     });
     let pieces = stream::iter([first]).chain(rest).flat_map(stream::iter);
-    response(Body::from_stream(pieces.map(Ok::<_, Infallible>)))
+    Ok(response(Body::from_stream(pieces.map(Ok::<_, Infallible>))))
 }
 
 pub(super) fn response(body: Body) -> Response {
@@ -57,10 +63,10 @@ pub(super) fn last_event(is_transient: bool, mut error: serde_json::Value) -> St
     format!("event: {name}\n{RETRY}data: {error}\n\n")
 }
 
-fn control(name: &str, position: Option<FeedPosition>) -> Output {
+fn control(out: &mut Output, name: &str, position: Option<&Bookmark>) {
     let id = position.map(|position| format!("id: {position}\n")).unwrap_or_default();
     let data = json::control(name, position);
-    Bytes::from(format!("event: {name}\n{RETRY}data: {data}\n{id}\n")).into()
+    out.tail().extend(format!("event: {name}\n{RETRY}data: {data}\n{id}\n").bytes());
 }
 
 /// Rows are events without a name, which `onmessage` receives.
@@ -74,10 +80,10 @@ struct EventStream {
 }
 
 impl EventStream {
-    async fn next(&mut self) -> Result<Vec<Bytes>, FeedError> {
+    async fn next(&mut self) -> Result<Vec<Bytes>, Refusal> {
         loop {
-            let update = self.consumer.next().await?;
-            let pieces = self.encode(update).into_pieces();
+            let delivery = self.consumer.next().await?;
+            let pieces = self.encode(&delivery);
             if !pieces.is_empty() {
                 self.last_sent = Instant::now();
                 return Ok(pieces);
@@ -85,34 +91,24 @@ impl EventStream {
         }
     }
 
-    fn encode(&self, update: ServerUpdate) -> Output {
-        match update {
-            Update::Reset(_) => control("reset", None),
-            Update::Ready(position) => control("ready", Some(position)),
-            Update::Snapshot(head, changes) => {
-                let (source, mut text) = (&self.consumer.source, Vec::new());
-                for change in changes {
-                    text.extend_from_slice(prefix(matches!(change, Change::Schema(_))));
-                    source.encoder().snapshot_item(&mut text, head, &change);
-                    text.extend_from_slice(b"\n\n");
-                }
-                source.intake().settle(text).into()
+    fn encode(&self, Delivery { stage, events, position }: &Delivery) -> Vec<Bytes> {
+        let mut out = Output::default();
+        match stage {
+            Stage::Reset => control(&mut out, "reset", None),
+            Stage::Ready => control(&mut out, "ready", position.as_ref()),
+            _ if events.is_empty() && self.last_sent.elapsed() >= HEARTBEAT_INTERVAL => {
+                control(&mut out, "heartbeat", position.as_ref());
             }
-            Update::Events { events, position, .. } => {
-                if events.is_empty() && self.last_sent.elapsed() >= HEARTBEAT_INTERVAL {
-                    return control("heartbeat", position);
-                }
-                let mut out = Output::default();
-                for (event, is_last) in events {
-                    out.tail().extend_from_slice(prefix(event.is_schema));
-                    out.push(&event.json);
-                    json::end_event(out.tail(), is_last);
-                    for part in [&b"\nid: "[..], event.id.as_bytes(), b"\n\n"] {
-                        out.tail().extend_from_slice(part);
-                    }
-                }
-                out
+            _ => {}
+        }
+        for (event, is_last) in events {
+            out.tail().extend_from_slice(prefix(event.is_schema));
+            out.push(&event.json);
+            self.consumer.encoder().end_event(out.tail(), *is_last);
+            for part in [&b"\nid: "[..], event.id.as_bytes(), b"\n\n"] {
+                out.tail().extend_from_slice(part);
             }
         }
+        out.into_pieces()
     }
 }

@@ -1,11 +1,13 @@
 //! `quorate changes`: prints a shard's change feed.
 
 use std::fmt::Write as _;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_client::changes::{
-    Change, ChangeOptions, Event, FeedError, FeedHead, Message, RowChange, RowOp, Start,
+    Bookmark, Change, ChangeOptions, Event, FeedError, Message, RowChange, RowOp, SnapshotItem,
+    Start,
 };
 use quorate_core::WallTime;
 use quorate_core::configuration::MAIN;
@@ -14,8 +16,10 @@ use quorate_io::backup::format_time;
 
 use super::script::literals::{blob_literal, quoted};
 use super::shell::connect::connect;
-use crate::changes::json::{self, Encoder};
+use crate::changes::json::{self, Encoder, Format, Placed};
 use crate::changes::parse_start;
+use crate::changes::position_file::PositionFile;
+use crate::changes::typed::OnMismatch;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::print;
@@ -46,7 +50,10 @@ pub(crate) struct Changes {
     /// Begin after this position, `now`, or with the `earliest` change that is kept [default: now
     /// with --follow or --snapshot, otherwise earliest]
     #[arg(long, value_name = "POSITION", value_parser = parse_start)]
-    after: Option<Start>,
+    after: Option<Start<Bookmark>>,
+    /// Keep the position of the printed changes in this file. If it exists, it replaces --after
+    #[arg(long, value_name = "FILE")]
+    position_file: Option<PathBuf>,
     /// Show only these tables
     #[arg(long, value_name = "TABLES", value_delimiter = ',')]
     tables: Vec<String>,
@@ -56,6 +63,12 @@ pub(crate) struct Changes {
     /// Print one JSON object per line: Debezium's envelope for a row, or else one with the key "event"
     #[arg(long)]
     json: bool,
+    /// The form of the JSON
+    #[arg(long, value_enum, default_value_t, requires = "json")]
+    format: Format,
+    /// What a typed format does with a value that does not fit its column
+    #[arg(long, value_enum, default_value_t, value_name = "ACTION", requires = "format")]
+    on_mismatch: OnMismatch,
     /// Print only rows, which is all that parsers of Debezium's format accept. Fails if a
     /// snapshot or a change of the schema makes earlier rows invalid
     #[arg(long)]
@@ -71,12 +84,15 @@ pub(crate) fn run(args: &Changes) -> Result<(), Failure> {
 async fn follow(args: &Changes) -> Result<(), Failure> {
     let connection = connect(Some(&args.database), &args.target).await?;
     let database = connection.database.unwrap_or_default();
-    let encoder = Encoder::new(&database, connection.shard.as_deref().unwrap_or(MAIN));
+    let encoder = Encoder::new(&database, connection.shard.as_deref().unwrap_or(MAIN), args.format);
     let default = if args.follow || args.snapshot { Start::Now } else { Start::Earliest };
-    let (start, tables) = (args.after.unwrap_or(default), args.tables.clone());
+    let file = args.position_file.as_deref().map(PositionFile::open).transpose()?;
+    let saved = file.as_ref().and_then(PositionFile::position).map(Start::After);
+    let (start, tables) = (saved.or(args.after.clone()).unwrap_or(default), args.tables.clone());
+    let is_continued = start != Start::Now;
     let mut stream =
         connection.client.changes(ChangeOptions { start, tables, snapshot: args.snapshot });
-    let mut printer = Printer { args, encoder, head: None, out: Vec::new() };
+    let mut printer = Printer { args, encoder, file, position: None, out: Vec::new() };
     let mut waiting_since = None;
     loop {
         if !stream.has_buffered() {
@@ -84,8 +100,11 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
         }
         match stream.next().await.map_err(failure)? {
             Message::CaughtUp(position) if !args.follow => {
+                printer.position = Some(position.into());
                 printer.flush()?;
-                eprintln!("no further changes; continue with --after {position}");
+                if args.position_file.is_none() {
+                    eprintln!("no further changes; continue with --after {position}");
+                }
                 return Ok(());
             }
             Message::Waiting(error) => match waiting_since {
@@ -98,13 +117,12 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
                 }
                 Some(_) => {}
             },
-            Message::Reset(_)
-                if args.rows_only && (printer.head.is_some() || start != Start::Now) =>
-            {
+            Message::Reset if args.rows_only && (printer.position.is_some() || is_continued) => {
                 printer.flush()?;
                 return Err(rows_invalid("a snapshot replaces them"));
             }
             Message::Event(Event { change, .. })
+            | Message::Snapshot(SnapshotItem { change, .. })
                 if args.rows_only && matches!(&change, Change::Schema(it) if it.changes_rows) =>
             {
                 printer.flush()?;
@@ -112,7 +130,7 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
             }
             message => {
                 waiting_since = None;
-                printer.add(&message);
+                printer.add(&message)?;
             }
         }
     }
@@ -121,7 +139,7 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
 fn rows_invalid(cause: &str) -> Failure {
     Failure::Refused(format!(
         "the rows so far have become invalid ({cause}), which --rows-only cannot express; discard \
-         them, and start again with --snapshot and without --after"
+         them, and start again with --snapshot and without --after or the old position file"
     ))
 }
 
@@ -138,55 +156,62 @@ fn failure(error: FeedError) -> Failure {
 struct Printer<'a> {
     args: &'a Changes,
     encoder: Encoder,
-    /// The state that the current snapshot lists.
-    head: Option<FeedHead>,
+    file: Option<PositionFile>,
+    /// The position at the end of `out`.
+    position: Option<Bookmark>,
     out: Vec<u8>,
 }
 
 impl Printer<'_> {
     fn flush(&mut self) -> Result<(), Failure> {
-        print(&String::from_utf8_lossy(&std::mem::take(&mut self.out)))
+        print(&String::from_utf8_lossy(&std::mem::take(&mut self.out)))?;
+        let due = self.file.as_mut().zip(self.position.as_ref());
+        due.map_or(Ok(()), |(file, position)| file.save(position))
     }
 
-    fn add(&mut self, message: &Message) {
-        let change = match message {
-            Message::Event(event) => Some(&event.change),
-            Message::Snapshot(change) => Some(change),
-            Message::Reset(head) => {
-                self.head = Some(*head);
+    fn add(&mut self, message: &Message) -> Result<(), Failure> {
+        let event: Option<Placed<'_>> = match message {
+            Message::Event(event) => Some(event.into()),
+            Message::Snapshot(item) => Some(item.into()),
+            Message::Ready(position) | Message::CaughtUp(position) => {
+                self.position = Some((*position).into());
                 None
             }
-            _ => None,
+            Message::Reset | Message::Waiting(_) => None,
         };
-        if self.args.rows_only && !matches!(change, Some(Change::Row(_))) {
-            if let Message::Event(event) = message {
-                eprintln!("not printed: {}", describe(&event.change));
-            }
-            return;
-        }
         let before = self.out.len();
-        if self.args.json {
-            self.add_json(message)
-        } else {
-            self.add_text(message)
+        if self.args.rows_only && !matches!(event, Some(Placed { change: Change::Row(_), .. })) {
+            if let Some(Placed { change, is_listed: false, .. }) = event {
+                eprintln!("not printed: {}", describe(change));
+            }
+        } else if !self.args.json {
+            self.add_text(message);
+        } else if let Err(failure) = self.add_json(message, event.as_ref()) {
+            self.out.truncate(before);
+            return self.flush().and(Err(failure));
         }
         self.out.extend((self.out.len() > before).then_some(b'\n'));
+        self.position = event.map(|event| event.position).or(self.position.take());
+        Ok(())
     }
 
-    fn add_json(&mut self, message: &Message) {
+    fn add_json(&mut self, message: &Message, event: Option<&Placed<'_>>) -> Result<(), Failure> {
         let out = &mut self.out;
-        match (message, self.head) {
-            (Message::Event(event), _) => {
-                self.encoder.begin_event(out, event);
-                json::end_event(out, event.is_last);
+        match (message, event) {
+            (_, Some(event)) => {
+                let mismatch = self.encoder.begin_event(out, event);
+                let error =
+                    mismatch.and_then(|it| it.error(self.args.on_mismatch, "--on-mismatch null"));
+                error.map_or(Ok(()), |error| Err(Failure::Refused(error)))?;
+                self.encoder.end_event(out, event.is_last);
             }
-            (Message::Snapshot(change), Some(head)) => {
-                self.encoder.snapshot_item(out, head, change)
+            (Message::Reset, _) => out.extend(json::control("reset", None).bytes()),
+            (Message::Ready(_), _) => {
+                out.extend(json::control("ready", self.position.as_ref()).bytes())
             }
-            (Message::Reset(_), _) => out.extend(json::control("reset", None).bytes()),
-            (Message::Ready(at), _) => out.extend(json::control("ready", Some(*at)).bytes()),
             _ => {}
         }
+        Ok(())
     }
 
     fn add_text(&mut self, message: &Message) {
@@ -196,8 +221,8 @@ impl Printer<'_> {
                 let time = time.get(..19).unwrap_or_default();
                 format!("{time}Z  #{}  {}", event.transaction, describe(&event.change))
             }
-            Message::Snapshot(change) => format!("snapshot  {}", describe(change)),
-            Message::Reset(_) => "-- a snapshot replaces everything so far".to_owned(),
+            Message::Snapshot(item) => format!("snapshot  {}", describe(&item.change)),
+            Message::Reset => "-- a snapshot replaces everything so far".to_owned(),
             Message::Ready(position) => format!("-- changes after {position}"),
             _ => return,
         };
@@ -230,10 +255,10 @@ fn describe_row(change: &RowChange) -> String {
         let _ = write!(text, " {name}={}", literal(value));
     }
     let shown = if change.after.is_some() { &change.after } else { &change.before };
-    let mut old = json::named(change, &change.before).filter(|_| change.op == RowOp::Update);
-    for (name, value) in json::named(change, shown) {
+    let mut old = json::cells(change, &change.before).filter(|_| change.op == RowOp::Update);
+    for (name, _, value) in json::cells(change, shown) {
         let _ = match old.next() {
-            Some((_, old)) if old != value => {
+            Some((.., old)) if old != value => {
                 write!(text, " {name}={} -> {}", literal(old), literal(value))
             }
             None if key.iter().all(|(key, _)| *key != name) => {

@@ -98,6 +98,25 @@ fn parts(change: &Change) -> Option<Parts> {
     Some(((row.table.name.clone(), key), [value(&row.before), value(&row.after)]))
 }
 
+/// The rows of an unfinished snapshot.
+#[derive(Debug, Default)]
+pub(crate) struct ListedRows(Rows);
+
+impl ListedRows {
+    /// Applies an item. Reports `feed-snapshot-differs` if it lists a row again, or changes one that
+    /// the earlier items did not leave.
+    pub(crate) fn apply(&mut self, change: &Change) -> CheckResult {
+        let Some((key, [before, after])) = parts(change) else { return Ok(()) };
+        let known = match after {
+            Some(value) => self.0.insert(key, value),
+            None => self.0.remove(&key),
+        };
+        ensure(known == before, "feed-snapshot-differs", || {
+            format!("a snapshot has {change:?} for a row that is {known:?}")
+        })
+    }
+}
+
 impl Mirror {
     /// A mirror of the shard's rows at `at`.
     pub(crate) fn new(ledger: &Ledger, at: Index, settings: FeedSettings) -> Self {
@@ -107,21 +126,11 @@ impl Mirror {
         Self { settings, rows, origin, state: Some(state), unfinished: None, lsn: None }
     }
 
-    /// Reports `feed-snapshot-differs` unless `changes` list the rows of a new mirror.
-    pub(crate) fn check_snapshot(&self, changes: &[Change]) -> CheckResult {
-        let listed = changes.iter().filter_map(parts);
-        let count = listed.clone().count();
-        let listed = listed.filter_map(|(key, [_, value])| Some((key, value?)));
-        ensure(
-            count == self.rows.len() && listed.eq(self.rows.clone()),
-            "feed-snapshot-differs",
-            || {
-                format!(
-                    "a snapshot at {:?} lists {changes:?} instead of {:?}",
-                    self.origin, self.rows
-                )
-            },
-        )
+    /// Reports `feed-snapshot-differs` unless a snapshot has left the rows of a new mirror.
+    pub(crate) fn check_snapshot(&self, ListedRows(listed): &ListedRows) -> CheckResult {
+        ensure(*listed == self.rows, "feed-snapshot-differs", || {
+            format!("a snapshot at {:?} lists {listed:?} instead of {:?}", self.origin, self.rows)
+        })
     }
 
     /// Notes the shard that a reply comes from.

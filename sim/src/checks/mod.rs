@@ -36,7 +36,7 @@ pub(crate) use backup::{Location, StoredTimeline};
 pub(crate) use cluster_config::ReportedConfig;
 pub(crate) use consensus::RaftView;
 pub(crate) use content::{ShardContent, StagedFiles, restored_stage, sum_integers};
-pub(crate) use feed::{EventNumbers, Mirror};
+pub(crate) use feed::{EventNumbers, ListedRows, Mirror};
 pub(crate) use ledger::Ledger;
 pub(crate) use manifests::StoredManifests;
 pub(crate) use sessions::{OperationIntent, RequestKey};

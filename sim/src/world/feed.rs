@@ -2,18 +2,17 @@
 //! of its position.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
-use quorate_core::CommandId;
 use quorate_core::engine::Work;
-use quorate_core::feed::{
-    Cursor, FeedError, FeedHead, FeedPosition, FeedQuery, Start, decode_changes,
-};
-use quorate_core::sql::{Consistency, Op, Reply, Request, Statements, Value};
+use quorate_core::feed::{Cursor, FeedError, FeedPosition, SnapshotCursor, SnapshotPart, Start};
+use quorate_core::sql::{Reply, Request, Statements};
+use quorate_core::{CommandId, Index};
 
 use super::outputs::DeferredCheck;
 use super::{Probe, SimEvent, World};
-use crate::checks::{EventNumbers, Mirror, ShardKey};
+use crate::checks::{EventNumbers, ListedRows, Mirror, ShardKey};
 use crate::counts::Count;
 use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
@@ -29,7 +28,8 @@ const PATIENCE: u64 = 2_500 * MS;
 struct Consumer {
     /// `None` while it needs a snapshot.
     cursor: Option<Cursor>,
-    /// `None` until it has a position.
+    snapshot: Option<Snapshot>,
+    /// `None` until a snapshot has begun. During it, this is of the state in which it began.
     mirror: Option<Mirror>,
     /// The request that it waits for, and since when.
     pending: Option<(CommandId, u64)>,
@@ -37,6 +37,14 @@ struct Consumer {
     shard: Option<ShardKey>,
     /// When it last caught up, or learned that the feed is off.
     settled_at: u64,
+}
+
+#[derive(Debug)]
+struct Snapshot {
+    cursor: SnapshotCursor,
+    rows: ListedRows,
+    /// The shard and the index at which the latest chunk was read.
+    chunk: Option<(ShardKey, Index)>,
 }
 
 /// All consumers of a run.
@@ -73,10 +81,12 @@ impl World {
             consumer.cursor = Some(Cursor::new(Start::After(position)));
             self.counts.add(Count::FeedResumptions);
         }
-        let op = consumer.cursor.as_ref().map_or_else(
-            || Op::ReadFeed(Consistency::Local, FeedQuery::Snapshot([].into())),
-            Cursor::read,
-        );
+        let begin =
+            || Snapshot { cursor: snapshot_cursor(3), rows: ListedRows::default(), chunk: None };
+        let op = match &consumer.cursor {
+            Some(cursor) => cursor.read(),
+            None => consumer.snapshot.get_or_insert_with(begin).cursor.read(),
+        };
         let id = CommandId(self.clients.next());
         (consumer.pending, consumer.shard) = (Some((id, self.now)), key);
         self.consumers.senders.insert(id, index);
@@ -99,30 +109,22 @@ impl World {
     /// and [`EventNumbers`], reports `feed-reset-without-cause`.
     pub(super) fn consume(&mut self, index: usize, reply: Reply) -> CheckResult {
         let at = reply.applied_at().unwrap_or_default().index;
-        let (plan, may_prune) = (self.feed_plan().clone(), self.may_prune_feed());
         let consumer = self.consumers.all.entry(index).or_default();
         let ledger = consumer.shard.and_then(|(cluster, log)| self.checks.shard(cluster, log));
         let Some(ledger) = ledger else { return Ok(()) };
-        let Some(cursor) = &mut consumer.cursor else {
-            let rows = reply.rows().first().map_or(&[][..], |rows| &rows.rows);
-            let mut parts = rows.iter().flatten().map(|value| match value {
-                Value::Blob(bytes) => &bytes[..],
-                _ => unreachable!("a snapshot has only blobs"),
-            });
-            // Without a feed there is no snapshot, but a cursor finds out why.
-            let head = parts.next().map(|head| FeedHead::decode(head).expect("a head"));
-            let start = head.map_or(Start::Now, |head| Start::After(head.position));
-            consumer.cursor = Some(Cursor::new(start));
-            let Some(head) = head else { return Ok(()) };
-            let changes = parts.flat_map(|bytes| decode_changes(bytes).expect("changes"));
-            self.counts.add(Count::FeedSnapshots);
-            let mirror = consumer.mirror.insert(Mirror::new(ledger, at, plan.settings));
-            mirror.check_snapshot(&Vec::from_iter(changes))?;
-            return self.consumers.numbers.check_order(ledger, mirror, head.lsn);
-        };
         consumer.mirror.iter_mut().for_each(|mirror| mirror.on_reply(ledger));
-        let error = match cursor.on_reply(reply) {
-            Ok(None) => return Ok(()),
+        if let Some(snapshot) = &mut consumer.snapshot {
+            if !snapshot.cursor.read().polls_feed() {
+                snapshot.chunk = consumer.shard.map(|shard| (shard, at));
+            }
+            return match snapshot.cursor.on_reply(reply) {
+                Ok(part) => part.map_or(Ok(()), |part| self.consume_snapshot(index, part)),
+                Err(error) => self.consume_error(index, &error),
+            };
+        }
+        let Some(cursor) = &mut consumer.cursor else { return Ok(()) };
+        match cursor.on_reply(reply) {
+            Ok(None) => Ok(()),
             Ok(Some(mut events)) => {
                 // The consumer may stop after any event, even within a transaction.
                 let is_interrupted = events.len() > 1 && self.rng.client.one_in(5);
@@ -131,8 +133,7 @@ impl World {
                     *cursor = Cursor::new(Start::After(events[events.len() - 1].position));
                     self.counts.add(Count::FeedResumptions);
                 }
-                let mirror =
-                    consumer.mirror.get_or_insert_with(|| Mirror::new(ledger, at, plan.settings));
+                let mirror = consumer.mirror.as_mut().expect("a snapshot came first");
                 for event in &events {
                     self.counts.add(Count::FeedEvents);
                     mirror.apply(ledger, event)?;
@@ -142,11 +143,48 @@ impl World {
                     return Ok(());
                 }
                 consumer.settled_at = self.now;
-                return mirror.check_complete(ledger, at);
+                mirror.check_complete(ledger, at)
             }
-            Err(error) => error,
-        };
-        let has_cause = match &error {
+            Err(error) => self.consume_error(index, &error),
+        }
+    }
+
+    fn consume_snapshot(&mut self, index: usize, mut part: SnapshotPart) -> CheckResult {
+        let settings = self.feed_plan().settings.clone();
+        let consumer = self.consumers.all.entry(index).or_default();
+        let snapshot = consumer.snapshot.as_mut().expect("a snapshot");
+        let ((cluster, log), at) = snapshot.chunk.expect("a chunk was read");
+        let ledger = self.checks.shard(cluster, log).expect("a known shard");
+        let is_interrupted = part.items.len() > 1 && self.rng.client.one_in(5);
+        if is_interrupted {
+            part.items.truncate(1 + self.rng.client.index(part.items.len() - 1));
+            part.position = part.items[part.items.len() - 1].position.clone();
+        }
+        part.items.iter().try_for_each(|item| snapshot.rows.apply(&item.change))?;
+        if part.position.is_in_snapshot() {
+            consumer.mirror.get_or_insert_with(|| Mirror::new(ledger, at, settings));
+            if is_interrupted || self.rng.client.one_in(2) {
+                let position = part.position.to_string().parse().expect("a position");
+                let cursor = snapshot_cursor(self.rng.client.pick(&[5, 1000]));
+                snapshot.cursor = cursor.resume(&position).expect("a short key");
+                self.counts.add(Count::FeedResumptions);
+            }
+            return Ok(());
+        }
+        self.counts.add(Count::FeedSnapshots);
+        let mirror = consumer.mirror.insert(Mirror::new(ledger, at, settings));
+        mirror.check_snapshot(&snapshot.rows)?;
+        let end = part.position.at();
+        (consumer.cursor, consumer.snapshot) = (Some(Cursor::new(Start::After(end))), None);
+        self.consumers.numbers.check_order(ledger, mirror, end.lsn())
+    }
+
+    fn consume_error(&mut self, index: usize, error: &FeedError) -> CheckResult {
+        let (plan, may_prune) = (self.feed_plan().clone(), self.may_prune_feed());
+        let consumer = self.consumers.all.entry(index).or_default();
+        let ledger = consumer.shard.and_then(|(cluster, log)| self.checks.shard(cluster, log));
+        let ledger = ledger.expect("a known shard");
+        let has_cause = match error {
             FeedError::Request(_) if error.is_transient() => return Ok(()),
             FeedError::Request(quorate_core::sql::RequestError::Sql(_)) => {
                 return Err(Violation::new(
@@ -170,7 +208,7 @@ impl World {
                     || consumer.mirror.as_ref().is_some_and(|it| it.may_be_of_other_history(ledger))
             }
         };
-        (consumer.cursor, consumer.mirror) = (None, None);
+        (consumer.cursor, consumer.snapshot, consumer.mirror) = (None, None, None);
         self.counts.add(Count::FeedResets);
         let event = TraceEvent::InLane(Lane::World, EventKind::Clients);
         trace_event!(self, event, "consumer {index} starts again: {error}");
@@ -196,4 +234,8 @@ impl World {
         });
         lagging.map(|(index, it)| format!("consumer {index} lags at {:?}", it.cursor)).collect()
     }
+}
+
+fn snapshot_cursor(items_max: u32) -> SnapshotCursor {
+    SnapshotCursor::new(&[], NonZeroU32::new(items_max).expect("not zero"))
 }

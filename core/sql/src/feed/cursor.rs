@@ -17,13 +17,13 @@ const EARLY_READS_MAX: u8 = 5;
 
 /// Where a consumer begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Start {
+pub enum Start<P = FeedPosition> {
     /// With the next change.
     Now,
     /// With the oldest change that is still kept, which may be in the middle of a large transaction.
     Earliest,
     /// With the change that follows this position.
-    After(FeedPosition),
+    After(P),
 }
 
 /// Why a feed cannot be read.
@@ -137,7 +137,7 @@ impl Cursor {
 
     /// A cursor that begins at the end of the feed as the owner has it.
     #[must_use]
-    pub fn at_owner() -> Self {
+    pub(super) fn at_owner() -> Self {
         Self { consistency: Consistency::Linearizable, ..Self::new(Start::Now) }
     }
 
@@ -254,7 +254,8 @@ fn skipped_events(entry: &Entry, position: FeedPosition) -> Option<usize> {
     let start = entry.sequence.checked_sub(header.events.max(1).into())?;
     let skipped = usize::try_from(position.sequence.checked_sub(start)?).ok()?;
     let checksum = if skipped == 0 { header.previous } else { header.checksum };
-    ((header.feed, checksum) == (position.feed, position.checksum)).then_some(skipped)
+    (FeedPosition { sequence: position.sequence, checksum, ..entry.position() } == position)
+        .then_some(skipped)
 }
 
 fn events_of(

@@ -48,7 +48,7 @@ impl Change {
     }
 }
 
-/// The operation on a row. An update that changes the key is a delete and an insert.
+/// The operation on a row. An update that changes the key or the rowid is a delete and an insert.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RowOp {
     /// It was inserted.
@@ -75,11 +75,16 @@ pub struct RowChange {
 }
 
 impl RowChange {
+    /// The row afterwards, or the deleted one.
+    pub(super) fn row(&self) -> Option<&Row> {
+        self.after.as_ref().or(self.before.as_ref())
+    }
+
     /// The names and values that identify the row: its primary key, or else its rowid. The rowid also
     /// stands in for a key that contains NULL, which SQLite allows in several rows.
     #[must_use]
     pub fn key(&self) -> Vec<(&str, Value)> {
-        let Some(Row { rowid, values }) = self.after.as_ref().or(self.before.as_ref()) else {
+        let Some(Row { rowid, values }) = self.row() else {
             return Vec::new();
         };
         let Table { columns, key, .. } = &*self.table;
@@ -95,7 +100,7 @@ impl RowChange {
 pub struct Row {
     /// The rowid; 0 in a `WITHOUT ROWID` table.
     pub rowid: i64,
-    /// The value of each of [`Table::columns`]. Invalid UTF-8 is replaced with U+FFFD.
+    /// The value of each of [`Table::columns`]. Invalid UTF-8 is [`Value::RawText`].
     pub values: Vec<Value>,
 }
 
@@ -119,13 +124,13 @@ impl Table {
         self.rowid.as_deref().filter(|_| lacks_key)
     }
 
-    /// Whether two rows have the same [key](RowChange::key).
+    /// Whether two rows have the same [key](RowChange::key) and rowid.
     #[must_use]
     pub fn is_same_key(&self, a: &RowImage<'_>, b: &RowImage<'_>) -> bool {
-        match [a, b].map(|row| self.rowid_key(|column| row.values[column] == Field::Null)) {
-            [Some(_), Some(_)] => a.rowid == b.rowid,
-            _ => self.key.iter().all(|column| a.values[*column] == b.values[*column]),
-        }
+        let lacks_key =
+            |row: &RowImage<'_>| self.rowid_key(|at| row.values[at] == Field::Null).is_some();
+        let has_same_values = self.key.iter().all(|at| a.values[*at] == b.values[*at]);
+        a.rowid == b.rowid && (has_same_values || lacks_key(a) && lacks_key(b))
     }
 }
 
@@ -136,6 +141,44 @@ pub struct TableColumn {
     pub name: String,
     /// Its declared type. Empty if it has none, and always in a [`RowChange`].
     pub decltype: String,
+    /// What the declared type says about its values.
+    pub kind: ColumnType,
+}
+
+/// The values that a column is declared to have. SQLite lets it have others too.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ColumnType {
+    /// Integers.
+    Integer,
+    /// Real numbers.
+    Real,
+    /// Text. Also a column without a type.
+    Text,
+    /// BLOBs.
+    Blob,
+    /// 0 or 1.
+    Boolean,
+    /// Numbers, or text that is not a number, as in a `DECIMAL`, `DATETIME` or `JSON` column.
+    Numeric,
+}
+
+impl ColumnType {
+    /// Classifies a declared type much like SQLite's
+    /// [affinity](https://sqlite.org/datatype3.html#determination_of_column_affinity).
+    #[must_use]
+    pub fn of(decltype: &str) -> Self {
+        let name = decltype.to_ascii_uppercase();
+        let has = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
+        match name.as_str() {
+            "" | "ANY" => Self::Text,
+            "BOOL" | "BOOLEAN" => Self::Boolean,
+            _ if has(&["INT"]) => Self::Integer,
+            _ if has(&["CHAR", "CLOB", "TEXT"]) => Self::Text,
+            _ if has(&["BLOB", "BINARY"]) => Self::Blob,
+            _ if has(&["REAL", "FLOA", "DOUB"]) => Self::Real,
+            _ => Self::Numeric,
+        }
+    }
 }
 
 /// The effect of a statement on one table, or on something else in the schema.
@@ -209,7 +252,8 @@ impl From<Field<'_>> for Value {
             Field::Null => Self::Null,
             Field::Integer(number) => Self::Integer(number),
             Field::Real(number) => Self::Real(number),
-            Field::Text(bytes) => Self::Text(String::from_utf8_lossy(bytes).into_owned()),
+            Field::Text(bytes) => String::from_utf8(bytes.to_vec())
+                .map_or_else(|error| Self::RawText(error.into_bytes()), Self::Text),
             Field::Blob(bytes) => Self::Blob(bytes.to_vec()),
         }
     }

@@ -2,6 +2,7 @@
 //! [`FeedQuery`](super::FeedQuery) contains them.
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{FeedPosition, MalformedFeed};
@@ -54,14 +55,8 @@ impl Entry {
     /// The position at its end.
     #[must_use]
     pub fn position(&self) -> FeedPosition {
-        let Header { feed, checksum, .. } = self.header;
-        FeedPosition { feed, sequence: self.sequence, checksum }
-    }
-
-    /// The [`Event::lsn`](super::Event::lsn) at its end.
-    #[must_use]
-    pub fn lsn(&self) -> u64 {
-        self.header.origin + self.sequence
+        let Header { feed, origin, checksum, .. } = self.header;
+        FeedPosition { feed, origin, sequence: self.sequence, checksum }
     }
 }
 
@@ -84,40 +79,27 @@ impl Page {
     /// # Errors
     /// `results` come from elsewhere.
     pub fn decode(results: &[Rows]) -> Result<Option<Self>, MalformedFeed> {
-        match results.first().and_then(|it| it.rows.first()?.first()) {
-            Some(Value::Blob(bytes)) => Ok(postcard::from_bytes(bytes)?),
-            _ => Err(MalformedFeed),
-        }
+        decode_answer(results)
     }
 }
 
-/// The end of the feed in the state that a snapshot lists.
+/// Decodes the result of a query. `None` if the copy has no feed.
+pub(super) fn decode_answer<T: DeserializeOwned>(
+    results: &[Rows],
+) -> Result<Option<T>, MalformedFeed> {
+    match results.first().and_then(|it| it.rows.first()?.first()) {
+        Some(Value::Blob(bytes)) => Ok(postcard::from_bytes(bytes)?),
+        _ => Err(MalformedFeed),
+    }
+}
+
+/// The end of the feed in one state of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FeedHead {
-    /// The position from which the feed continues the snapshot.
+    /// The position after the latest event.
     pub position: FeedPosition,
-    /// The [`Event::lsn`](super::Event::lsn) of the snapshot's rows: at least that of each event
-    /// before the position, and less than that of each later one.
-    pub lsn: u64,
     /// The time of the last transaction before it, as in [`Event`](super::Event).
     pub time_ms: u64,
     /// The size of the stored records.
     pub feed_bytes: u64,
-}
-
-impl FeedHead {
-    /// The first value of a snapshot.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let bytes = postcard::to_allocvec(self);
-        bytes.unwrap_or_else(|error| unreachable!("a head always encodes: {error}"))
-    }
-
-    /// The inverse of [`Self::encode`].
-    ///
-    /// # Errors
-    /// `bytes` come from elsewhere.
-    pub fn decode(bytes: &[u8]) -> Result<Self, MalformedFeed> {
-        Ok(postcard::from_bytes(bytes)?)
-    }
 }

@@ -1,14 +1,40 @@
 //! Tests of positions and the filter. Those of the cursor need an engine, and are in `quorate-core`.
 
+use super::position::Progress;
 use super::*;
 
+/// Consumers have stored such texts. Add to this list, but never change it.
 #[test]
-fn only_the_exact_text_of_a_position_is_accepted() {
-    let text = "0000002a-7-00000000000000ff";
-    assert_eq!(text.parse(), Ok(FeedPosition { feed: 42, sequence: 7, checksum: 255 }));
-    let too_large = text.replace("-7-", &format!("-{}-", u64::MAX));
-    for bad in ["", "7", &text[..26], &text[1..], &text.replace("-7", "-+7"), &too_large] {
-        assert_eq!(bad.parse::<FeedPosition>(), Err(MalformedPosition), "{bad}");
+fn positions_of_every_release_keep_their_meaning() {
+    let at = FeedPosition { feed: 42, origin: 256, sequence: 7, checksum: 255 };
+    let up_to = |rows| Progress::UpTo(Boundary { table: "t.".to_owned(), rows }.into());
+    let term = |part, collation, is_descending| KeyTerm { part, collation, is_descending };
+    let key = vec![
+        (term(0, Collation::NoCase, true), KeyValue::Text(b"k".into())),
+        (term(1, Collation::Rtrim, false), KeyValue::Blob(vec![0, 255])),
+        (term(2, Collation::Binary, false), KeyValue::Integer(-1)),
+        (term(10, Collation::Binary, true), KeyValue::Real(1.5_f64.to_bits())),
+    ];
+    for (start, progress) in [
+        ("e", Progress::Complete),
+        ("u", Progress::Unknown),
+        ("s.742e.n", up_to(Listed::Nothing)),
+        ("s.742e.a", up_to(Listed::All)),
+        ("s.742e.r-5", up_to(Listed::ThroughRowid(-5))),
+        (
+            "s.742e.k0_ndt6bk1_rab00ffk2_bai-1k10_bdr3ff8000000000000",
+            up_to(Listed::ThroughKey(key)),
+        ),
+    ] {
+        let text = format!("{start}.0000002a-100-7-00000000000000ff");
+        assert_eq!(text.parse(), Ok(Bookmark { at, progress }));
+        assert_eq!(text.parse().ok(), (start == "e").then_some(at));
+        let too_large = text.replace("-7-", &format!("-{}-", u64::MAX));
+        let signed = text.replace("-7", "-+7");
+        let parts = (0..text.len()).flat_map(|cut| [&text[..cut], &text[cut + 1..]]);
+        for bad in parts.chain([&too_large[..], &signed]) {
+            assert_eq!(bad.parse::<Bookmark>(), Err(MalformedPosition), "{bad}");
+        }
     }
 }
 

@@ -1,14 +1,15 @@
 //! The change feed of the in-memory engine. It reports rows, and no changes of the schema.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use super::{Change, MemoryEngine, Tables, apply_change};
 use crate::engine::SqlLimits;
 use crate::feed::{
-    Definition, FeedOrder, FeedQuery, FeedRows, FeedRowsMut, FeedWriter, Recorder, RowImage, RowOp,
-    StoredRow, TABLE, Table, TableColumn, read_head, read_page,
+    ColumnType, Definition, FeedOrder, FeedQuery, FeedRows, FeedRowsMut, FeedWriter, KeyTerm,
+    Listed, ListedTable, Recorder, RowImage, StoredRow, TABLE, Table, TableColumn, encode_answer,
+    read_chunk, read_head, read_page,
 };
 use crate::sql::{Position, Rows, SqlError, Value};
 
@@ -99,7 +100,8 @@ impl FeedRowsMut for Stored<'_> {
 }
 
 fn definition_of(table: &str) -> Arc<Table> {
-    let columns = ["k", "v"].map(|name| TableColumn { name: name.into(), decltype: String::new() });
+    let columns = [("k", ColumnType::Integer), ("v", ColumnType::Text)]
+        .map(|(name, kind)| TableColumn { name: name.into(), decltype: String::new(), kind });
     let (name, rowid) = (table.to_owned(), Some("k".to_owned()));
     Arc::new(Table { name, columns: columns.into(), key: vec![0], rowid })
 }
@@ -168,27 +170,52 @@ impl MemoryEngine {
 /// Answers a query of the feed.
 pub(super) fn query(tables: &mut Tables, query: &FeedQuery) -> Result<Rows, SqlError> {
     let mut stored = Stored { tables, changes: &mut Vec::new(), free_rows: 0 };
-    let mut values = Vec::new();
-    match (query, Definition::read(&mut stored)?) {
-        (FeedQuery::Page(after), _) => values.push(read_page(&mut stored, *after)?),
-        (FeedQuery::Snapshot(_), None) => {}
-        (FeedQuery::Snapshot(names), Some(Definition { settings, .. })) => {
-            values.push(read_head(&mut stored)?.encode());
-            let mut recorder = Recorder::default();
-            for (name, rows) in tables.iter().filter(|(name, _)| *name != TABLE) {
-                if settings.captures(name) && crate::feed::is_selected(names, name) {
-                    let table = definition_of(name);
-                    let add = |(key, value): (&i64, _)| {
-                        recorder.existing(&table, RowOp::Read, &image(*key, value))
-                    };
-                    rows.iter().for_each(add);
-                }
-            }
-            values.extend(recorder.take(true));
+    let answer = match (query, Definition::read(&mut stored)?) {
+        (FeedQuery::Page(after), _) => encode_answer(read_page(&mut stored, *after)?),
+        (FeedQuery::Snapshot(_), None) => encode_answer(None::<()>),
+        (FeedQuery::Snapshot(query), Some(Definition { settings, .. })) => {
+            let head = read_head(&mut stored)?;
+            let names = tables.keys().filter(|name| *name != TABLE && settings.captures(name));
+            let open = |name| Ok(Listing { tables, table: definition_of(name) });
+            encode_answer(Some(read_chunk(query, head, names, open)?))
         }
+    };
+    Ok(Rows { rows: vec![vec![Value::Blob(answer)]], ..Rows::default() })
+}
+
+struct Listing<'a> {
+    tables: &'a Tables,
+    table: Arc<Table>,
+}
+
+impl ListedTable for Listing<'_> {
+    type Error = SqlError;
+
+    fn definition(&self) -> (String, Table) {
+        let sql = format!("CREATE TABLE {} (k INTEGER PRIMARY KEY, v)", self.table.name);
+        (sql, Table::clone(&self.table))
     }
-    Ok(Rows {
-        rows: values.into_iter().map(|it| vec![Value::Blob(it)]).collect(),
-        ..Rows::default()
-    })
+
+    fn of_rows(&self) -> &Arc<Table> {
+        &self.table
+    }
+
+    fn order(&self) -> &[KeyTerm] {
+        &[]
+    }
+
+    fn scan_after(
+        &self,
+        listed: &Listed,
+        visit: &mut dyn FnMut(&RowImage<'_>) -> bool,
+    ) -> Result<(), SqlError> {
+        let start = match listed {
+            Listed::Nothing => Bound::Unbounded,
+            Listed::ThroughRowid(last) => Bound::Excluded(*last),
+            Listed::ThroughKey(_) | Listed::All => return Ok(()),
+        };
+        let mut rows = self.tables[&self.table.name].range((start, Bound::Unbounded));
+        rows.all(|(key, value)| visit(&image(*key, value)));
+        Ok(())
+    }
 }

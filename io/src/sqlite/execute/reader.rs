@@ -269,6 +269,9 @@ impl SqliteReader {
             self.switch_settings(settings, Settings::reset)?;
             results.push(result.map_err(|error| with_statement_index(error, index))?);
         }
+        if transaction.wants_feed_position {
+            feed::report_position((&self.conn, &self.statements), &mut results)?;
+        }
         Ok(results)
     }
 

@@ -17,7 +17,7 @@ use super::statement::{ResultBudget, bind, set_length_limit};
 use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
-use crate::sqlite::feed::SchemaStatement;
+use crate::sqlite::feed::{self, SchemaStatement};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
@@ -242,12 +242,15 @@ impl Executor {
             let merge_disabled = self.disable_auto_merge(merge_disabled)?;
             self.statements.authorizer.set_enforcing(true);
             self.open_temp_schema(lifetime)?;
-            let rows = match transaction.journal() {
+            let mut rows = match transaction.journal() {
                 Some(journal) => self.run_journal(journal, limits).map(|()| Vec::new())?,
                 None => self.run_statements(transaction, limits)?,
             };
             self.restore_auto_merge(&merge_disabled)?;
             self.append_to_feed(limits).map_err(|error| with_statement_index(error, rows.len()))?;
+            if transaction.wants_feed_position {
+                feed::report_position((&self.conn, &self.statements), &mut rows)?;
+            }
             Ok(rows)
         });
         // Disarm the time limit, so that it cannot interrupt the cleanup below.

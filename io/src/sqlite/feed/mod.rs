@@ -3,6 +3,7 @@
 //! Row events are recorded by the [capture](super::replicate::capture), and are rolled back with its
 //! effects. The executor writes them to the feed's table as the last step of their transaction.
 
+mod listing;
 mod read;
 mod schema;
 mod stored;
@@ -14,7 +15,7 @@ use quorate_core::engine::SqlLimits;
 use quorate_core::feed::{Definition, FeedOrder, FeedWriter, read_head};
 use quorate_core::sql::Rows;
 
-pub(super) use self::read::query;
+pub(super) use self::read::{query, report_position};
 pub(super) use self::schema::SchemaStatement;
 pub(super) use self::stored::STATEMENTS;
 use self::stored::{StoreError, Stored, Writable};

@@ -1,14 +1,20 @@
 //! Answers the queries of consumers.
 
+use std::time::{Duration, SystemTime};
+
+use quorate_core::feed::record::Entry;
 use quorate_core::feed::{
-    Definition, FeedQuery, Recorder, RowOp, SchemaChange, is_selected, read_head, read_page,
+    Chunk, ChunkQuery, Definition, FeedQuery, FeedRows as _, Page, encode_answer, read_chunk,
+    read_head, read_page,
 };
 use quorate_core::sql::{Column, Rows};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
+use super::listing::Listing;
 use super::stored::{StoreError, Stored};
-use super::tables::{FeedTable, captured_tables};
+use super::tables::captured_tables;
+use crate::metrics::FEED_LAG_SECONDS;
 use crate::sqlite::errors::ExecError;
 use crate::sqlite::execute::results::RowCollector;
 use crate::sqlite::execute::statement::{ResultBudget, StatementCache};
@@ -19,53 +25,60 @@ pub(in crate::sqlite) fn query(
     query: &FeedQuery,
     budget: &mut ResultBudget,
 ) -> Result<Rows, ExecError> {
-    let (mut rows, mut refusal) = (RowCollector::new(budget, statements.spooler.as_ref()), None);
-    let mut emit = |value: Vec<u8>| {
-        if refusal.is_none() {
-            rows.begin_row(1);
-            refusal = rows.push(ValueRef::Blob(&value)).err();
-        }
-        refusal.is_none()
-    };
-    statements.authorizer.reset();
-    statements.authorizer.set_enforcing(false);
-    let read = match query {
-        FeedQuery::Page(after) => read_page(&mut Stored(conn), *after).map(|page| _ = emit(page)),
-        FeedQuery::Snapshot(tables) => snapshot(conn, tables, &mut emit),
-    };
-    statements.authorizer.set_enforcing(true);
-    read.map_err(|error| statements.map_error(&error.0))?;
-    refusal.map_or(Ok(()), Err)?;
+    let answer = unrestricted(statements, || match query {
+        FeedQuery::Page(after) => page(conn, *after).map(encode_answer),
+        FeedQuery::Snapshot(query) => chunk(conn, query).map(encode_answer),
+    })?;
+    let mut rows = RowCollector::new(budget, statements.spooler.as_ref());
+    rows.begin_row(1);
+    rows.push(ValueRef::Blob(&answer))?;
     rows.finish(vec![Column { name: "changes".to_owned(), decltype: None }])
 }
 
-/// Passes the values of a snapshot to `emit`, until that returns false. There are none without a
-/// feed.
-fn snapshot(
-    conn: &Connection,
-    selected: &[String],
-    emit: &mut dyn FnMut(Vec<u8>) -> bool,
-) -> Result<(), StoreError> {
-    let Some(definition) = Definition::read(&mut Stored(conn))? else { return Ok(()) };
-    if let Some(name) = selected.iter().find(|name| !definition.settings.captures(name)) {
+/// Sets [`Rows::feed_position`] in the last result of the open transaction, if there is a feed.
+pub(in crate::sqlite) fn report_position(
+    (conn, statements): (&Connection, &StatementCache),
+    results: &mut [Rows],
+) -> Result<(), ExecError> {
+    unrestricted(statements, || {
+        if let Some(last) = results.last_mut()
+            && Stored(conn).exists()?
+        {
+            last.feed_position = Some(Box::new(read_head(&mut Stored(conn))?.position));
+        }
+        Ok(())
+    })
+}
+
+fn unrestricted<T>(
+    statements: &StatementCache,
+    read: impl FnOnce() -> Result<T, StoreError>,
+) -> Result<T, ExecError> {
+    statements.authorizer.reset();
+    statements.authorizer.set_enforcing(false);
+    let result = read();
+    statements.authorizer.set_enforcing(true);
+    result.map_err(|error| statements.map_error(&error.0))
+}
+
+fn page(conn: &Connection, after: Option<u64>) -> Result<Option<Page>, StoreError> {
+    let page = read_page(&mut Stored(conn), after)?;
+    if let Some((key, header, _)) = page.as_ref().and_then(|page| page.records.first()) {
+        let committed = Duration::from_millis(Entry::decode(*key, header)?.header.time_ms);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        FEED_LAG_SECONDS.observe(now.saturating_sub(committed).as_secs_f64());
+    }
+    Ok(page)
+}
+
+fn chunk(conn: &Connection, query: &ChunkQuery) -> Result<Option<Chunk>, StoreError> {
+    let Some(definition) = Definition::read(&mut Stored(conn))? else { return Ok(None) };
+    if let Some(name) = query.tables.iter().find(|name| !definition.settings.captures(name)) {
         let message = format!("the change feed does not capture the table '{name}'");
         return Err(StoreError::new(rusqlite::ffi::SQLITE_ERROR, message));
     }
-    emit(read_head(&mut Stored(conn))?.encode());
-    let mut recorder = Recorder::default();
-    for (name, sql) in captured_tables(conn, &definition.settings)? {
-        if !is_selected(selected, &name) {
-            continue;
-        }
-        let table = FeedTable::load(conn, &name)?;
-        let described = Some(table.described.clone());
-        let (reload, origins, changes_rows) = (true, Vec::new(), false);
-        recorder.schema(&SchemaChange { sql, table: described, reload, origins, changes_rows });
-        table.scan(conn, |row| {
-            recorder.existing(table.of_rows(), RowOp::Read, row);
-            recorder.take(false).is_none_or(&mut *emit)
-        })?;
-    }
-    recorder.take(true).map(emit);
-    Ok(())
+    let head = read_head(&mut Stored(conn))?;
+    let tables = captured_tables(conn, &definition.settings)?;
+    read_chunk(query, head, tables.keys(), |name| Listing::open(conn, name, &tables[name]))
+        .map(Some)
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::feed::{FeedSettings, Field, RowImage, Table, TableColumn};
+use quorate_core::feed::{ColumnType, FeedSettings, Field, RowImage, Table, TableColumn};
 use rusqlite::Connection;
 use rusqlite::limits::Limit;
-use rusqlite::types::ValueRef;
+use rusqlite::types::{ToSqlOutput, ValueRef};
 
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::COLUMNS_MAX;
@@ -33,7 +33,7 @@ pub(super) fn captured_tables(
 
 /// A captured table.
 pub(crate) struct FeedTable {
-    info: TableInfo,
+    pub(super) info: TableInfo,
     /// With the declared types.
     pub(super) described: Table,
     /// Without them, because every record repeats it.
@@ -72,10 +72,10 @@ impl FeedTable {
         )?;
         let (mut columns, mut sources, mut key) = (Vec::new(), Vec::new(), BTreeMap::new());
         for row in statement.query_map([&info.name], |row| row.try_into())? {
-            let (number, name, decltype, key_position): (u16, _, _, u16) = row?;
+            let (number, name, decltype, key_position): (u16, _, String, u16) = row?;
             key.extend((key_position > 0).then_some((key_position, columns.len())));
             sources.push(info.columns.iter().position(|it| it.number == usize::from(number)));
-            columns.push(TableColumn { name, decltype });
+            columns.push(TableColumn { name, kind: ColumnType::of(&decltype), decltype });
         }
         let (name, rowid) = (info.name.clone(), info.rowid.clone());
         let rowid = rowid.map(|name| name.trim_matches('"').to_owned());
@@ -87,6 +87,11 @@ impl FeedTable {
 
     pub(crate) fn of_rows(&self) -> &Arc<Table> {
         &self.of_rows
+    }
+
+    /// The index in [`Table::key`] of one of [`TableInfo::columns`].
+    pub(super) fn key_part(&self, index: usize) -> Option<usize> {
+        self.described.key.iter().position(|column| self.sources[*column] == Some(index))
     }
 
     /// Assembles a row. `value` returns that of one of [`TableInfo::columns`], given its index too.
@@ -113,22 +118,34 @@ impl FeedTable {
     pub(super) fn scan(
         &self,
         conn: &Connection,
-        mut visit: impl FnMut(&RowImage<'_>) -> bool,
+        visit: impl FnMut(&RowImage<'_>) -> bool,
     ) -> rusqlite::Result<()> {
+        self.scan_where(conn, "", &[], visit).map(drop)
+    }
+
+    /// Like [`Self::scan`], with further clauses of a `SELECT`. Returns whether `visit` wants more.
+    pub(super) fn scan_where(
+        &self,
+        conn: &Connection,
+        clauses: &str,
+        args: &[ValueRef<'_>],
+        mut visit: impl FnMut(&RowImage<'_>) -> bool,
+    ) -> rusqlite::Result<bool> {
         // The rowid may exceed the column limit by one.
         let limit = conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX + 1)?;
-        let statement = conn.prepare(&self.info.select());
+        let statement = conn.prepare(&format!("{} {clauses}", self.info.select()));
         conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, limit)?;
         let (mut statement, first) = (statement?, usize::from(self.info.rowid.is_some()));
-        let mut rows = statement.raw_query();
+        let args = args.iter().copied().map(ToSqlOutput::Borrowed);
+        let mut rows = statement.query(rusqlite::params_from_iter(args))?;
         while let Some(row) = rows.next()? {
             let rowid = if first == 0 { 0 } else { row.get(0)? };
             // rusqlite panics if SQLite cannot allocate a text that it reads.
             let image = || self.image(rowid, |index, _| row.get_ref(first + index));
             if !visit(&memory::unlimited(image)?) {
-                break;
+                return Ok(false);
             }
         }
-        Ok(())
+        Ok(true)
     }
 }

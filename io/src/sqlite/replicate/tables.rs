@@ -29,6 +29,9 @@ pub(crate) struct KeyColumn {
     /// The column with the key's collation, as SQL. Under the column's own collation, one value
     /// might match several rows.
     pub(crate) term: String,
+    /// The name of that collation.
+    pub(crate) collation: String,
+    pub(crate) is_descending: bool,
 }
 
 /// A replicated table.
@@ -149,7 +152,7 @@ impl TableInfo {
 }
 
 /// Joins terms with AND as a balanced tree, because SQLite limits expression depth to 1,000.
-fn conjunction(terms: &[String]) -> String {
+pub(crate) fn conjunction(terms: &[String]) -> String {
     match terms {
         [] => "1".to_owned(),
         [term] => term.clone(),
@@ -193,7 +196,8 @@ fn primary_key(
     columns: &[Column],
 ) -> rusqlite::Result<Vec<KeyColumn>> {
     let mut statement = conn.prepare_cached(
-        "SELECT x.cid, x.coll FROM pragma_index_list(?1, 'main') AS i, pragma_index_xinfo(i.name, 'main') AS x
+        "SELECT x.cid, x.coll, x.desc
+         FROM pragma_index_list(?1, 'main') AS i, pragma_index_xinfo(i.name, 'main') AS x
          WHERE i.origin = 'pk' AND x.key ORDER BY x.seqno",
     )?;
     let mut rows = statement.query([table])?;
@@ -204,7 +208,7 @@ fn primary_key(
         let position = columns.iter().position(|column| column.number == number);
         let index = position.ok_or(rusqlite::Error::InvalidColumnIndex(number))?;
         let term = format!("{} COLLATE {}", columns[index].name, quoted(&collation));
-        key.push(KeyColumn { index, term });
+        key.push(KeyColumn { index, term, collation, is_descending: row.get(2)? });
     }
     Ok(key)
 }

@@ -1,13 +1,14 @@
 //! The change feed: what it captures, and what it keeps.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use quorate_core::feed::{
-    Change, ColumnOrigin, Cursor, Event, FeedError, FeedHead, FeedOrder, FeedQuery, FeedSettings,
-    RowChange, SchemaChange, Start, decode_changes,
+    Bookmark, Change, ColumnOrigin, Cursor, Event, FeedError, FeedOrder, FeedSettings, RowChange,
+    SchemaChange, SnapshotCursor, Start,
 };
-use quorate_core::sql::{Consistency, Op, Reply, ShardId, Statements};
+use quorate_core::sql::{Op, Reply, ShardId, Statements};
 use quorate_core::{ClusterId, ConfigVersion, DatabaseId, LogId};
 
 use super::large::{fill, spooling};
@@ -49,19 +50,47 @@ pub(super) struct Mirror {
     tables: BTreeMap<String, MirroredTable>,
 }
 
+/// A [`Mirror`] that is being filled.
+pub(super) struct Snapshot {
+    cursor: SnapshotCursor,
+    items_max: NonZeroU32,
+    mirror: Option<Mirror>,
+}
+
+impl Snapshot {
+    pub(super) fn new(items_max: u32) -> Self {
+        let items_max = NonZeroU32::new(items_max).unwrap();
+        let mirror = Some(Mirror { cursor: Cursor::new(Start::Now), tables: BTreeMap::new() });
+        Self { cursor: SnapshotCursor::new(&[], items_max), items_max, mirror }
+    }
+
+    /// Makes one read. If that returns an item with the index `last`, starts again from the text of
+    /// its position. Returns the mirror once it is complete.
+    pub(super) fn step(&mut self, copy: &SqliteEngine, last: usize) -> Option<Mirror> {
+        let part = self.cursor.on_reply(reply(copy, &self.cursor.read())).unwrap()?;
+        for (index, item) in part.items.iter().enumerate() {
+            self.mirror.as_mut().unwrap().apply(&item.change);
+            let position: Bookmark = item.position.to_string().parse().unwrap();
+            if index == last && position.is_resumable() {
+                self.cursor = SnapshotCursor::new(&[], self.items_max).resume(&position).unwrap();
+                return None;
+            }
+        }
+        let mirror = self.mirror.take_if(|_| !part.position.is_in_snapshot())?;
+        Some(Mirror { cursor: Cursor::new(Start::After(part.position.at())), ..mirror })
+    }
+}
+
+fn reply(copy: &SqliteEngine, op: &Op) -> Reply {
+    let query = Work::of(op, Statements::default(), None);
+    let (at, outcome) = copy.reader().unwrap().query(&query, &default_limits()).unwrap();
+    Reply::Done { at, rows: outcome.result.unwrap() }
+}
+
 impl Mirror {
     pub(super) fn of(copy: &SqliteEngine) -> Self {
-        let op = Op::ReadFeed(Consistency::Local, FeedQuery::Snapshot(Arc::default()));
-        let query = Work::of(&op, Statements::default(), None);
-        let rows = read_request(copy, &query).unwrap().remove(0).rows.concat();
-        let mut parts = rows.iter().map(|part| match part {
-            Value::Blob(bytes) => bytes,
-            other => panic!("{other:?}"),
-        });
-        let start = Start::After(FeedHead::decode(parts.next().unwrap()).unwrap().position);
-        let mut mirror = Self { cursor: Cursor::new(start), tables: BTreeMap::new() };
-        parts.flat_map(|bytes| decode_changes(bytes).unwrap()).for_each(|it| mirror.apply(&it));
-        mirror
+        let mut snapshot = Snapshot::new(1000);
+        std::iter::repeat_with(|| snapshot.step(copy, usize::MAX)).flatten().next().unwrap()
     }
 
     /// Applies the further events of `copy`, checks that the tables equal its own, and returns the
@@ -286,6 +315,91 @@ fn schema_events_keep_a_mirror_equal() {
     copies.run(&["CREATE TEMP TABLE u(x)", "INSERT INTO u VALUES(1)"]);
     assert_eq!(mirror.follow(&copies.follower), []);
     copies.finish();
+}
+
+#[test]
+fn snapshot_agrees_with_sqlite_on_the_order_of_keys() {
+    let values = "(-1e999), (-9223372036854775808), (-1.5), (-1), (-0.0), (9007199254740992.0),
+        (9007199254740993), (9223372036854775807), (9223372036854775808.0), (''), ('1'), ('A'), ('_'),
+        ('a '), ('a' || char(9)), ('B'), ('b' || char(0) || 'z'), ('b' || char(0) || 'aa'), ('😀'),
+        (CAST(x'fe' AS TEXT)), (CAST(x'ff' AS TEXT)), (x''), (x'41'), (x'61')";
+    for (decltype, key) in [
+        ("", "a, b"),
+        ("COLLATE NOCASE", "b DESC, a"),
+        ("COLLATE NOCASE", "a COLLATE RTRIM DESC, b"),
+        ("REAL", "a COLLATE NOCASE, a DESC, b DESC"),
+    ] {
+        let (mut copies, _) = Copies::with(&[
+            &format!("CREATE TABLE t(n, a {decltype}, b, PRIMARY KEY({key})) WITHOUT ROWID"),
+            &format!("REPLACE INTO t SELECT 0, * FROM (VALUES {values}), (VALUES (1), (2))"),
+        ])
+        .mirrored();
+        // Each row is the boundary once, while all rows change.
+        let mut snapshot = Snapshot::new(1);
+        let mut mirror = loop {
+            if !snapshot.cursor.holds_rows() {
+                copies.run(&["UPDATE t SET n = n + 1"]);
+            }
+            if let Some(mirror) = snapshot.step(&copies.follower, usize::MAX) {
+                break mirror;
+            }
+        };
+        // The comparison cannot read invalid text.
+        copies.run(&["DELETE FROM t WHERE hex(a) IN ('FE', 'FF')"]);
+        mirror.follow(&copies.owner);
+    }
+}
+
+#[test]
+fn snapshot_survives_a_migration_after_any_of_its_items() {
+    let migrations = [
+        "CREATE TABLE z(x, k PRIMARY KEY DESC) WITHOUT ROWID; INSERT INTO z SELECT * FROM m;
+         DROP TABLE m; ALTER TABLE z RENAME TO m",
+        "ALTER TABLE m RENAME TO a; ALTER TABLE w RENAME TO m",
+        "ALTER TABLE m RENAME TO z; DROP TABLE w",
+        "ALTER TABLE w DROP x; ALTER TABLE w RENAME k TO j; ALTER TABLE w ADD y DEFAULT 7;
+         UPDATE w SET y = 8",
+        "UPDATE m SET rowid = iif(k = 1, 9, -k); UPDATE w SET k = iif(k = 1, 9, -k)",
+        "ALTER TABLE m ALTER COLUMN x TO x TEXT",
+        "VACUUM",
+    ];
+    for migration in migrations {
+        let (mut copies, _) = Copies::with(&[
+            "CREATE TABLE m(x, k PRIMARY KEY)",
+            "CREATE TABLE w(x, k PRIMARY KEY) WITHOUT ROWID",
+            "INSERT INTO m(rowid, x, k) VALUES (4, 0, 1), (5, 0, 2), (6, 0, 3)",
+            "INSERT INTO w SELECT * FROM m",
+        ])
+        .mirrored();
+        let mut snapshots = Vec::new();
+        for last in [0, usize::MAX] {
+            for steps in 1..=9 {
+                let mut snapshot = Snapshot::new(1);
+                assert!((0..steps).all(|_| snapshot.step(&copies.owner, last).is_none()));
+                snapshots.push((snapshot, last));
+            }
+        }
+        copies.run(&Vec::from_iter(migration.split(';')));
+        for (mut snapshot, last) in snapshots {
+            let mirror = (0..200).find_map(|_| snapshot.step(&copies.follower, last));
+            assert_eq!(mirror.unwrap().follow(&copies.owner), [], "{migration}");
+        }
+    }
+}
+
+#[test]
+fn results_have_the_position_of_their_own_transaction_within_a_batch() {
+    let (mut copies, mut mirror) = Copies::with(&[T]).mirrored();
+    let batch = ["INSERT INTO t VALUES(1, 0), (2, 0)", "SELECT 1", "DELETE FROM t"].map(|sql| {
+        let mut work = transaction(&[sql]);
+        work.wants_feed_position = true;
+        work
+    });
+    let mut results = Vec::from_iter(copies.batch(&batch).into_iter().map(Result::unwrap));
+    results.push(read_request(&copies.follower, &batch[1]).unwrap());
+    let events = mirror.follow(&copies.follower);
+    let positions = results.iter().map(|rows| **rows[0].feed_position.as_ref().unwrap());
+    assert_eq!(Vec::from_iter(positions), [1, 1, 3, 3].map(|index| events[index].position));
 }
 
 #[test]

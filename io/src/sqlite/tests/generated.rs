@@ -1,6 +1,7 @@
 //! Random schemas and statements must give identical content on three copies: one that executes
 //! them, one that applies each entry, and one that applies many at a time with restarts in between.
 //! With an even seed the change feed is on, and a mirror that is built from it must be equal too.
+//! So must one from a snapshot that is read between the batches, with interruptions.
 //!
 //! `QUORATE_ENGINE_SEEDS` sets the number of seeds, and `QUORATE_ENGINE_SEED` the first one.
 
@@ -8,7 +9,7 @@ use std::fmt::Write as _;
 
 use quorate_core::feed::FeedSettings;
 
-use super::feed::{Mirror, order};
+use super::feed::{Mirror, Snapshot, order};
 use super::*;
 use crate::test_util::TestRng;
 /// The columns that every randomly created table has.
@@ -413,7 +414,8 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
     let create = "CREATE TABLE t0(k INTEGER PRIMARY KEY AUTOINCREMENT, u UNIQUE, n, x)";
     copies.batch(&[transaction(&[create])], false);
     generator.tables.push("t0".into());
-    for _ in 0..batches {
+    let (mut snapshot, mut reader_rng) = (Snapshot::new(4), TestRng(!seed));
+    for round in 1..=batches {
         let batch: Vec<Work> =
             (0..=generator.rng.below(5)).map(|_| generator.transaction()).collect();
         let interactive = generator.rng.one_in(3);
@@ -429,6 +431,15 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
             copies.catch_up(&mut generator.rng);
         } else if generator.rng.one_in(5) {
             std::mem::swap(&mut copies.owner, &mut copies.follower);
+        }
+        // The last round completes the snapshot.
+        while copies.mirror.is_some() && (round == batches || !reader_rng.one_in(4)) {
+            let last = if reader_rng.one_in(4) { 1 } else { usize::MAX };
+            if let Some(mut mirror) = snapshot.step(&copies.follower, last) {
+                mirror.follow(&copies.owner);
+                snapshot = Snapshot::new(4);
+                break;
+            }
         }
         // Stop writing to tables that were dropped or never created.
         let existing = query(&copies.owner, "SELECT name FROM sqlite_schema WHERE type = 'table'");

@@ -20,7 +20,9 @@ use prometheus_client::encoding::{
 };
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
-use quorate_io::metrics::{COMMIT_SECONDS, DIRECT_READS, FSYNC_SECONDS, OWNER_ELECTIONS};
+use quorate_io::metrics::{
+    COMMIT_SECONDS, DIRECT_READS, FEED_LAG_SECONDS, FSYNC_SECONDS, OWNER_ELECTIONS,
+};
 use quorate_io::tenant;
 
 use crate::api::view::StatusView;
@@ -62,6 +64,8 @@ fn register_io_metrics(registry: &mut Registry) {
     registry.register_with_unit("commit_duration", help, Unit::Seconds, COMMIT_SECONDS.clone());
     let help = "Duration of syncs of the log";
     registry.register_with_unit("fsync_duration", help, Unit::Seconds, FSYNC_SECONDS.clone());
+    let help = "Age of the oldest event in each read of a change feed from this node's copies";
+    registry.register_with_unit("feed_lag", help, Unit::Seconds, FEED_LAG_SECONDS.clone());
     let help = "Elections and transfers of shard owners that this node has seen complete";
     registry.register("owner_elections", help, OWNER_ELECTIONS.clone());
     registry.register(

@@ -22,7 +22,9 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::admission::RETRY_AFTER_SECONDS;
-use crate::api::sql::{ConsistencyBody, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
+use crate::api::sql::{
+    ConsistencyBody, FeedPlace, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody,
+};
 use crate::auth::{Need, Principal};
 use crate::gateway::results::{HeldResults, RowFormat, array_placeholder, write_json};
 use crate::gateway::{Backend, describe_node_error, errors};
@@ -132,8 +134,10 @@ pub(crate) async fn run(
         return backend_error_response(backend, &error);
     }
     let token = response.shard.map(|shard| token(shard, at));
+    let feed = rows.last().and_then(|rows| rows.feed_position.as_deref());
+    let feed = feed.map(|at| FeedPlace { position: at.to_string(), lsn: at.lsn() });
     let results = rows.into_iter().map(result).collect();
-    held.respond(&SqlResponse { lsn: at.index.0, token, results }, &ROW_FORMAT)
+    held.respond(&SqlResponse { lsn: at.index.0, token, feed, results }, &ROW_FORMAT)
 }
 
 fn kind_of(body: &SqlBody, access: SqlAccess) -> Result<Op, String> {
@@ -187,7 +191,9 @@ fn transaction(body: SqlBody) -> Result<Statements, String> {
         return Err(format!("a transaction can have at most {STATEMENTS_MAX} statements"));
     }
     let statements = statements.into_iter().map(statement).collect::<Result<_, _>>()?;
-    Ok(Statements::new(statements))
+    let mut transaction = Statements::new(statements);
+    transaction.wants_feed_position = body.feed;
+    Ok(transaction)
 }
 
 fn statement(body: StatementBody) -> Result<Statement, String> {

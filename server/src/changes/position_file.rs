@@ -1,0 +1,56 @@
+//! The file in which `quorate changes` keeps its position.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+
+use quorate_core::feed::Bookmark;
+
+use crate::exit::Failure;
+
+pub(crate) struct PositionFile {
+    path: PathBuf,
+    saved: Option<Bookmark>,
+}
+
+impl PositionFile {
+    /// Reads the file if it exists.
+    pub(crate) fn open(path: &Path) -> Result<Self, Failure> {
+        let saved = match fs::read_to_string(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => text.and_then(|text| text.trim().parse().map(Some).map_err(io::Error::other)),
+        };
+        Ok(Self { path: path.to_owned(), saved: saved.map_err(|it| failure("read", path, &it))? })
+    }
+
+    pub(crate) fn position(&self) -> Option<Bookmark> {
+        self.saved.clone()
+    }
+
+    /// Records that standard output has everything up to `position`.
+    pub(crate) fn save(&mut self, position: &Bookmark) -> Result<(), Failure> {
+        if self.saved.as_ref() != Some(position) {
+            self.replace(position).map_err(|error| failure("write", &self.path, &error))?;
+            self.saved = Some(position.clone());
+        }
+        Ok(())
+    }
+
+    fn replace(&self, position: &Bookmark) -> io::Result<()> {
+        // After a power loss the position may be behind the output, but never ahead of it.
+        let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        if output.metadata()?.is_file() {
+            output.sync_data()?;
+        }
+        let temporary = self.path.with_added_extension("part");
+        let mut file = File::create(&temporary)?;
+        file.write_all(format!("{position}\n").as_bytes())?;
+        file.sync_data()?;
+        fs::rename(temporary, &self.path)
+    }
+}
+
+fn failure(verb: &str, path: &Path, error: &io::Error) -> Failure {
+    Failure::Refused(format!("cannot {verb} the position file {}: {error}", path.display()))
+}
