@@ -5,7 +5,7 @@ cd "$(dirname "$0")/.."
 
 missing=()
 for pair in ip:iproute2 npm:npm sqlite3:sqlite3 sqldiff:sqlite3-tools chromium:chromium \
-    age:age zstd:zstd bindfs:bindfs; do
+    age:age zstd:zstd bindfs:bindfs java:default-jre-headless xz:xz-utils; do
     command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
 done
 # For the production page.

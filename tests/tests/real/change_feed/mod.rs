@@ -1,5 +1,7 @@
 //! The change feed: pages, streams and the command, and standard clients while nodes are killed.
 
+mod consumers;
+
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
