@@ -82,7 +82,7 @@ pub fn recover_unsafe(
     let from = recovered.identity.cluster.ok_or(RecoverError::NoCluster)?;
     let log = recovered.logs.get(&LogId::CONFIGURATION).ok_or(RecoverError::NoConfiguration)?;
     let mut config: Option<Configuration> = if log.snapshot.index > Index::ZERO {
-        postcard::from_bytes(&log.snapshot.data).map_err(|_| RecoverError::Damaged)?
+        quorate_codec::decode(&log.snapshot.data).map_err(|_| RecoverError::Damaged)?
     } else {
         None
     };
@@ -120,8 +120,7 @@ pub fn recover_unsafe(
     let term = first_new_term(log.hard_state.term.max(term));
     let index = index.next();
     let membership = Membership::single_voter(survivor, configuration.version);
-    let data = postcard::to_allocvec(&config);
-    let data = data.unwrap_or_else(|e| unreachable!("a configuration always encodes: {e}")).into();
+    let data = quorate_codec::encode(&config).into();
     let mut identity = recovered.identity.clone();
     identity.cluster = Some(into);
     let id = LogId::CONFIGURATION;

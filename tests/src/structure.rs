@@ -24,7 +24,8 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn each_crate_depends_only_on_the_layers_below_it() {
-    let layers: [(&str, &[&str]); 8] = [
+    let layers: [(&str, &[&str]); 9] = [
+        ("core/codec", &[]),
         ("core/raft", &[]),
         ("core/cluster", &["raft"]),
         ("core/sql", &["raft"]),
@@ -35,7 +36,7 @@ fn each_crate_depends_only_on_the_layers_below_it() {
         ("sim/model", &["raft"]),
     ];
     for (directory, allowed) in layers {
-        for name in dependencies(directory) {
+        for name in dependencies(directory).into_iter().filter(|name| name != "codec") {
             assert!(allowed.contains(&name.as_str()), "{directory} depends on quorate-{name}");
         }
     }

@@ -46,8 +46,7 @@ impl Inputs {
 
     fn expected_tag(&self, secret: ClusterSecret, step: &Statements) -> blake3::Hash {
         let Self { times, nonce, tag: _ } = self;
-        let inputs = postcard::to_allocvec(&(times, nonce));
-        let inputs = inputs.unwrap_or_else(|error| unreachable!("inputs always encode: {error}"));
+        let inputs = quorate_codec::encode(&(times, nonce));
         let mut hasher = blake3::Hasher::new_derive_key(TAG_CONTEXT);
         hasher.update(&secret.0.to_le_bytes()).update(&inputs);
         for statement in step.statements() {

@@ -57,8 +57,7 @@ impl Digest {
             comparable.collect::<Vec<_>>()
         });
         let state = state.map(|state| StateChange { total_changes: 0, ..state.clone() });
-        let bytes = postcard::to_allocvec(&(results, state));
-        let bytes = bytes.unwrap_or_else(|error| unreachable!("results always encode: {error}"));
+        let bytes = quorate_codec::encode(&(results, state));
         Self(blake3::hash(&bytes).into())
     }
 }

@@ -55,6 +55,5 @@ pub fn encode_answer(answer: Option<impl Serialize>) -> Vec<u8> {
 }
 
 fn encode(value: &impl Serialize, out: Vec<u8>) -> Vec<u8> {
-    let bytes = postcard::to_extend(value, out);
-    bytes.unwrap_or_else(|error| unreachable!("the types of the feed always encode: {error}"))
+    quorate_codec::append(value, out)
 }

@@ -107,7 +107,7 @@ impl Definition {
     /// The engine fails.
     pub fn read<R: FeedRows>(rows: &mut R) -> Result<Option<Self>, R::Error> {
         let first = if rows.exists()? { rows.header(Some(DEFINITION_KEY))? } else { None };
-        Ok(first.and_then(|(_, bytes)| postcard::from_bytes(&bytes).ok()))
+        Ok(first.and_then(|(_, bytes)| quorate_codec::decode(&bytes).ok()))
     }
 
     /// The most bytes of one transaction that the feed keeps, given the

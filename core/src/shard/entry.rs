@@ -9,7 +9,7 @@ use crate::ids::Index;
 
 /// The start of every entry. The kind and the time can be read without the session records.
 #[derive(Serialize, Deserialize)]
-struct Header<Records> {
+pub(crate) struct Header<Records> {
     kind: Kind,
     /// See [`commit_time`].
     time: Option<Stamp>,
@@ -72,8 +72,7 @@ fn assemble(
     effects: &[u8],
 ) -> Bytes {
     let header = Header { kind, time, sessions: records.filter(|records| !records.is_empty()) };
-    let header = postcard::to_allocvec(&header);
-    let header = header.unwrap_or_else(|e| unreachable!("a header always encodes: {e}"));
+    let header = quorate_codec::encode(&header);
     [&header[..], effects].concat().into()
 }
 
@@ -111,7 +110,8 @@ pub fn restore_entry(time: Option<Stamp>, stage: StageId) -> Bytes {
 
 /// The first two fields of the header.
 fn kind_and_time(data: &[u8]) -> Option<(Kind, Option<Stamp>)> {
-    postcard::take_from_bytes(data).ok().map(|(fields, _)| fields)
+    let ((_mask, kind, time), _): ((u64, _, _), _) = quorate_codec::take(data).ok()?;
+    Some((kind, time))
 }
 
 /// The time at which the owner finished the entry's transactions and appended it. Present only if
@@ -123,7 +123,7 @@ pub fn commit_time(data: &Bytes) -> Option<Stamp> {
 
 /// Decodes an entry. Returns `None` for an unknown format, such as that of a newer version.
 pub(super) fn decode(data: &Bytes) -> Option<EntryContent> {
-    let (header, rest): (Header<SessionRecords>, _) = postcard::take_from_bytes(data).ok()?;
+    let (header, rest): (Header<SessionRecords>, _) = quorate_codec::take(data).ok()?;
     let effects = data.slice(data.len() - rest.len()..);
     Some(match (header.kind, header.sessions, effects.is_empty()) {
         (Kind::Effects, records, _) => EntryContent::Effects(records.unwrap_or_default(), effects),
@@ -161,7 +161,7 @@ pub fn effects(data: &Bytes) -> Option<Bytes> {
 /// The session records in an entry, if it has any.
 #[must_use]
 pub fn records(data: &Bytes) -> Option<SessionRecords> {
-    postcard::take_from_bytes::<Header<SessionRecords>>(data).ok()?.0.sessions
+    quorate_codec::take::<Header<SessionRecords>>(data).ok()?.0.sessions
 }
 
 /// The staged file that an entry restores, if it is a restore entry.

@@ -47,9 +47,6 @@ use crate::sql::{
     TransactionId, UserId,
 };
 
-/// The format version of a session's metadata record.
-const FORMAT: u8 = 1;
-
 /// The cached response to an executed request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CachedResponse {
@@ -96,14 +93,11 @@ impl Session {
     /// Encodes the session for its metadata record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let bytes = postcard::to_extend(self, vec![FORMAT]);
-        bytes.unwrap_or_else(|e| unreachable!("sessions always encode: {e}")).into()
+        quorate_codec::encode(self).into()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (format, rest) = bytes.split_first()?;
-        let (session, rest) = postcard::take_from_bytes(rest).ok()?;
-        (*format == FORMAT && rest.is_empty()).then_some(session)
+        quorate_codec::decode(bytes).ok()
     }
 }
 
@@ -371,8 +365,7 @@ fn is_owner_only_error(outcome: &Outcome) -> bool {
 }
 
 fn encode(outcome: &Outcome) -> Bytes {
-    let bytes = postcard::to_allocvec(outcome);
-    bytes.unwrap_or_else(|e| unreachable!("responses always encode: {e}")).into()
+    quorate_codec::encode(outcome).into()
 }
 
 /// The short form of a response that is too large to cache: empty for a success, and the error

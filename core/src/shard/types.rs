@@ -175,5 +175,5 @@ impl SessionRecords {
 
 /// Returns `None` if the response was not cached or has an unknown format.
 pub(super) fn decode(response: &Bytes) -> Option<Outcome> {
-    postcard::from_bytes(response).ok()
+    quorate_codec::decode(response).ok()
 }

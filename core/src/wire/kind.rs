@@ -36,9 +36,10 @@ impl PacketKind {
         }
     }
 
-    /// Classifies a Raft message by the variant index that follows its cluster, log and term.
+    /// Classifies a Raft message by the variant index that follows its cluster, log and term, and the
+    /// field masks of the packet and the message.
     fn of_raft_message(bytes: &[u8]) -> Self {
-        let body = skip_varint(bytes).and_then(skip_varint).and_then(skip_varint);
+        let body = (0..5).try_fold(bytes, |rest, _| skip_varint(rest));
         match body.and_then(<[u8]>::first) {
             Some(0..=3 | 10) => Self::Elections,
             Some(4) => Self::Entries,

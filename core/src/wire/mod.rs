@@ -270,8 +270,7 @@ pub fn encode_packet(packet: &Packet) -> Vec<u8> {
     if let Packet::Cluster(packet) = packet {
         return quorate_cluster::wire::encode_packet(packet);
     }
-    postcard::to_extend(packet, Vec::with_capacity(PACKET_BYTES_TYPICAL))
-        .unwrap_or_else(|e| unreachable!("a packet always encodes: {e}"))
+    quorate_codec::append(packet, Vec::with_capacity(PACKET_BYTES_TYPICAL))
 }
 
 /// Decodes a packet that occupies all of `bytes`.

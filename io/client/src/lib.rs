@@ -702,7 +702,7 @@ impl Client {
     pub async fn send(&self, op: Op, transaction: quorate_sql::Statements) -> Response {
         let max = wire::REQUEST_BYTES_MAX - REQUEST_OVERHEAD_BYTES;
         let query_bytes = if let Op::ReadFeed(_, query) = &op { query.bytes() } else { 0 };
-        if encoded_len(&transaction).saturating_add(query_bytes) > max {
+        if quorate_codec::encoded_len(&transaction).saturating_add(query_bytes) > max {
             return RequestError::TooLarge { max }.into();
         }
         let closed = || "the client's Tokio runtime has shut down".to_owned();
@@ -759,10 +759,6 @@ impl Batch {
 
 fn first_result(rows: Vec<RawRows>) -> Rows {
     Rows::from_raw(rows.into_iter().next().unwrap_or_default())
-}
-
-fn encoded_len(transaction: &quorate_sql::Statements) -> usize {
-    postcard::experimental::serialized_size(transaction).unwrap_or(usize::MAX)
 }
 
 /// Resolves the host names. Maps each address to the name that it was resolved from.

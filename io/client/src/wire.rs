@@ -1,6 +1,6 @@
 //! Framing of the native client protocol.
 //!
-//! Each frame is a 4-byte big-endian length followed by one postcard-encoded message of
+//! Each frame is a 4-byte big-endian length followed by one encoded message of
 //! `quorate_sql::client`. The client's first message is a [`Hello`].
 //!
 //! Lengths are untrusted: an oversized frame is rejected before memory is allocated for it, and so
@@ -99,10 +99,7 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
             let buffer = self.frames.read_buffer_mut();
             *buffer = BytesMut::from(&buffer[..]);
         }
-        Some(match postcard::take_from_bytes(&frame) {
-            Ok((message, [])) => Ok(message),
-            Ok(_) | Err(_) => Err(WireError::Malformed),
-        })
+        Some(quorate_codec::decode(&frame).map_err(|_| WireError::Malformed))
     }
 
     /// Returns how many bytes of the next message are buffered.
@@ -159,8 +156,7 @@ pub async fn write(
 /// # Panics
 /// Does not panic in practice: messages always encode, and none reaches 4 GiB.
 pub fn frame<T: Serialize>(message: &T, out: &mut BytesMut) {
-    let encoded = postcard::to_allocvec(message);
-    let encoded = encoded.unwrap_or_else(|error| unreachable!("messages always encode: {error}"));
+    let encoded = quorate_codec::encode(message);
     out.reserve(4 + encoded.len());
     out.put_u32(u32::try_from(encoded.len()).unwrap_or(u32::MAX));
     out.extend_from_slice(&encoded);

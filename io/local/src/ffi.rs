@@ -55,7 +55,7 @@ pub unsafe extern "C" fn quorate_local_open(
     }
     // SAFETY: guaranteed by the caller.
     let input = unsafe { std::slice::from_raw_parts(input, length) };
-    let (release, directory): (&str, &[u8]) = postcard::from_bytes(input).ok()?;
+    let (release, directory): (&str, &[u8]) = quorate_codec::decode(input).ok()?;
     let open = || Box::new(LocalReader::new(OsStr::from_bytes(directory).into()));
     (release == env!("CARGO_PKG_VERSION")).then(open)
 }
@@ -80,7 +80,7 @@ pub unsafe extern "C" fn quorate_local_observe(
     // SAFETY: guaranteed by the caller.
     let input = unsafe { std::slice::from_raw_parts(input, length) };
     let _call = CALLS.read();
-    reader.observe(postcard::from_bytes(input).unwrap_or(Observation::Unknown));
+    reader.observe(quorate_codec::decode(input).unwrap_or(Observation::Unknown));
 }
 
 /// Calls [`LocalReader::read`], and passes the response, if there is one, to `respond`.
@@ -101,8 +101,11 @@ pub unsafe extern "C" fn quorate_local_read(
     // A panic drops the connection that the read was using.
     let response = catch_unwind(AssertUnwindSafe(|| {
         let _call = CALLS.read();
-        let (level, statements): (_, Statements) = postcard::from_bytes(input).ok()?;
-        postcard::to_extend(&reader.read(level, &statements.into())?, Vec::with_capacity(512)).ok()
+        let (level, statements): (_, Statements) = quorate_codec::decode(input).ok()?;
+        Some(quorate_codec::append(
+            &reader.read(level, &statements.into())?,
+            Vec::with_capacity(512),
+        ))
     }));
     if let Ok(Some(bytes)) = response {
         // SAFETY: guaranteed by the caller.

@@ -281,8 +281,9 @@ impl BackupStore {
         let path = self.segment_path(timeline, segment.name());
         let file = names::segment_file(segment.name());
         let encode = move || {
-            let plain = postcard::to_extend(&segment, [SEGMENT_MAGIC, &[SEGMENT_FORMAT]].concat());
-            recipients.encode_segment(&file, &plain.map_err(std::io::Error::other)?)
+            let plain =
+                quorate_codec::append(&segment, [SEGMENT_MAGIC, &[SEGMENT_FORMAT]].concat());
+            recipients.encode_segment(&file, &plain)
         };
         let bytes = tokio::task::spawn_blocking(encode).await.map_err(std::io::Error::other)??;
         self.put(&path, bytes).await
@@ -327,7 +328,7 @@ impl BackupStore {
             }
             None => return Err(damaged(path, "it is not a log segment")),
         };
-        let segment: Segment = postcard::from_bytes(body).map_err(|error| damaged(path, error))?;
+        let segment: Segment = quorate_codec::decode(body).map_err(|error| damaged(path, error))?;
         if segment.name() != name {
             return Err(damaged(path, "its content does not match its name"));
         }

@@ -1,9 +1,9 @@
 //! Encodes batches of [`StorageOp`]s as the payload and the manifest of a frame.
 //!
-//! The manifest is the list of a frame's [`Change`]s, in postcard encoding. In the payload, each
+//! The manifest is the encoded list of a frame's [`Change`]s. In the payload, each
 //! log entry is a separate *item*, so that it can be read back by its location. An item is
-//! `length u32 | crc32c u32 | postcard bytes`, little-endian, where the length and checksum cover
-//! the postcard bytes.
+//! `length u32 | crc32c u32 | encoded bytes`, little-endian, where the length and checksum cover
+//! the encoded bytes.
 
 use quorate_core::raft::{Entry, Index, Payload, Snapshot};
 use quorate_core::{
@@ -170,8 +170,7 @@ impl Batch {
 
     /// Encodes the changes.
     pub(super) fn manifest(&self) -> Vec<u8> {
-        postcard::to_allocvec(&self.changes)
-            .unwrap_or_else(|error| unreachable!("changes always encode: {error}"))
+        quorate_codec::encode(&self.changes)
     }
 
     /// The last identity that the batch records.
@@ -205,8 +204,7 @@ impl Change {
 pub(super) fn encode_item(mut bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     let offset = bytes.len();
     bytes.extend_from_slice(&[0; ITEM_HEADER_BYTES]);
-    let mut bytes = postcard::to_extend(value, bytes)
-        .unwrap_or_else(|error| unreachable!("an item always encodes: {error}"));
+    let mut bytes = quorate_codec::append(value, bytes);
     let body = &bytes[offset + ITEM_HEADER_BYTES..];
     let (length, crc) = (u32::try_from(body.len()).unwrap_or(u32::MAX), crc32c::crc32c(body));
     bytes[offset..offset + 4].copy_from_slice(&length.to_le_bytes());
@@ -235,6 +233,5 @@ pub(super) fn decode_changes(manifest: &[u8]) -> Option<Vec<Change>> {
 }
 
 fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
-    rest.is_empty().then_some(value)
+    quorate_codec::decode(bytes).ok()
 }

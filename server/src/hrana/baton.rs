@@ -15,8 +15,7 @@ use super::errors::HranaRejection;
 use super::stream::StreamState;
 
 pub(super) fn encode(state: &StreamState, key: &[u8; 32]) -> String {
-    let payload = postcard::to_allocvec(state);
-    let mut bytes = payload.unwrap_or_else(|error| unreachable!("streams always encode: {error}"));
+    let mut bytes = quorate_codec::encode(state);
     bytes.extend(*blake3::keyed_hash(key, &bytes).as_bytes());
     BASE64.encode(bytes)
 }
@@ -33,7 +32,7 @@ pub(super) fn decode(baton: &str, key: &[u8; 32]) -> Result<StreamState, HranaRe
              it has moved between a proxy and a node",
         ));
     }
-    postcard::from_bytes(payload).map_err(|_| malformed())
+    quorate_codec::decode(payload).map_err(|_| malformed())
 }
 
 #[cfg(test)]

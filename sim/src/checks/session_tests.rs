@@ -29,7 +29,7 @@ fn execution(
     acknowledged: u64,
     result: &Result<Vec<Rows>, SqlError>,
 ) -> SessionRecords {
-    let response = postcard::to_allocvec(&Outcome::from(result.clone())).expect("encodes").into();
+    let response = quorate_codec::encode(&Outcome::from(result.clone())).into();
     let executed = vec![ExecutedRequest { key: ID.key(), sequence, acknowledged, response }];
     SessionRecords { time: 10 * sequence, executed, ..SessionRecords::default() }
 }
@@ -124,7 +124,7 @@ fn detects_copy_with_wrong_session_records() {
     let outcome = Ok(rows());
     sessions.apply_records(at(5), &execution(1, 0, &outcome)).expect("once");
     sessions.apply_records(at(6), &execution(2, 1, &outcome)).expect("once");
-    let answer: Bytes = postcard::to_allocvec(&Outcome::from(outcome)).expect("encodes").into();
+    let answer: Bytes = quorate_codec::encode(&Outcome::from(outcome)).into();
     let session = |sequences: &[u64], last_used, acknowledged| Session {
         term: Term(2),
         user: UserId::ADMIN_TOKEN,

@@ -50,8 +50,7 @@ fn empty(index: u64, term: u64) -> Entry {
 }
 
 fn data(index: u64, term: u64, command: &ConfigCommand) -> Entry {
-    // Core encodes log entries with postcard.
-    entry(index, term, Payload::Data(postcard::to_allocvec(command).expect("encodes").into()))
+    entry(index, term, Payload::Data(quorate_codec::encode(command).into()))
 }
 
 fn addresses() -> Addresses {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::database_map::{DatabaseMap, encoded_bytes};
+use super::database_map::DatabaseMap;
 use super::recipients::BackupRecipients;
 use super::reservation::ImportReservation;
 use super::restoration::Restoration;
@@ -199,7 +199,7 @@ impl Configuration {
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         let rest = Self { databases: DatabaseMap::default(), ..self.clone() };
-        encoded_bytes(&rest) + self.databases.encoded_growth()
+        quorate_codec::encoded_len(&rest) + self.databases.encoded_growth()
     }
 
     /// Looks up a server by name.

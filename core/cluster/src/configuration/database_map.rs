@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use postcard::ser_flavors::Size;
+use quorate_codec::encoded_len;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::database::Database;
@@ -141,13 +141,13 @@ impl DatabaseMap {
 
     /// By how many bytes its encoding exceeds that of an empty map.
     pub(super) fn encoded_growth(&self) -> usize {
-        self.bytes + encoded_bytes(&self.len()) - encoded_bytes(&0_usize)
+        self.bytes + encoded_len(&self.len()) - encoded_len(&0_usize)
     }
 
     /// Adds or replaces a database.
     pub(super) fn insert(&mut self, name: &str, database: Database) {
         let database = Arc::new(database);
-        self.bytes += encoded_bytes(&(name, &database));
+        self.bytes += encoded_len(&(name, &database));
         holders(&database).for_each(|node| *self.copies.entry(node).or_default() += 1);
         match self.by_name.insert(name.to_owned(), Arc::clone(&database)) {
             Some(before) => self.forget(name, &before, Some(&database)),
@@ -176,7 +176,7 @@ impl DatabaseMap {
     }
 
     fn forget(&mut self, name: &str, before: &Database, after: Option<&Database>) {
-        self.bytes -= encoded_bytes(&(name, before));
+        self.bytes -= encoded_len(&(name, before));
         for node in holders(before) {
             match self.copies_on(node) {
                 1 => self.copies.remove(&node),
@@ -191,12 +191,6 @@ impl DatabaseMap {
 /// The server of each copy in `database`.
 fn holders(database: &Database) -> impl Iterator<Item = NodeId> {
     database.shards.values().flat_map(|shard| shard.copies.keys().copied())
-}
-
-/// The size of `value` on the wire and on disk.
-pub(super) fn encoded_bytes(value: &impl Serialize) -> usize {
-    let size = postcard::serialize_with_flavor(value, Size::default());
-    size.unwrap_or_else(|e| unreachable!("encoding cannot fail: {e}"))
 }
 
 impl<S: AsRef<str> + ?Sized> Index<&S> for DatabaseMap {
@@ -257,9 +251,9 @@ mod tests {
             for numbers in steps {
                 let before = config.clone();
                 config = numbers.into_iter().fold(config, |config, number| toggle(&config, number));
-                let bytes = postcard::to_allocvec(&config).unwrap();
+                let bytes = quorate_codec::encode(&config);
                 prop_assert_eq!(config.encoded_bytes(), bytes.len());
-                prop_assert_eq!(&postcard::from_bytes::<Configuration>(&bytes).unwrap(), &config);
+                prop_assert_eq!(&quorate_codec::decode::<Configuration>(&bytes).unwrap(), &config);
 
                 let (old, new) = (&before.databases, &config.databases);
                 let mut differing = Vec::from_iter(old.keys().chain(new.keys()).map(String::as_str));

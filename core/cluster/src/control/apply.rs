@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::config_log::{decode_command, decode_exact, dry_run};
+use super::config_log::{decode_command, dry_run};
 use crate::api::{Event, Output, StopReason};
 use crate::cluster::Cluster;
 use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
@@ -22,12 +22,12 @@ impl Cluster {
                 .stop(host, StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
         }
         if let Some(snapshot) = raft.take_restored() {
-            match decode_exact::<Option<Configuration>>(&snapshot.data) {
-                Some(config) => {
+            match quorate_codec::decode(&snapshot.data) {
+                Ok(config) => {
                     self.set_config(config);
                     self.on_config_changed(host);
                 }
-                None => return self.stop(host, StopReason::NewerRelease),
+                Err(_) => return self.stop(host, StopReason::NewerRelease),
             }
         }
         while let Some(entry) = self.raft.as_mut().and_then(|raft| raft.take_committed()) {
@@ -50,8 +50,7 @@ impl Cluster {
         let shards = self.cluster_config.as_ref().map_or(0, |it| it.databases.shard_count());
         let interval = self.config.limits.entries_before_snapshot.max(shards as u64 / 8);
         if raft.applied().0 >= raft.snapshot().index.0 + interval {
-            let data = postcard::to_allocvec(&self.cluster_config);
-            let data = data.unwrap_or_else(|e| unreachable!("encoding cannot fail: {e}"));
+            let data = quorate_codec::encode(&self.cluster_config);
             raft.compact(data.into());
         }
     }

@@ -14,20 +14,14 @@ use crate::schedule::Schedule;
 /// Encodes a command as the data of a log entry.
 #[must_use]
 pub fn encode_command(command: &ConfigCommand) -> Bytes {
-    let bytes = postcard::to_allocvec(command);
-    bytes.unwrap_or_else(|e| unreachable!("encoding a command cannot fail: {e}")).into()
+    quorate_codec::encode(command).into()
 }
 
 /// Decodes the command in a configuration log entry. Returns `None` if this release does not know
 /// it.
 #[must_use]
 pub fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
-    decode_exact(data)
-}
-
-/// Also fails on trailing bytes, which a newer release may have appended.
-pub(super) fn decode_exact<T: serde::de::DeserializeOwned>(data: &[u8]) -> Option<T> {
-    postcard::take_from_bytes(data).ok().filter(|(_, rest)| rest.is_empty()).map(|(value, _)| value)
+    quorate_codec::decode(data).ok()
 }
 
 /// Appends an encoded command to the configuration log if this node leads it.

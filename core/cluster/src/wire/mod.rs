@@ -429,8 +429,7 @@ pub fn encode_packet(packet: &Packet) -> Vec<u8> {
         }
         _ => 0,
     };
-    postcard::to_extend(&(PACKET_TAG, packet), Vec::with_capacity(PACKET_BYTES_TYPICAL + entries))
-        .unwrap_or_else(|e| unreachable!("a packet always encodes: {e}"))
+    quorate_codec::append(&(PACKET_TAG, packet), Vec::with_capacity(PACKET_BYTES_TYPICAL + entries))
 }
 
 /// Decodes a packet that occupies all of `bytes`.
@@ -449,8 +448,7 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
 /// Encodes an announcement, prefixed with [`DATAGRAM_MAGIC`].
 #[must_use]
 pub fn encode_announce(announce: &Announce) -> Vec<u8> {
-    let bytes = postcard::to_extend(announce, DATAGRAM_MAGIC.to_vec())
-        .unwrap_or_else(|e| unreachable!("an announcement always encodes: {e}"));
+    let bytes = quorate_codec::append(announce, DATAGRAM_MAGIC.to_vec());
     debug_assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
     bytes
 }
@@ -471,8 +469,7 @@ pub fn decode_announce(bytes: &[u8]) -> Result<Announce, WireError> {
 /// # Errors
 /// [`WireError::Malformed`] if the input is invalid or has trailing bytes.
 pub fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| WireError::Malformed)?;
-    if rest.is_empty() { Ok(value) } else { Err(WireError::Malformed) }
+    quorate_codec::decode(bytes).map_err(|_| WireError::Malformed)
 }
 
 /// The 64-bit FNV-1a hash of a group name, used in announcements. It only separates groups on one

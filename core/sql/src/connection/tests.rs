@@ -426,8 +426,8 @@ fn serialized_connection_continues_its_transaction() {
     let change = StateChange { last_insert_rowid: 9, temp, ..StateChange::default() };
     it.respond(with_state(Reply::Stepped { rows: Vec::new() }, change));
     it.ok(INSERT, &[Op::Step(ID, 1)]);
-    let bytes = postcard::to_allocvec(&it.connection).unwrap();
-    let before = std::mem::replace(&mut it.connection, postcard::from_bytes(&bytes).unwrap());
+    let bytes = quorate_codec::encode(&it.connection);
+    let before = std::mem::replace(&mut it.connection, quorate_codec::decode(&bytes).unwrap());
     assert_eq!(it.connection, before);
     it.ok(SELECT, &[Op::Step(ID, 2)]);
     assert_eq!((it.sent_state().last_insert_rowid, &it.sent_state().temp[..]), (9, &[1, 2][..]));

@@ -297,7 +297,7 @@ pub fn decode_changes(mut bytes: &[u8]) -> Result<Vec<Change>, MalformedFeed> {
     let (mut tables, mut changes) = (Vec::<Arc<Table>>::new(), Vec::new());
     while !bytes.is_empty() {
         let item: Item<Table, RowImage<'_>, Box<SchemaChange>>;
-        (item, bytes) = postcard::take_from_bytes(bytes)?;
+        (item, bytes) = quorate_codec::take(bytes)?;
         match item {
             Item::Table(number, table) => {
                 tables.truncate(number);

@@ -38,8 +38,8 @@ pub fn is_selected(names: &[String], table: &str) -> bool {
 #[error("the change feed cannot be decoded; turn it off and on again to begin a new one")]
 pub struct MalformedFeed;
 
-impl From<postcard::Error> for MalformedFeed {
-    fn from(_: postcard::Error) -> Self {
+impl From<quorate_codec::Error> for MalformedFeed {
+    fn from(_: quorate_codec::Error) -> Self {
         Self
     }
 }

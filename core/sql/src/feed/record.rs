@@ -49,7 +49,7 @@ impl Entry {
     /// The row is not a record.
     pub fn decode(key: i64, header: &[u8]) -> Result<Self, MalformedFeed> {
         let sequence = u64::try_from(key).map_err(|_| MalformedFeed)?;
-        Ok(Self { sequence, header: postcard::from_bytes(header)? })
+        Ok(Self { sequence, header: quorate_codec::decode(header)? })
     }
 
     /// The position at its end.
@@ -88,7 +88,7 @@ pub(super) fn decode_answer<T: DeserializeOwned>(
     results: &[Rows],
 ) -> Result<Option<T>, MalformedFeed> {
     match results.first().and_then(|it| it.rows.first()?.first()) {
-        Some(Value::Blob(bytes)) => Ok(postcard::from_bytes(bytes)?),
+        Some(Value::Blob(bytes)) => Ok(quorate_codec::decode(bytes)?),
         _ => Err(MalformedFeed),
     }
 }

@@ -66,8 +66,7 @@ impl Cell<'_> {
             }
             whole => (whole, None),
         };
-        let encoded = postcard::to_extend(&first, std::mem::take(out));
-        *out = encoded.unwrap_or_else(|error| unreachable!("cells always encode: {error}"));
+        *out = quorate_codec::append(&first, std::mem::take(out));
         rest
     }
 
@@ -126,12 +125,12 @@ impl CellDecoder {
     /// # Errors
     /// [`MalformedCell`] if the data is invalid.
     pub fn next_cell(&mut self) -> Result<Option<Cell<'_>>, MalformedCell> {
-        match postcard::take_from_bytes(&self.buffer[self.decoded..]) {
+        match quorate_codec::take(&self.buffer[self.decoded..]) {
             Ok((cell, rest)) => {
                 self.decoded = self.buffer.len() - rest.len();
                 Ok(Some(cell))
             }
-            Err(postcard::Error::DeserializeUnexpectedEnd) => Ok(None),
+            Err(quorate_codec::Error::DeserializeUnexpectedEnd) => Ok(None),
             Err(_) => Err(MalformedCell),
         }
     }

@@ -28,7 +28,7 @@ struct Stored<'a> {
 
 fn stored_row<'a>((key, value): (&i64, &'a Value)) -> StoredRow<'a> {
     let Value::Blob(bytes) = value else { unreachable!("only this module writes the table") };
-    let (header, body) = postcard::from_bytes(bytes).unwrap_or_default();
+    let (header, body) = quorate_codec::decode(bytes).unwrap_or_default();
     StoredRow { key: *key, header, body }
 }
 
@@ -77,7 +77,7 @@ impl FeedRowsMut for Stored<'_> {
 
     fn insert(&mut self, StoredRow { key, header, body }: StoredRow<'_>) -> Result<(), SqlError> {
         self.free_rows = self.free_rows.saturating_sub(1);
-        let after = postcard::to_allocvec(&(header, body)).ok().map(Value::Blob);
+        let after = Some(Value::Blob(quorate_codec::encode(&(header, body))));
         self.apply(Change::Row { table: TABLE.to_owned(), key, before: None, after })
     }
 

@@ -199,8 +199,7 @@ impl MemoryEngine {
     #[must_use]
     pub fn to_file(&self) -> Vec<u8> {
         let content = (self.at, self.committed_tables(), &self.metadata);
-        let bytes = postcard::to_allocvec(&content);
-        bytes.unwrap_or_else(|e| unreachable!("content always encodes: {e}"))
+        quorate_codec::encode(&content)
     }
 
     /// Loads a durable copy from the output of [`MemoryEngine::to_file`]. Returns `None` if it is
@@ -208,7 +207,7 @@ impl MemoryEngine {
     #[must_use]
     pub fn from_file(bytes: &[u8]) -> Option<Self> {
         let ((at, tables, metadata), rest): ((Position, Tables, Metadata), &[u8]) =
-            postcard::take_from_bytes(bytes).ok()?;
+            quorate_codec::take(bytes).ok()?;
         rest.is_empty().then(|| Self::from_tables(at, tables, metadata))
     }
 
@@ -619,15 +618,14 @@ fn changed_bytes(changes: &[Change]) -> u64 {
 }
 
 fn encode(changes: &Vec<Change>) -> Bytes {
-    let bytes = postcard::to_allocvec(changes);
-    bytes.unwrap_or_else(|e| unreachable!("changes always encode: {e}")).into()
+    quorate_codec::encode(changes).into()
 }
 
 fn decode(at: Position, effects: &Bytes) -> Result<Vec<Change>, Fault> {
     if effects.is_empty() {
         return Ok(Vec::new());
     }
-    postcard::from_bytes(effects).map_err(|e| Fault::Unreadable { at, reason: e.to_string() })
+    quorate_codec::decode(effects).map_err(|e| Fault::Unreadable { at, reason: e.to_string() })
 }
 
 /// Passes the old and new values in `effects` to `change`, which returns whether it has changed one.

@@ -100,9 +100,7 @@ impl Watermark {
 }
 
 fn pack(shard: ShardId, at: Position) -> u64 {
-    let mut buffer = [0; 64];
-    let history = postcard::to_slice(&(shard, at.term, at.index.0 >> 32), &mut buffer);
-    let hash = blake3::hash(history.expect("five integers fit in the buffer"));
+    let hash = blake3::hash(&quorate_codec::encode(&(shard, at.term, at.index.0 >> 32)));
     u64::from_le_bytes(hash.as_bytes().as_chunks().0[0]) << 32 | at.index.0 & u64::from(u32::MAX)
 }
 

@@ -150,7 +150,7 @@ fn keep_most_urgent(conditions: &mut Vec<Condition>, bytes_max: usize) {
     sort_by_urgency(conditions);
     let mut bytes = 0;
     conditions.retain(|condition| {
-        bytes += postcard::to_allocvec(condition).map_or(bytes_max, |encoded| encoded.len());
+        bytes += quorate_codec::encoded_len(condition);
         bytes <= bytes_max
     });
 }

@@ -75,7 +75,7 @@ impl LocalReader {
     pub(crate) fn open(directory: &Path) -> Result<Self, String> {
         let release = env!("CARGO_PKG_VERSION");
         let reader = Library::get().and_then(|library| {
-            let input = postcard::to_allocvec(&(release, directory.as_os_str().as_bytes())).ok()?;
+            let input = quorate_codec::encode(&(release, directory.as_os_str().as_bytes()));
             // SAFETY: the bytes outlive the call.
             let reader = unsafe { (library.open)(input.as_ptr(), input.len()) };
             (!reader.is_null()).then(|| Self { library, reader })
@@ -86,7 +86,7 @@ impl LocalReader {
     }
 
     pub(crate) fn observe(&self, seen: Observation) {
-        let input = postcard::to_allocvec(&seen).unwrap_or_default();
+        let input = quorate_codec::encode(&seen);
         // SAFETY: the reader is open, and the bytes outlive the call.
         unsafe { (self.library.observe)(self.reader, input.as_ptr(), input.len()) }
     }
@@ -97,10 +97,10 @@ impl LocalReader {
             // SAFETY: the context is `response` below, and the bytes last for this call.
             unsafe {
                 let bytes = std::slice::from_raw_parts(bytes, length);
-                *context.cast::<Option<Response>>() = postcard::from_bytes(bytes).ok();
+                *context.cast::<Option<Response>>() = quorate_codec::decode(bytes).ok();
             }
         }
-        let input = postcard::to_extend(&(level, statements), Vec::with_capacity(512)).ok()?;
+        let input = quorate_codec::append(&(level, statements), Vec::with_capacity(512));
         let mut response: Option<Response> = None;
         let context = (&raw mut response).cast();
         // SAFETY: the reader is open, and the bytes and the context outlive the call.

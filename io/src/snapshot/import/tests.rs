@@ -22,7 +22,7 @@ fn sql(text: &str) -> Work {
 
 /// A verification mark entry, as `core` encodes it.
 fn mark() -> bytes::Bytes {
-    let mark = bytes::Bytes::from_static(&[1, 0, 0, 0, 0]);
+    let mark = bytes::Bytes::from_static(&[0b111, 1, 0b11, 0, 0, 0, 0]);
     assert!(is_mark(&mark), "the encoding of marks has changed");
     mark
 }

@@ -89,7 +89,7 @@ pub(crate) fn save(conn: &Connection, statements: &StatementCache) -> Result<Byt
     }
     let image = match read_objects(conn).map_err(sql_error)? {
         Some(objects) if objects.iter().all(|object| object.name == SEQUENCES) => Some(Vec::new()),
-        Some(objects) => postcard::to_allocvec(&objects).ok(),
+        Some(objects) => Some(quorate_codec::encode(&objects)),
         None => None,
     };
     image.filter(|image| image.len() <= IMAGE_BYTES_MAX).map(Bytes::from).ok_or_else(|| {
@@ -159,7 +159,7 @@ pub(crate) fn restore(
 ) -> Result<(), ExecError> {
     let objects: Vec<TempObject> = Some(image)
         .filter(|image| image.len() <= IMAGE_BYTES_MAX)
-        .and_then(|image| postcard::from_bytes(image).ok())
+        .and_then(|image| quorate_codec::decode(image).ok())
         .ok_or_else(malformed)?;
     // The rows were checked, or deliberately not checked, when they were written.
     let foreign_keys = conn.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY).map_err(fault)?;

@@ -70,8 +70,7 @@ impl Offer {
         let table = File::open(table_file::path(&self.path)).ok();
         let files = [&self.memory, &database, &wal].into_iter().chain(&table).map(File::as_fd);
         let LocalPermit { shard, generation, epoch, .. } = self.first;
-        let message = postcard::to_allocvec(&(compatibility(), shard, generation, epoch));
-        let message = message.map_err(|_| ErrorKind::InvalidInput)?;
+        let message = quorate_codec::encode(&(compatibility(), shard, generation, epoch));
         system::send(socket, &message, &Vec::from_iter(files)).map(drop)
     }
 }
@@ -95,8 +94,8 @@ impl SharedCopy {
     }
 
     fn decode(message: &[u8], mut files: impl Iterator<Item = File>) -> Option<Self> {
-        let (theirs, rest) = postcard::take_from_bytes::<&str>(message).ok()?;
-        let copy = postcard::from_bytes(rest).ok();
+        let (theirs, rest) = quorate_codec::take::<&str>(message).ok()?;
+        let copy = quorate_codec::decode(rest).ok();
         let (shard, generation, epoch) = copy.filter(|_| theirs == compatibility())?;
         let (board, name) = (Board::open(&files.next()?).ok()?, files.next()?);
         let path = PathBuf::from(format!("/proc/self/fd/{}", name.as_raw_fd()));

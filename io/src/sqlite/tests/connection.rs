@@ -229,8 +229,8 @@ fn temporary_objects_follow_their_client_to_any_copy() {
 fn forged_image_cannot_reach_the_database() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let image = |definition: &str| {
-        let object = ("x", definition, Vec::<String>::new(), Vec::<u8>::new());
-        postcard::to_allocvec(&vec![object]).unwrap()
+        let object = (0b1111_u8, "x", definition, Vec::<String>::new(), Vec::<u8>::new());
+        quorate_codec::encode(&vec![object])
     };
     for temp in [
         vec![0xff; 9],

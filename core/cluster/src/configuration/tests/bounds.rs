@@ -66,7 +66,7 @@ fn four_thousand_shards_fit_on_fifteen_servers() {
         config = after(&config, &database(number, 256, "+"));
     }
     let bytes = config.encoded_bytes();
-    assert_eq!(bytes, postcard::to_allocvec(&config).unwrap().len());
+    assert_eq!(bytes, quorate_codec::encode(&config).len());
     println!("4096 shards on 15 servers: {bytes} bytes");
     assert!(bytes < Configuration::BYTES_MAX, "{bytes}");
 }
@@ -117,7 +117,7 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     config.departed.extend((0..256).map(|n| (node(u128::MAX - n), departure)));
     let growth = config.encoded_bytes() - full;
     println!("largest configuration: {full} bytes, plus {growth} unchecked");
-    let data = postcard::to_allocvec(&Some(&config)).unwrap().into();
+    let data = quorate_codec::encode(&Some(&config)).into();
     let members: Vec<u128> = config.servers.keys().map(|id| id.0).collect();
     let mut membership = Membership::single_voter(node(1), config.version);
     membership.incoming.voters = nodes(&members);

@@ -349,8 +349,8 @@ proptest! {
                 let first = log_owners.entry(shard.shard.log).or_insert_with(|| is.clone());
                 prop_assert_eq!(first, &is, "the log belonged to another shard");
             }
-            let bytes = postcard::to_allocvec(after).unwrap();
-            prop_assert_eq!(&postcard::from_bytes::<Configuration>(&bytes).unwrap(), after);
+            let bytes = quorate_codec::encode(after);
+            prop_assert_eq!(&quorate_codec::decode::<Configuration>(&bytes).unwrap(), after);
         }
     }
 }

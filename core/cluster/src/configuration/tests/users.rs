@@ -226,6 +226,6 @@ fn users_survive_recovery_and_serialization() {
     let (cluster, survivor) = (ClusterId(9), NodeId(1));
     let recovered = after(&config, &ConfigCommand::Recover { cluster, survivor });
     assert_eq!(recovered.users, config.users);
-    let bytes = postcard::to_allocvec(&config).unwrap();
-    assert_eq!(postcard::from_bytes::<Configuration>(&bytes).unwrap(), config);
+    let bytes = quorate_codec::encode(&config);
+    assert_eq!(quorate_codec::decode::<Configuration>(&bytes).unwrap(), config);
 }
