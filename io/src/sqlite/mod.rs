@@ -215,6 +215,7 @@ impl SqliteEngine {
         files::wal::rewrite(&first, path)?;
         let conn = files::open::connect(path, ConnectionRole::Applier)?;
         let meta = files::open::check_format(&conn)?;
+        files::reindex::adapt(&conn)?;
         Ok(Self {
             path: path.to_owned(),
             executor: Executor::open(path, ConnectionRole::Executor, meta.foreign_keys)?,

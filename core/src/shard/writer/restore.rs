@@ -9,7 +9,7 @@ use crate::raft::ProposeError;
 use crate::shard::entry;
 use crate::shard::environment::not_owner;
 use crate::shard::types::StageId;
-use crate::sql::{Position, RequestError};
+use crate::sql::{Position, RequestError, SqlError, SqlErrorKind};
 
 /// The state of a requested restore entry.
 #[derive(Clone, PartialEq, Debug)]
@@ -76,6 +76,9 @@ impl Writer {
         let state = match leads {
             true if cx.env.sealed => RestoreState::Refused(RequestError::Busy),
             false => RestoreState::Refused(not_owner(cx.raft)),
+            true if let Some(reason) = &cx.env.policy.ddl_refusal => {
+                RestoreState::Refused(SqlError::new(SqlErrorKind::Unsupported, 0, reason).into())
+            }
             true if !cx
                 .env
                 .policy

@@ -185,8 +185,8 @@ fn unsupported_schema_is_rejected_with_the_reason() {
             "_quorate_notes is not a valid Quorate internal table",
         ),
         (
-            "CREATE TABLE _quorate_meta (id, format); INSERT INTO _quorate_meta VALUES (1, 4)",
-            "format 4, but this version supports format 3",
+            "CREATE TABLE _quorate_meta (id, format); INSERT INTO _quorate_meta VALUES (1, 5)",
+            "format 5, but this version supports format 4",
         ),
     ];
     let latin = "PRAGMA writable_schema = ON; INSERT INTO sqlite_schema VALUES('view', 'v', 'v', 0,

@@ -9,6 +9,7 @@ mod pacer;
 pub(crate) mod pinned;
 pub(crate) mod pins;
 pub(super) mod read_ahead;
+pub(super) mod reindex;
 pub(crate) mod snapshot;
 pub(crate) mod sync;
 pub(crate) mod temp;

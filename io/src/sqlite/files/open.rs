@@ -31,7 +31,7 @@ pub(crate) const RECORDS: &str = "_quorate_notes";
 /// newest sessions, so a commit usually writes one page for both.
 const POSITION_KEY: i64 = i64::MAX;
 /// The format version of both internal tables.
-pub(crate) const FORMAT: i64 = 3;
+pub(crate) const FORMAT: i64 = 4;
 /// Maximum number of columns in a table. Internal queries that add the rowid allow one more.
 pub(crate) const COLUMNS_MAX: i32 = 2_000;
 /// Maximum length of a `LIKE` or `GLOB` pattern. Matching can take this many uninterruptible steps
@@ -134,11 +134,12 @@ pub(crate) fn create(path: &Path) -> Result<(), Fault> {
 
 /// The script that creates the internal tables, with no log position and no records.
 pub(crate) fn create_tables_sql() -> String {
+    let engine = super::reindex::engine();
     format!(
         "BEGIN;
          CREATE TABLE {META}(id INTEGER PRIMARY KEY CHECK (id = 1), format INTEGER NOT NULL,
-           foreign_keys INTEGER NOT NULL);
-         INSERT INTO {META} VALUES(1, {FORMAT}, 1);
+           foreign_keys INTEGER NOT NULL, engine TEXT);
+         INSERT INTO {META} VALUES(1, {FORMAT}, 1, '{engine}');
          CREATE TABLE {RECORDS}(key INTEGER PRIMARY KEY, value BLOB NOT NULL);
          INSERT INTO {RECORDS} VALUES({POSITION_KEY}, zeroblob(16));
          COMMIT;"
@@ -305,8 +306,10 @@ pub(crate) fn check_format(conn: &Connection) -> Result<Meta, Fault> {
     let format: i64 =
         conn.query_row("SELECT format FROM _quorate_meta", [], |row| row.get(0)).map_err(fault)?;
     if format != FORMAT {
-        return Err(Fault::Corrupt(format!(
-            "the copy has format {format}, but this version supports format {FORMAT}"
+        // A corrupt copy would be replaced, and a corrupt backup skipped.
+        return Err(Fault::Io(format!(
+            "the copy has format {format}, but this version supports format {FORMAT}; use the \
+             release that wrote it"
         )));
     }
     read_meta(conn).map_err(fault)

@@ -357,3 +357,33 @@ fn a_committed_index_mismatch_fails_the_statement_and_reindex_repairs_it() {
     copies.run(&["DELETE FROM t"]);
     copies.finish();
 }
+
+/// A closed copy whose rows were inserted by an engine in which `a * 2` is `a * 3`.
+fn written_by_another_engine(directory: &tempfile::TempDir, script: &str) -> std::path::PathBuf {
+    let copy = SqliteEngine::create(&directory.path().join("copy.sqlite")).unwrap();
+    open_sealing(copy.path()).execute_batch(script).unwrap();
+    let write = "INSERT INTO t VALUES (1), (2); UPDATE _quorate_meta SET engine = 'another'";
+    write_with_expression(&copy, "a * 2", "a * 3", write);
+    copy.path().to_owned()
+}
+
+#[test]
+fn opening_rebuilds_the_indexes_of_another_engine() {
+    for index in ["(a * 2)", "(v)", "(a) WHERE a * 2 > 2"] {
+        let directory = tempfile::tempdir().unwrap();
+        let script = format!("CREATE TABLE t(a, v AS (a * 2)); CREATE INDEX \"i i\" ON t{index}");
+        let copy = SqliteEngine::open(&written_by_another_engine(&directory, &script)).unwrap();
+        assert_eq!(query(&copy, "PRAGMA integrity_check"), [[text("ok")]], "{index}");
+    }
+}
+
+#[test]
+fn rows_that_this_engine_takes_for_duplicates_keep_a_copy_closed() {
+    let directory = tempfile::tempdir().unwrap();
+    let script = "CREATE TABLE t(a); CREATE UNIQUE INDEX i ON t(a * 2 % 2)";
+    let path = written_by_another_engine(&directory, script);
+    for _ in 0..2 {
+        let fault = SqliteEngine::open(&path).err().unwrap();
+        assert!(matches!(&fault, Fault::Io(text) if text.contains("index 'i'")), "{fault}");
+    }
+}
