@@ -76,7 +76,7 @@ pub use quorate_cluster::{
     Input as ClusterInput, NoQuorum, State, StopReason, Timings, Transition, Usage, configuration,
 };
 pub use quorate_raft::{self as raft, marks};
-use quorate_raft::{history, ids, protocol, storage, time};
+use quorate_raft::{history, ids, storage, time, version};
 pub use quorate_sql::{self as sql, client, connection, spool};
 
 pub use history::{History, LogConflict, PeerRecord, WriteMark};
@@ -87,7 +87,6 @@ pub use ids::{
 pub use node::{
     Command, CommandError, CommandReply, Event, Input, Node, NodeConfig, Output, Status, SyncMethod,
 };
-pub use protocol::Protocol;
 pub use raft::Limits;
 pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{
@@ -95,4 +94,5 @@ pub use storage::{
     UnloadedEntries, Window,
 };
 pub use time::{Time, WallTime};
-pub use versions::{MIGRATION_ADVICE, SqliteVersion};
+pub use version::{ClusterVersion, Release, VersionMismatch, Versions};
+pub use versions::SqliteVersion;

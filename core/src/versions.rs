@@ -1,12 +1,8 @@
-//! The versions of SQLite and of builds, as nodes report them to each other and to operators.
+//! The version of SQLite, as nodes report it to each other and to operators.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
-
-/// The next step for an operator whose data or servers are of an incompatible build.
-pub const MIGRATION_ADVICE: &str = "to move a database, run `quorate backup` with the build that \
-    wrote it, then `quorate db create --from` or `quorate restore` on a cluster of the other build";
 
 /// A version of SQLite, encoded like `SQLITE_VERSION_NUMBER`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

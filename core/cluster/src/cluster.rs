@@ -389,6 +389,12 @@ impl Cluster {
     }
 
     fn on_peer_info(&mut self, host: &mut dyn Host, link: LinkId, peer: NodeId, info: &PeerInfo) {
+        if info.cluster.is_some()
+            && info.cluster == self.identity.cluster
+            && info.cluster_version > self.config.release.versions.newest
+        {
+            return self.stop(host, StopReason::NewerRelease);
+        }
         if let Some(link_state) = self.links.all.get_mut(&link) {
             link_state.info = Some(info.clone());
         }

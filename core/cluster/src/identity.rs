@@ -6,6 +6,7 @@ use crate::api::ClusterOptions;
 use crate::history::History;
 use crate::ids::{ClusterId, Incarnation, ServerProcess};
 use crate::storage::{Identity, StorageOp};
+use crate::version::ClusterVersion;
 
 /// The stored [`Identity`] and the current run of the process. Dereferences to the former.
 #[derive(Debug)]
@@ -27,7 +28,8 @@ impl LocalIdentity {
         writes: u64,
     ) -> Self {
         let number = identity.incarnations.last().map_or(0, |s| s.number).saturating_add(1);
-        let incarnation = Incarnation { writes_before: writes, ..Incarnation::new(number, nonce) };
+        let incarnation =
+            Incarnation { number, nonce, release: config.release, writes_before: writes };
         identity.incarnations.push(incarnation);
         if identity.incarnations.len() > Identity::INCARNATIONS_MAX {
             identity.incarnations.remove(0);
@@ -72,6 +74,14 @@ impl LocalIdentity {
         self.identity.cluster = Some(cluster);
         self.identity.name = Some(name);
         self.identity.import = None;
+    }
+
+    /// Records the cluster's version. Returns the write for that, if the version has risen.
+    pub(super) fn raise_version(&mut self, version: ClusterVersion) -> Option<StorageOp> {
+        (version > self.identity.cluster_version).then(|| {
+            self.identity.cluster_version = version;
+            self.storage_op()
+        })
     }
 
     /// The write that makes the current identity durable.

@@ -55,7 +55,7 @@ mod tests;
 pub mod wire;
 
 pub use quorate_raft as raft;
-use quorate_raft::{history, ids, marks, protocol, storage, time};
+use quorate_raft::{history, ids, marks, storage, time, version};
 
 pub use api::*;
 pub use cluster::Cluster;

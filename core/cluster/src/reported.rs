@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::api::{Event, NoQuorum};
-use crate::configuration::Rejection;
+use crate::configuration::{Configuration, Rejection};
 use crate::context::View;
 use crate::control::coordinator::membership_is_committed;
 use crate::ids::{ClusterId, ConfigVersion, Index, NodeId};
@@ -33,6 +33,8 @@ pub(crate) fn committed_membership_index(raft: &Raft) -> Option<Index> {
 /// This node's last reports, kept so that only changes are reported again.
 #[derive(Default, Debug)]
 pub(crate) struct Reported {
+    /// The checksum of the configuration with this version.
+    checksum: (ConfigVersion, u32),
     leaderless_since: Option<Time>,
     no_quorum: Option<NoQuorum>,
     is_config_current: bool,
@@ -42,6 +44,16 @@ pub(crate) struct Reported {
 }
 
 impl Reported {
+    pub(crate) fn update_checksum(&mut self, config: Option<&Configuration>) {
+        if let Some(config) = config.filter(|config| config.version != self.checksum.0) {
+            self.checksum = (config.version, config.checksum());
+        }
+    }
+
+    pub(crate) fn checksum(&self) -> u32 {
+        self.checksum.1
+    }
+
     /// Sets `PeerInfo::intends_to_stop` for the next packets.
     pub(crate) fn announce_stop(&mut self, is_intended: bool) {
         self.intends_to_stop = is_intended;

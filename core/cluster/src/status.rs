@@ -35,6 +35,7 @@ impl Cluster {
 
     pub(super) fn send_info(&mut self, replicas: &dyn Replicas, id: LinkId) {
         let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
+        self.reported.update_checksum(self.cluster_config.as_deref());
         let info = self.info_for(replicas, id, link.peer, link.info.as_ref());
         self.relay_config(id);
         let Some(link) = self.links.all.get_mut(&id) else { return };
@@ -92,6 +93,8 @@ impl Cluster {
             cluster: self.identity.known_cluster(),
             seeking: cx.is_seeking(),
             version: config.map(|c| c.version).unwrap_or_default(),
+            checksum: self.reported.checksum(),
+            cluster_version: self.identity.cluster_version,
             servers: config.map_or(0, |c| count(c.servers.len())),
             databases: config.map_or(0, |c| count(c.database_count_with_reserved())),
             coordinator: cx.known_coordinator(),
@@ -116,6 +119,15 @@ impl Cluster {
     #[must_use]
     pub fn local_peers(&self) -> &LocalPeers {
         &self.local_peers
+    }
+
+    /// The peers whose configuration differs from this node's, although it has the same version.
+    pub fn diverged_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.links.all.values().filter_map(|link| {
+            let (own, other) = link.info_sent.as_ref().zip(link.info.as_ref())?;
+            let is_comparable = own.cluster? == other.cluster? && own.version == other.version;
+            (is_comparable && own.checksum != other.checksum).then_some(link.peer)
+        })
     }
 
     /// When each peer was last heard from.

@@ -4,7 +4,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::Protocol;
+use crate::version::Release;
 
 macro_rules! id128 {
     ($(#[$doc:meta])* $name:ident) => {
@@ -143,8 +143,8 @@ pub struct Incarnation {
     /// A random value that distinguishes clones of a directory, whose counters would otherwise
     /// match.
     pub nonce: u64,
-    /// The protocol version of the running release.
-    pub protocol: Protocol,
+    /// The release that runs.
+    pub release: Release,
     /// The directory's write count when the incarnation began; see [`WriteMark`](crate::history::WriteMark).
     pub writes_before: u64,
 }
@@ -153,7 +153,7 @@ impl Incarnation {
     /// An incarnation of the current release, on a directory without writes.
     #[must_use]
     pub const fn new(number: u64, nonce: u64) -> Self {
-        Self { number, nonce, protocol: Protocol::CURRENT, writes_before: 0 }
+        Self { number, nonce, release: Release::CURRENT, writes_before: 0 }
     }
 }
 

@@ -26,10 +26,10 @@
 pub mod history;
 pub mod ids;
 pub mod marks;
-pub mod protocol;
 pub mod shards;
 pub mod storage;
 pub mod time;
+pub mod version;
 
 mod change;
 mod close;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::history::PeerRecord;
 use crate::ids::{ClusterId, Generation, Incarnation, Index, LogId, NodeId, Term};
 use crate::log_types::{Entry, LogRead, Membership, Payload, Snapshot, size_of_entry};
+use crate::version::{ClusterVersion, Versions};
 
 /// A node's identity and history. Always written as a whole.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -30,6 +31,9 @@ pub struct Identity {
     pub import: Option<PendingImport>,
     /// The latest incarnations, oldest first; at most [`Identity::INCARNATIONS_MAX`].
     pub incarnations: Vec<Incarnation>,
+    /// The highest cluster version that the node has applied. Only a release that supports it opens
+    /// the directory.
+    pub cluster_version: ClusterVersion,
 }
 
 /// The databases that a machine brings along from its dissolved cluster.
@@ -55,6 +59,7 @@ impl Identity {
             dissolved_from: Vec::new(),
             import: None,
             incarnations: Vec::new(),
+            cluster_version: Versions::SUPPORTED.oldest,
         }
     }
 

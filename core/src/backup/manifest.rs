@@ -8,6 +8,7 @@ use super::{Timeline, Uptime};
 use crate::configuration::{Configuration, Credentials, DatabaseRules, RecipientKeys, Role};
 use crate::ids::{ClusterId, ConfigVersion, LogId};
 use crate::time::WallTime;
+use crate::version::ClusterVersion;
 
 /// Identifies a manifest within the backup of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -33,6 +34,8 @@ impl ManifestName {
 pub struct Manifest {
     /// The cluster.
     pub cluster: ClusterId,
+    /// Its version.
+    pub cluster_version: ClusterVersion,
     /// Its group name.
     pub group: String,
     /// See [`Configuration::restored_from`].
@@ -70,6 +73,7 @@ impl Manifest {
         let servers = config.servers.values().map(|server| (server.name.clone(), server.role));
         Self {
             cluster: config.cluster,
+            cluster_version: config.cluster_version,
             group: config.group.clone(),
             restored_from: config.restored_from,
             servers: servers.collect(),

@@ -165,6 +165,8 @@ pub struct BackupCall {
     pub op: BackupOp,
     /// The keys to which a snapshot, segment or manifest is encrypted.
     pub recipients: BackupRecipients,
+    /// The version with which a segment is marked.
+    pub cluster_version: crate::ClusterVersion,
 }
 
 /// The value that a [`BackupOp`] returns.

@@ -57,3 +57,21 @@ pub fn encode_answer(answer: Option<impl Serialize>) -> Vec<u8> {
 fn encode(value: &impl Serialize, out: Vec<u8>) -> Vec<u8> {
     quorate_codec::append(value, out)
 }
+
+#[cfg(test)]
+mod encoding_tests {
+    use super::table;
+    use crate::sql::feed::*;
+
+    #[test]
+    fn encodings_match_the_recorded_schemas() {
+        quorate_codec::schema::Roots::default()
+            .with::<table::Definition>("definition")
+            .with::<record::Header>("header")
+            .with::<Item<Table, RowImage, Box<SchemaChange>>>("item")
+            .with::<Option<Page>>("page")
+            .with::<FeedHead>("head")
+            .with::<Option<Chunk>>("chunk")
+            .assert_recorded("feed", crate::ClusterVersion::NEWEST.0);
+    }
+}

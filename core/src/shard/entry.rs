@@ -9,7 +9,7 @@ use crate::ids::Index;
 
 /// The start of every entry. The kind and the time can be read without the session records.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Header<Records> {
+struct Header<Records> {
     kind: Kind,
     /// See [`commit_time`].
     time: Option<Stamp>,
@@ -220,5 +220,15 @@ mod tests {
         for invalid in [vec![], vec![5, 1], vec![1, 1], vec![2, 1], longer] {
             assert_eq!(decode(&Bytes::from(invalid)), None);
         }
+    }
+
+    #[test]
+    fn encodings_match_the_recorded_schemas() {
+        quorate_codec::schema::Roots::default()
+            .with::<Header<SessionRecords>>("entry")
+            .with::<crate::shard::session::Session>("session")
+            .with::<crate::sql::Outcome>("response")
+            .with::<crate::spool::Cell>("spool")
+            .assert_recorded("shard", crate::ClusterVersion::NEWEST.0);
     }
 }

@@ -296,3 +296,21 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
     };
     if within_bounds { Ok(packet) } else { Err(WireError::ListTooLong) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encodings_match_the_recorded_schemas() {
+        quorate_codec::schema::Roots::default()
+            .with::<Packet>("packet")
+            .with::<Announce>("datagram")
+            .with::<crate::StorageOp>("write")
+            .with::<crate::configuration::ConfigCommand>("command")
+            .with::<Option<crate::configuration::Configuration>>("configuration")
+            .with::<crate::backup::Segment>("backup segment")
+            .with::<crate::backup::Manifest>("backup manifest")
+            .assert_recorded("node", crate::ClusterVersion::NEWEST.0);
+    }
+}

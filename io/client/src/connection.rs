@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::wire::{self, Hello, MAGIC, MessageReader, RESPONSE_BYTES_MAX};
+use super::wire::{self, Hello, MessageReader, RESPONSE_BYTES_MAX};
 
 #[cfg(test)]
 mod tests;
@@ -235,7 +235,7 @@ async fn exchange_messages(
     let mut incoming = MessageReader::<_, ToClient>::new(&mut reader, RESPONSE_BYTES_MAX);
     let (mut out, mut needs_flush) = (BytesMut::new(), false);
     let mut progress = TransferProgress::default();
-    wire::frame(&Hello { magic: MAGIC, token }, &mut out);
+    wire::frame(&Hello::new(token), &mut out);
     loop {
         tokio::select! {
             biased;

@@ -11,6 +11,7 @@ use std::marker::PhantomData;
 
 use bytes::{BufMut as _, BytesMut};
 use futures_util::StreamExt as _;
+use quorate_raft::version::Versions;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -19,8 +20,8 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LengthDelimitedCodecEr
 
 /// The default port for native clients. A node uses it if it is free.
 pub const PORT: u16 = 2424;
-/// The first bytes of a [`Hello`], which identify the protocol and its version.
-pub const MAGIC: [u8; 5] = *b"QRTC\x0a";
+/// Identifies the protocol in a [`Hello`].
+const MAGIC: [u8; 4] = *b"QRTC";
 /// Maximum size of a [`Hello`] in bytes.
 pub const HELLO_BYTES_MAX: usize = 4096;
 /// Maximum size of a request in bytes. A node may be configured with a lower limit.
@@ -35,10 +36,25 @@ const RETAINED_BYTES_MAX: usize = 64 * 1024;
 /// The first message that a client sends.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// [`MAGIC`].
-    pub magic: [u8; 5],
+    magic: [u8; 4],
+    /// The cluster versions whose messages the client understands.
+    pub versions: Versions,
     /// A user's token, or the node's admin token.
     pub token: Option<String>,
+}
+
+impl Hello {
+    /// The hello of this release.
+    #[must_use]
+    pub fn new(token: Option<String>) -> Self {
+        Self { magic: MAGIC, versions: Versions::SUPPORTED, token }
+    }
+
+    /// Whether this release can serve the client.
+    #[must_use]
+    pub fn is_supported(&self) -> bool {
+        self.magic == MAGIC && Versions::SUPPORTED.check(self.versions).is_ok()
+    }
 }
 
 /// The first bytes of a TLS alert record (RFC 8446, section 5.1), which a TLS server sends in
@@ -205,5 +221,14 @@ mod tests {
         // A truncated frame.
         let error = incoming::<ToServer>(&bytes[..5]).next().await.unwrap().unwrap_err();
         assert!(matches!(error, WireError::Io(_)), "{error}");
+    }
+
+    #[test]
+    fn encodings_match_the_recorded_schemas() {
+        quorate_codec::schema::Roots::default()
+            .with::<Hello>("hello")
+            .with::<ToServer>("request")
+            .with::<ToClient>("response")
+            .assert_recorded("client", quorate_raft::version::ClusterVersion::NEWEST.0);
     }
 }

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 
 use object_store::path::Path;
-use quorate_core::ClusterId;
 use quorate_core::backup::{Manifest, ManifestName, Timeline};
+use quorate_core::{ClusterId, ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::encryption::AGE_MAGIC;
-use super::store::damaged;
+use super::store::{check_version, damaged};
 use super::{BackupError, BackupStore, Recipients, names};
 
 /// Contains a dot, which no database name does.
@@ -24,6 +24,12 @@ struct ManifestIndex {
     /// The BLAKE3 hash of the stored manifest, in hexadecimal.
     hash: String,
     timelines: BTreeSet<Timeline>,
+}
+
+/// The part of a manifest that every release can read.
+#[derive(Deserialize)]
+struct Versioned {
+    cluster_version: Option<ClusterVersion>,
 }
 
 impl BackupStore {
@@ -58,6 +64,9 @@ impl BackupStore {
         let path = self.manifest_path(cluster, name, MANIFEST_SUFFIX);
         let stored = self.get(&path).await?;
         let json = self.identities.decode_all((&path, stored.starts_with(AGE_MAGIC)), &stored)?;
+        let Versioned { cluster_version } =
+            serde_json::from_slice(&json).map_err(|error| damaged(&path, error))?;
+        check_version(&path, cluster_version.unwrap_or(ClusterVersion::UNRELEASED))?;
         let manifest: Manifest =
             serde_json::from_slice(&json).map_err(|error| damaged(&path, error))?;
         match manifest.cluster == cluster {

@@ -66,18 +66,13 @@ pub enum BackupError {
         /// A description of the problem.
         reason: String,
     },
-    /// An intact segment was written by an incompatible build.
-    #[error(
-        "unsupported backup format: {object} has format {found}, but this build reads format {}; \
-         restore the backup with the build that wrote it; {}",
-        store::SEGMENT_FORMAT,
-        quorate_core::MIGRATION_ADVICE
-    )]
-    Format {
+    /// An intact object was written by an incompatible release.
+    #[error("{object} {mismatch}")]
+    Version {
         /// The object's path in the store.
         object: String,
-        /// Its format version.
-        found: u8,
+        /// Its version and the readable ones.
+        mismatch: quorate_core::VersionMismatch,
     },
     /// The backup has no snapshot from which the target could be reached.
     #[error("{0}")]

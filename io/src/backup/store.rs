@@ -14,15 +14,13 @@ use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfi
 use quorate_core::backup::{
     Catalog, Segment, SegmentName, SnapshotName, Timeline, Uptime, Watermark,
 };
-use quorate_core::{ClusterId, NodeId};
+use quorate_core::{ClusterId, ClusterVersion, NodeId, Versions};
 
 use super::encryption::encrypted_segment;
 use super::{BackupError, Identities, Recipients, names};
 
-/// The first bytes of a decompressed segment, which [`SEGMENT_FORMAT`] follows.
+/// The first bytes of a decompressed segment, which a zero and the cluster version follow.
 const SEGMENT_MAGIC: &[u8] = b"QRTLOG";
-/// The format version of a segment and of the log entries in it.
-pub(super) const SEGMENT_FORMAT: u8 = 4;
 /// Contains a dot, which no database name does.
 const WATERMARKS: &str = "quorate.watermarks";
 const SNAPSHOTS: &str = "snapshots";
@@ -276,13 +274,13 @@ impl BackupStore {
         &self,
         timeline: &Timeline,
         segment: Segment,
+        version: ClusterVersion,
         recipients: Recipients,
     ) -> Result<(), BackupError> {
         let path = self.segment_path(timeline, segment.name());
         let file = names::segment_file(segment.name());
         let encode = move || {
-            let plain =
-                quorate_codec::append(&segment, [SEGMENT_MAGIC, &[SEGMENT_FORMAT]].concat());
+            let plain = quorate_codec::append(&segment, [SEGMENT_MAGIC, &[0, version.0]].concat());
             recipients.encode_segment(&file, &plain)
         };
         let bytes = tokio::task::spawn_blocking(encode).await.map_err(std::io::Error::other)??;
@@ -321,13 +319,12 @@ impl BackupStore {
         let encrypted = encrypted_segment(path, stored)?;
         let plain =
             self.identities.decode_all((path, encrypted.is_some()), encrypted.unwrap_or(stored))?;
-        let body = match plain.strip_prefix(SEGMENT_MAGIC).and_then(<[u8]>::split_first) {
-            Some((&SEGMENT_FORMAT, body)) => body,
-            Some((&found, _)) => {
-                return Err(BackupError::Format { object: path.to_string(), found });
-            }
+        let (version, body) = match plain.strip_prefix(SEGMENT_MAGIC) {
+            Some([0, version, body @ ..]) => (ClusterVersion(*version), body),
+            Some(body) => (ClusterVersion::UNRELEASED, body),
             None => return Err(damaged(path, "it is not a log segment")),
         };
+        check_version(path, version)?;
         let segment: Segment = quorate_codec::decode(body).map_err(|error| damaged(path, error))?;
         if segment.name() != name {
             return Err(damaged(path, "its content does not match its name"));
@@ -406,6 +403,14 @@ impl BackupStore {
 
 fn invalid(reason: impl ToString) -> BackupError {
     BackupError::Location(reason.to_string())
+}
+
+/// Refuses an object of a later release. Those of all earlier releases are readable.
+pub(super) fn check_version(path: &Path, version: ClusterVersion) -> Result<(), BackupError> {
+    let readable = Versions { oldest: ClusterVersion::FIRST, ..Versions::SUPPORTED };
+    readable
+        .check(version)
+        .map_err(|mismatch| BackupError::Version { object: path.to_string(), mismatch })
 }
 
 pub(super) fn damaged(path: &Path, reason: impl ToString) -> BackupError {

@@ -89,7 +89,12 @@ impl Fixture {
 
     fn call(&mut self, op: BackupOp) -> BackupOutput {
         self.worker.begin_input();
-        self.worker.call(BackupCall { id: 1, op, recipients: self.recipients.clone() });
+        self.worker.call(BackupCall {
+            cluster_version: quorate_core::ClusterVersion::NEWEST,
+            id: 1,
+            op,
+            recipients: self.recipients.clone(),
+        });
         self.results.blocking_recv().unwrap().outcome.unwrap()
     }
 
@@ -366,13 +371,17 @@ fn page_check_accepts_virtual_tables_and_functions_in_the_schema() {
 }
 
 #[test]
-fn segment_of_an_earlier_build_is_refused_with_advice() {
+fn segment_of_an_unsupported_version_is_refused_with_advice() {
     let mut fixture = Fixture::new();
     fixture.insert(1);
-    let earlier = zstd::encode_all(&b"QRTLOG\x01entries"[..], 1).unwrap();
-    std::fs::write(fixture.object(2, ".log.zst"), earlier).unwrap();
-    let message = fixture.rows(RestoreTarget::Index(Index(2))).unwrap_err();
-    assert!(message.contains("has format 1") && message.contains("`quorate backup`"), "{message}");
+    for (plain, advice) in
+        [(b"QRTLOG\x04\x01", "`quorate backup`"), (b"QRTLOG\0\xc8", "supports version 200")]
+    {
+        let stored = zstd::encode_all(&plain[..], 1).unwrap();
+        std::fs::write(fixture.object(2, ".log.zst"), stored).unwrap();
+        let message = fixture.rows(RestoreTarget::Index(Index(2))).unwrap_err();
+        assert!(message.contains(advice), "{message}");
+    }
 }
 
 #[test]
@@ -410,6 +419,7 @@ fn manifest(cluster: u128, version: u64, log: u64) -> (ManifestName, Arc<Manifes
     (
         name,
         Arc::new(Manifest {
+            cluster_version: quorate_core::ClusterVersion::NEWEST,
             cluster,
             group,
             restored_from,

@@ -125,7 +125,7 @@ impl Drop for BackupWorker {
 impl Shared {
     async fn execute(
         self: Arc<Self>,
-        BackupCall { id, op, recipients }: BackupCall,
+        BackupCall { id, op, recipients, cluster_version }: BackupCall,
         input_at: Instant,
     ) -> Result<BackupOutput, BackupError> {
         let store = &self.store;
@@ -155,7 +155,9 @@ impl Shared {
                 };
             }
             BackupOp::PutSegment(timeline, segment) => {
-                store.put_segment(&timeline, segment, self.parse(&recipients)?).await?
+                store
+                    .put_segment(&timeline, segment, cluster_version, self.parse(&recipients)?)
+                    .await?
             }
             BackupOp::Prune(timeline, keep) => {
                 let check =

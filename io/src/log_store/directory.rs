@@ -8,9 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use quorate_core::{ClusterId, Identity, NodeId, PendingImport, Recovered, StorageOp, Window};
+use quorate_core::{
+    ClusterId, ClusterVersion, Identity, NodeId, PendingImport, Recovered, StorageOp, Versions,
+    Window,
+};
 
-use super::error::{FORMAT_VERSION, StoreError, check_format};
+use super::error::{StoreError, check_format};
 use super::finding::CorruptionFinding;
 use super::fs::{FileSystem, RealFs, read_full, write_all};
 
@@ -19,6 +22,8 @@ use super::{BlockingStore, Completion, Options, Reader, Store};
 
 const LOCK: &str = "lock";
 const FORMAT: &str = "FORMAT";
+/// The first line of FORMAT, which the number follows.
+const VERSION_PREFIX: &str = "quorate cluster version ";
 pub(crate) const LOG: &str = "log";
 const BACKUP: &str = "backup";
 /// The archive directory, normally inside [`BACKUP`]. Archiving only renames, so if that is on
@@ -301,7 +306,7 @@ pub(super) fn open_log(
         };
     if format.is_none() {
         // FORMAT is written last, so its presence guarantees that the log exists.
-        write_small(&*fs, dir, FORMAT, format!("{FORMAT_VERSION}\nnode {}\n", log.node()))?;
+        write_format(&*fs, dir, log.node(), log.cluster_version())?;
     }
     // The record is still needed while the previous node occupies the directory.
     if read_predecessor(&*fs, dir)?.is_some_and(|predecessor| predecessor.node_id != log.node()) {
@@ -336,13 +341,27 @@ fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreE
     let path = dir.join(FORMAT);
     let Some(text) = read_small(fs, &path)? else { return Ok(None) };
     let mut lines = text.lines();
-    let version = lines.next().unwrap_or_default();
-    if version != FORMAT_VERSION {
-        let found = version.chars().take(40).collect();
-        return Err(StoreError::Format { dir: dir.to_owned(), found });
-    }
+    let unknown =
+        || StoreError::Format { dir: dir.to_owned(), found: text.chars().take(80).collect() };
+    let first = lines.next().filter(|line| line.starts_with("quorate ")).ok_or_else(unknown)?;
+    let version = match first.strip_prefix(VERSION_PREFIX) {
+        Some(number) => ClusterVersion(number.parse().map_err(|_| unknown())?),
+        None => ClusterVersion::UNRELEASED,
+    };
+    let checked = Versions::SUPPORTED.check(version);
+    checked.map_err(|mismatch| StoreError::Version { dir: dir.to_owned(), mismatch })?;
     let node = lines.next().and_then(|line| NodeId::parse(line.strip_prefix("node ")?));
-    node.map(Some).ok_or_else(|| StoreError::Format { dir: dir.to_owned(), found: text.clone() })
+    node.map(Some).ok_or_else(unknown)
+}
+
+/// Replaces FORMAT.
+pub(super) fn write_format(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    node: NodeId,
+    version: ClusterVersion,
+) -> Result<(), StoreError> {
+    write_small(fs, dir, FORMAT, format!("{VERSION_PREFIX}{version}\nnode {node}\n"))
 }
 
 impl Predecessor {

@@ -4,12 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_core::{LogId, NodeId, PersistId};
+use quorate_core::{LogId, NodeId, PersistId, VersionMismatch};
 use thiserror::Error;
-
-/// The format version of the data directory, stored in FORMAT. It covers the encodings of the
-/// log entries too.
-pub(super) const FORMAT_VERSION: &str = "quorate 15";
 
 /// An error that makes a data directory unusable.
 #[derive(Debug, Clone, Error)]
@@ -35,13 +31,19 @@ pub enum StoreError {
         /// The directory.
         dir: PathBuf,
     },
-    /// The directory was written in an unsupported format.
+    /// The directory was written by an incompatible release.
+    #[error("the data directory {} {mismatch}. Nothing was changed", dir.display())]
+    Version {
+        /// The directory.
+        dir: PathBuf,
+        /// Its version and the supported ones.
+        mismatch: VersionMismatch,
+    },
+    /// A marker file cannot be parsed.
     #[error(
-        "unsupported data directory format: {} has format {found:?}, but this release reads {:?}; \
-         nothing was changed; {}",
-        dir.display(),
-        FORMAT_VERSION,
-        quorate_core::MIGRATION_ADVICE
+        "{} has the unknown format {found:?}. Nothing was changed. Restore the file if you can, or run \
+         `quorate start --new-identity` to archive the contents and rejoin with a new id",
+        dir.display()
     )]
     Format {
         /// The directory.

@@ -235,3 +235,16 @@ pub(super) fn decode_changes(manifest: &[u8]) -> Option<Vec<Change>> {
 fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     quorate_codec::decode(bytes).ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encodings_match_the_recorded_schemas() {
+        quorate_codec::schema::Roots::default()
+            .with::<Vec<Change>>("manifest")
+            .with::<(LogId, Entry)>("entry")
+            .assert_recorded("log-store", quorate_core::ClusterVersion::NEWEST.0);
+    }
+}

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use quorate_core::{Identity, NodeId, Recovered, Window};
+use quorate_core::{ClusterVersion, Identity, NodeId, Recovered, Versions, Window};
 
 use super::checkpoint::{CheckpointPlan, Purpose};
 use super::error::{StoreError, check_format};
@@ -201,6 +201,12 @@ impl SegmentedLog {
         self.active.tail.header.node
     }
 
+    /// Returns the cluster version in the node's identity.
+    pub(super) fn cluster_version(&self) -> ClusterVersion {
+        let shared = self.shared.read().unwrap_or_else(PoisonError::into_inner);
+        shared.state.identity.as_ref().map_or(Versions::SUPPORTED.oldest, |it| it.cluster_version)
+    }
+
     /// Returns the state that other threads read.
     pub(super) fn shared(&self) -> Arc<RwLock<DurableState>> {
         Arc::clone(&self.shared)
@@ -260,6 +266,12 @@ impl SegmentedLog {
     }
 
     fn try_append(&mut self, group: &Batch) -> Result<(), StoreError> {
+        // An older release must refuse the directory before it holds anything of the new version.
+        if let Some((new, dir)) = group.identity().zip(self.dir.parent())
+            && new.cluster_version > self.cluster_version()
+        {
+            super::directory::write_format(&*self.fs, dir, new.node, new.cluster_version)?;
+        }
         let manifest = group.manifest();
         if self.active.end_after(group, &manifest) > self.options.segment_bytes
             && self.active.tail.offset > FIRST_FRAME

@@ -67,19 +67,13 @@ pub enum NetEvent {
 /// observed.
 #[derive(Debug, Error)]
 pub enum NetNotice {
-    /// A peer uses a different handshake version.
-    #[error(
-        "incompatible node protocol: {peer} uses version {theirs} and this node uses version \
-         {ours}; all servers of a cluster need the same one; {}",
-        quorate_core::MIGRATION_ADVICE
-    )]
+    /// A peer's release has no cluster version in common with this one.
+    #[error("the node at {peer} {mismatch}")]
     VersionMismatch {
         /// The peer's address.
         peer: SocketAddr,
-        /// The peer's version.
-        theirs: u16,
-        /// This node's version.
-        ours: u16,
+        /// The versions of both.
+        mismatch: quorate_core::VersionMismatch,
     },
     /// A node that is bound to loopback was asked to dial another host.
     #[error(

@@ -376,9 +376,7 @@ fn is_self(shared: &TransportState, established: &Established) -> bool {
 
 fn report_handshake_error(shared: &TransportState, peer: SocketAddr, error: HandshakeError) {
     let notice = match error {
-        HandshakeError::VersionMismatch { theirs, ours } => {
-            NetNotice::VersionMismatch { peer, theirs, ours }
-        }
+        HandshakeError::VersionMismatch(mismatch) => NetNotice::VersionMismatch { peer, mismatch },
         HandshakeError::NotQuorate => NetNotice::NotQuorate { peer },
         HandshakeError::Io(error) => return tracing::debug!(%peer, %error, "peer handshake failed"),
         HandshakeError::Refused => return,

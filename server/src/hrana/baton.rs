@@ -55,4 +55,11 @@ mod tests {
             assert!(decode(&baton[..index], &[1; 32]).is_err(), "{index} bytes");
         }
     }
+
+    #[test]
+    fn encodings_match_the_recorded_schemas() {
+        quorate_codec::schema::Roots::default()
+            .with::<StreamState>("baton")
+            .assert_recorded("baton", quorate_core::ClusterVersion::NEWEST.0);
+    }
 }

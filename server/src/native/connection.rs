@@ -13,9 +13,7 @@ use bytes::BytesMut;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_client::wire;
-use quorate_client::wire::{
-    HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
-};
+use quorate_client::wire::{HELLO_BYTES_MAX, Hello, MessageReader, REQUEST_BYTES_MAX, WireError};
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{DuplicateRequestId, Service, ToClient, ToServer};
@@ -33,8 +31,10 @@ use crate::auth::{Denial, Need, Peer, Principal, authenticate_client};
 use crate::http::{App, WRITE_TIMEOUT};
 
 /// The reason given to a client of another protocol version.
-const VERSION_REFUSAL: &str = "the client uses an incompatible protocol version; use the client \
-    library, shell or proxy of the server's build";
+const VERSION_REFUSAL: &str = concat!(
+    "the client is too old or too new; use the client library, shell or proxy of release ",
+    env!("CARGO_PKG_VERSION")
+);
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
 const BACKPRESSURE_BYTES: usize = 1024 * 1024;
@@ -92,7 +92,7 @@ pub(super) async fn serve(
     let hello = tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming.next()).await;
     let hello = match hello.map_err(|_| ConnectionError::HandshakeTimeout)? {
         None => return Ok(()),
-        Some(Ok(hello)) if hello.magic == MAGIC => hello,
+        Some(Ok(hello)) if hello.is_supported() => hello,
         Some(Ok(_)) | Some(Err(WireError::Malformed)) => {
             refuse(&mut writer, VERSION_REFUSAL, true).await?;
             return Err(ConnectionError::VersionMismatch);

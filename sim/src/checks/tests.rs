@@ -394,6 +394,8 @@ fn detects_welcome_sent_before_the_incarnation_is_durable() {
 
 fn info(cluster: ClusterId) -> Packet {
     Packet::Cluster(ClusterPacket::PeerInfo(PeerInfo {
+        checksum: 0,
+        cluster_version: quorate_core::ClusterVersion::FIRST,
         cluster: Some(cluster),
         seeking: false,
         version: ConfigVersion(1),

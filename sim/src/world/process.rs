@@ -185,6 +185,7 @@ impl World {
         };
         let request_memory = self.plan.databases.as_ref().and_then(|plan| plan.request_memory);
         let cluster = ClusterOptions {
+            release: quorate_core::Release::CURRENT,
             name: host_state.plan.name.clone(),
             group: host_state.plan.credentials.group_name(),
             default_password: false,

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use quorate_client::wire::{Hello, MAGIC, frame};
+use quorate_client::wire::{Hello, frame};
 use quorate_client::{Client, Error, ReadConsistency};
 use quorate_core::client::ToServer;
 use quorate_core::sql::{Consistency, Op, Request, Statement, Statements};
@@ -162,7 +162,7 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
         let mut stream = TcpStream::connect(&address).expect("a connection");
         stream.set_write_timeout(Some(Duration::from_secs(2))).expect("the timeout is set");
         let mut out = BytesMut::new();
-        frame(&Hello { magic: MAGIC, token: Some(token.clone()) }, &mut out);
+        frame(&Hello::new(Some(token.clone())), &mut out);
         // Each response is about 1 MB, so together they exceed the bound below.
         let big = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) \
                    SELECT hex(randomblob(500)) FROM n";

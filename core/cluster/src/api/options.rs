@@ -7,12 +7,15 @@ use crate::configuration::{Addresses, Defaults, Registration, Role};
 use crate::local_peers::LocalAccess;
 use crate::peers::seeds::SeedSource;
 use crate::raft::Limits;
+use crate::version::Release;
 
 /// The settings that a [`Cluster`](crate::Cluster) is started with.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
     /// The server name. `None` keeps the previous name, or uses `node-` and the short node id.
     pub name: Option<String>,
+    /// The release that the node runs: [`Release::CURRENT`], except in simulations.
+    pub release: Release,
     /// The group name.
     pub group: String,
     /// Whether the cluster password is the public default, which authenticates no peer.
@@ -52,6 +55,7 @@ impl ClusterOptions {
         let node = SocketAddr::from(([127, 0, 0, 1], port));
         Self {
             name: None,
+            release: Release::CURRENT,
             group: group.to_owned(),
             default_password: false,
             local_access: None,

@@ -181,9 +181,9 @@ pub enum StopReason {
     /// Writing to the data directory failed.
     #[error("the data directory can no longer be written: {0}")]
     StorageFailed(String),
-    /// The configuration log contains data that only a newer release can decode. Skipping it would
-    /// make this node diverge.
-    #[error("the cluster configuration was written by a newer release; upgrade this node")]
+    /// The cluster has a version that this release does not support, or its configuration log has
+    /// data that this release cannot decode. Skipping that would make this node diverge.
+    #[error("the cluster has been upgraded to a version that this release does not support")]
     NewerRelease,
 }
 

@@ -14,6 +14,7 @@ use super::server::{Registration, Role, Server};
 use super::signing::SignedTokens;
 use super::user::User;
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
+use crate::version::ClusterVersion;
 
 /// When an unreachable dynamic server is removed (`autoRemoveOfflineServers`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -97,6 +98,8 @@ pub struct Configuration {
     pub group: String,
     /// Increases by one with every change.
     pub version: ConfigVersion,
+    /// Says what servers may send and store, and how commands are applied.
+    pub cluster_version: ClusterVersion,
     /// Every server, by node id.
     pub servers: BTreeMap<NodeId, Server>,
     /// The defaults for joining servers.
@@ -200,6 +203,14 @@ impl Configuration {
     pub fn encoded_bytes(&self) -> usize {
         let rest = Self { databases: DatabaseMap::default(), ..self.clone() };
         quorate_codec::encoded_len(&rest) + self.databases.encoded_growth()
+    }
+
+    /// A checksum of the content, which is the same in every release. The time that it takes does not
+    /// depend on the number of databases.
+    #[must_use]
+    pub fn checksum(&self) -> u32 {
+        let rest = Self { databases: DatabaseMap::default(), ..self.clone() };
+        crc32c::crc32c(&quorate_codec::encode(&rest)).wrapping_add(self.databases.checksum())
     }
 
     /// Looks up a server by name.

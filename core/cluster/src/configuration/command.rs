@@ -17,6 +17,7 @@ use super::server::{Addresses, Impairment, Registration, Role, Server, ServerSta
 use super::signing::SigningChange;
 use super::user::UserChange;
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
+use crate::version::ClusterVersion;
 
 /// Why a server is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -336,6 +337,8 @@ pub enum ConfigCommand {
         /// [`Configuration::absent_holders`].
         stopped: BTreeSet<NodeId>,
     },
+    /// Raises the cluster version, if every server supports the new one.
+    Finalize(ClusterVersion),
 }
 
 impl ConfigCommand {
@@ -358,6 +361,7 @@ impl ConfigCommand {
                 | Self::DropShard { .. }
                 | Self::SetOwner { .. }
                 | Self::SetOffline { .. }
+                | Self::Finalize(_)
                 | Self::RecoverShard { .. }
                 | Self::User { .. }
                 | Self::Signing(_)

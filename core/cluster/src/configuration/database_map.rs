@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use quorate_codec::encoded_len;
+use quorate_codec::{encode, encoded_len};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::database::Database;
@@ -28,6 +28,8 @@ pub struct DatabaseMap {
     copies: OrdMap<NodeId, usize>,
     /// The encoded size of all entries.
     bytes: usize,
+    /// The sum of the CRC-32C of each encoded entry.
+    checksum: u32,
 }
 
 /// A database that was created, dropped or changed.
@@ -144,10 +146,16 @@ impl DatabaseMap {
         self.bytes + encoded_len(&self.len()) - encoded_len(&0_usize)
     }
 
+    pub(super) fn checksum(&self) -> u32 {
+        self.checksum
+    }
+
     /// Adds or replaces a database.
     pub(super) fn insert(&mut self, name: &str, database: Database) {
         let database = Arc::new(database);
-        self.bytes += encoded_len(&(name, &database));
+        let encoded = encode(&(name, &*database));
+        self.bytes += encoded.len();
+        self.checksum = self.checksum.wrapping_add(crc32c::crc32c(&encoded));
         holders(&database).for_each(|node| *self.copies.entry(node).or_default() += 1);
         match self.by_name.insert(name.to_owned(), Arc::clone(&database)) {
             Some(before) => self.forget(name, &before, Some(&database)),
@@ -176,7 +184,9 @@ impl DatabaseMap {
     }
 
     fn forget(&mut self, name: &str, before: &Database, after: Option<&Database>) {
-        self.bytes -= encoded_len(&(name, before));
+        let encoded = encode(&(name, before));
+        self.bytes -= encoded.len();
+        self.checksum = self.checksum.wrapping_sub(crc32c::crc32c(&encoded));
         for node in holders(before) {
             match self.copies_on(node) {
                 1 => self.copies.remove(&node),

@@ -6,11 +6,14 @@ use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{
     archiving, databases, import, merge, placer, recipients, restoration, servers, shard_recovery,
-    users,
+    upgrade, users,
 };
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
+///
+/// Every release must give the same result, for ever. A new rule or limit may therefore apply only from
+/// a [`Configuration::cluster_version`] on.
 ///
 /// # Errors
 /// A [`Rejection`], which is the same on every node. The configuration is then unchanged.
@@ -100,6 +103,7 @@ fn initial_config(
         secret,
         group: group.to_owned(),
         version,
+        cluster_version: incarnation.release.versions.newest,
         servers: [(node, first_server)].into(),
         defaults: defaults.clone(),
         expect_met: defaults.expect <= 1,
@@ -142,6 +146,7 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
             Ok(change(&mut server_mut(config, *node)?.impairment, *impairment))
         }
         ConfigCommand::SetZone { node, zone } => servers::set_zone(config, *node, zone.as_deref()),
+        ConfigCommand::Finalize(version) => upgrade::finalize(config, *version),
         ConfigCommand::Place(steps) => Ok(placer::apply_steps(config, steps)),
         ConfigCommand::MovesEnded { logs, observed_version } => {
             Ok(databases::end_moves(config, logs, *observed_version))

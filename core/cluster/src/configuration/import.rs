@@ -35,7 +35,7 @@ use super::server::{Addresses, Registration, Role, Server, ServerStatus};
 use super::validation::Validation::{self, AlreadyAccepted};
 use super::{Shard, databases, placement};
 use crate::ids::{ClusterId, Incarnation, LogId, NodeId};
-use crate::protocol::Protocol;
+use crate::version::Release;
 
 impl Configuration {
     /// The reservation that keeps this cluster from merging into another, if there is one.
@@ -238,7 +238,7 @@ fn simulate_import(
 /// A server entry for the importer, with the longest encoding for every unknown value.
 fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -> Server {
     let addr = std::net::SocketAddr::from(([u16::MAX; 8], u16::MAX));
-    let protocol = Protocol(u16::MAX);
+    let release = Release { number: [u16::MAX; 3], versions: config.cluster_version.into() };
     Server {
         name: reservation.name.clone(),
         role: Role::Master,
@@ -249,7 +249,7 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
         incarnation: Some(Incarnation {
             number: u64::MAX,
             nonce: u64::MAX,
-            protocol,
+            release,
             writes_before: u64::MAX,
         }),
         replaces: None,

@@ -34,6 +34,7 @@ mod shard_recovery;
 mod signing;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod user;
 mod users;
 mod validation;

@@ -8,6 +8,7 @@ use thiserror::Error;
 
 use super::database::CopyStatus;
 use crate::ids::{ClusterId, ConfigVersion, LogId};
+use crate::version::{ClusterVersion, Release};
 
 /// Why a command was rejected. A rejected command changes nothing, and every node that applies it
 /// gets the same result.
@@ -723,6 +724,39 @@ pub enum Rejection {
         shard: String,
         /// The servers that are away and have a copy.
         servers: Vec<String>,
+    },
+    /// A node was to join with a release that does not support the cluster's version.
+    #[error(
+        "the cluster has version {version}, but release {release} supports {}; run the release of \
+         the cluster's other servers", .release.versions
+    )]
+    ReleaseUnsupported {
+        /// The node's release.
+        release: Release,
+        /// The cluster's version.
+        version: ClusterVersion,
+    },
+    /// An upgrade was to be finalized before it has reached every server.
+    #[error(
+        "cluster version {version} is not supported by {}; start each with the new release, or use \
+         `quorate server remove` for one that will not return", .servers.join(", ")
+    )]
+    UpgradeIncomplete {
+        /// The requested version.
+        version: ClusterVersion,
+        /// The servers that lack it.
+        servers: Vec<String>,
+    },
+    /// Two clusters that both have databases differ in their versions.
+    #[error(
+        "the clusters have versions {older} and {newer}; upgrade the older one, and run `quorate \
+         upgrade finalize` there"
+    )]
+    VersionsDiffer {
+        /// The lower version.
+        older: ClusterVersion,
+        /// The higher version.
+        newer: ClusterVersion,
     },
 }
 

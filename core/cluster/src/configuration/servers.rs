@@ -19,6 +19,7 @@ pub(super) fn join(
     (dissolved, importer_id): (&[ClusterId], Option<NodeId>),
 ) -> Result<Applied, Rejection> {
     check_server_name(name)?;
+    incarnation.map_or(Ok(()), |it| config.check_release(it.release))?;
     let holder = config.by_name(name).map(|(id, s)| (id, s.status, s.addresses.node));
     let replaces = match holder {
         Some((id, _, _)) if id == node => None,

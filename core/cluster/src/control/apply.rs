@@ -26,6 +26,9 @@ impl Cluster {
                 Ok(config) => {
                     self.set_config(config);
                     self.on_config_changed(host);
+                    if self.stopped {
+                        return;
+                    }
                 }
                 Err(_) => return self.stop(host, StopReason::NewerRelease),
             }
@@ -86,6 +89,12 @@ impl Cluster {
 
     fn on_config_changed(&mut self, host: &mut dyn Host) {
         let Some(config) = self.cluster_config.clone() else { return };
+        if config.cluster_version > self.config.release.versions.newest {
+            return self.stop(host, StopReason::NewerRelease);
+        }
+        if let Some(write) = self.identity.raise_version(config.cluster_version) {
+            self.persist.push(write, None);
+        }
         self.relayed_config.take_if(|relayed| relayed.version <= config.version);
         self.schedule.dial_at(self.now);
         self.review_links(host);

@@ -3,8 +3,9 @@
 use super::config_log::{dry_run, encode_command, propose};
 use super::coordinator::{is_membership_settled, mark_away, planned_change};
 use super::request_checks::{
-    awaits_new_server, is_authorized, reject_below_expected, reject_join_during_merge,
-    reject_last_copy, reject_name_in_use, reject_quorum_loss, reject_too_large,
+    awaits_new_server, is_authorized, reject_after_rollback, reject_below_expected,
+    reject_during_merge, reject_last_copy, reject_name_in_use, reject_quorum_loss,
+    reject_too_large,
 };
 use super::requests::{PendingReply, Purpose, Step, Waiter, deduplication_key};
 use crate::api::{Command, CommandError};
@@ -274,7 +275,8 @@ impl Cluster {
         let (cx, encoded) = (view!(self), encode_command(command));
         let is_leaving = |node| self.requests.peer_is_leaving(cx, node);
         reject_below_expected(cx, command)
-            .or_else(|| reject_join_during_merge(command, self.lifecycle.is_giving_way()))
+            .or_else(|| reject_during_merge(command, self.lifecycle.is_giving_way()))
+            .or_else(|| reject_after_rollback(cx, command))
             .or_else(|| reject_name_in_use(cx, command))
             .or_else(|| reject_last_copy(cx, command))
             .or_else(|| reject_too_large(&encoded))

@@ -46,13 +46,26 @@ pub(crate) fn is_authorized(cx: &View, from: NodeId, request: &CoordinatorReques
 }
 
 /// Rejects a join while this cluster is about to dissolve. The node joins the surviving cluster or
-/// retries.
-pub(crate) fn reject_join_during_merge(
+/// retries. A finalization would make the versions of the two differ.
+pub(crate) fn reject_during_merge(
     command: &ConfigCommand,
     is_giving_way: bool,
 ) -> Option<Rejection> {
-    let joins = matches!(command, ConfigCommand::Join { .. });
-    (joins && is_giving_way).then_some(Rejection::MergeInProgress)
+    let interferes = matches!(command, ConfigCommand::Join { .. } | ConfigCommand::Finalize(_));
+    (interferes && is_giving_way).then_some(Rejection::MergeInProgress)
+}
+
+/// Rejects a finalization if a server has gone back to an older release, and the configuration does not
+/// say so yet.
+pub(crate) fn reject_after_rollback(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
+    let ConfigCommand::Finalize(version) = *command else { return None };
+    let older = cx.cluster_config?.servers.iter().filter(|(node, _)| {
+        let own = (**node == cx.id()).then_some(cx.config.release);
+        let release = own.or_else(|| Some(cx.links.hello(**node)?.incarnation.release));
+        release.is_some_and(|release| release.versions.newest < version)
+    });
+    let servers = Vec::from_iter(older.map(|(_, server)| server.name.clone()));
+    (!servers.is_empty()).then_some(Rejection::UpgradeIncomplete { version, servers })
 }
 
 /// Rejects a join under the name of a connected server. A new node may replace only a server that

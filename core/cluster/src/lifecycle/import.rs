@@ -452,6 +452,10 @@ impl ImportSource {
         gives_way: bool,
     ) -> Result<(), Rejection> {
         let others = remote_clusters(cx);
+        let is_other_version = cx
+            .links
+            .info(from)
+            .is_some_and(|info| info.cluster_version != cx.identity.cluster_version);
         let survives = others.get(&cluster).and_then(|other| survives(cx, other));
         let accepts = match gives_way {
             // Each wants to join the other: a plan wins over a plain import, then the larger id.
@@ -462,7 +466,7 @@ impl ImportSource {
             true => !self.is_joining_target(),
             false => !self.is_joining_target() && survives == Some(true),
         };
-        if !accepts || resolver.is_shrinking() || reservation.importer != from {
+        if !accepts || is_other_version || resolver.is_shrinking() || reservation.importer != from {
             return Err(Rejection::MergeInProgress);
         }
         Ok(())

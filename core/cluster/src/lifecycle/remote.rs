@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::configuration::Absorption;
+use crate::configuration::{Absorption, Rejection};
 use crate::context::View;
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
 use crate::peers::admission;
+use crate::version::ClusterVersion;
 use crate::wire::PeerInfo;
 
 /// Another cluster of the same group, as reported by its most up-to-date connected member.
@@ -14,6 +15,7 @@ use crate::wire::PeerInfo;
 pub(super) struct RemoteCluster {
     pub cluster: ClusterId,
     pub version: ConfigVersion,
+    pub cluster_version: ClusterVersion,
     /// The number of databases, including reserved ones.
     pub databases: u32,
     pub servers: u32,
@@ -29,7 +31,8 @@ pub(super) struct RemoteCluster {
 ///   its databases. `None` if both have several servers.
 /// - If neither has, a recovered cluster survives its predecessor, whose servers follow
 ///   individually.
-/// - Otherwise the smaller id survives.
+/// - Otherwise the smaller id survives, or among empty clusters first the lower cluster version, which
+///   the servers of both support.
 ///
 /// Reserved databases count: a cluster cannot dissolve before the importing server arrives,
 /// which may never happen.
@@ -46,8 +49,19 @@ pub(super) fn survives(cx: &View, other: &RemoteCluster) -> Option<bool> {
         (true, false) => Some(false),
         (true, true) if was_recovered_from(cx, other.cluster) => Some(true),
         (true, true) if other.our_status == Some(Absorption::Abandoned) => Some(false),
-        (true, true) => Some(config.cluster < other.cluster),
+        (true, true) => Some(
+            (cx.identity.cluster_version, config.cluster) < (other.cluster_version, other.cluster),
+        ),
     }
+}
+
+/// Databases move only between clusters of the same version.
+pub(super) fn version_conflict(cx: &View, other: &RemoteCluster) -> Option<Rejection> {
+    let (own, theirs) = (cx.identity.cluster_version, other.cluster_version);
+    let both_hold_data =
+        cx.cluster_config?.database_count_with_reserved() > 0 && other.databases > 0;
+    (both_hold_data && own != theirs)
+        .then(|| Rejection::VersionsDiffer { older: own.min(theirs), newer: own.max(theirs) })
 }
 
 pub(super) fn absorption_of(cx: &View, cluster: ClusterId) -> Option<Absorption> {
@@ -61,6 +75,13 @@ pub(super) fn was_recovered_from(cx: &View, cluster: ClusterId) -> bool {
 
 /// The other clusters that this one may merge with.
 pub(super) fn remote_clusters(cx: &View) -> BTreeMap<ClusterId, RemoteCluster> {
+    let mut others = trusted_clusters(cx);
+    others.retain(|_, other| version_conflict(cx, other).is_none());
+    others
+}
+
+/// The same, including those with a [`version_conflict`].
+pub(super) fn trusted_clusters(cx: &View) -> BTreeMap<ClusterId, RemoteCluster> {
     clusters_on_links(cx, |link| !admission::is_untrusted(cx, link))
 }
 
@@ -78,8 +99,16 @@ pub(super) fn clusters_on_links(
             continue;
         }
         let PeerInfo { version, databases, servers, coordinator, your_cluster, .. } = **info;
-        let our_status = your_cluster;
-        let other = RemoteCluster { cluster, version, databases, servers, coordinator, our_status };
+        let (our_status, cluster_version) = (your_cluster, info.cluster_version);
+        let other = RemoteCluster {
+            cluster,
+            version,
+            cluster_version,
+            databases,
+            servers,
+            coordinator,
+            our_status,
+        };
         others.insert(cluster, other);
     }
     others

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::context::LifecycleContext;
 use super::dissolution::is_live_with_databases;
 use super::import::ImportSource;
-use super::remote::{RemoteCluster, absorption_of, clusters_on_links, survives};
+use super::remote::{RemoteCluster, absorption_of, clusters_on_links, survives, version_conflict};
 use crate::api::Event;
 use crate::configuration::{Absorption, Rejection};
 use crate::context::{View, view};
@@ -30,6 +30,7 @@ impl Splits {
         let split = others.values().filter_map(|other| {
             let conflict = merge_conflict_with(view!(cx), import, other.cluster)
                 .filter(|_| other.databases > 0);
+            let conflict = version_conflict(view!(cx), other).or(conflict);
             let conflict = conflict.or_else(|| contradicts_dissolution(cx, other));
             let split = conflict.is_some() || survives(view!(cx), other).is_none();
             split.then(|| (other.cluster, conflict.or_else(|| awaited_import(view!(cx)))))

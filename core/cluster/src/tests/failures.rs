@@ -204,6 +204,8 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
         |link, packet: &Packet| Some(Input::Packet { link, bytes: encode_packet(packet).into() });
     let info = |cluster: Option<ClusterId>| {
         Packet::PeerInfo(PeerInfo {
+            checksum: 0,
+            cluster_version: crate::version::ClusterVersion::FIRST,
             cluster,
             seeking: cluster.is_none(),
             version: ConfigVersion(u64::from(cluster.is_some())),

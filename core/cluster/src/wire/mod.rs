@@ -25,6 +25,7 @@ use crate::history::{History, PeerRecord, WriteMark};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
 use crate::local_peers::LocalPeers;
 use crate::raft::{Body, Message, size_of_entry};
+use crate::version::ClusterVersion;
 
 pub use crate::health::{Delay, HealthReport, OwnDelays, PeerDelays};
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
@@ -279,6 +280,10 @@ pub struct PeerInfo {
     pub seeking: bool,
     /// The sender's applied configuration version.
     pub version: ConfigVersion,
+    /// The [checksum](Configuration::checksum) of that configuration.
+    pub checksum: u32,
+    /// The highest cluster version that the sender has applied.
+    pub cluster_version: ClusterVersion,
     /// The number of servers in that configuration.
     pub servers: u32,
     /// The number of databases in that configuration, including reserved names.

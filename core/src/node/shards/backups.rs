@@ -459,7 +459,8 @@ impl Backups {
     fn call(&mut self, cx: &mut Context, caller: Caller, op: BackupOp) {
         let id = self.calls.begin(cx.now, caller);
         let recipients = recipients::current(cx);
-        cx.out.push_back(Output::Backup(BackupCall { id, op, recipients }));
+        let cluster_version = cx.identity.cluster_version;
+        cx.out.push_back(Output::Backup(BackupCall { id, op, recipients, cluster_version }));
     }
 
     /// Advances the next tick to `now` if the open copy of `log` has just applied the restore entry

@@ -12,6 +12,7 @@ use crate::configuration::{Ailment, Rejection};
 use crate::ids::ClusterId;
 use crate::node::{NoQuorum, RecoveryAdvice, State, StuckShard};
 use crate::shard::WriteWait;
+use crate::version::ClusterVersion;
 
 /// Declares each cause together with its kind, so that [`Cause::KINDS`] is always complete.
 macro_rules! causes {
@@ -47,6 +48,12 @@ causes! {
     /// Server: it and the server `seen_by` have committed different entries at `entry` of `log`.
     LogConflict { seen_by: String, log: String, entry: u64 }
         => Kind::new(Critical, "log_conflict", "CONFLICT");
+    /// Server: it and the server `seen_by` have derived different configurations from the same log.
+    ConfigurationDiverged { seen_by: String }
+        => Kind::new(Critical, "configuration_diverged", "CONFLICT");
+    /// Cluster: some servers support the next cluster `version`, and those in `remaining` do not.
+    UpgradePending { version: ClusterVersion, remaining: Vec<String> }
+        => Kind::new(Info, "upgrade_pending", "UPGRADE").unshared();
     /// Server: an operator removed it, but the logs in `needed_by` still need its vote.
     Removed { needed_by: Vec<String> }
         => Kind::new(Warning, "removed", "REMOVED").blocking(&[Readiness]).unshared();

@@ -46,6 +46,7 @@ impl Inspector<'_> {
         }
         if let Some(config) = self.cluster_config {
             self.check_peers(config, found);
+            self.check_releases(config, found);
             self.check_health(config, found);
             self.check_followers(config, found);
             for WrongClock { server, ahead_ms, is_outvoted } in self.backups.wrong_clocks(self) {
@@ -221,6 +222,18 @@ impl Inspector<'_> {
                 }
             };
             found.push(Condition { subject: Subject::Server(server.name.clone()), cause });
+        }
+    }
+
+    fn check_releases(&self, config: &Configuration, found: &mut Vec<Condition>) {
+        if let Some(version) = config.pending_version() {
+            let cause =
+                Cause::UpgradePending { version, remaining: config.servers_without(version) };
+            found.push(Condition { subject: Subject::Cluster, cause });
+        }
+        for peer in self.cluster.diverged_peers() {
+            let cause = Cause::ConfigurationDiverged { seen_by: self.server_name() };
+            found.push(Condition { subject: Subject::Server(config.name_of(peer)), cause });
         }
     }
 

@@ -112,6 +112,20 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             }
             .to_owned(),
         ),
+        Cause::ConfigurationDiverged { seen_by } => (
+            format!("{subject} and {seen_by} have different configurations of the same version"),
+            "Do not finalize an upgrade. Start the server that differs from the others with their \
+             release and `--new-identity`, and report this as a bug"
+                .to_owned(),
+        ),
+        Cause::UpgradePending { version, remaining } if remaining.is_empty() => (
+            format!("all servers support cluster version {version}, and each can still go back"),
+            "Run `quorate upgrade finalize` to enable the new features for good".to_owned(),
+        ),
+        Cause::UpgradePending { version, remaining } => (
+            format!("cluster version {version} is not yet supported by {}", remaining.join(", ")),
+            "Restart them with the new release, one at a time".to_owned(),
+        ),
         Cause::HandshakeRefused { peers } => {
             let mut named = Vec::from_iter(peers.iter().take(ADDRESSES_NAMED).map(|a| a.to_string()));
             if peers.len() > ADDRESSES_NAMED {

@@ -525,19 +525,20 @@ fn directory_of_an_earlier_build_is_refused_with_advice() {
     let format = format!("quorate 2\nnode {}\n", quorate_core::NodeId(1));
     fs.tamper(Path::new("/data/FORMAT"), |bytes| *bytes = format.clone().into_bytes());
     let message = open(&fs, &small()).err().expect("version 2").to_string();
-    assert!(message.contains("quorate 2") && message.contains("`quorate backup`"), "{message}");
+    assert!(
+        message.contains("before the first release") && message.contains("`quorate backup`"),
+        "{message}"
+    );
 }
 
 #[test]
 fn newer_format_is_rejected() {
     let fs = three_entries(true);
-    let path = Path::new("/data/FORMAT");
-    fs.tamper(path, |bytes| *bytes = b"quorate 99\nnode x\n".to_vec());
-    let error = open(&fs, &small()).err().expect("version 99");
-    assert!(
-        matches!(&error, StoreError::Format { found: loaded, .. } if loaded == "quorate 99"),
-        "{error}"
-    );
+    fs.tamper(Path::new("/data/FORMAT"), |it| {
+        *it = b"quorate cluster version 99\nnode x\n".to_vec()
+    });
+    let message = open(&fs, &small()).err().expect("version 99").to_string();
+    assert!(message.contains("a newer release that supports version 99"), "{message}");
 }
 
 #[test]

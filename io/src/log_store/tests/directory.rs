@@ -47,7 +47,10 @@ fn newest_archive_of_a_node_is_found() {
     let archives = [("20260131T235959Z-5eaf00d0", node), ("20260201T000000Z-5eaf00d0", node)];
     for (name, node) in archives.into_iter().chain([("20260301T000000Z-1", NodeId(1))]) {
         std::fs::create_dir_all(clusters.join(name)).expect("create the archive");
-        let format = format!("quorate 15\nnode {node}\n");
+        let format = format!(
+            "quorate cluster version {}\nnode {node}\n",
+            quorate_core::ClusterVersion::NEWEST
+        );
         std::fs::write(clusters.join(name).join("FORMAT"), format).expect("write FORMAT");
     }
     let found = store::find_archive(temp.path(), node).expect("list the archives");

@@ -21,7 +21,7 @@
 //! key, both confirmations and the Noise prologue. Ids, roles and versions therefore cannot be
 //! altered, and no message can be replayed in another handshake.
 
-use quorate_core::NodeId;
+use quorate_core::{ClusterVersion, NodeId, Versions};
 use snow::{Builder, HandshakeState};
 use spake2::{Ed25519Group, Identity, Password, Spake2};
 use zeroize::Zeroizing;
@@ -30,11 +30,10 @@ use super::session::{Session, TAG_BYTES};
 use super::{Established, HandshakeError};
 use crate::net::credentials::Credentials;
 
-/// The version of the handshake and of the packets that follow it. Any other is refused.
-pub const PROTOCOL_VERSION: u16 = quorate_core::Protocol::CURRENT.0;
 /// The first bytes that each side sends.
 pub const MAGIC: [u8; 4] = *b"QRTN";
-/// Size of the header (magic and version), which has the same format in every version.
+/// Size of the header (the magic, then the oldest and the newest supported cluster version), which has
+/// the same format in every release.
 pub const HEADER_BYTES: usize = 6;
 /// Length of message 1.
 pub const HELLO_BYTES: usize = HEADER_BYTES + 16;
@@ -66,7 +65,7 @@ const SIDE_B: u8 = b'B';
 pub fn header() -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&MAGIC);
-    header[4..].copy_from_slice(&PROTOCOL_VERSION.to_be_bytes());
+    header[4..].copy_from_slice(&[Versions::SUPPORTED.oldest.0, Versions::SUPPORTED.newest.0]);
     header
 }
 
@@ -75,15 +74,12 @@ pub fn header() -> [u8; HEADER_BYTES] {
 /// # Errors
 /// [`HandshakeError::NotQuorate`] or [`HandshakeError::VersionMismatch`].
 pub fn check_header(header: &[u8; HEADER_BYTES]) -> Result<(), HandshakeError> {
-    let [m0, m1, m2, m3, high, low] = *header;
+    let [m0, m1, m2, m3, oldest, newest] = *header;
     if [m0, m1, m2, m3] != MAGIC {
         return Err(HandshakeError::NotQuorate);
     }
-    let theirs = u16::from_be_bytes([high, low]);
-    if theirs != PROTOCOL_VERSION {
-        return Err(HandshakeError::VersionMismatch { theirs, ours: PROTOCOL_VERSION });
-    }
-    Ok(())
+    let theirs = Versions { oldest: ClusterVersion(oldest), newest: ClusterVersion(newest) };
+    Versions::SUPPORTED.check(theirs).map_err(HandshakeError::VersionMismatch)
 }
 
 fn hello(me: NodeId) -> [u8; HELLO_BYTES] {

@@ -36,18 +36,9 @@ pub enum HandshakeError {
     /// The peer does not use the node protocol.
     #[error("the peer is not a Quorate node")]
     NotQuorate,
-    /// The peer uses a different handshake version.
-    #[error(
-        "incompatible node protocol: the peer uses version {theirs} and this node uses version \
-         {ours}; all servers of a cluster need the same one; {}",
-        quorate_core::MIGRATION_ADVICE
-    )]
-    VersionMismatch {
-        /// The peer's version.
-        theirs: u16,
-        /// This node's version.
-        ours: u16,
-    },
+    /// The releases have no cluster version in common.
+    #[error("the peer {0}")]
+    VersionMismatch(quorate_core::VersionMismatch),
     /// The group name, password or encryption settings differ. The protocol does not reveal which.
     #[error("group name, password or encryption settings differ")]
     Refused,

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::{TEST_TIMEOUT, credentials, settings, wrong_credentials};
 use crate::net::handshake::messages::{
     ANSWER_BYTES, CHALLENGE_BYTES, HEADER_BYTES, HELLO_BYTES, Initiator, MAGIC, PROOF_BYTES,
-    PROTOCOL_VERSION, Responder, refusal,
+    Responder, header, refusal,
 };
 use crate::net::handshake::{Established, HandshakeError, initiate, respond};
 use crate::net::{Credentials, EncryptionSettings};
@@ -236,7 +236,7 @@ async fn version_mismatch_is_reported_to_both_sides() {
     let (mut ours, mut theirs) = duplex(1024);
     let newer = async {
         let mut head = Vec::from(MAGIC);
-        head.extend_from_slice(&(PROTOCOL_VERSION + 1).to_be_bytes());
+        head.extend_from_slice(&[200, 201]);
         head.extend_from_slice(b"?");
         theirs.write_all(&head).await.unwrap();
         let mut received_header = [0; HEADER_BYTES];
@@ -245,18 +245,18 @@ async fn version_mismatch_is_reported_to_both_sides() {
     };
     let credentials = credentials();
     let (responded, received_header) = tokio::join!(respond(&mut ours, &credentials, B), newer);
-    assert_eq!(received_header[4..], PROTOCOL_VERSION.to_be_bytes());
+    assert_eq!(received_header, header());
     let mismatch = |outcome: &Outcome| match outcome {
-        Err(HandshakeError::VersionMismatch { theirs, ours }) => Some((*theirs, *ours)),
+        Err(HandshakeError::VersionMismatch(it)) => Some((it.found.oldest.0, it.found.newest.0)),
         _ => None,
     };
-    assert_eq!(mismatch(&responded), Some((PROTOCOL_VERSION + 1, PROTOCOL_VERSION)));
+    assert_eq!(mismatch(&responded), Some((200, 201)));
 
     let (mut ours, mut theirs) = duplex(1024);
     theirs.write_all(&MAGIC).await.unwrap();
-    theirs.write_all(&0_u16.to_be_bytes()).await.unwrap();
+    theirs.write_all(&19_u16.to_be_bytes()).await.unwrap();
     let initiated = initiate(&mut ours, &credentials, A).await;
-    assert_eq!(mismatch(&initiated), Some((0, PROTOCOL_VERSION)));
+    assert_eq!(mismatch(&initiated), Some((0, 19)));
 }
 
 #[tokio::test]
@@ -322,10 +322,4 @@ proptest! {
             peer_task.await.unwrap();
         });
     }
-}
-
-#[test]
-fn version_mismatch_says_how_to_move_the_data() {
-    let message = HandshakeError::VersionMismatch { theirs: 1, ours: PROTOCOL_VERSION }.to_string();
-    assert!(message.contains("version 1") && message.contains("`quorate backup`"), "{message}");
 }

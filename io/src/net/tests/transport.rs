@@ -16,7 +16,7 @@ use super::{
     Peer, TEST_TIMEOUT, config, credentials, link_to_stalled_peer, linked_pair, listen,
     wrong_credentials,
 };
-use crate::net::handshake::messages::{HELLO_BYTES, Initiator, PROTOCOL_VERSION};
+use crate::net::handshake::messages::{HELLO_BYTES, Initiator, header};
 use crate::net::handshake::{Established, initiate};
 use crate::net::{Credentials, NetConfig, NetEvent, NetLimits, NetNotice, StartError, Transport};
 
@@ -117,16 +117,16 @@ async fn version_mismatch_is_reported_on_both_sides() {
     let mut b = Peer::start(config(), 2);
     let mut stream = TcpStream::connect(b.addr()).await.unwrap();
     let mut hello = Initiator::new(&credentials(), NodeId(1)).1;
-    hello[5] += 1;
+    hello[4..6].copy_from_slice(&[200, 201]);
     stream.write_all(&hello).await.unwrap();
     let event = b.event().await;
-    let NetEvent::Notice(NetNotice::VersionMismatch { theirs, ours, .. }) = event else {
+    let NetEvent::Notice(NetNotice::VersionMismatch { mismatch, .. }) = event else {
         panic!("expected VersionMismatch, got {event:?}");
     };
-    assert_eq!((theirs, ours), (PROTOCOL_VERSION + 1, PROTOCOL_VERSION));
+    assert_eq!(mismatch.found.to_string(), "200 to 201");
     let mut answer = Vec::new();
     timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer)).await.unwrap().unwrap();
-    assert_eq!(answer[4..], PROTOCOL_VERSION.to_be_bytes());
+    assert_eq!(answer, header());
 
     let newer = listen().await;
     b.net.dial(newer.local_addr().unwrap());

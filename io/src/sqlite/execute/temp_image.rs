@@ -240,3 +240,15 @@ pub(crate) fn check_names(conn: &Connection, statements: &StatementCache) -> Res
 fn malformed() -> ExecError {
     refusal(SqlErrorKind::Statement, "the temporary tables sent with the request are malformed")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encodings_match_the_recorded_schemas() {
+        quorate_codec::schema::Roots::default()
+            .with::<Vec<TempObject>>("image")
+            .assert_recorded("temp-image", quorate_core::ClusterVersion::NEWEST.0);
+    }
+}

@@ -75,6 +75,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         .map_or(ShardLimits::default().transaction_bytes_max, |megabytes| megabytes * 1_000_000);
     let (backup_settings, backup) = args.backup.prepare()?.unzip();
     let cluster = ClusterOptions {
+        release: quorate_core::Release::CURRENT,
         name: args.name.clone(),
         group: settings.group.clone(),
         default_password: settings.password_is_public(),

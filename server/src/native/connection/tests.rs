@@ -108,14 +108,16 @@ async fn slow_client_is_disconnected_only_when_stalled_or_far_behind() {
 }
 
 #[tokio::test]
-async fn client_of_an_earlier_build_is_refused() {
+async fn client_of_a_distant_release_is_refused() {
     let (app, _inbox) = crate::test_support::app();
     let peer = Peer::new(([127, 0, 0, 1], 1).into(), None);
     let (_layouts_tx, layouts) = watch::channel(Arc::default());
     let (_stop_tx, stop_rx) = watch::channel(false);
     let (server_end, mut client_end) = tokio::io::duplex(1024);
     let mut hello = BytesMut::new();
-    wire::frame(&Hello { magic: *b"QRTC\x01", token: None }, &mut hello);
+    let mut distant = Hello::new(None);
+    distant.versions = quorate_core::ClusterVersion(200).into();
+    wire::frame(&distant, &mut hello);
     client_end.write_all(&hello).await.unwrap();
     let served = serve(app, server_end, peer, layouts, stop_rx).await;
     assert!(matches!(served, Err(ConnectionError::VersionMismatch)));

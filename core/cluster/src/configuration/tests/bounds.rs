@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::ids::{Index, Term};
-use crate::protocol::Protocol;
 use crate::raft::{Body, Membership, Message, Snapshot};
+use crate::version::Release;
 use crate::wire;
 use crate::wire::{PACKET_BYTES_MAX, Packet};
 
@@ -97,7 +97,7 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     assert!(full > Configuration::BYTES_MAX - 8192, "{full}");
     let addr: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
     let longest = Incarnation {
-        protocol: Protocol(u16::MAX),
+        release: Release { number: [u16::MAX; 3], ..Release::CURRENT },
         writes_before: u64::MAX,
         ..Incarnation::new(u64::MAX, u64::MAX)
     };

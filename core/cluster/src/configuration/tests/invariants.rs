@@ -8,7 +8,7 @@ use super::*;
 
 /// A command with numeric references, resolved to databases and logs when it is applied.
 #[derive(Clone, Debug)]
-enum Action {
+pub(super) enum Action {
     Plain(ConfigCommand),
     Create(u8, DatabaseId, DatabaseRules),
     Configure(u8, DatabaseRules, Option<u8>),
@@ -24,7 +24,7 @@ enum Action {
 
 /// A change to a user. Tokens are identified by number.
 #[derive(Clone, Debug)]
-enum UserAction {
+pub(super) enum UserAction {
     Add(UserRole, bool),
     Drop,
     Role(UserRole),
@@ -102,7 +102,7 @@ fn shard_name() -> impl Strategy<Value = String> {
     prop_oneof![Just("s1".to_owned()), Just("s2".to_owned()), Just(MAIN.to_owned())]
 }
 
-fn any_action() -> impl Strategy<Value = Action> {
+pub(super) fn any_action() -> impl Strategy<Value = Action> {
     let number = 1_u128..8;
     let server_change = prop_oneof![
         4 => (number.clone(), 1_u8..8).prop_map(|(n, name)| join(n, &format!("n{name}"))),
@@ -149,7 +149,7 @@ fn any_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-fn command(config: &Configuration, action: Action) -> ConfigCommand {
+pub(super) fn command(config: &Configuration, action: Action) -> ConfigCommand {
     let name = |db: u8| format!("db{db}");
     let id = |db: u8| config.databases.get(&name(db)).map_or(DatabaseId(0), |config| config.id);
     let shard = |number: u8| if number == 0 { MAIN.to_owned() } else { format!("s{number}") };

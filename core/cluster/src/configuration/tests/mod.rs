@@ -11,6 +11,7 @@ mod invariants;
 mod ownership;
 mod placer;
 mod plan;
+mod recorded;
 mod shard_plan;
 mod sharded;
 mod transitions;

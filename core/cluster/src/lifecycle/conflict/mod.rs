@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::action::Action;
 use super::context::LifecycleContext;
 use super::dissolution::{follow_into, is_sole_member};
-use super::remote::{RemoteCluster, remote_clusters};
+use super::remote::{RemoteCluster, trusted_clusters, version_conflict};
 use crate::api::{CommandError, MergeError, NoQuorum, Output};
 use crate::configuration;
 use crate::configuration::{
@@ -79,7 +79,7 @@ impl Conflicts {
         let not_member = CommandError::NotMember { state: cx.state };
         let config = cx.cluster_config.cloned().filter(|_| cx.state != State::Leaving);
         let config = config.ok_or(not_member.clone())?;
-        let other = remote_clusters(cx).remove(&into).ok_or(MergeError::Unreachable)?;
+        let other = trusted_clusters(cx).remove(&into).ok_or(MergeError::Unreachable)?;
         let (_, address) = other.coordinator.ok_or(MergeError::Unreachable)?;
         let no_quorum = no_quorum.filter(|quorum| !quorum.missing.is_empty());
         let abandoned = no_quorum.is_some() && other.our_status == Some(Absorption::Abandoned);
@@ -97,6 +97,7 @@ impl Conflicts {
         if other.databases == 0 {
             return Err(MergeError::EmptyTarget.into());
         }
+        version_conflict(cx, &other).map_or(Ok(()), Err).map_err(MergeError::Refused)?;
         if !cx.raft.is_some_and(|raft| raft.membership().is_voter(cx.id())) {
             return Err(MergeError::NotVoter.into());
         }
