@@ -562,6 +562,32 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
+  /admin/version:
+    get:
+      operationId: getVersion
+      summary: The cluster version, and each server's release
+      x-role: admin
+      responses:
+        "200": { description: The versions., content: { application/json: { schema: { $ref: "#/components/schemas/Upgrade" } } } }
+        default: { $ref: "#/components/responses/Error" }
+    put:
+      operationId: finalizeUpgrade
+      summary: Raise the cluster version, after which no server can go back to the previous release
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [cluster_version]
+              properties:
+                cluster_version: { $ref: "#/components/schemas/ClusterVersion" }
+            example: { cluster_version: 1 }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
   /admin/tie-breakers:
     get:
       operationId: getTieBreakers
@@ -1071,6 +1097,26 @@ components:
               writeQuorum: { $ref: "#/components/schemas/Quorum" }
               readQuorum: { $ref: "#/components/schemas/Quorum" }
               readYourWrites: { type: boolean }
+    ClusterVersion: { type: integer, minimum: 0, maximum: 255 }
+    Upgrade:
+      type: object
+      required: [cluster_version, pending, remaining, servers]
+      properties:
+        cluster_version: { $ref: "#/components/schemas/ClusterVersion" }
+        pending: { type: [integer, "null"], description: A later version that some server supports. }
+        remaining: { type: array, items: { type: string }, description: The servers that do not support it. }
+        servers:
+          type: array
+          items:
+            type: object
+            properties:
+              name: { type: string }
+              release: { type: [string, "null"], description: What it was last known to run. }
+              versions:
+                type: [object, "null"]
+                properties:
+                  oldest: { $ref: "#/components/schemas/ClusterVersion" }
+                  newest: { $ref: "#/components/schemas/ClusterVersion" }
     TieBreakers:
       type: object
       additionalProperties: false

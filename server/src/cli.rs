@@ -27,6 +27,7 @@ use crate::commands::start::Start;
 use crate::commands::status::Status;
 use crate::commands::stop::Stop;
 use crate::commands::sync::SyncArgs;
+use crate::commands::upgrade::Upgrade;
 use crate::commands::user::User;
 use crate::commands::verify::Verify;
 use crate::exit;
@@ -104,6 +105,9 @@ pub(crate) enum Command {
     Restore(Restore),
     /// Rebuild a whole cluster from its continuous backup
     RestoreCluster(RestoreCluster),
+    /// Show or finalize a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(Upgrade),
     /// Resolve a SPLIT: join the other cluster, archiving databases whose names conflict
     Merge(Merge),
     /// Force one stopped node to become a cluster of its own after permanent quorum loss

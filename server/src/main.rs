@@ -60,6 +60,7 @@ fn main() -> ExitCode {
         Command::Backups(args) => commands::backups::run(&args),
         Command::Restore(args) => commands::restore::run(&args),
         Command::RestoreCluster(args) => commands::restore_cluster::run(&args),
+        Command::Upgrade(args) => commands::upgrade::run(&args),
         Command::Merge(args) => commands::merge::run(&args),
         Command::Recover(args) => commands::recover::run(&args),
         Command::Completions { shell } => commands::completions(shell),

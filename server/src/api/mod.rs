@@ -12,4 +12,5 @@ pub(crate) mod settings;
 pub(crate) mod sql;
 pub(crate) mod usage;
 pub(crate) mod users;
+pub(crate) mod version;
 pub(crate) mod view;

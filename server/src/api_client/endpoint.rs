@@ -56,7 +56,7 @@ impl Endpoint {
         let is_node_port = || match running_node(&target.data_dir()) {
             Ok(info) => info.http.is_some_and(|http| Some(http.port()) == port),
             // Treat an unreadable directory as local, so that the permission error is reported.
-            Err(_) => std::fs::read_dir(&target.data_dir())
+            Err(_) => std::fs::read_dir(target.data_dir())
                 .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied),
         };
         let host = uri.as_ref().and_then(Uri::host);

@@ -26,6 +26,7 @@ pub(crate) mod start;
 pub(crate) mod status;
 pub(crate) mod stop;
 pub(crate) mod sync;
+pub(crate) mod upgrade;
 mod usage;
 pub(crate) mod user;
 pub(crate) mod verify;

@@ -326,6 +326,7 @@ fn router(app: App) -> Router {
             "/admin/tie-breakers",
             get(routes::admin::tie_breakers).put(routes::admin::set_tie_breakers),
         )
+        .route("/admin/version", get(routes::admin::version).put(routes::admin::finalize))
         .route("/admin/keys", get(routes::keys::list))
         .route("/admin/keys/{key}", put(routes::keys::add).delete(routes::keys::remove))
         .route("/admin/users", get(routes::users::list))

@@ -747,6 +747,15 @@ pub enum Rejection {
         /// The servers that lack it.
         servers: Vec<String>,
     },
+    /// The cluster version was to be lowered.
+    #[error(
+        "the cluster has version {version}, which cannot be lowered; to go back, restore a backup from \
+         before the upgrade was finalized"
+    )]
+    Downgrade {
+        /// The cluster's version.
+        version: ClusterVersion,
+    },
     /// Two clusters that both have databases differ in their versions.
     #[error(
         "the clusters have versions {older} and {newer}; upgrade the older one, and run `quorate \

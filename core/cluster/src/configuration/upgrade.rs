@@ -1,5 +1,7 @@
 //! Raises the cluster version, and keeps out the releases that do not support it.
 
+use std::cmp::Ordering;
+
 use super::cluster::Configuration;
 use super::command::{Applied, change};
 use super::rejection::Rejection;
@@ -46,8 +48,10 @@ pub(super) fn finalize(
     config: &mut Configuration,
     version: ClusterVersion,
 ) -> Result<Applied, Rejection> {
-    if version <= config.cluster_version {
-        return Ok(Applied::Unchanged);
+    match version.cmp(&config.cluster_version) {
+        Ordering::Less => return Err(Rejection::Downgrade { version: config.cluster_version }),
+        Ordering::Equal => return Ok(Applied::Unchanged),
+        Ordering::Greater => {}
     }
     let servers = config.servers_without(version);
     if !servers.is_empty() {

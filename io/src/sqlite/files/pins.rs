@@ -33,6 +33,7 @@ pub(crate) enum ReadPurpose {
     Task(&'static str),
 }
 
+#[expect(clippy::large_enum_variant, reason = "a box would cost every read an allocation")]
 enum PinState {
     /// No read transaction is open.
     Idle,

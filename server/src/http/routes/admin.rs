@@ -14,6 +14,7 @@ use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
 use crate::api::admin::{Change, MergeRequest, TieBreakerRequest};
 use crate::api::backup::RecipientsRequest;
+use crate::api::version::{VersionRequest, VersionView};
 use crate::auth::Principal;
 use crate::http::body::JsonBody;
 use crate::http::{ApiError, App};
@@ -51,6 +52,20 @@ pub(crate) async fn set_backup_recipients(
     let keys = recipient_keys(&request.recipients).map_err(ApiError::invalid)?;
     app.auth.audit.action(&principal, "change of the backup's keys requested", json!(request));
     barrier::submit(&app, ConfigCommand::SetBackupRecipients(keys, RecipientSource::Operator)).await
+}
+
+pub(crate) async fn version(State(app): State<App>) -> Result<Json<VersionView>, Response> {
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    Ok(Json(VersionView::of(&config)))
+}
+
+pub(crate) async fn finalize(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    JsonBody(request): JsonBody<VersionRequest>,
+) -> Changed {
+    app.auth.audit.action(&principal, "finalization of an upgrade requested", json!(request));
+    barrier::submit(&app, ConfigCommand::Finalize(request.cluster_version)).await
 }
 
 pub(crate) async fn merge(

@@ -1,0 +1,46 @@
+//! Bodies of `/admin/version`.
+
+use quorate_core::configuration::Configuration;
+use quorate_core::{ClusterVersion, Versions};
+use serde::{Deserialize, Serialize};
+
+/// The cluster version, and the progress of an upgrade.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct VersionView {
+    pub(crate) cluster_version: ClusterVersion,
+    /// A later version that some server supports.
+    pub(crate) pending: Option<ClusterVersion>,
+    /// The servers that do not support it.
+    pub(crate) remaining: Vec<String>,
+    /// Sorted by name.
+    pub(crate) servers: Vec<ReleaseView>,
+}
+
+/// What a server was last known to run.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReleaseView {
+    pub(crate) name: String,
+    pub(crate) release: Option<String>,
+    pub(crate) versions: Option<Versions>,
+}
+
+/// The request that finalizes an upgrade.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct VersionRequest {
+    pub(crate) cluster_version: ClusterVersion,
+}
+
+impl VersionView {
+    pub(crate) fn of(config: &Configuration) -> Self {
+        let mut servers = Vec::from_iter(config.servers.values().map(|server| ReleaseView {
+            name: server.name.clone(),
+            release: server.release().map(|release| release.to_string()),
+            versions: server.release().map(|release| release.versions),
+        }));
+        servers.sort_by(|a, b| a.name.cmp(&b.name));
+        let pending = config.pending_version();
+        let remaining = pending.map(|version| config.servers_without(version)).unwrap_or_default();
+        Self { cluster_version: config.cluster_version, pending, remaining, servers }
+    }
+}

@@ -1,0 +1,81 @@
+//! `quorate upgrade`: shows and finalizes a rolling upgrade.
+
+use clap::Subcommand;
+use ureq::http::Method;
+
+use super::commit_change;
+use crate::api::version::{VersionRequest, VersionView};
+use crate::api_client::Client;
+use crate::cli::Target;
+use crate::exit::Failure;
+use crate::output::terminal::confirm;
+use crate::output::{print, print_json, table};
+
+const PATH: &str = "/admin/version";
+
+/// Subcommands of `quorate upgrade`.
+#[derive(Subcommand, Debug)]
+#[command(after_help = "\
+To upgrade, restart the servers with the next release, one at a time. Each can go back to the \
+previous release until the upgrade is finalized.")]
+pub(crate) enum Upgrade {
+    /// Show the cluster version and each server's release
+    Status {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Enable the features of the new release, after which no server can go back
+    Finalize {
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(crate) fn run(args: &Upgrade) -> Result<(), Failure> {
+    let (Upgrade::Status { target, .. } | Upgrade::Finalize { target, .. }) = args;
+    let client = Client::find(target)?;
+    let view: VersionView = client.get(PATH)?;
+    match (args, view.pending) {
+        (Upgrade::Status { json: true, .. }, _) => print_json(&view),
+        (Upgrade::Status { .. }, _) => print(&describe(&view)),
+        (Upgrade::Finalize { .. }, None) => print(&format!(
+            "cluster version {} is the newest that any server supports\n",
+            view.cluster_version
+        )),
+        (Upgrade::Finalize { yes, .. }, Some(cluster_version)) => {
+            if !yes {
+                let question = format!(
+                    "raise the cluster version to {cluster_version}, after which no server can go back?"
+                );
+                confirm(&question, "pass --yes to finalize the upgrade")?;
+            }
+            commit_change(&client, Method::PUT, PATH, &VersionRequest { cluster_version })?;
+            print(&format!("the cluster version is now {cluster_version}\n"))
+        }
+    }
+}
+
+fn describe(view: &VersionView) -> String {
+    let mut servers = table(&["SERVER", "RELEASE", "CLUSTER VERSIONS"]);
+    for server in &view.servers {
+        let versions = server.versions.map(|versions| versions.to_string());
+        let cells = [Some(&server.name), server.release.as_ref(), versions.as_ref()];
+        servers.add_row(cells.map(|cell| cell.map_or("-", String::as_str)));
+    }
+    let progress = match view.pending {
+        None => "no upgrade is in progress".to_owned(),
+        Some(next) if view.remaining.is_empty() => {
+            format!("run `quorate upgrade finalize` to raise it to {next}")
+        }
+        Some(next) => {
+            format!("version {next} needs the new release on {}", view.remaining.join(", "))
+        }
+    };
+    format!("{servers}\ncluster version {}; {progress}\n", view.cluster_version)
+}
