@@ -99,7 +99,7 @@ fn await_backup(node: &Node, description: &str, test: impl Fn(&Value) -> bool) {
 
 /// Waits until everything that has been acknowledged so far is in the backup.
 #[track_caller]
-fn await_current(node: &Node) {
+pub(crate) fn await_current(node: &Node) {
     let (_, time) = now();
     await_backup(node, "the backup is current", |shard| {
         shard["error"].is_null() && shard["current_until"].as_str() >= Some(&time)

@@ -91,6 +91,7 @@ mod tls;
 mod transaction_failover;
 mod transactions;
 mod transcripts;
+mod upgrade;
 mod users;
 mod vacuum;
 mod verify;
