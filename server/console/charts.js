@@ -29,7 +29,7 @@ function createPlot({ id }) {
     height: 130,
     cursor: { y: false, drag: { x: false } },
     scales: { y: { range: (_, __, max) => [0, (max || 1) * 1.1] } },
-    axes: [{ ...axis, size: 26, space: 80, values: (_, ticks) => ticks.map(clock) }, { ...axis, size: 52 }],
+    axes: [{ ...axis, size: 26, space: 45, incrs: [60, 120], values: (_, ticks) => ticks.map((tick) => clock(tick).slice(0, 5)) }, { ...axis, size: 52 }],
     series: [
       { label: "time", value: (_, time) => (time == null ? "now" : clock(time)) },
       ...SERIES.map((label, index) => ({ label, value, stroke: COLORS[index], width: 1.5, points: { show: true, size: 2 } })),
