@@ -49,7 +49,7 @@ use quorate_core::stats::ProcessInfo;
 use quorate_io::runtime::{Handle, Stopped};
 use tokio::sync::{Semaphore, watch};
 
-pub(crate) use self::error::ApiError;
+pub(crate) use self::error::{ApiError, as_json};
 use self::layout_feed::LayoutFeed;
 pub(crate) use self::server::serve;
 use self::timeline::Timeline;
@@ -352,7 +352,7 @@ fn router(app: App) -> Router {
         listings.merge(monitoring).merge(placement).merge(maintenance).merge(tenants).merge(admin);
     let managed = managed.layer(middleware::from_fn_with_state(app.clone(), with_doubt));
     let all = open.merge(managed.merge(query).merge(streams).merge(write));
-    all.layer(middleware::map_response(error::as_json)).with_state(app)
+    all.layer(middleware::map_response(as_json)).with_state(app)
 }
 
 /// Withholds the answers that depend on knowing every database, if this node may not.

@@ -23,7 +23,7 @@ use crate::http::request_body::LargeJson;
 use crate::http::routes::readiness::{SHUTTING_DOWN, readiness_response};
 use crate::http::routes::sql;
 use crate::http::routes::sql::{ShardParam, SqlAccess};
-use crate::http::{error_response, healthy};
+use crate::http::{as_json, error_response, healthy};
 
 /// How long `/readyz` waits for a server.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +60,8 @@ pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
     let open =
         Router::new().route("/healthz", get(async || healthy())).route("/readyz", get(readyz));
     let all = open.merge(authenticated).fallback(not_found);
-    TowerToHyperService::new(all.method_not_allowed_fallback(method_not_allowed).with_state(proxy))
+    let all = all.method_not_allowed_fallback(method_not_allowed);
+    TowerToHyperService::new(all.layer(middleware::map_response(as_json)).with_state(proxy))
 }
 
 /// Middleware that identifies the caller by its token.
