@@ -198,5 +198,6 @@ fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
         id: shard.database.id,
         rules: Box::new(rules),
         drop: BTreeSet::new(),
+        based_on: None,
     })
 }

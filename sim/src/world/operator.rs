@@ -215,7 +215,13 @@ impl World {
                     .filter(|_| drop_omitted)
                     .cloned()
                     .collect();
-                ConfigCommand::Configure { name, id: id?, rules: Box::new(rules), drop }
+                ConfigCommand::Configure {
+                    name,
+                    id: id?,
+                    rules: Box::new(rules),
+                    drop,
+                    based_on: None,
+                }
             }
             DatabaseRequest::AddShard(shard, rules) => {
                 let (shard, rules) = (shard.to_owned(), Box::new(rules));

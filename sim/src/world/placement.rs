@@ -44,7 +44,13 @@ impl World {
         let command = config.shards().find_map(|it| self.recovery_of(it)).unwrap_or_else(|| {
             let mut rules = Box::new(DatabaseRules::of(database));
             self.complete_rules(Some(&config), &mut rules);
-            ConfigCommand::Configure { name: name.clone(), id: database.id, rules, drop: [].into() }
+            ConfigCommand::Configure {
+                name: name.clone(),
+                id: database.id,
+                rules,
+                drop: [].into(),
+                based_on: None,
+            }
         });
         self.issue_command(host, Command::Change(command))
     }

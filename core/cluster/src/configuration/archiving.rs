@@ -45,7 +45,13 @@ impl Configuration {
             .into_iter()
             .find(|database| database.id == shard.database.id)?;
         ensure_placement(&mut rules, &logs, &self.name_of(node));
-        Some(ConfigCommand::Configure { name, id, rules: Box::new(rules), drop: BTreeSet::new() })
+        Some(ConfigCommand::Configure {
+            name,
+            id,
+            rules: Box::new(rules),
+            drop: BTreeSet::new(),
+            based_on: None,
+        })
     }
 }
 

@@ -163,6 +163,9 @@ pub enum ConfigCommand {
         rules: Box<DatabaseRules>,
         /// The shards to drop. The rules must not name them.
         drop: BTreeSet<String>,
+        /// The [checksum](DatabaseRules::checksum) of the rules from which these were derived. It keeps
+        /// the command from undoing a change that came in between.
+        based_on: Option<u32>,
     },
     /// Adds a shard to a database.
     AddShard {

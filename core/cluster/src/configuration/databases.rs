@@ -23,9 +23,17 @@ pub(super) fn transition(
         ConfigCommand::CreateDatabase { name, id, rules } => {
             create(config, name, *id, rules, Validation::Strict)
         }
-        ConfigCommand::Configure { name, id, rules, drop } => {
+        ConfigCommand::Configure { name, id, rules, drop, based_on } => {
             let changed = changed_database(config, name, *id, (rules, drop))?;
-            build_and_store(config, name, changed, rules, Validation::Strict)
+            let is_stale = based_on
+                .is_some_and(|it| it != DatabaseRules::of(&config.databases[name]).checksum());
+            match build_and_store(config, name, changed, rules, Validation::Strict)? {
+                // A repetition of the command is stale too, but changes nothing.
+                Applied::Changed if is_stale => {
+                    Err(Rejection::SettingsChanged { name: name.clone() })
+                }
+                applied => Ok(applied),
+            }
         }
         ConfigCommand::AddShard { name, id, shard, rules } => {
             add_shard(config, name, *id, (shard, rules))

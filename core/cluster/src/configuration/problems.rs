@@ -14,7 +14,7 @@ pub fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<Rejectio
     let built = match command {
         ConfigCommand::CreateDatabase { name, id, rules } => new_database(config, name, *id, rules)
             .map(|new| build_database(config, name, new, rules, Validation::Strict)),
-        ConfigCommand::Configure { name, id, rules, drop } => {
+        ConfigCommand::Configure { name, id, rules, drop, .. } => {
             changed_database(config, name, *id, (rules, drop))
                 .map(|changed| build_database(config, name, changed, rules, Validation::Strict))
         }

@@ -725,6 +725,14 @@ pub enum Rejection {
         /// The servers that are away and have a copy.
         servers: Vec<String>,
     },
+    /// Two changes to the settings of a database have overlapped.
+    #[error(
+        "another request has changed the settings of '{name}' meanwhile; check them and try again"
+    )]
+    SettingsChanged {
+        /// The database.
+        name: String,
+    },
     /// A node was to join with a release that does not support the cluster's version.
     #[error(
         "the cluster has version {version}, but release {release} supports {}; run the release of \

@@ -36,6 +36,12 @@ pub struct ShardRules {
 }
 
 impl DatabaseRules {
+    /// A checksum that is the same in every release.
+    #[must_use]
+    pub fn checksum(&self) -> u32 {
+        crc32c::crc32c(&quorate_codec::encode(self))
+    }
+
     /// The rules that reproduce `database`, so that applying them moves nothing.
     ///
     /// Servers added through `<NEW_NODE>` are not listed. A shard with the same placement and owner

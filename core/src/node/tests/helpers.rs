@@ -219,7 +219,10 @@ pub(super) fn send_configure(
 ) {
     let (name, id) = ("demo".to_owned(), world.config(at).databases["demo"].id);
     let (rules, drop) = (Box::new(DatabaseRules { settings, shards }), BTreeSet::new());
-    world.command(at, Command::Change(ConfigCommand::Configure { name, id, rules, drop }));
+    world.command(
+        at,
+        Command::Change(ConfigCommand::Configure { name, id, rules, drop, based_on: None }),
+    );
 }
 
 #[track_caller]

@@ -172,14 +172,15 @@ pub(crate) async fn configure(
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let database = config.databases.get(&name).ok_or_else(|| not_found(&name))?;
     let (mut rules, drop) = (DatabaseRules::of(database), request.drop_shards.clone());
-    let current = SettingsJson::of(&rules);
+    let (current, based_on) = (SettingsJson::of(&rules), Some(rules.checksum()));
     let mut changed = request.settings.iter().filter(|(key, new)| current.get(key) != Some(new));
     let is_basic = drop.is_empty() && changed.all(|(key, _)| TENANT_SETTINGS.contains(&key));
     authorize(&app, &principal, &name, is_basic).map_err(IntoResponse::into_response)?;
     audit(&app, &principal, ("configure", &name), json!(request));
     rules.shards.retain(|shard, _| !drop.contains(shard));
     let rules = Box::new(request.settings.applied_to(&rules).map_err(ApiError::invalid)?);
-    let command = ConfigCommand::Configure { name: name.clone(), id: database.id, rules, drop };
+    let command =
+        ConfigCommand::Configure { name: name.clone(), id: database.id, rules, drop, based_on };
     preview::check(&config, &command)?;
     if request.expect.as_ref().is_some_and(|moves| *moves != preview::moves(&config, &command)) {
         let problem = "the cluster has changed since the preview, so the request would now have a \

@@ -103,6 +103,7 @@ fn invalid_rules_change_nothing_and_name_the_shard() {
         id: DatabaseId(5),
         rules: Box::default(),
         drop: BTreeSet::new(),
+        based_on: None,
     };
     assert_eq!(refused(&config, &other), Rejection::DatabaseRecreated { name: "demo".to_owned() });
     assert_ne!(DEMO, DatabaseId(5));
@@ -132,7 +133,7 @@ fn dropping(db_rules: &DatabaseRules, shards: &[&str]) -> ConfigCommand {
         unreachable!()
     };
     let drop = shards.iter().map(|shard| (*shard).to_owned()).collect();
-    ConfigCommand::Configure { name, id, rules, drop }
+    ConfigCommand::Configure { name, id, rules, drop, based_on: None }
 }
 
 #[test]
@@ -207,4 +208,20 @@ fn servers_that_are_renamed_to_one_name_are_listed_once() {
     let mut renamed = rules(&[("usa", "a b c"), ("asia", "c")]);
     renamed.rename_servers(|name| if name == "b" { "a" } else { "x" }.to_owned());
     assert_eq!(renamed, rules(&[("usa", "x a"), ("asia", "x")]));
+}
+
+#[test]
+fn change_does_not_undo_one_that_it_has_not_seen() {
+    let config = after(&cluster(&["a"]), &create(&DatabaseRules::default()));
+    let seen = DatabaseRules::of(&config.databases["demo"]);
+    let change = |edit: fn(&mut Settings)| {
+        let (mut rules, based_on) = (Box::new(seen.clone()), Some(seen.checksum()));
+        edit(&mut rules.settings);
+        ConfigCommand::Configure { name: "demo".into(), id: DEMO, rules, drop: [].into(), based_on }
+    };
+    let quota = change(|settings| settings.max_megabytes = Some(5));
+    let config = after(&config, &quota);
+    assert_unchanged(&config, &quota);
+    let rejection = refused(&config, &change(|settings| settings.concurrent_transactions = true));
+    assert_eq!(rejection, Rejection::SettingsChanged { name: "demo".into() });
 }

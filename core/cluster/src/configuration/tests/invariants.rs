@@ -165,6 +165,7 @@ pub(super) fn command(config: &Configuration, action: Action) -> ConfigCommand {
             id: id(db),
             rules: Box::new(rules),
             drop: dropped.map(shard).into_iter().collect(),
+            based_on: None,
         },
         Action::Drop(db) => ConfigCommand::DropDatabase { name: name(db) },
         Action::AddShard(db, number, rules) => ConfigCommand::AddShard {
@@ -262,6 +263,7 @@ fn check_rules_round_trip(config: &Configuration) {
             id: database.id,
             rules: Box::new(DatabaseRules::of(database)),
             drop: BTreeSet::new(),
+            based_on: None,
         };
         // The rules are rejected if none of the listed servers is left.
         let Ok(moves) = preview(config, &command) else { continue };

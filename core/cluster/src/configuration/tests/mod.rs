@@ -141,7 +141,7 @@ fn create(rules: &DatabaseRules) -> ConfigCommand {
 
 fn configure(rules: &DatabaseRules) -> ConfigCommand {
     let (rules, drop) = (Box::new(rules.clone()), BTreeSet::new());
-    ConfigCommand::Configure { name: "demo".into(), id: DEMO, rules, drop }
+    ConfigCommand::Configure { name: "demo".into(), id: DEMO, rules, drop, based_on: None }
 }
 
 fn set_owner(shard: &str, owner: Option<&str>) -> ConfigCommand {

@@ -133,7 +133,7 @@ fn zone_that_commits_needs_a_copy_first() {
         let mut rules = Box::new(local(Some(copies)));
         rules.settings.zone = Some(zone.into());
         let (name, id, drop) = ("db0".to_owned(), DatabaseId(0), BTreeSet::new());
-        ConfigCommand::Configure { name, id, rules, drop }
+        ConfigCommand::Configure { name, id, rules, drop, based_on: None }
     };
     let refusal = refused(&config, &configure("b", 3)).to_string();
     assert!(refusal.contains("has no copy in zone 'b' yet"), "{refusal}");
@@ -275,7 +275,8 @@ fn shard_moves_to_its_zone_although_its_only_copy_there_is_removed_on_the_way() 
     let mut rules = Box::new(local(Some(3)));
     rules.settings.zone = Some("b".into());
     let (name, id, drop) = ("db0".to_owned(), DatabaseId(0), BTreeSet::new());
-    let config = after(&config, &ConfigCommand::Configure { name, id, rules, drop });
+    let config =
+        after(&config, &ConfigCommand::Configure { name, id, rules, drop, based_on: None });
     let change = OperatorChange::Registration(Registration::Dynamic);
     let config =
         after(&config, &ConfigCommand::Operator { node: node(holder), name: None, change });
