@@ -52,7 +52,7 @@ step_lint() {
     cargo deny --locked check bans licenses sources
     cargo package --workspace --locked --allow-dirty --quiet --list >/dev/null
     actionlint .github/workflows/*.yml
-    shellcheck packaging/*.sh tests/install/run.sh packaging/debian/{build.sh,postinst,postrm,prerm}
+    shellcheck packaging/*.sh tests/{upgrade,install/run}.sh packaging/debian/{build.sh,postinst,postrm,prerm}
     helm lint --quiet --strict packaging/helm/quorate --values tests/install/values.yaml
 }
 
