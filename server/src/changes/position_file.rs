@@ -1,4 +1,4 @@
-//! The file in which `quorate changes` keeps its position.
+//! The file in which `quorate changes` keeps its position. A second line has the selected tables.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -11,17 +11,32 @@ use crate::exit::Failure;
 
 pub(crate) struct PositionFile {
     path: PathBuf,
+    tables: String,
     saved: Option<Bookmark>,
 }
 
 impl PositionFile {
     /// Reads the file if it exists.
-    pub(crate) fn open(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn open(path: &Path, tables: &[String]) -> Result<Self, Failure> {
+        let tables = tables.join(",");
+        let parse = |text: String| {
+            let (position, selected) = text.split_once('\n').unwrap_or((&text, ""));
+            if selected.trim() != tables.trim() {
+                return Err(io::Error::other(
+                    "it was written with other --tables; delete it to start again",
+                ));
+            }
+            position.trim().parse().map(Some).map_err(io::Error::other)
+        };
         let saved = match fs::read_to_string(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => text.and_then(|text| text.trim().parse().map(Some).map_err(io::Error::other)),
+            text => text.and_then(parse),
         };
-        Ok(Self { path: path.to_owned(), saved: saved.map_err(|it| failure("read", path, &it))? })
+        Ok(Self {
+            path: path.to_owned(),
+            tables,
+            saved: saved.map_err(|it| failure("read", path, &it))?,
+        })
     }
 
     pub(crate) fn position(&self) -> Option<Bookmark> {
@@ -45,7 +60,7 @@ impl PositionFile {
         }
         let temporary = self.path.with_added_extension("part");
         let mut file = File::create(&temporary)?;
-        file.write_all(format!("{position}\n").as_bytes())?;
+        file.write_all(format!("{position}\n{}", self.tables).as_bytes())?;
         file.sync_data()?;
         fs::rename(temporary, &self.path)
     }

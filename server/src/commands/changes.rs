@@ -86,7 +86,11 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
     let database = connection.database.unwrap_or_default();
     let encoder = Encoder::new(&database, connection.shard.as_deref().unwrap_or(MAIN), args.format);
     let default = if args.follow || args.snapshot { Start::Now } else { Start::Earliest };
-    let file = args.position_file.as_deref().map(PositionFile::open).transpose()?;
+    let file = args
+        .position_file
+        .as_deref()
+        .map(|path| PositionFile::open(path, &args.tables))
+        .transpose()?;
     let saved = file.as_ref().and_then(PositionFile::position).map(Start::After);
     let (start, tables) = (saved.or(args.after.clone()).unwrap_or(default), args.tables.clone());
     let is_continued = start != Start::Now;

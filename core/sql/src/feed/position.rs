@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `e.POINT` | After an event |
 //! | `s.TABLE.ROWS.POINT` | Within a snapshot, at a [`Boundary`] |
+//! | `f.SELECTION.TABLE.ROWS.POINT` | The same, with a hash of the selected tables |
 //! | `u.POINT` | Within a snapshot, at a boundary that is too long to be written |
 
 use std::fmt;
@@ -65,7 +66,8 @@ pub struct Bookmark {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Progress {
     Complete,
-    UpTo(Arc<Boundary>),
+    /// With a hash of the selected tables, unless all are.
+    UpTo(Arc<Boundary>, Option<u32>),
     Unknown,
 }
 
@@ -88,7 +90,7 @@ impl Bookmark {
     pub fn is_resumable(&self) -> bool {
         match &self.progress {
             Progress::Complete => true,
-            Progress::UpTo(boundary) => boundary.bytes() <= BOUNDARY_BYTES_MAX,
+            Progress::UpTo(boundary, _) => boundary.bytes() <= BOUNDARY_BYTES_MAX,
             Progress::Unknown => false,
         }
     }
@@ -110,11 +112,15 @@ impl fmt::Display for Bookmark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.progress {
             Progress::Complete => f.write_str("e")?,
-            Progress::UpTo(boundary) if self.is_resumable() => {
-                write!(f, "s.{}.", Hex(boundary.table.as_bytes()))?;
+            Progress::UpTo(boundary, selection) if self.is_resumable() => {
+                match selection {
+                    Some(hash) => write!(f, "f.{hash:08x}")?,
+                    None => f.write_str("s")?,
+                }
+                write!(f, ".{}.", Hex(boundary.table.as_bytes()))?;
                 write_listed(f, &boundary.rows)?;
             }
-            Progress::UpTo(_) | Progress::Unknown => f.write_str("u")?,
+            Progress::UpTo(..) | Progress::Unknown => f.write_str("u")?,
         }
         let FeedPosition { feed, origin, sequence, checksum } = self.at;
         write!(f, ".{feed:08x}-{origin:x}-{sequence}-{checksum:016x}")
@@ -178,12 +184,16 @@ impl FromStr for Bookmark {
 }
 
 fn parse(text: &str) -> Option<Bookmark> {
+    let up_to = |table, rows, selection| {
+        let (table, rows) = (String::from_utf8(parse_hex(table)?).ok()?, parse_listed(rows)?);
+        Some(Progress::UpTo(Arc::new(Boundary { table, rows }), selection))
+    };
     let (progress, point) = match Vec::from_iter(text.split('.'))[..] {
         ["e", point] => (Progress::Complete, point),
         ["u", point] => (Progress::Unknown, point),
-        ["s", table, rows, point] => {
-            let (table, rows) = (String::from_utf8(parse_hex(table)?).ok()?, parse_listed(rows)?);
-            (Progress::UpTo(Arc::new(Boundary { table, rows })), point)
+        ["s", table, rows, point] => (up_to(table, rows, None)?, point),
+        ["f", hash, table, rows, point] => {
+            (up_to(table, rows, u32::from_str_radix(hash, 16).ok())?, point)
         }
         _ => return None,
     };

@@ -78,6 +78,8 @@ enum NextRead {
 #[derive(Debug)]
 pub struct SnapshotCursor {
     query: ChunkQuery,
+    /// A hash of the selected tables, unless all are.
+    selection: Option<u32>,
     cursor: Cursor,
     next: NextRead,
 }
@@ -87,20 +89,27 @@ impl SnapshotCursor {
     #[must_use]
     pub fn new(tables: &[String], items_max: NonZeroU32) -> Self {
         let query = ChunkQuery { tables: tables.into(), after: None, items_max };
+        let names =
+            std::collections::BTreeSet::from_iter(tables.iter().map(|it| it.to_ascii_lowercase()));
+        let hash = blake3::hash(&quorate_codec::encode(&names));
+        let selection =
+            (!names.is_empty()).then(|| u32::from_le_bytes(hash.as_bytes().as_chunks().0[0]));
         // A copy that lags could still have a feed that has just been found gone.
-        Self { query, cursor: Cursor::at_owner(), next: NextRead::Events(None) }
+        Self { query, selection, cursor: Cursor::at_owner(), next: NextRead::Events(None) }
     }
 
     /// Continues after `position` instead.
     ///
     /// # Errors
-    /// The position does not say how far a snapshot has come.
+    /// The position does not say how far a snapshot of the same tables has come.
     pub fn resume(self, position: &Bookmark) -> Result<Self, FeedError> {
-        let Progress::UpTo(boundary) = &position.progress else {
-            return Err(FeedError::OtherHistory);
+        let boundary = match &position.progress {
+            Progress::UpTo(boundary, selection) if *selection == self.selection => boundary,
+            _ => return Err(FeedError::OtherHistory),
         };
         Ok(Self {
             query: ChunkQuery { after: Some(Arc::clone(boundary)), ..self.query },
+            selection: self.selection,
             cursor: Cursor::new(Start::After(position.at)),
             next: NextRead::Chunk(Consistency::AsConfigured),
         })
@@ -170,7 +179,7 @@ impl SnapshotCursor {
     }
 
     fn bookmark(&self, at: FeedPosition) -> Option<Bookmark> {
-        Some(Bookmark { at, progress: Progress::UpTo(self.query.after.clone()?) })
+        Some(Bookmark { at, progress: Progress::UpTo(self.query.after.clone()?, self.selection) })
     }
 
     /// Passes on an event if it changes what has been listed.

@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn positions_of_every_release_keep_their_meaning() {
     let at = FeedPosition { feed: 42, origin: 256, sequence: 7, checksum: 255 };
-    let up_to = |rows| Progress::UpTo(Boundary { table: "t.".to_owned(), rows }.into());
+    let up_to = |rows| Progress::UpTo(Boundary { table: "t.".to_owned(), rows }.into(), None);
     let term = |part, collation, is_descending| KeyTerm { part, collation, is_descending };
     let key = vec![
         (term(0, Collation::NoCase, true), KeyValue::Text(b"k".into())),
@@ -36,6 +36,19 @@ fn positions_of_every_release_keep_their_meaning() {
             assert_eq!(bad.parse::<Bookmark>(), Err(MalformedPosition), "{bad}");
         }
     }
+}
+
+#[test]
+fn snapshot_resumes_only_with_the_same_tables() {
+    let resumes = |start: &str, tables: &[&str]| {
+        let position = format!("{start}.62.a.0000002a-100-7-00000000000000ff").parse().unwrap();
+        let tables = Vec::from_iter(tables.iter().map(ToString::to_string));
+        SnapshotCursor::new(&tables, std::num::NonZeroU32::MIN).resume(&position).is_ok()
+    };
+    let hash = u32::from_le_bytes(blake3::hash(b"\x02\x01b\x01c").as_bytes().as_chunks().0[0]);
+    let some = format!("f.{hash:08x}");
+    assert!(resumes("s", &[]) && resumes(&some, &["C", "b"]));
+    assert!(!resumes("s", &["b"]) && !resumes(&some, &[]) && !resumes(&some, &["a", "b", "c"]));
 }
 
 #[test]
