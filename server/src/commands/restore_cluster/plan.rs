@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use quorate_core::backup::{Manifest, ManifestName, RestoreTarget, SnapshotName};
 use quorate_core::configuration::{Credentials, DatabaseRules, Rejection};
-use quorate_core::{ClusterId, WallTime};
+use quorate_core::{ClusterId, ClusterVersion, WallTime};
 use quorate_io::backup::{BackupReader, History, format_time};
 
 use super::RestoreCluster;
@@ -13,6 +13,7 @@ use super::servers::ServerMap;
 use super::source::{self, Source};
 use crate::api::databases::CreateRequest;
 use crate::api::settings::SettingsJson;
+use crate::api::version::VersionView;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::commands::db::check_creation;
@@ -24,6 +25,7 @@ const PROBLEMS_MAX: usize = 10;
 /// The cluster to rebuild.
 pub(super) struct Plan {
     pub(super) source: ClusterId,
+    cluster_version: ClusterVersion,
     group: String,
     restored_from: Option<ClusterId>,
     /// Why the operator may have meant another cluster.
@@ -140,6 +142,7 @@ impl Plan {
         let at = args.at;
         Ok(Self {
             source,
+            cluster_version: newest.cluster_version,
             group: newest.group,
             restored_from: newest.restored_from,
             warning,
@@ -159,6 +162,14 @@ impl Plan {
     pub(super) fn validate(&self, client: &Client, status: &StatusView) -> Result<(), Failure> {
         if !status.databases.is_empty() && !status.restoring {
             return Err(Failure::refused(Rejection::RestorationNeedsEmptyCluster));
+        }
+        let VersionView { cluster_version, .. } = client.get("/admin/version")?;
+        if cluster_version < self.cluster_version {
+            return Err(Failure::Refused(format!(
+                "the backup has cluster version {}, but the new cluster has {cluster_version}; nothing \
+                 was changed. Upgrade its servers, and run `quorate upgrade finalize`",
+                self.cluster_version
+            )));
         }
         let mut checked = Vec::new();
         for database in self.databases.iter().filter(|it| !status.databases.contains(&it.name)) {
