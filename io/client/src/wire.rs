@@ -74,7 +74,7 @@ pub enum WireError {
     #[error("the server requires TLS; add `tls=on` to the connection URL")]
     Tls,
     /// A message could not be decoded.
-    #[error("cannot decode message: the peer uses a different protocol or a newer version")]
+    #[error("cannot decode message: the peer uses a different protocol or an incompatible release")]
     Malformed,
 }
 

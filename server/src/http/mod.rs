@@ -397,8 +397,11 @@ async fn with_timeout(request: axum::extract::Request, next: middleware::Next) -
 async fn not_found() -> Response {
     error_response(
         StatusCode::NOT_FOUND,
-        "no such path; available paths include /status /layout /events /db /healthz /readyz \
-         /metrics",
+        concat!(
+            "no such path in release ",
+            env!("CARGO_PKG_VERSION"),
+            "; /openapi.yaml lists its paths, and a newer feature needs an upgrade"
+        ),
     )
 }
 
