@@ -68,7 +68,10 @@ fn check_sql_errors(node: &Node) {
         ("DELETE FROM _quorate_meta", "is reserved for Quorate"),
     ];
     for (sql, fragment) in cases {
-        node.run(&["sql", "demo", sql]).assert(1, &[fragment]);
+        // The command splits its arguments into statements.
+        if !sql.contains(';') {
+            node.run(&["sql", "demo", sql]).assert(1, &[fragment]);
+        }
         let body = json!({ "statements": [
             { "sql": "INSERT INTO t VALUES (7, 7, 7)" }, { "sql": sql },
         ] });

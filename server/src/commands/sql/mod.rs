@@ -64,6 +64,7 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     let statements = args.statements.iter().flat_map(|text| split(text));
     let statements = Vec::from_iter(statements.map(|statement| statement.text.to_owned()));
     match (statements.as_slice(), args.args.is_empty()) {
+        ([], _) => return Err(Failure::refused("no SQL statement was given")),
         ([sql], _) => {
             body.sql = Some(sql.clone());
             let values = args.args.iter().map(|text| parse_parameter(text));
