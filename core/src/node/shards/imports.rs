@@ -74,8 +74,9 @@ impl Imports {
     /// Imports wait until the cluster has confirmed this incarnation. A data directory restored
     /// from a backup may not know that the import already happened and was followed by more writes.
     /// The shard's own log would not detect that, because this node is its only initial voter.
+    /// The former log of a recovered shard is abandoned at once.
     pub(crate) fn drive(&mut self, cx: &mut Context) {
-        if self.pending.is_empty() || cx.state != State::Member {
+        if self.pending.is_empty() {
             return;
         }
         let now = cx.now;
@@ -93,6 +94,9 @@ impl Imports {
                     import.due = Some(now + SALVAGE_INTERVAL);
                     continue;
                 }
+            }
+            if cx.state != State::Member {
+                continue;
             }
             import.due = None;
             let at = Position { index: import.first_entry.index, term: import.first_entry.term };

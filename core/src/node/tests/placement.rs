@@ -192,6 +192,18 @@ fn recovery_survives_a_crash_of_the_survivor_at_any_step() {
     }
 }
 
+#[test]
+fn restarted_survivor_does_not_revive_the_former_log() {
+    let (mut world, old, survivor, lost) = recovering();
+    // The recovery is durable, but the new log is not.
+    world.wait(SECOND, |w| keys(w, survivor, old) == rows(0..11));
+    (0..5).filter(|at| !lost.contains(at)).for_each(|at| world.crash(at, 0));
+    let pair = [survivor, lost[1]];
+    pair.into_iter().for_each(|at| world.start(at));
+    assert!(world.node(survivor).shard(old).is_some());
+    assert!(!world.until(SECOND * 8, |w| pair.iter().any(|at| w.leads(*at, old))));
+}
+
 fn has_shard_outage(world: &World, at: usize) -> bool {
     let conditions = world.node(at).conditions();
     conditions.iter().any(|it| it.subject.shard().is_some() && it.blocks(Blocked::Writes))
