@@ -71,6 +71,9 @@ struct PendingSql {
     owner_hint: Option<NodeId>,
     /// The servers whose copies have turned out to be unusable.
     unusable: BTreeSet<NodeId>,
+    /// The servers that have a later configuration and knew no owner, least recently asked first. The
+    /// shard may have left them.
+    wrong_guesses: Vec<NodeId>,
     /// Whether the last attempt went through a relay.
     is_relayed: bool,
     protection: Protection,
@@ -223,6 +226,7 @@ impl SqlRouter {
             next: cx.now,
             owner_hint: None,
             unusable: BTreeSet::new(),
+            wrong_guesses: Vec::new(),
             maybe_applied: false,
             quorum_lost_since: None,
             termination: None,
@@ -495,6 +499,9 @@ impl SqlRouter {
             (Some(&RequestError::NotOwner { owner }), _) if can_retry => {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
                 pending.owner_hint = owner;
+                if owner.is_none() {
+                    pending.record_wrong_guess(cx);
+                }
                 let shard = cx.listed_shard(pending.log).filter(|_| follows_owner(&pending.op));
                 match new_owner {
                     // An owner that has lost its placement serves only linearizable reads.

@@ -199,3 +199,22 @@ fn sleeping_shard_vouches_for_a_damaged_node_that_has_no_copy_of_it() {
     world.heal();
     world.wait(SECOND * 5, |w| has_rejoined(w, 2));
 }
+
+#[test]
+fn server_with_a_frozen_configuration_finds_the_remaining_copy() {
+    for remaining in ["n0", "n1"] {
+        let (mut world, _) = with_needed_server();
+        world.start(2);
+        world.run(SECOND * 3);
+        configure(&mut world, 0, places(&["n0", "n1"]));
+        world.run(SECOND * 5);
+        world.kill(2);
+        corrupt_log(&mut world, 2, LogId::CONFIGURATION, 0);
+        world.run(SECOND * 3);
+        configure(&mut world, 0, places(&[remaining]));
+        world.run(SECOND * 5);
+        world.start(2);
+        world.run(SECOND * 3);
+        assert_done(&write(&mut world, 2, insert(1000)));
+    }
+}

@@ -1,6 +1,6 @@
 //! Chooses the peer to which a request is forwarded.
 
-use super::{PendingSql, SqlRequester, is_online};
+use super::{PendingSql, SqlLocation, SqlRequester, is_online};
 use crate::configuration::Ailment;
 use crate::ids::{LinkId, NodeId};
 use crate::node::context::Context;
@@ -61,9 +61,21 @@ impl PendingSql {
         // An owner that this node does not hear is probably one that only a relay reaches.
         let guess = || {
             let relayed = masters().find_map(|node| Route::relayed(cx, node));
-            relayed.or_else(|| Route::first_of(cx, shard.candidates().into_iter().chain(masters())))
+            let mut nodes = Vec::from_iter(shard.candidates().into_iter().chain(masters()));
+            nodes.sort_by_key(|node| self.wrong_guesses.iter().position(|it| it == node));
+            relayed.or_else(|| Route::first_of(cx, nodes.into_iter()))
         };
         owner.and_then(|owner| Route::to(cx, owner)).or_else(guess)
+    }
+
+    /// Notes that the peer which has the request knows no owner.
+    pub(super) fn record_wrong_guess(&mut self, cx: &Context) {
+        let Some(SqlLocation::Remote(link)) = self.location else { return };
+        let Some((link, own)) = cx.links.all.get(&link).zip(cx.cluster_config) else { return };
+        if link.info.as_ref().is_some_and(|info| info.version > own.version) {
+            self.wrong_guesses.retain(|node| *node != link.peer);
+            self.wrong_guesses.push(link.peer);
+        }
     }
 
     /// For a read that any copy may serve: a peer that should do so instead of this node, because
