@@ -57,7 +57,5 @@ pub(super) fn finalize(
     if !servers.is_empty() {
         return Err(Rejection::UpgradeIncomplete { version, servers });
     }
-    // An importer has given up its cluster, and its release is unknown.
-    config.pending_import().map_or(Ok(()), Err)?;
     Ok(change(&mut config.cluster_version, version))
 }

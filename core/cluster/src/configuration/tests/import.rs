@@ -424,3 +424,15 @@ fn database_is_imported_before_the_servers_for_its_copies_and_zone_have_joined()
     let config = after(&after(&cluster(&["a"]), &reserve(&request)), &importer_join("guest"));
     assert_eq!(config.databases["shop"].settings.copies, Some(3));
 }
+
+#[test]
+fn reservation_does_not_keep_a_cluster_from_reaching_the_version_of_its_source() {
+    let mut config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
+    let next = crate::version::ClusterVersion(config.cluster_version.0 + 1);
+    config
+        .servers
+        .values_mut()
+        .flat_map(|it| &mut it.incarnation)
+        .for_each(|it| it.release.versions.newest = next);
+    assert_eq!(after(&config, &ConfigCommand::Finalize(next)).cluster_version, next);
+}
