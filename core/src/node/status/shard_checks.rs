@@ -84,6 +84,7 @@ impl ShardCheck<'_> {
             add(Cause::ShardStuck { details });
         } else if has_outgoing_owner(self.node, self.node.shards, shard)
             || former_copy(self.node, self.node.shards, self.node.copies, shard).is_some()
+            || self.is_better_known_elsewhere()
         {
             // The placement does not describe the log yet, so only the owner can judge.
             let owner = self.local().filter(|local| local.log().is_leader());
@@ -153,6 +154,16 @@ impl ShardCheck<'_> {
                     && self.reachable.contains(node)
                     && raft.is_none_or(|raft| raft.membership().is_voter(*node))
                     && self.report(*node).is_some_and(is_working)
+            })
+    }
+
+    /// Whether this node's configuration is frozen by a damaged log, and a peer with a later one has a
+    /// working copy. That peer reports the shard's problems.
+    fn is_better_known_elsewhere(&self) -> bool {
+        let is_working = |it: CopyReport| it.state == CopyState::Healthy && it.applied > Index(0);
+        self.node.is_damaged(self.node.id())
+            && self.node.peers_ahead().any(|link| {
+                self.node.can_vote(link.peer) && self.report(link.peer).is_some_and(is_working)
             })
     }
 

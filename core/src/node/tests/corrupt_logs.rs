@@ -218,3 +218,24 @@ fn server_with_a_frozen_configuration_finds_the_remaining_copy() {
         assert_done(&write(&mut world, 2, insert(1000)));
     }
 }
+
+#[test]
+fn server_with_a_frozen_configuration_reports_no_outage_that_has_ended() {
+    let (mut world, _) = with_needed_server();
+    world.start(2);
+    world.run(SECOND * 3);
+    configure(&mut world, 0, places(&["n0"]));
+    world.run(SECOND * 5);
+    world.kill(0);
+    world.run(SECOND * 15);
+    world.kill(2);
+    corrupt_log(&mut world, 2, LogId::CONFIGURATION, 0);
+    world.start(0);
+    world.run(SECOND * 5);
+    world.start(2);
+    world.run(SECOND * 8);
+    assert_done(&write(&mut world, 2, insert(1000)));
+    let mut outages = world.node(2).conditions().to_vec();
+    outages.retain(|it| it.subject.to_string() == "demo/main");
+    assert_eq!(outages, []);
+}
