@@ -1,7 +1,7 @@
 openapi: 3.1.0
 info:
   title: Quorate HTTP API
-  version: 0.2.0
+  version: 0.3.0
   license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
   description: >-
     Every node serves this API. `x-role` is the least role that an operation needs, on the whole cluster
@@ -584,7 +584,28 @@ paths:
               required: [cluster_version]
               properties:
                 cluster_version: { $ref: "#/components/schemas/ClusterVersion" }
-            example: { cluster_version: 1 }
+            example: { cluster_version: 2 }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/allowed-origins:
+    get:
+      operationId: getAllowedOrigins
+      summary: The origins of the web pages that may use the API
+      x-role: admin
+      responses:
+        "200": { description: The origins., content: { application/json: { schema: { $ref: "#/components/schemas/Origins" } } } }
+        default: { $ref: "#/components/responses/Error" }
+    put:
+      operationId: setAllowedOrigins
+      summary: Replace those origins, which needs cluster version 2
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { $ref: "#/components/schemas/Origins" }
+            example: { origins: ["https://app.example.com"] }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
@@ -1117,6 +1138,15 @@ components:
                 properties:
                   oldest: { $ref: "#/components/schemas/ClusterVersion" }
                   newest: { $ref: "#/components/schemas/ClusterVersion" }
+    Origins:
+      type: object
+      additionalProperties: false
+      required: [origins]
+      properties:
+        origins:
+          type: array
+          description: At most 32.
+          items: { type: string, maxLength: 256, pattern: '^(\*|[a-z0-9+.-]+://[a-z0-9._:\[\]-]+)$' }
     TieBreakers:
       type: object
       additionalProperties: false

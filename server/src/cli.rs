@@ -14,6 +14,7 @@ use crate::commands::changes::Changes;
 use crate::commands::db::Db;
 use crate::commands::key::Key;
 use crate::commands::merge::Merge;
+use crate::commands::origins::Origins;
 use crate::commands::playground::PlaygroundArgs;
 use crate::commands::proxy::ProxyArgs;
 use crate::commands::recover::Recover;
@@ -76,6 +77,9 @@ pub(crate) enum Command {
     /// Manage the public keys that verify signed tokens
     #[command(subcommand)]
     Key(Key),
+    /// Choose the web pages that may use the HTTP API
+    #[command(subcommand)]
+    Origins(Origins),
     /// List the running statements and open transactions of the cluster
     Ps(Ps),
     /// End a running statement or an open transaction

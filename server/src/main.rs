@@ -46,6 +46,7 @@ fn main() -> ExitCode {
         Command::Db(args) => commands::db::run(&args),
         Command::User(args) => commands::user::run(&args),
         Command::Key(args) => commands::key::run(&args),
+        Command::Origins(args) => commands::origins::run(&args),
         Command::Ps(args) => commands::activity::ps(&args),
         Command::Cancel(args) => commands::activity::cancel(&args),
         Command::Sql(args) => commands::sql::run(&args),

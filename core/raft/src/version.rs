@@ -25,9 +25,11 @@ impl ClusterVersion {
     pub const UNRELEASED: Self = Self(0);
     /// Release 0.2.
     pub const FIRST: Self = Self(1);
+    /// Release 0.3: the configuration and the backup's manifest list the allowed origins of web pages.
+    pub const ALLOWED_ORIGINS: Self = Self(2);
 
     /// The version of a new cluster.
-    pub const NEWEST: Self = Self::FIRST;
+    pub const NEWEST: Self = Self::ALLOWED_ORIGINS;
 }
 
 /// A range of cluster versions, including both ends.

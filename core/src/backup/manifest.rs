@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Timeline, Uptime};
-use crate::configuration::{Configuration, Credentials, DatabaseRules, RecipientKeys, Role};
+use crate::configuration::{
+    AllowedOrigins, Configuration, Credentials, DatabaseRules, RecipientKeys, Role,
+};
 use crate::ids::{ClusterId, ConfigVersion, LogId};
 use crate::time::WallTime;
 use crate::version::ClusterVersion;
@@ -50,6 +52,9 @@ pub struct Manifest {
     pub credentials: Credentials,
     /// The keys to which the backup is encrypted.
     pub recipients: RecipientKeys,
+    /// See [`Configuration::allowed_origins`].
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub allowed_origins: AllowedOrigins,
 }
 
 /// A database in a [`Manifest`].
@@ -81,6 +86,7 @@ impl Manifest {
             databases: databases.collect(),
             credentials: Credentials::of(config),
             recipients: config.backup_recipients.keys.clone(),
+            allowed_origins: config.allowed_origins.clone(),
         }
     }
 

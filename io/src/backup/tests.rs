@@ -419,6 +419,7 @@ fn manifest(cluster: u128, version: u64, log: u64) -> (ManifestName, Arc<Manifes
     (
         name,
         Arc::new(Manifest {
+            allowed_origins: Default::default(),
             cluster_version: quorate_core::ClusterVersion::NEWEST,
             cluster,
             group,

@@ -1,6 +1,6 @@
 //! Bodies of the routes that change servers, merge clusters and stop a node.
 
-use quorate_core::configuration::{Credentials, Registration, Role};
+use quorate_core::configuration::{AllowedOrigins, Credentials, Registration, Role};
 use serde::{Deserialize, Serialize};
 
 use super::databases::ChangePlan;
@@ -65,6 +65,13 @@ pub(crate) struct StopResponse {
 pub(crate) struct TieBreakerRequest {
     /// The names of masters, best first. Empty for an automatic choice.
     pub(crate) servers: Vec<String>,
+}
+
+/// The body of `/admin/allowed-origins`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct OriginsRequest {
+    pub(crate) origins: AllowedOrigins,
 }
 
 /// The body of `/admin/restoration`.

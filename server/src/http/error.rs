@@ -61,6 +61,7 @@ impl From<Rejection> for ApiError {
             | R::BadShardName { .. }
             | R::BadUserName { .. }
             | R::BadZoneName { .. }
+            | R::BadOrigin { .. }
             | R::BadPattern { .. }
             | R::BadPasswordHash { .. } => Self::invalid(rejection),
             R::UnknownDatabase { .. } => missing().of_kind("unknown-database"),

@@ -22,7 +22,7 @@ use super::body::Object;
 use super::body_timeout::BodyReadTimeout;
 use super::routes::sql;
 use super::routes::sql::SqlAccess;
-use super::{App, request_body};
+use super::{App, cors, request_body};
 use crate::api::sql::SqlBody;
 use crate::auth::{Need, Peer, Principal};
 use crate::gateway::Backend;
@@ -70,7 +70,20 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
     type Error = Infallible;
     type Future = ResponseFuture;
 
-    fn call(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
+    fn call(&self, request: Request<BodyReadTimeout>) -> ResponseFuture {
+        let Some(origin) = cors::allowed_origin(&self.app, &request) else {
+            return self.dispatch(request);
+        };
+        if cors::is_preflight(&request) {
+            return Box::pin(std::future::ready(Ok(cors::share(cors::preflight(), origin))));
+        }
+        let response = self.dispatch(request);
+        Box::pin(async { Ok(cors::share(response.await?, origin)) })
+    }
+}
+
+impl FastPath {
+    fn dispatch(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
         let length = request.body().size_hint().exact();
         let bounded = length.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX as u64);
         let authenticate = || auth::authenticate_now(&self.app, &self.peer, request.headers());

@@ -17,6 +17,7 @@
 
 mod body;
 pub(crate) mod body_timeout;
+mod cors;
 mod error;
 mod fast_path;
 mod header_timeout;
@@ -327,6 +328,10 @@ fn router(app: App) -> Router {
             get(routes::admin::tie_breakers).put(routes::admin::set_tie_breakers),
         )
         .route("/admin/version", get(routes::admin::version).put(routes::admin::finalize))
+        .route(
+            "/admin/allowed-origins",
+            get(routes::admin::origins).put(routes::admin::set_origins),
+        )
         .route("/admin/keys", get(routes::keys::list))
         .route("/admin/keys/{key}", put(routes::keys::add).delete(routes::keys::remove))
         .route("/admin/users", get(routes::users::list))

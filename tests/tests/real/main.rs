@@ -61,6 +61,7 @@ mod migrations;
 mod modules;
 mod open_files;
 mod openapi;
+mod origins;
 mod outdated_directories;
 mod overload;
 mod packaging;

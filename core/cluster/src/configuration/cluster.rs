@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::database_map::DatabaseMap;
+use super::origins::AllowedOrigins;
 use super::recipients::BackupRecipients;
 use super::reservation::ImportReservation;
 use super::restoration::Restoration;
@@ -142,6 +143,9 @@ pub struct Configuration {
     pub restored_from: Option<ClusterId>,
     /// The keys to which the continuous backup is encrypted.
     pub backup_recipients: BackupRecipients,
+    /// The web pages that may use the HTTP API. Empty before [`ClusterVersion::ALLOWED_ORIGINS`].
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub allowed_origins: AllowedOrigins,
 }
 
 /// The cluster that the members of a dissolved cluster join.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::{Configuration, Defaults};
 use super::database::CopyStatus;
+use super::origins::AllowedOrigins;
 use super::placer::PlacementStep;
 use super::recipients::{RecipientKeys, RecipientSource};
 use super::rejection::Rejection;
@@ -342,6 +343,8 @@ pub enum ConfigCommand {
     },
     /// Raises the cluster version, if every server supports the new one.
     Finalize(ClusterVersion),
+    /// Sets [`Configuration::allowed_origins`].
+    SetAllowedOrigins(AllowedOrigins),
 }
 
 impl ConfigCommand {
@@ -371,6 +374,7 @@ impl ConfigCommand {
                 | Self::SetTieBreakers(_)
                 | Self::Restoration(..)
                 | Self::SetBackupRecipients(..)
+                | Self::SetAllowedOrigins(_)
         )
     }
 
@@ -410,6 +414,7 @@ impl ConfigCommand {
                 | Self::SetTieBreakers(_)
                 | Self::Restoration(..)
                 | Self::SetBackupRecipients(..)
+                | Self::SetAllowedOrigins(_)
         )
     }
 }

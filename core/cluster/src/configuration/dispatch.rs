@@ -49,6 +49,7 @@ pub fn apply(
     if let Some(dissolved) = &config.dissolved_into {
         return Err(Rejection::Dissolved { into: dissolved.into });
     }
+    config.check_gate(command)?;
     let applied = if command.may_grow_config() {
         let mut trial = config.clone();
         let applied = transition(&mut trial, command)?;
@@ -121,6 +122,7 @@ fn initial_config(
         restoration: None,
         restored_from: None,
         backup_recipients: Default::default(),
+        allowed_origins: Default::default(),
     }
 }
 
@@ -147,6 +149,9 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         }
         ConfigCommand::SetZone { node, zone } => servers::set_zone(config, *node, zone.as_deref()),
         ConfigCommand::Finalize(version) => upgrade::finalize(config, *version),
+        ConfigCommand::SetAllowedOrigins(origins) => {
+            origins.check().map(|()| change(&mut config.allowed_origins, origins.clone()))
+        }
         ConfigCommand::Place(steps) => Ok(placer::apply_steps(config, steps)),
         ConfigCommand::MovesEnded { logs, observed_version } => {
             Ok(databases::end_moves(config, logs, *observed_version))

@@ -775,6 +775,29 @@ pub enum Rejection {
         /// The higher version.
         newer: ClusterVersion,
     },
+    /// A feature was to be used before the cluster version allows it.
+    #[error(
+        "this needs cluster version {needed}; nothing was changed. Upgrade all servers, and then run \
+         `quorate upgrade finalize`"
+    )]
+    NotFinalized {
+        /// The feature's version.
+        needed: ClusterVersion,
+    },
+    /// A text is not the origin of a web page.
+    #[error(
+        "'{origin}' is not an origin: expected SCHEME://HOST[:PORT] in lowercase, without a path, or *"
+    )]
+    BadOrigin {
+        /// The text, truncated.
+        origin: String,
+    },
+    /// The list of allowed origins is too long.
+    #[error("at most {max} origins can be allowed")]
+    TooManyOrigins {
+        /// The maximum number.
+        max: usize,
+    },
 }
 
 fn masters_by_zone(zones: &BTreeMap<String, usize>) -> String {

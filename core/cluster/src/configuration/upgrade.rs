@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::cluster::Configuration;
-use super::command::{Applied, change};
+use super::command::{Applied, ConfigCommand, change};
 use super::rejection::Rejection;
 use super::server::Server;
 use crate::version::{ClusterVersion, Release};
@@ -35,6 +35,19 @@ impl Configuration {
         names
     }
 
+    /// Rejects a command that some server may be unable to decode.
+    pub(crate) fn check_gate(&self, command: &ConfigCommand) -> Result<(), Rejection> {
+        let needed = match command {
+            ConfigCommand::SetAllowedOrigins(_) => ClusterVersion::ALLOWED_ORIGINS,
+            _ => ClusterVersion::FIRST,
+        };
+        if needed <= self.cluster_version {
+            Ok(())
+        } else {
+            Err(Rejection::NotFinalized { needed })
+        }
+    }
+
     pub(super) fn check_release(&self, release: Release) -> Result<(), Rejection> {
         match release.versions.contains(self.cluster_version) {
             true => Ok(()),
@@ -43,7 +56,7 @@ impl Configuration {
     }
 }
 
-/// Applies [`ConfigCommand::Finalize`](super::ConfigCommand::Finalize).
+/// Applies [`ConfigCommand::Finalize`].
 pub(super) fn finalize(
     config: &mut Configuration,
     version: ClusterVersion,

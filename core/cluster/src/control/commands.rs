@@ -59,6 +59,7 @@ impl Cluster {
             }
             Command::Change(change) => {
                 self.check_available()?;
+                self.cluster_config.iter().try_for_each(|config| config.check_gate(&change))?;
                 self.submit_request(CoordinatorRequest::Change(*change), Purpose::Command(id));
             }
         }

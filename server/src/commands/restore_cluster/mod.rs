@@ -105,6 +105,9 @@ pub(crate) fn run(args: &RestoreCluster) -> Result<(), Failure> {
     for name in args.skip.iter().filter(|name| status.databases.contains(name)) {
         db::remove(&client, name)?;
     }
+    if !plan.allowed_origins.0.is_empty() {
+        super::origins::set(&client, plan.allowed_origins.clone())?;
+    }
     if !plan.tie_breakers.is_empty() {
         let request = TieBreakerRequest { servers: plan.tie_breakers.clone() };
         commit_change(&client, Method::PUT, "/admin/tie-breakers", &request)?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use quorate_core::backup::{Manifest, ManifestName, RestoreTarget, SnapshotName};
-use quorate_core::configuration::{Credentials, DatabaseRules, Rejection};
+use quorate_core::configuration::{AllowedOrigins, Credentials, DatabaseRules, Rejection};
 use quorate_core::{ClusterId, ClusterVersion, WallTime};
 use quorate_io::backup::{BackupReader, History, format_time};
 
@@ -33,6 +33,7 @@ pub(super) struct Plan {
     pub(super) databases: Vec<DatabasePlan>,
     pub(super) tie_breakers: Vec<String>,
     pub(super) credentials: Credentials,
+    pub(super) allowed_origins: AllowedOrigins,
     /// The keys of the new cluster's backup: its own, or else those of the source.
     pub(super) recipients: Vec<String>,
     /// Describes the new cluster's backup.
@@ -149,6 +150,7 @@ impl Plan {
             databases,
             tie_breakers,
             credentials,
+            allowed_origins: newest.allowed_origins,
             recipients,
             new_backup,
             at,

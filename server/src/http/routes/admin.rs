@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::{ConfigCommand, RecipientSource};
+use quorate_core::configuration::{AllowedOrigins, ConfigCommand, RecipientSource};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterId, Command};
 use quorate_io::backup::recipient_keys;
@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
-use crate::api::admin::{Change, MergeRequest, TieBreakerRequest};
+use crate::api::admin::{Change, MergeRequest, OriginsRequest, TieBreakerRequest};
 use crate::api::backup::RecipientsRequest;
 use crate::api::version::{VersionRequest, VersionView};
 use crate::auth::Principal;
@@ -66,6 +66,29 @@ pub(crate) async fn finalize(
 ) -> Changed {
     app.auth.audit.action(&principal, "finalization of an upgrade requested", json!(request));
     barrier::submit(&app, ConfigCommand::Finalize(request.cluster_version)).await
+}
+
+pub(crate) async fn origins(State(app): State<App>) -> Result<Json<OriginsRequest>, Response> {
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    Ok(Json(OriginsRequest { origins: config.allowed_origins.clone() }))
+}
+
+pub(crate) async fn set_origins(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    JsonBody(request): JsonBody<OriginsRequest>,
+) -> Changed {
+    app.auth.audit.action(&principal, "change of the allowed origins requested", json!(request));
+    // Browsers omit the default port.
+    let origins = request.origins.0.iter().map(|origin| {
+        let default_port = match origin.split_once("://") {
+            Some(("http", _)) => ":80",
+            Some(("https", _)) => ":443",
+            _ => "",
+        };
+        origin.strip_suffix(default_port).unwrap_or(origin).to_owned()
+    });
+    barrier::submit(&app, ConfigCommand::SetAllowedOrigins(AllowedOrigins(origins.collect()))).await
 }
 
 pub(crate) async fn merge(

@@ -40,6 +40,7 @@ fn record_fixture() {
     );
     run("db create dropped --concurrent-transactions on");
     run("db drop dropped --yes");
+    run("origins set https://app.example");
     run("server set-tie-breaker n1");
     // Everything from here on is replayed from the log segments of the plain backup.
     await_current(&node);
@@ -105,6 +106,7 @@ fn record_fixture() {
         query(password, "PRAGMA integrity_check"),
         record(user, "/db/tenant/query", json!({ "sql": "SELECT * FROM r" }), ROWS),
         record(password, "/db/tenant", Value::Null, "/settings"),
+        record(password, "/admin/allowed-origins", Value::Null, ""),
     ];
     run(&format!("backup demo {}", lab.path_string("demo.sqlite")));
     await_current(&node);

@@ -33,6 +33,8 @@ const LIMITS: &[usize] = &[
     SignedTokens::REVOCATIONS_MAX,
     PasswordHash::BYTES_MAX,
     User::TOKENS_MAX,
+    AllowedOrigins::COUNT_MAX,
+    AllowedOrigins::BYTES_MAX,
 ];
 
 /// A command that [`any_action`] lacks: zones, placement by the cluster, and merges.
@@ -81,6 +83,12 @@ fn rare_command(config: &Configuration, kind: u8, number: u8) -> ConfigCommand {
             };
             ConfigCommand::Reserve { cluster: other, reservation: reservation.into() }
         }
+        13 => {
+            let origin =
+                ["*", "https://a.example", "http://[::1]:80", "https://A", "http://a/", "a"]
+                    [usize::from(number) % 6];
+            ConfigCommand::SetAllowedOrigins(AllowedOrigins([origin.to_owned()].into()))
+        }
         _ => ConfigCommand::Join {
             node: node(10),
             name: "guest".into(),
@@ -99,7 +107,7 @@ fn generate(runner: &mut TestRunner) -> Log {
     let steps =
         steps.new_tree(runner).unwrap().current().into_iter().map(|(action, kind, number)| {
             let config = state.as_ref().unwrap();
-            let command = if kind < 14 {
+            let command = if kind < 15 {
                 rare_command(config, kind, number)
             } else {
                 command(config, action)
