@@ -3,8 +3,9 @@
 use quorate_core::backup::BackupSettings;
 use quorate_core::configuration::{DatabaseRules, PlacementRule};
 use quorate_sim::plan::{
-    Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan, Plan,
-    Profile, RestoreSource, ScheduledAction, SwapStep, WrongClockPlan,
+    Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan,
+    OperatorRequest, Plan, Profile, RestoreSource, ScheduledAction, SwapStep, UpgradePlan,
+    WrongClockPlan,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
@@ -360,4 +361,37 @@ fn damaged_value_is_readable_until_its_copy_is_outvoted() {
     };
     // Most values are overwritten before a client reads them.
     assert!((0..100).any(is_read_and_outvoted));
+}
+
+/// Upgrades three hosts, and tries the new feature at each of them before and after finalizing.
+fn upgrade(plan: UpgradePlan) -> quorate_sim::Report {
+    let mut script =
+        vec![at(10_000, Action::Request { host: 0, order: OperatorRequest::Finalize })];
+    for (host, ms) in [(0, 4_000), (1, 6_000), (2, 8_000)] {
+        script.push(at(ms, Action::Install { host, is_new: true }));
+        script.push(at(ms, Action::Crash { hosts: 1 << host, power: false, down: 1_000_000 }));
+        script.extend(
+            [9_500, 11_000]
+                .map(|ms| at(ms, Action::Request { host, order: OperatorRequest::UseNewFeature })),
+        );
+    }
+    let base = scripted(1, script);
+    let schedule = Some(quorate_sim::plan::schedule(&base));
+    run_plan(Plan { upgrade: Some(plan), schedule, ..base }, Options::default()).0
+}
+
+#[test]
+fn nothing_new_is_sent_or_stored_before_an_upgrade_is_finalized() {
+    let report = upgrade(UpgradePlan::default());
+    assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
+}
+
+#[test]
+fn field_without_a_gate_is_noticed() {
+    let report = upgrade(UpgradePlan { unreleased: Some(r#",["has_shared_commit","bool"]"#) });
+    let violation = format!("{:?}", report.violation);
+    assert!(
+        violation.contains("ungated-format") && violation.contains("entry.sessions"),
+        "{violation}"
+    );
 }

@@ -92,6 +92,10 @@ pub enum OperatorRequest {
     Database(u8, Box<DatabaseRequest>),
     /// Runs `quorate merge` if the node reports a split.
     Merge,
+    /// Raises the cluster version to the newest.
+    Finalize,
+    /// Makes a change that needs that version.
+    UseNewFeature,
 }
 
 /// An operator request that concerns one database.
@@ -140,7 +144,12 @@ impl OperatorRequest {
                 DatabaseRequest::SetOffline(_, host, _) => Some(host),
                 _ => None,
             },
-            Self::Create(_) | Self::Drop(_) | Self::Stop | Self::Merge => None,
+            Self::Create(_)
+            | Self::Drop(_)
+            | Self::Stop
+            | Self::Merge
+            | Self::Finalize
+            | Self::UseNewFeature => None,
         }
     }
 
@@ -286,6 +295,8 @@ pub enum Action {
     Request { host: usize, order: OperatorRequest },
     /// Continues with other random delays, losses and requests.
     Reseed { seed: u64 },
+    /// Chooses the release of the next start: this build if `is_new`, and otherwise the previous one.
+    Install { host: usize, is_new: bool },
 }
 
 /// The parameters of [`Action::FatalRequest`].
@@ -331,6 +342,7 @@ impl Action {
             | Self::Trigger { strike: TriggeredAction::Request { host, .. }, .. }
             | Self::Pause { host, .. }
             | Self::CrashAt { host, .. }
+            | Self::Install { host, .. }
             | Self::Wipe { host, .. }
             | Self::BackUp { host }
             | Self::Restore { host, .. }

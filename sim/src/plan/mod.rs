@@ -21,6 +21,7 @@ mod scenario;
 mod schedule;
 mod sessions;
 mod targeted;
+mod upgrade;
 pub(crate) mod words;
 
 pub use action::{
@@ -40,6 +41,7 @@ pub use profile::Profile;
 pub(crate) use scenario::{Chapter, Scenario};
 pub use schedule::{ScheduledAction, schedule};
 pub use sessions::{SessionPlan, UNLIMITED_SESSION_TTL};
+pub use upgrade::UpgradePlan;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -237,6 +239,8 @@ pub struct Plan {
     pub backup: Option<BackupPlan>,
     /// The faults that stay while the service is judged, if any.
     pub liveness: Option<LivenessPlan>,
+    /// Set if the hosts begin with the previous release.
+    pub upgrade: Option<UpgradePlan>,
     /// Actions that tests add to the generated schedule.
     pub script: Vec<ScheduledAction>,
     /// The indexes of direct clients that send no requests.
@@ -364,6 +368,7 @@ impl Plan {
             merges,
             backup: BackupPlan::draw(seed, hosts.len()),
             liveness: None,
+            upgrade: None,
             script: Vec::new(),
             idle_clients: BTreeSet::new(),
             schedule: None,

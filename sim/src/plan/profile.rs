@@ -37,6 +37,8 @@ pub enum Profile {
     Repair,
     /// A majority heals, and the other servers stay slow, paused or cut off while clients are judged.
     Liveness,
+    /// The faults of `Swarm`, while hosts are upgraded and rolled back, and the upgrade is finalized.
+    Upgrade,
     /// Of six seeds, two are dense, one repairs, and three enable a random subset of all faults.
     #[default]
     Swarm,
@@ -44,7 +46,7 @@ pub enum Profile {
 
 impl Profile {
     /// All profiles with their names.
-    pub const ALL: [(Self, &'static str); 11] = [
+    pub const ALL: [(Self, &'static str); 12] = [
         (Self::Crash, "crash"),
         (Self::Partition, "partition"),
         (Self::Disk, "disk"),
@@ -55,6 +57,7 @@ impl Profile {
         (Self::Dense, "dense"),
         (Self::Repair, "repair"),
         (Self::Liveness, "liveness"),
+        (Self::Upgrade, "upgrade"),
         (Self::Swarm, "swarm"),
     ];
 
@@ -73,6 +76,9 @@ impl Profile {
             Self::Swarm if matches!(seed % 6, 1 | 2 | 5) => return plan,
             Self::Swarm if seed % 6 == 4 => return Plan::repair(seed),
             Self::Swarm | Self::Dense => return Plan::dense(seed),
+            Self::Upgrade => {
+                return Plan { upgrade: Some(Default::default()), ..Self::Swarm.draw(seed) };
+            }
             Self::Repair => return Plan::repair(seed),
             Self::Liveness => return Plan::liveness(seed),
             Self::Placement => {
@@ -141,7 +147,8 @@ impl Profile {
         let disabled: &[&str] = match self {
             Self::Partition => &["disk-hiccups", "sudden-deaths", "engine-faults"],
             Self::Client | Self::Transaction => &["sudden-deaths", "engine-faults"],
-            Self::Swarm
+            Self::Upgrade
+            | Self::Swarm
             | Self::Dense
             | Self::Repair
             | Self::Liveness

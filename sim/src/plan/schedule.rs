@@ -58,6 +58,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     generator.reseed(0x5bac, RngStream::Space).space_takers();
     generator.reseed(1, RngStream::Merges).merges();
     generator.reseed(1, RngStream::Liveness).permanent_faults();
+    generator.reseed(0x0bad, RngStream::Faults).upgrades();
     generator.actions
 }
 

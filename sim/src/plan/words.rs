@@ -190,6 +190,11 @@ impl Words<'_> {
                 let strike = self.strike("that node", strike);
                 format!("when a node reaches the mark {mark}{}, {strike}", skipping(skip))
             }
+            Action::Install { host, is_new } => format!(
+                "{} gets the {} release",
+                self.hosts(1 << host),
+                if is_new { "new" } else { "previous" }
+            ),
             Action::Reseed { .. } => "the run continues with other random numbers".to_owned(),
             Action::Request { ref order, .. } => request(&name, order, &|host| self.host(host)),
         }
@@ -251,6 +256,8 @@ fn request(receiver: &str, order: &OperatorRequest, target: &dyn Fn(usize) -> St
         OperatorRequest::Create(number) => format!("create the database db{number}"),
         OperatorRequest::Drop(number) => format!("drop the database db{number}"),
         OperatorRequest::Stop => "shut down".to_owned(),
+        OperatorRequest::Finalize => "finalize the upgrade".to_owned(),
+        OperatorRequest::UseNewFeature => "use a feature of the new release".to_owned(),
         OperatorRequest::Merge => "merge, if it reports a split".to_owned(),
         OperatorRequest::Database(number, ref request) => {
             database_task(&format!("db{number}"), request, target)

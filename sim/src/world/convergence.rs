@@ -167,13 +167,14 @@ impl World {
         Observation { groups, ledgers: &self.checks, has_engines: self.plan.databases.is_some() }
     }
 
-    /// Whether the cause of a condition is a fault that outlasts the others: a wrong clock, or a host
-    /// with other keys for the backup.
+    /// Whether the cause of a condition is a fault that outlasts the others: a wrong clock, a host
+    /// with other keys for the backup, or an upgrade that the operator leaves unfinished.
     fn is_injected(&self, cause: &Cause) -> bool {
         match cause {
             Cause::BackupRecipientsDiffer { is_uploading } => {
                 *is_uploading && self.plan.backup.is_some_and(|plan| plan.keys.is_some())
             }
+            Cause::UpgradePending { .. } => self.plan.upgrade.is_some() && !self.is_any_finalized(),
             Cause::ClockWrong { is_outvoted: false, .. } if self.has_wall_clock_jumped() => true,
             Cause::ClockWrong { .. } => {
                 // A wrong monotonic clock looks like a jump of the wall clock.
@@ -233,6 +234,9 @@ impl World {
             }
         };
         pending.extend(self.check_all_answered().err().map(|violation| violation.detail));
+        if elapsed.is_multiple_of(FOLLOW_UP_INTERVAL) {
+            self.complete_upgrade()?;
+        }
         if self.budget_exceeded_by.is_none() && elapsed.is_multiple_of(FOLLOW_UP_INTERVAL) {
             self.follow_up()?;
         }

@@ -60,6 +60,7 @@ impl World {
             Action::CrashAt { host, moment, skip, down } => {
                 self.hosts[host].pending_crash = Some(PendingCrash { moment, skip, down });
             }
+            Action::Install { host, is_new } => self.hosts[host].has_new_release = is_new,
             Action::Wipe { host, down } => self.wipe(host, down)?,
             Action::BackUp { host } => {
                 if let Some(dir) = self.hosts[host].dir {

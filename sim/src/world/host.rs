@@ -97,6 +97,8 @@ pub(crate) struct Host {
     pub reported_config: ReportedConfig,
     /// A crash that is waiting for its crash point.
     pub pending_crash: Option<PendingCrash>,
+    /// In an upgrade: whether the next start uses the new release.
+    pub has_new_release: bool,
     /// Whether the host will never be restarted.
     pub is_gone: bool,
     /// The addresses of the cluster that the host's former cluster dissolved into.

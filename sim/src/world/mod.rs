@@ -46,6 +46,7 @@ mod stale_directories;
 mod storage;
 mod streams;
 mod triggers;
+mod upgrades;
 mod wall_clocks;
 mod workload;
 mod workspaces;
@@ -113,6 +114,8 @@ pub(crate) struct World {
     network: Network,
     /// The invariant checks.
     pub checks: Checks,
+    /// Set in an upgrade.
+    previous_formats: Option<crate::checks::PreviousFormats>,
     /// The event counters.
     counts: Counts,
     /// The trace output.
@@ -194,6 +197,7 @@ impl World {
             due: [NEVER; HOSTS_MAX],
             disks: Disks::default(),
             network: Network::new(seed, plan.network.clone()),
+            previous_formats: plan.upgrade.map(crate::checks::PreviousFormats::new),
             checks: Checks::new(plan.tier),
             counts: Counts::default(),
             trace,

@@ -162,6 +162,12 @@ impl World {
                 Command::Change(ConfigCommand::DropDatabase { name: database(n) })
             }
             OperatorRequest::Stop => Command::Stop,
+            OperatorRequest::Finalize => {
+                Command::Change(ConfigCommand::Finalize(quorate_core::ClusterVersion::NEWEST))
+            }
+            OperatorRequest::UseNewFeature => {
+                Command::Change(super::upgrades::new_feature(self.issued.len()))
+            }
             OperatorRequest::Merge => {
                 let host = &self.hosts[receiver];
                 let status = host.node.as_ref()?.status(host.clock.local(self.now));

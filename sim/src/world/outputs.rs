@@ -94,6 +94,7 @@ impl World {
         output: Output,
         pre_vote: bool,
     ) -> CheckResult {
+        self.check_format(host, &output)?;
         match output {
             Output::Persist { id, ops } => self.persist(host, id, ops, pre_vote)?,
             Output::Datagram { bytes } => self.multicast(host, &bytes)?,

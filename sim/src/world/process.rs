@@ -185,7 +185,7 @@ impl World {
         };
         let request_memory = self.plan.databases.as_ref().and_then(|plan| plan.request_memory);
         let cluster = ClusterOptions {
-            release: quorate_core::Release::CURRENT,
+            release: self.release_of(host),
             name: host_state.plan.name.clone(),
             group: host_state.plan.credentials.group_name(),
             default_password: false,
@@ -352,7 +352,8 @@ impl World {
                 self.hosts[host].merge_targets = addresses;
                 self.start_in(host, 1, 50);
             }
-            StopReason::StorageFailed(_) | StopReason::NewerRelease => {}
+            StopReason::NewerRelease => self.on_release_refused(host)?,
+            StopReason::StorageFailed(_) => {}
         }
         Ok(())
     }

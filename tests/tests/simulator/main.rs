@@ -19,6 +19,11 @@ fn campaign_is_clean() {
     println!("{}", run(&["campaign", "--seeds", "0..500"]).assert(0, &[]));
 }
 
+#[test]
+fn upgrades_amid_faults_are_clean() {
+    println!("{}", run(&["campaign", "--seeds", "0..40", "--profile", "upgrade"]).assert(0, &[]));
+}
+
 /// Runs each seed twice and compares the runs event by event.
 #[test]
 fn simulation_is_deterministic() {

@@ -1,0 +1,71 @@
+//! Checks that the previous release could read what a node sends and stores, by its recorded schemas.
+
+use quorate_codec::schema::{self, Schema};
+use quorate_core::backup::BackupOp;
+use quorate_core::raft::Payload;
+use quorate_core::{LogId, Output, StorageOp, Versions, shard};
+
+use crate::plan::UpgradePlan;
+
+/// The schemas of the previous release.
+#[derive(Debug)]
+pub(crate) struct PreviousFormats {
+    node: Schema,
+    shard: Schema,
+}
+
+impl PreviousFormats {
+    pub(crate) fn new(plan: UpgradePlan) -> Self {
+        let records = schema::NODE_AND_SHARD[usize::from(Versions::SUPPORTED.oldest.0) - 1];
+        let [node, shard] =
+            records.map(|json| Schema::parse(&json.replace(plan.unreleased.unwrap_or(""), "")));
+        Self { node, shard }
+    }
+
+    /// Fails with the path to a part of `output` that the release does not know.
+    pub(crate) fn check(&self, output: &Output) -> Result<(), String> {
+        match output {
+            Output::Packet { bytes, .. } => self.node.check("packet", bytes),
+            Output::Datagram { bytes } => {
+                self.node.check("datagram", &bytes[quorate_core::wire::DATAGRAM_MAGIC.len()..])
+            }
+            Output::Persist { ops, .. } => ops.iter().try_for_each(|op| self.check_write(op)),
+            Output::Backup(call) => match &call.op {
+                _ if call.cluster_version > Versions::SUPPORTED.oldest => {
+                    Err("a backup's version".into())
+                }
+                BackupOp::PutSegment(_, it) => {
+                    self.node.check("backup segment", &quorate_codec::encode(it))
+                }
+                BackupOp::PutManifest(_, it) => {
+                    self.node.check("backup manifest", &quorate_codec::encode(it))
+                }
+                _ => Ok(()),
+            },
+            _ => Ok(()),
+        }
+    }
+
+    fn check_write(&self, op: &StorageOp) -> Result<(), String> {
+        self.node.check("write", &quorate_codec::encode(op))?;
+        match op {
+            StorageOp::Identity(it) if it.cluster_version > Versions::SUPPORTED.oldest => {
+                Err("the directory's version".into())
+            }
+            StorageOp::Snapshot { log: LogId::CONFIGURATION, snapshot, .. } => {
+                self.node.check("configuration", &snapshot.data)
+            }
+            StorageOp::Append { log, entries } => entries.iter().try_for_each(|entry| {
+                let Payload::Data(data) = &entry.payload else { return Ok(()) };
+                if *log == LogId::CONFIGURATION {
+                    return self.node.check("command", data);
+                }
+                self.shard.check("entry", data)?;
+                let executed = shard::records(data).unwrap_or_default().executed;
+                let mut cached = executed.iter().filter(|it| !it.response.is_empty());
+                cached.try_for_each(|it| self.shard.check("response", &it.response))
+            }),
+            _ => Ok(()),
+        }
+    }
+}
