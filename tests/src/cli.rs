@@ -4,7 +4,6 @@ use std::fmt::Debug;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use crate::binary::quorate;
 use crate::node::Node;
 use crate::process::decode;
 
@@ -46,7 +45,7 @@ impl CheckOutput<i32> for (i32, String, String) {
 impl Node {
     /// Builds `quorate ARGS --data DIR`, to be run on this node's host.
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = self.namespace.command(quorate());
+        let mut command = self.namespace.command(&self.binary);
         command.args(args).arg("--data").arg(&self.data);
         command
     }

@@ -26,6 +26,8 @@ pub struct Node {
     pub name: String,
     /// The value of `--data`.
     pub data: PathBuf,
+    /// The program of the node and of the commands for it.
+    pub binary: PathBuf,
     /// All other flags of `quorate start`.
     pub flags: Vec<String>,
     /// The value of `SQLITE_TMPDIR`, if set.
@@ -47,6 +49,7 @@ impl Node {
         Self {
             name: name.to_owned(),
             data: dir.join(name),
+            binary: quorate().to_owned(),
             flags,
             temp: None,
             launcher: Vec::new(),
@@ -81,7 +84,7 @@ impl Node {
 
     fn spawn(&mut self, log: File, extra_flags: &[&str]) {
         assert!(self.process.is_none(), "{} is already running", self.name);
-        let mut words = self.launcher.iter().map(Path::new).chain([quorate()]);
+        let mut words = self.launcher.iter().map(Path::new).chain([&*self.binary]);
         let mut command = self.namespace.command(words.next().expect("a program"));
         command.args(words);
         command.args(["start", "--name", &self.name, "--data"]).arg(&self.data);

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Stdio};
 use std::time::Duration;
 
@@ -32,8 +32,15 @@ impl Proxy {
     /// Starts a proxy with `flags` and waits until it is listening.
     #[must_use]
     pub fn start(lab: &Lab, name: &str, flags: &[&str]) -> Self {
+        Self::start_binary(lab, crate::quorate(), name, flags)
+    }
+
+    /// Like [`Proxy::start`], with another build.
+    #[must_use]
+    pub fn start_binary(lab: &Lab, binary: &Path, name: &str, flags: &[&str]) -> Self {
         let log = lab.path(&format!("{name}.log"));
-        let mut command = lab.command(1, &["proxy", "--listen", "127.0.0.1:0"]);
+        let mut command = lab.program_command(1, binary);
+        command.args(["proxy", "--listen", "127.0.0.1:0"]);
         command.args(flags).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut process = Process::spawn(command.stderr(File::create(&log).expect("a log")));
         let mut stdout = BufReader::new(process.child.stdout.take().expect("a pipe"));

@@ -59,7 +59,7 @@ impl Store<'_> {
 }
 
 /// Returns the ids in the table of a restored file, and deletes the file.
-fn take_ids(file: &str) -> BTreeSet<i64> {
+pub(crate) fn take_ids(file: &str) -> BTreeSet<i64> {
     let conn = rusqlite::Connection::open(file).expect("a SQLite file");
     let mut query = conn.prepare("SELECT id FROM t").expect("the table exists");
     let ids = query.query_map([], |row| row.get(0)).expect("rows").flatten().collect();

@@ -2,6 +2,7 @@
 
 mod fixtures;
 mod record;
+mod rolling;
 
 use std::collections::BTreeMap;
 use std::fs;
