@@ -11,7 +11,7 @@ use crate::hash::Fingerprint;
 use crate::outcome::{Report, Violation};
 use crate::plan::{Plan, Profile};
 use crate::trace::Trace;
-use crate::world::World;
+use crate::world::{EVENTS_MAX, World};
 
 /// Options for a run.
 #[derive(Debug, Default)]
@@ -42,12 +42,17 @@ fn capture_panics() {
 
 /// Runs a simulation to its end. A panic, such as a failed assertion in core, is reported as a
 /// violation.
-fn run_world(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> (Report, Fingerprint, Trace) {
+fn run_world(
+    plan: Plan,
+    fingerprint: Fingerprint,
+    trace: Trace,
+    events_max: u64,
+) -> (Report, Fingerprint, Trace) {
     capture_panics();
     let _before = marks::take();
     let mut world = World::new(plan, fingerprint, trace);
     QUIET.set(true);
-    let outcome = panic::catch_unwind(AssertUnwindSafe(|| world.run()));
+    let outcome = panic::catch_unwind(AssertUnwindSafe(|| world.run(events_max)));
     QUIET.set(false);
     let mut report = outcome.unwrap_or_else(|_| {
         let text = PANIC.with(|captured| captured.borrow_mut().take()).unwrap_or_default();
@@ -63,6 +68,7 @@ fn run_world(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> (Report, Fin
     report.marks =
         marks::take().into_iter().map(|(mark, count)| (mark.to_owned(), count)).collect();
     let (fingerprint, trace) = world.into_parts();
+    report.events = fingerprint.events();
     (report, fingerprint, trace)
 }
 
@@ -73,8 +79,13 @@ pub fn run(seed: u64, options: Options) -> (Report, Trace) {
 
 /// Runs a plan once.
 pub fn run_plan(plan: Plan, options: Options) -> (Report, Trace) {
-    let (report, _, trace) = run_world(plan, Fingerprint::default(), options.trace);
+    let (report, _, trace) = run_world(plan, Fingerprint::default(), options.trace, EVENTS_MAX);
     (report, trace)
+}
+
+/// Runs a plan for at most `events_max` events.
+pub(crate) fn run_plan_within(plan: Plan, events_max: u64) -> Report {
+    run_world(plan, Fingerprint::default(), Trace::default(), events_max.min(EVENTS_MAX)).0
 }
 
 /// Runs a seed twice and checks that all events are identical.
@@ -86,10 +97,10 @@ pub fn run_twice(seed: u64) -> Report {
 pub fn run_plan_twice(plan: Plan) -> Report {
     let seed = plan.seed;
     let (first, fingerprint, _) =
-        run_world(plan.clone(), Fingerprint::recording(), Trace::default());
+        run_world(plan.clone(), Fingerprint::recording(), Trace::default(), EVENTS_MAX);
     let record = fingerprint.into_record();
     let (mut second, fingerprint, _) =
-        run_world(plan, Fingerprint::comparing(record), Trace::default());
+        run_world(plan, Fingerprint::comparing(record), Trace::default(), EVENTS_MAX);
     if let Some(event) = fingerprint.differs_at() {
         let detail = format!("two runs of seed {seed} first differ at event {event}");
         second.violation = Some(Violation::new("not-deterministic", detail));

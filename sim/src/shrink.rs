@@ -3,13 +3,15 @@
 //!
 //! The schedule is minimized with *ddmin* (Zeller and Hildebrandt, *Simplifying and isolating
 //! failure-inducing input*, 2002). Any removal changes later random draws, so a smaller case is a
-//! different run. It is accepted if it violates the same invariant.
+//! different run. It is accepted if it violates the same invariant within twice as many events as
+//! the original. Without that limit, the candidates that pass would take most of the time.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use crate::plan::{Case, RANDOM_FAULTS};
+use crate::run::run_plan_within;
 use crate::{Options, Violation, run_plan};
 
 /// The result of shrinking.
@@ -37,14 +39,11 @@ pub(crate) struct ShrinkBudget {
 struct Shrinker<'a> {
     budget: ShrinkBudget,
     deadline: Instant,
+    events_max: u64,
     runs: u64,
     best: Case,
     violation: Violation,
     on_progress: &'a mut dyn FnMut(&Case, u64),
-}
-
-fn violation_of(case: &Case) -> Option<Violation> {
-    run_plan(case.plan(), Options::default()).0.violation
 }
 
 /// Shrinks a case. `on_progress` is called with each smaller case and the number of runs so far.
@@ -61,7 +60,9 @@ pub(crate) fn shrink(
         return Err(format!("nothing to shrink: seed {} violates no invariant", case.seed));
     };
     let deadline = Instant::now() + budget.time;
-    let mut shrinker = Shrinker { budget, deadline, runs: 1, best: case, violation, on_progress };
+    let events_max = 2 * report.events;
+    let mut shrinker =
+        Shrinker { budget, deadline, events_max, runs: 1, best: case, violation, on_progress };
     // Actions after the violation cannot have caused it.
     let at = report.violated_at;
     let mut truncated = shrinker.best.clone();
@@ -97,6 +98,8 @@ impl Shrinker<'_> {
 
     /// Adopts the first candidate that violates the same invariant. Returns whether there was one.
     fn accept_first_failing(&mut self, candidates: Vec<Case>) -> bool {
+        let events_max = self.events_max;
+        let violation_of = |case: &Case| run_plan_within(case.plan(), events_max).violation;
         for batch in candidates.chunks(self.budget.jobs.get()) {
             if self.is_out_of_time() {
                 return false;

@@ -83,7 +83,7 @@ pub(crate) const NEVER: u64 = u64::MAX;
 /// The number of events between full sweeps of the invariants.
 const SWEEP_EVERY: u64 = 1_000;
 /// The event limit of a run. Only a livelock reaches it.
-const EVENTS_MAX: u64 = 20_000_000;
+pub(crate) const EVENTS_MAX: u64 = 20_000_000;
 
 /// The host whose timer fires first, and the time.
 pub(crate) fn first_due(due: &[u64]) -> (usize, u64) {
@@ -228,11 +228,17 @@ impl World {
         }
     }
 
-    /// Runs the simulation until it converges, times out, or violates an invariant.
-    pub(crate) fn run(&mut self) -> Report {
+    /// Runs the simulation until it converges, times out, or violates an invariant. Exceeding
+    /// `events_max` events is a violation.
+    pub(crate) fn run(&mut self, events_max: u64) -> Report {
         self.begin_failover();
         let violation = loop {
             match self.step() {
+                Ok(true) if self.fingerprint.events() > events_max => {
+                    let ms = self.now / 1_000_000;
+                    let detail = format!("the run exceeded {events_max} events at {ms} ms");
+                    break Some(Violation::new("event-limit-exceeded", detail));
+                }
                 Ok(true) => {}
                 Ok(false) => break self.final_checks().err(),
                 Err(violation) => break Some(violation),
@@ -248,7 +254,6 @@ impl World {
         let fault_free = self.fault_free.take();
         Report {
             seed: self.plan.seed,
-            events: self.fingerprint.events(),
             simulated_ms: self.now / 1_000_000,
             hash: self.hash(),
             violated_at: violation.as_ref().map_or(0, |_| self.now),
@@ -271,13 +276,6 @@ impl World {
             || self.fault_free.as_ref().is_some_and(|p| p.converged_ms.is_some() || at > p.deadline)
         {
             return Ok(false);
-        }
-        if self.fingerprint.events() >= EVENTS_MAX {
-            let detail = format!(
-                "the run reached the limit of {EVENTS_MAX} events at {} ms",
-                self.now / 1_000_000
-            );
-            return Err(Violation::new("event-limit-exceeded", detail));
         }
         self.now = self.now.max(at);
         self.checks.now = self.now;
