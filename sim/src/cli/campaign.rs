@@ -37,8 +37,8 @@ pub(super) struct Campaign {
     /// Run only part i of n of the seeds, written `i/n` and counted from 1.
     #[arg(long, value_parser = shard, default_value = "1/1")]
     shard: (u64, u64),
-    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair, liveness
-    /// or swarm.
+    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair,
+    /// liveness, upgrade or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
     /// Run every seed twice and check that all events are identical.

@@ -29,8 +29,8 @@ struct Source {
 pub(super) struct RunSelector {
     #[command(flatten)]
     source: Source,
-    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair, liveness
-    /// or swarm.
+    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair,
+    /// liveness, upgrade or swarm.
     #[arg(long, default_value = "swarm", conflicts_with = "case")]
     profile: Profile,
 }
@@ -73,8 +73,8 @@ pub(super) struct Schedule {
     /// Seed of the run.
     #[arg(long)]
     seed: u64,
-    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair, liveness
-    /// or swarm.
+    /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair,
+    /// liveness, upgrade or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
     /// Write the case to this file instead of standard output.
