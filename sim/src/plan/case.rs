@@ -36,9 +36,9 @@ pub struct Case {
     /// The limits that are small, with their values.
     #[serde(default)]
     pub small_limits: SmallLimits,
-    /// Whether a process that starts misses the synced entries of the configuration log beyond its
-    /// recorded commit index. Raft does not tolerate that, so no seed sets it. It provides a failing
-    /// run to try the tools on.
+    /// Whether a process that starts misses the synced entries of the configuration log from its
+    /// recorded commit index on. Raft does not tolerate that, so no seed sets it. It provides a
+    /// failing run to try the tools on.
     #[serde(default)]
     pub lying_disks: bool,
     /// The faults and operator requests.

@@ -88,7 +88,11 @@ impl World {
         if self.plan.disks.lies
             && let Some(log) = recovered.logs.get_mut(&LogId::CONFIGURATION)
         {
-            log.entries.retain(|entry| entry.index <= log.hard_state.commit);
+            let commit = &mut log.hard_state.commit;
+            if let Some(entry) = log.entries.iter().rfind(|entry| entry.index < *commit) {
+                *commit = entry.index;
+            }
+            log.entries.retain(|entry| entry.index <= *commit);
         }
         trace_event!(
             self,

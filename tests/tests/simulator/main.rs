@@ -33,9 +33,9 @@ fn simulation_is_deterministic() {
 /// A run that fails because of lying disks shrinks to a short schedule, which still fails with them
 /// and passes without them.
 #[test]
-fn failing_run_shrinks_to_fewer_than_twenty_steps() {
+fn failing_run_shrinks_to_fewer_than_five_steps() {
     let directory = tempfile::tempdir().expect("a directory");
-    // Each of the hundreds of attempts runs until the violation, so that must come early.
+    // Each attempt runs until the violation, so that must come early.
     let failing = failing_runs(directory.path())
         .find(|run| (25..100).contains(&run.steps) && run.events < 10_000);
     let file = failing.expect("a failing run with enough steps").case;
@@ -48,7 +48,7 @@ fn failing_run_shrinks_to_fewer_than_twenty_steps() {
         serde_json::from_str(&std::fs::read_to_string(file).expect("the case file exists"))
             .expect("valid JSON");
     let steps = case["schedule"].as_array().map_or(usize::MAX, Vec::len);
-    assert!(steps < 20, "{steps} steps remain: {report}");
+    assert!(steps < 5, "{steps} steps remain: {report}");
     run(&["run", "--case", file]).assert(1, &["FAILED"]);
     case["lying_disks"] = false.into();
     std::fs::write(file, case.to_string()).expect("the file is written");
