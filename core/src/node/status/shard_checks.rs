@@ -144,27 +144,35 @@ impl ShardCheck<'_> {
             && self.report(node).is_none_or(|report| report.state == CopyState::Healthy)
     }
 
-    /// Whether a reachable voter has a working copy, and no coordinator to record it as `ONLINE`.
-    fn has_unrecorded_copy(&self) -> bool {
+    /// The reachable voters that have a working copy, and no coordinator to record it as `ONLINE`.
+    fn unrecorded_copies(&self) -> impl Iterator<Item = NodeId> {
         let raft = self.node.replica_of(self.shard);
-        let is_working = |it: CopyReport| it.state == CopyState::Healthy && it.applied > Index(0);
-        !self.has_coordinator()
-            && self.shard.shard.copies.iter().any(|(node, status)| {
-                *status != CopyStatus::Offline
-                    && self.reachable.contains(node)
-                    && raft.is_none_or(|raft| raft.membership().is_voter(*node))
-                    && self.report(*node).is_some_and(is_working)
-            })
+        let is_unrecorded = move |(node, status): &(&NodeId, &CopyStatus)| {
+            !self.has_coordinator()
+                && **status != CopyStatus::Offline
+                && self.reachable.contains(node)
+                && raft.is_none_or(|raft| raft.membership().is_voter(**node))
+                && self.has_working_copy(**node)
+        };
+        self.shard.shard.copies.iter().filter(is_unrecorded).map(|(node, _)| *node)
+    }
+
+    fn has_unrecorded_copy(&self) -> bool {
+        self.unrecorded_copies().next().is_some()
+    }
+
+    fn has_working_copy(&self, node: NodeId) -> bool {
+        self.report(node).is_some_and(|it| it.state == CopyState::Healthy && it.applied > Index(0))
     }
 
     /// Whether this node's configuration is frozen by a damaged log, and a peer with a later one has a
     /// working copy. That peer reports the shard's problems.
     fn is_better_known_elsewhere(&self) -> bool {
-        let is_working = |it: CopyReport| it.state == CopyState::Healthy && it.applied > Index(0);
         self.node.is_damaged(self.node.id())
-            && self.node.peers_ahead().any(|link| {
-                self.node.can_vote(link.peer) && self.report(link.peer).is_some_and(is_working)
-            })
+            && self
+                .node
+                .peers_ahead()
+                .any(|link| self.node.can_vote(link.peer) && self.has_working_copy(link.peer))
     }
 
     fn unserved(&self) -> Option<Cause> {
@@ -277,9 +285,10 @@ impl ShardCheck<'_> {
     /// know the voters, which need not include a server that was down when it was placed.
     fn estimated_quorum_loss(&self) -> Option<Cause> {
         let can_vote = |node| self.node.can_vote(node);
-        let is_heard =
-            |node| node != self.node.id() && can_vote(node) && self.has_usable_copy(node);
-        if self.has_quorum(can_vote) || self.shard.holders().any(is_heard) {
+        let usable = self.shard.holders().filter(|node| self.has_usable_copy(*node));
+        let mut members = usable.chain(self.unrecorded_copies());
+        let is_heard = |node| node != self.node.id() && can_vote(node);
+        if self.has_quorum(can_vote) || members.any(is_heard) {
             return None;
         }
         let voters = self.initial_membership().map(Membership::voters);

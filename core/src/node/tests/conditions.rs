@@ -105,6 +105,26 @@ fn a_shard_that_accepts_writes_is_not_reported_as_unserved_without_a_coordinator
 }
 
 #[test]
+fn copies_that_return_just_before_the_coordinator_is_lost_count_towards_the_quorum() {
+    let mut world = cluster(7, &Defaults::default());
+    world.run(SECOND);
+    create_demo_with_table(&mut world, 0, &places(&["n4", "n5", "n6"]));
+    world.run(SECOND * 2);
+    [4, 5].into_iter().for_each(|at| world.kill(at));
+    let holders = |w: &World| Vec::from_iter(w.config(0).shards().flat_map(|it| it.holders()));
+    world.wait(SECOND * 30, |w| holders(w) == [w.id(6)]);
+    world.kill(6);
+    [4, 5].into_iter().for_each(|at| world.start(at));
+    let is_online = |w: &World, at| status_of(w, 0, at) == Some(ServerStatus::Online);
+    world.wait(SECOND * 5, |w| is_online(w, 4) && is_online(w, 5));
+    (1..4).for_each(|at| world.kill(at));
+    world.run(SECOND * 10);
+    assert_done(&write(&mut world, 0, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[])));
+    let codes = codes(&world, 0);
+    assert!(!codes.iter().any(|code| code.starts_with("shard_")), "{codes:?}");
+}
+
+#[test]
 fn a_follower_that_is_cut_off_from_the_owner_does_not_hold_back_the_others() {
     let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
     world.partition(&[0], &[2]);
