@@ -20,6 +20,8 @@ pub(crate) struct Clock {
     rate: u64,
     /// The inverse of `rate`, rounded down.
     inverse: u64,
+    /// The largest `inverse` so far, and at least 1.
+    slowest: u64,
 }
 
 /// A duration in whole milliseconds.
@@ -42,7 +44,8 @@ impl Clock {
 
     /// Creates a clock that reads `offset` at world time 0 and drifts by `ppm` parts per million.
     pub(crate) fn new(offset: u64, ppm: i32) -> Self {
-        let mut clock = Self { base_world: 0, base_local: offset, rate: ONE, inverse: ONE };
+        let mut clock =
+            Self { base_world: 0, base_local: offset, rate: ONE, inverse: ONE, slowest: ONE };
         clock.set_rate(0, ppm);
         clock
     }
@@ -80,6 +83,15 @@ impl Clock {
         self.rate = u64::try_from(u128::from(parts) * u128::from(ONE) / 1_000_000).unwrap_or(ONE);
         self.inverse =
             u64::try_from(u128::from(ONE) * u128::from(ONE) / u128::from(self.rate)).unwrap_or(ONE);
+        self.slowest = self.slowest.max(self.inverse);
+    }
+
+    /// The most world time that may have passed up to `now` while this clock advanced by `span`
+    /// nanoseconds. It is at least `span`.
+    pub(crate) fn stretch(&self, now: u64, span: u64) -> u64 {
+        let is_steady = self.local(now).0 - self.base_local >= span;
+        let inverse = if is_steady { self.inverse.max(ONE) } else { self.slowest };
+        u64::try_from((u128::from(span) * u128::from(inverse)) >> 32).unwrap_or(u64::MAX)
     }
 
     /// Moves the clock forward by `ahead` nanoseconds, as after a system suspend.
@@ -122,5 +134,14 @@ mod tests {
             assert!(clock.local(now) >= last);
             last = clock.local(now);
         }
+    }
+
+    #[test]
+    fn only_a_recently_slow_clock_stretches_a_span() {
+        let mut clock = Clock::new(7, -500_000);
+        assert_eq!(clock.stretch(1_000, 100), 200);
+        clock.set_rate(1_000, 200_000);
+        assert_eq!(clock.stretch(1_010, 100), 200);
+        assert_eq!(clock.stretch(2_000, 100), 100);
     }
 }

@@ -16,8 +16,8 @@ use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
 use crate::plan::Plan;
 
-/// A leader steps down after one election timeout without a quorum. The check allows this many,
-/// because clocks drift and timers are late.
+/// A leader steps down after one election timeout without a quorum. On slow links, one that has just
+/// woken takes nearly this many, as measured by its own clock.
 const ISOLATED_TIMEOUTS_MAX: u64 = 3;
 
 /// All Raft logs of a node.
@@ -28,7 +28,8 @@ pub(super) fn logs(node: &Node) -> impl Iterator<Item = (LogId, &Raft)> {
 
 /// The time before which a packet no longer shows a leader that its sender is reachable, or 0.
 fn contact_cutoff(host: &Host, plan: &Plan, now: u64) -> u64 {
-    let cutoff = now.saturating_sub(ISOLATED_TIMEOUTS_MAX * millis(plan.timings.election_max) * MS);
+    let span = ISOLATED_TIMEOUTS_MAX * millis(plan.timings.election_max) * MS;
+    let cutoff = now.saturating_sub(host.clock.stretch(now, span));
     // A node that notices a pause or a clock jump gives its peers more time.
     if cutoff <= host.resumed_at.max(host.jumped_at) { 0 } else { cutoff }
 }
