@@ -45,6 +45,17 @@ enum Integrity {
     Intact,
 }
 
+/// The initial voters of shards that have never held their log.
+#[derive(Default, Debug)]
+pub(super) struct InitialVoters {
+    /// Those that may still initialize it.
+    pending: BTreeSet<Voter>,
+    /// Those that have lost that right with their placement. Only a leader can give them the log.
+    excluded: BTreeSet<Voter>,
+}
+
+type Voter = (ClusterId, LogId, NodeId);
+
 impl World {
     /// Whether to inject `fault`. Notes it if it exceeds the budget.
     pub(super) fn spend(&mut self, fault: &'static str, is_within_budget: bool) -> bool {
@@ -145,6 +156,7 @@ impl World {
     /// Checks the budget after a cluster's configuration has changed. Removing a server or moving a
     /// shard can leave too few copies to outweigh an earlier fault.
     pub(super) fn review_budget(&mut self, cluster: ClusterId) {
+        self.review_initial_voters(cluster);
         let config = self.checks.config(cluster).filter(|it| it.dissolved_into.is_none());
         // A wiped server forms a new cluster, which needs all of them again even if it absorbs the old.
         let remaining = self.plan.starting().filter(|it| !self.hosts[it.index].is_gone).count();
@@ -167,6 +179,37 @@ impl World {
         {
             self.exceed_budget("a smaller membership after a lasting fault");
         }
+    }
+
+    /// Checks the budget if a voter has lost its placement before it ever held the log.
+    fn review_initial_voters(&mut self, cluster: ClusterId) {
+        let Some(config) = self.checks.config(cluster) else { return };
+        let pending = BTreeSet::from_iter(config.shards().flat_map(|shard| {
+            let voters = shard.shard.bootstrap.iter().flat_map(|it| &it.pending_voters);
+            voters.map(move |node| (cluster, shard.shard.log, *node))
+        }));
+        let mut voters = std::mem::take(&mut self.initial_voters);
+        let lacks_log = |(_, log, node): &Voter| !self.holds_log(*node, *log);
+        let is_unplaced = |(_, log, node): &Voter| {
+            config.shard_of(*log).is_some_and(|it| !it.shard.copies.contains_key(node))
+        };
+        let ended = voters.pending.extract_if(.., |it| it.0 == cluster && !pending.contains(it));
+        let excluded = Vec::from_iter(ended.filter(is_unplaced).filter(lacks_log));
+        voters.pending.extend(pending);
+        voters.excluded.retain(lacks_log);
+        self.initial_voters = voters;
+        let is_tolerated =
+            |world: &Self| world.keeps_quorums(config, &|node, log| world.integrity(node, log));
+        let is_at_risk = self.has_lost_or_damaged && !excluded.is_empty() && is_tolerated(self);
+        self.initial_voters.excluded.extend(excluded);
+        if is_at_risk && !is_tolerated(self) {
+            self.exceed_budget("the removal of a new shard's voter after a lasting fault");
+        }
+    }
+
+    fn holds_log(&self, node: NodeId, log: LogId) -> bool {
+        let mut own = self.directories().filter(|it| it.node == node);
+        own.any(|it| it.written(log).is_some_and(|written| written.membership().is_some()))
     }
 
     /// Whether a quorum now depends on a tie-breaker that the operator has named before its loss could be
@@ -246,6 +289,13 @@ impl World {
         config: &Configuration,
         integrity: &dyn Fn(NodeId, LogId) -> Integrity,
     ) -> bool {
+        let integrity = |node, log| {
+            let is_excluded = self.initial_voters.excluded.contains(&(config.cluster, log, node));
+            if is_excluded && !self.holds_log(node, log) {
+                return Integrity::Lost;
+            }
+            integrity(node, log)
+        };
         logs_of(config).all(|log| {
             let ledger = self.checks.ledger(config.cluster, log);
             let commit = ledger.map(|ledger| ledger.commit()).unwrap_or_default();
