@@ -67,6 +67,8 @@ pub struct FailingRun {
     pub steps: usize,
     /// The number of events before it.
     pub events: usize,
+    /// Its simulated time, in milliseconds.
+    pub ms: u64,
 }
 
 /// The failing runs among the first 200 seeds, with their case files in `directory`. Seeds change
@@ -89,7 +91,7 @@ pub fn failing_runs(directory: &Path) -> impl Iterator<Item = FailingRun> {
         let steps = times.filter(|ns| *ns <= ms * 1_000_000).count();
         let events = report.split_once(" events in ")?.0.rsplit(' ').next()?.parse().ok()?;
         let invariant = violation.split_once(':')?.0.to_owned();
-        Some(FailingRun { case, invariant, steps, events })
+        Some(FailingRun { case, invariant, steps, events, ms })
     })
 }
 

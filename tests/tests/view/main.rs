@@ -105,7 +105,8 @@ fn scenario_opens_on_an_outline_of_its_story() {
 #[test]
 fn failed_run_opens_at_the_violation() {
     let directory = tempfile::tempdir().expect("a directory");
-    let failing = failing_runs(directory.path()).find(|run| run.events >= 1_000);
+    // The checks of the page visit the first ten seconds.
+    let failing = failing_runs(directory.path()).find(|run| run.events >= 1_000 && run.ms > 10_000);
     let FailingRun { case, invariant, .. } = failing.expect("a failing run");
     let run = render("broken", &["--case", &case.to_string_lossy()]);
     assert!(run.output.contains(&invariant), "{}", run.output);
