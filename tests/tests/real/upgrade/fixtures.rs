@@ -108,16 +108,21 @@ pub(super) fn exercise(lab: &Lab, node: &Node) -> BTreeSet<String> {
     layout(lab, node)
 }
 
-/// The kinds of files in the data directory and the backup, with `#` for numbers and ids, followed by
-/// the directory's version and the keys of `node.json`.
-fn layout(lab: &Lab, node: &Node) -> BTreeSet<String> {
+/// The paths of the files in `directory`, with `#` for numbers and ids.
+fn kinds_of_files(lab: &Lab, directory: &Path) -> BTreeSet<String> {
     let variable =
         regex_lite::Regex::new(r"\b(demo|tenant|again|dropped)\b|\w*\d\w*([-.:_]+\w*\d\w*)*")
             .expect("valid");
-    let files = [&node.data, &lab.path("encrypted")].map(|dir| files_under(dir)).concat();
+    let files = files_under(directory);
     let names = files.iter().filter_map(|path| path.strip_prefix(lab.path("")).ok()?.to_str());
+    names.map(|it| variable.replace_all(it, "#").into_owned()).collect()
+}
+
+/// The kinds of files in the data directory and the backup, followed by the directory's version and the
+/// keys of `node.json`.
+fn layout(lab: &Lab, node: &Node) -> BTreeSet<String> {
     let mut layout =
-        BTreeSet::from_iter(names.map(|it| variable.replace_all(it, "#").into_owned()));
+        &kinds_of_files(lab, &node.data) | &kinds_of_files(lab, &lab.path("encrypted"));
     let read = |name| fs::read_to_string(node.data.join(name)).expect(name);
     layout.extend(read("FORMAT").lines().next().map(str::to_owned));
     let info: BTreeMap<String, Value> = serde_json::from_str(&read("node.json")).expect("JSON");
@@ -128,7 +133,11 @@ fn layout(lab: &Lab, node: &Node) -> BTreeSet<String> {
 #[test]
 fn directory_of_a_supported_release_is_continued_without_new_kinds_of_files() {
     for version in released().filter(|version| Versions::SUPPORTED.contains(*version)) {
-        let (lab, expected) = unpack(version);
+        let (lab, mut expected) = unpack(version);
+        // Whether an import leaves a segment depends on timing. The other backup has one.
+        let plain = kinds_of_files(&lab, &lab.path("plain"));
+        let segments = plain.iter().filter(|kind| kind.contains("/log/"));
+        expected.files.extend(segments.map(|kind| kind.replacen("plain", "encrypted", 1)));
         let mut node = node_of(&lab, "encrypted");
         node.start();
         expected
