@@ -149,7 +149,16 @@ fn the_advice_for_a_shard_that_can_never_elect_an_owner_restores_it() {
     let advice = nodes[0].run(&["status", "--db"]).assert(0, &["from the copy on n1"]);
     assert!(!advice.contains("election") && !advice.contains("server remove"), "{advice}");
 
-    nodes[0].run_ok(&suggested(&advice, "db recover"));
+    // The new servers may have been admitted before they have a link to n1.
+    let recovery = eventually("n1 reaches the new servers", SETTLE_TIMEOUT, || {
+        let (code, output) = nodes[0].run(&suggested(&advice, "db recover"));
+        if output.contains("only just become unreachable") {
+            Err(output)
+        } else {
+            Ok((code, output))
+        }
+    });
+    recovery.assert(0, &[]);
     execute(&nodes[4], "d", "UPDATE t SET id = 2 WHERE id = 1");
     await_rows(&nodes, "d", "SELECT id FROM t", &json!([[2]]), SETTLE_TIMEOUT);
     await_healthy(&nodes);
