@@ -62,9 +62,7 @@ impl EventLogger {
             Event::Cluster(ClusterEvent::Split { other, conflict }) => error!(
                 %other, reason = conflict.as_ref().map(ToString::to_string),
                 "SPLIT: another cluster of this group also holds databases, and both keep \
-                 serving; to merge this cluster into the other and archive its conflicting \
-                 databases, run `quorate merge --into {}` on one of this cluster's masters",
-                other.short()
+                 serving; `quorate status` names the next step"
             ),
             Event::Cluster(ClusterEvent::ImportStarted { into }) => warn!(
                 %into,

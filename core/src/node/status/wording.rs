@@ -2,7 +2,7 @@
 
 use super::cause::{Cause, MissingVoters};
 use super::condition::Subject;
-use crate::configuration::Ailment;
+use crate::configuration::{Ailment, Rejection};
 use crate::node::{NoQuorum, State};
 use crate::shard::WriteWait;
 
@@ -56,6 +56,10 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::JoinWithoutQuorum { advice } => {
             (format!("{subject} cannot join a cluster without a quorum"), advice.to_string())
         }
+        Cause::Split { other, obstacle: Some(why @ Rejection::VersionsDiffer { .. }), .. } => (
+            format!("cluster {} has the same group name. Both keep serving", other.short()),
+            format!("They cannot merge yet: {why}"),
+        ),
         Cause::Split { other, obstacle, seen_by } => {
             let other = other.short();
             let why = obstacle.as_ref().map(ToString::to_string);
@@ -488,5 +492,25 @@ pub(super) fn bytes(count: u64) -> String {
             let size = count as f64 / (1_u64 << (10 * power)) as f64;
             format!("{size:.2} {}", UNITS[power as usize - 1])
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ClusterId, ClusterVersion};
+
+    #[test]
+    fn clusters_of_different_versions_are_not_advised_to_merge() {
+        let next_step = |obstacle| {
+            let split = Cause::Split { other: ClusterId(1), obstacle, seen_by: "n1".into() };
+            describe(&Subject::Cluster, &split).1
+        };
+        assert!(next_step(None).contains("`quorate merge"));
+        let (older, newer) = (ClusterVersion(1), ClusterVersion(2));
+        let advice = next_step(Some(Rejection::VersionsDiffer { older, newer }));
+        assert!(
+            advice.contains("`quorate upgrade finalize`") && !advice.contains("`quorate merge")
+        );
     }
 }
