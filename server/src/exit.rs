@@ -50,7 +50,7 @@ pub(crate) enum Failure {
     /// Authentication failed or permission was denied.
     #[error("{0}")]
     PermissionDenied(String),
-    /// A second signal interrupted a graceful shutdown.
+    /// A signal interrupted the command, or a second one its graceful shutdown.
     #[error("{0}")]
     Killed(String),
 }
@@ -71,7 +71,7 @@ Exit codes:
   10   inserts require the shard's static owner, which is down; nothing was changed
   11   copies differ, or one did not respond; nothing was repaired
   12   permission denied: missing or invalid credentials, or an insufficient role
-  130  a second signal interrupted a graceful shutdown";
+  130  a signal interrupted the command, or a second one its graceful shutdown";
 
 impl Failure {
     /// A [`Failure::Refused`] with the message of `error`.

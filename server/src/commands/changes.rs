@@ -13,9 +13,11 @@ use quorate_core::WallTime;
 use quorate_core::configuration::MAIN;
 use quorate_core::sql::{RequestError, Value};
 use quorate_io::backup::format_time;
+use tokio::sync::oneshot;
 
 use super::script::literals::{blob_literal, quoted};
 use super::shell::connect::connect;
+use super::signals;
 use crate::changes::json::{self, Encoder, Format, Placed};
 use crate::changes::parse_start;
 use crate::changes::position_file::PositionFile;
@@ -97,12 +99,28 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
     let mut stream =
         connection.client.changes(ChangeOptions { start, tables, snapshot: args.snapshot });
     let mut printer = Printer { args, encoder, file, position: None, out: Vec::new() };
+    let (stop, mut stopped) = oneshot::channel();
+    // A signal must not separate the output from its position.
+    if printer.file.is_some() {
+        let killed = "killed by a second signal; the next run may repeat events";
+        signals::listen(move || _ = stop.send(()), || {}, killed)?;
+    }
     let mut waiting_since = None;
     loop {
         if !stream.has_buffered() {
             printer.flush()?;
         }
-        match stream.next().await.map_err(failure)? {
+        let message = tokio::select! {
+            biased;
+            _ = &mut stopped, if !stream.has_buffered() => {
+                return match args.follow {
+                    true => Ok(()),
+                    false => Err(Failure::Killed("interrupted; the position is saved".to_owned())),
+                };
+            }
+            message = stream.next() => message,
+        };
+        match message.map_err(failure)? {
             Message::CaughtUp(position) if !args.follow => {
                 printer.position = Some(position.into());
                 printer.flush()?;

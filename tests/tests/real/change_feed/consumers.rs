@@ -1,6 +1,10 @@
 //! What pipelines need: typed events, snapshots that resume, and positions that they can keep.
 
+use std::io::Read as _;
+use std::process::Stdio;
+
 use quorate_tests::drivers::{Language, application, script};
+use rustix::process::Signal;
 
 use super::*;
 
@@ -102,6 +106,30 @@ fn command_continues_from_its_position_file_even_within_a_snapshot() {
     assert_eq!(ids(), json!([2, 3, 4]));
     fs::write(&file, "").unwrap();
     nodes[0].run(&command).assert(1, &["position file", "malformed"]);
+}
+
+#[test]
+fn command_that_is_stopped_while_it_prints_repeats_no_event() {
+    let lab = Lab::loopback();
+    let nodes = with_feed(&lab, 1);
+    let fill = "INSERT INTO t (id) SELECT value FROM generate_series(1, 5000)";
+    nodes[0].run_ok(&["sql", "demo", fill]);
+    let (file, data) = (lab.path_string("position"), nodes[0].data_dir());
+    let flags =
+        ["changes", "demo", "--after=earliest", "--json", "--rows-only", "--position-file", &file];
+    let mut command = lab.command(1, &flags);
+    let mut first =
+        Process::spawn(command.args(["--follow", "--data", &data]).stdout(Stdio::piped()));
+    let mut pipe = first.child.stdout.take().unwrap();
+    // The events exceed the pipe's capacity, so the command is still printing.
+    let mut printed = String::new();
+    (&mut pipe).take(1).read_to_string(&mut printed).unwrap();
+    first.signal(Signal::TERM);
+    pipe.read_to_string(&mut printed).unwrap();
+    assert!(first.await_exit(DEADLINE).success());
+    printed += &nodes[0].run_ok(&flags);
+    let id = |line: &str| serde_json::from_str::<Value>(line).unwrap()["after"]["id"].take();
+    assert!(printed.lines().map(id).eq(1..=5000));
 }
 
 #[test]
