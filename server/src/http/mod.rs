@@ -32,8 +32,9 @@ pub(crate) mod upgrade;
 mod write_timeout;
 
 use std::io;
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, State};
@@ -102,8 +103,19 @@ pub(crate) struct AppState {
     request_stats: RequestStats,
     /// The certificate of the HTTP and client ports, if TLS is enabled.
     tls: Option<Arc<Tls>>,
+    /// Set before any port is served.
+    pub(crate) loopback: OnceLock<LoopbackPorts>,
     /// The permanent archives found when the node last started or joined.
     pub(crate) archives: watch::Sender<Vec<ArchiveView>>,
+}
+
+/// The ports of this node that listen on loopback. The cluster does not publish them if it spans hosts.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoopbackPorts {
+    /// The name of this node's server.
+    pub(crate) server: String,
+    pub(crate) http: Option<SocketAddr>,
+    pub(crate) client: Option<SocketAddr>,
 }
 
 /// Counters for the native-protocol client port.
@@ -155,6 +167,7 @@ impl AppState {
             client_metrics: ClientMetrics::default(),
             request_stats,
             tls,
+            loopback: OnceLock::new(),
             archives: watch::Sender::default(),
             handle,
         }))
@@ -416,7 +429,13 @@ async fn layout(State(app): State<App>, Extension(principal): Extension<Principa
         return routes::databases::not_in_cluster();
     };
     let visible = principal.visibility(Some(configuration));
-    Json(LayoutView::of(configuration, &layout).restricted_to(&visible)).into_response()
+    let mut view = LayoutView::of(configuration, &layout).restricted_to(&visible);
+    if let Some(own) = app.loopback.get().filter(|_| principal.address.is_loopback())
+        && let Some(server) = view.servers.iter_mut().find(|it| it.name == own.server)
+    {
+        server.client = server.client.or(own.client);
+    }
+    Json(view).into_response()
 }
 
 async fn healthz(State(app): State<App>) -> Response {

@@ -12,13 +12,14 @@ use quorate_io::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::auth::{Principal, Visibility};
+use crate::http::LoopbackPorts;
 use crate::http::layout_feed::changed_databases;
 
 /// One version of the layout.
 #[derive(Debug, Default)]
 pub(super) struct LayoutVersion {
     current: runtime::Layout,
-    on_loopback: bool,
+    loopback: LoopbackPorts,
     /// Built on first use, because often there is no client.
     without_shards: OnceLock<Layout>,
     /// The frame with every shard.
@@ -75,8 +76,12 @@ impl LayoutVersion {
         let rest = self.without_shards.get_or_init(|| {
             let mut rest =
                 Layout { is_sender_impaired: *is_impaired, ..layout::without_shards(config) };
-            for server in rest.servers.iter_mut().filter(|_| self.on_loopback) {
+            let own = &self.loopback;
+            for server in rest.servers.iter_mut().filter(|_| own.client.is_some()) {
                 server.address = server.address.or(local_peers.client_address(server.node));
+                if server.name == own.server {
+                    server.http = server.http.or(own.http);
+                }
             }
             rest
         });
@@ -88,12 +93,13 @@ impl LayoutVersion {
 /// Receives the latest version. A slow receiver skips intermediate ones.
 pub(super) type LayoutReceiver = watch::Receiver<Arc<LayoutVersion>>;
 
-/// Spawns a task that publishes layout changes until the node stops. If the port is `on_loopback`,
-/// every client is local and also receives the loopback ports of other servers.
-pub(super) fn spawn_publisher(handle: Handle, on_loopback: bool) -> LayoutReceiver {
+/// Spawns a task that publishes layout changes until the node stops. If the client port is on
+/// `loopback`, every client is local and also receives the loopback ports of this host's servers.
+pub(super) fn spawn_publisher(handle: Handle, loopback: LoopbackPorts) -> LayoutReceiver {
     let (sender, layouts) = watch::channel(Arc::default());
     tokio::spawn(handle.follow_layout(move |current| {
-        let version = LayoutVersion { current: current.clone(), on_loopback, ..Default::default() };
+        let (current, loopback) = (current.clone(), loopback.clone());
+        let version = LayoutVersion { current, loopback, ..Default::default() };
         sender.send_replace(Arc::new(version));
     }));
     layouts

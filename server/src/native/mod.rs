@@ -37,7 +37,8 @@ pub(crate) async fn serve(
     tls: Option<TlsAcceptor>,
     stop_rx: watch::Receiver<bool>,
 ) {
-    let layouts = layouts::spawn_publisher(app.handle.clone(), listener.address.ip().is_loopback());
+    let loopback = app.loopback.get().cloned().unwrap_or_default();
+    let layouts = layouts::spawn_publisher(app.handle.clone(), loopback);
     let connection = |stream, from, slot| {
         client(app.clone(), stream, (from, slot), tls.clone(), layouts.clone(), stop_rx.clone())
     };

@@ -68,6 +68,22 @@ fn a_password_spans_hosts_and_can_be_changed_node_by_node() {
 }
 
 #[test]
+fn loopback_ports_are_found_through_each_other_although_they_are_not_published() {
+    let lab = Lab::bridged(1);
+    let node =
+        default_node(&lab, 1, 1).with(["--password-file", &lab.file("password", "secret\n")]);
+    let nodes = with_database_on(&lab, vec![node]);
+    let token = nodes[0].admin_token();
+    for url in ["quorate://127.0.0.1", "http://127.0.0.1:2480"] {
+        let variables = [("QUORATE_URL", url), ("QUORATE_TOKEN", &token)];
+        for command in [&["shell", "demo"][..], &["sql", "demo", "SELECT 6 * 7"]] {
+            let output = lab.run_with(1, command, &variables, "SELECT 6 * 7;").assert(0, &[]);
+            assert!(output.contains("42"), "{output}");
+        }
+    }
+}
+
+#[test]
 fn users_and_the_default_password_keep_other_hosts_out_until_a_password_is_set() {
     let lab = Lab::bridged(2);
     let config = concat!(

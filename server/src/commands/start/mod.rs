@@ -211,11 +211,11 @@ async fn run_identities(
     tokio::spawn(app.clone().describe_process(config.backup_location.clone()));
     tokio::spawn(leave_when_drained(app.clone()));
     let mut servers = JoinSet::new();
+    let on_loopback = |addr: Option<SocketAddr>| addr.filter(|addr| addr.ip().is_loopback());
     let reason = loop {
         let mut setup = config.setup(http, client);
-        let on_loopback = client.filter(|addr| addr.ip().is_loopback());
         setup.node.local_access =
-            Some(LocalAccess { client: on_loopback, admin_token: token.hash() });
+            Some(LocalAccess { client: on_loopback(client), admin_token: token.hash() });
         report_archives(data, &app);
         let runtime = Runtime::open(setup, dir).map_err(open_failure)?;
         if let Some(cluster) = runtime.configuration().filter(|_| config.loopback_default) {
@@ -228,6 +228,11 @@ async fn run_identities(
         let port = |addr: Option<SocketAddr>| addr.map(|addr| addr.port());
         let ports = SavedPorts { node: Some(local.port()), http: port(http), client: port(client) };
         ports.write(data).map_err(write_failure)?;
+        app.loopback.get_or_init(|| http::LoopbackPorts {
+            server: runtime.name(),
+            http: on_loopback(http),
+            client: on_loopback(client),
+        });
         let or_off =
             |addr: Option<SocketAddr>| addr.map_or("off".to_owned(), |addr| addr.to_string());
         let (http, client) = (or_off(http), or_off(client));
