@@ -192,6 +192,23 @@ fn offline_copy_serves_nothing_until_set_online() {
 }
 
 #[test]
+fn write_quorum_that_needs_further_servers_causes_a_warning() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    for (method, path, quorum) in
+        [("PUT", "/db/new", 2), ("PATCH", "/db/demo", 1), ("PATCH", "/db/demo", 2)]
+    {
+        let body = json!({ "settings": { "writeQuorum": quorum }, "dry_run": true });
+        let (_, change) = nodes[0].send(method, path, &body).unwrap();
+        assert_eq!(
+            change["warnings"].to_string().contains("accepts no writes"),
+            quorum > 1,
+            "{change}"
+        );
+    }
+}
+
+#[test]
 fn ignored_parts_of_a_request_are_reported() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::configuration;
 use quorate_core::configuration::{
-    ConfigCommand, Configuration, DatabaseRules, Settings, ShardPresence,
+    ConfigCommand, Configuration, DatabaseRules, QuorumRule, Settings, ShardPresence,
 };
 use quorate_core::sql::{Consistency, Reply, Value};
 
@@ -47,6 +47,31 @@ pub(crate) fn moves(config: &Configuration, command: &ConfigCommand) -> PlannedC
 
 pub(super) async fn plan(app: &App, config: &Configuration, command: &ConfigCommand) -> ChangePlan {
     ChangePlan { moves: moves(config, command), lost: lost(app, config, command).await }
+}
+
+/// The warning that `command` leaves a shard with a write quorum that only further servers can meet.
+fn unmet_write_quorum(config: &Configuration, command: &ConfigCommand) -> Option<String> {
+    let (ConfigCommand::CreateDatabase { name, rules, .. }
+    | ConfigCommand::Configure { name, rules, .. }) = command
+    else {
+        return None;
+    };
+    let mut quorums = rules.shards.values().filter_map(|shard| shard.write_quorum);
+    let is_fixed = |quorum| matches!(quorum, QuorumRule::Count(_));
+    let has_fixed = is_fixed(rules.settings.write_quorum) || quorums.any(is_fixed);
+    let mut after = has_fixed.then(|| config.clone());
+    configuration::apply(&mut after, command).ok()?;
+    after?.shards_of(name).find_map(|shard| {
+        let voters = shard.masters().count();
+        let needed = shard.write_quorum().copies(voters);
+        (needed > voters).then(|| {
+            format!(
+                "{name}/{} needs {needed} voting copies for a write, and has only {voters}. It \
+                 accepts no writes until you add servers or lower writeQuorum",
+                shard.name
+            )
+        })
+    })
 }
 
 /// The warning about the loss of a zone, if `command` makes a database commit there.
@@ -150,6 +175,7 @@ async fn query(
 /// The effects of `command` that may be unintended.
 pub(super) fn warnings(config: &Configuration, command: &ConfigCommand) -> Vec<String> {
     let mut notes = Vec::from_iter(zone_risk(config, command));
+    notes.extend(unmet_write_quorum(config, command));
     if let ConfigCommand::Configure { name, rules, drop, .. } = command
         && let Some(database_config) = config.databases.get(name)
     {
