@@ -44,8 +44,10 @@ fn only_the_pages_of_allowed_origins_get_responses() {
         )
     };
 
-    nodes[0].run(&["origins", "set", "http://127.0.0.1:8000/"]).assert(1, &["is not an origin"]);
-    nodes[0].run_ok(&["origins", "set", "http://127.0.0.1:8000", "https://a.example:443"]);
+    for invalid in ["http://127.0.0.1:8000/", "https://a.example:99999"] {
+        nodes[0].run(&["origins", "set", invalid]).assert(1, &["is not an origin"]);
+    }
+    nodes[0].run_ok(&["origins", "set", "http://127.0.0.1:8000", "https://a.example:0443"]);
     assert_eq!(nodes[1].run_ok(&["origins", "list"]), "http://127.0.0.1:8000\nhttps://a.example\n");
     open("http://127.0.0.1:8000").assert(0, &["[200][401]"]);
     open("http://localhost:8000").assert(0, &["[withheld][withheld]"]);

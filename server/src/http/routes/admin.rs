@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::{AllowedOrigins, ConfigCommand, RecipientSource};
+use quorate_core::configuration::{AllowedOrigins, ConfigCommand, RecipientSource, Rejection};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterId, Command};
 use quorate_io::backup::recipient_keys;
@@ -79,16 +79,26 @@ pub(crate) async fn set_origins(
     JsonBody(request): JsonBody<OriginsRequest>,
 ) -> Changed {
     app.auth.audit.action(&principal, "change of the allowed origins requested", json!(request));
-    // Browsers omit the default port.
-    let origins = request.origins.0.iter().map(|origin| {
-        let default_port = match origin.split_once("://") {
-            Some(("http", _)) => ":80",
-            Some(("https", _)) => ":443",
-            _ => "",
-        };
-        origin.strip_suffix(default_port).unwrap_or(origin).to_owned()
-    });
-    barrier::submit(&app, ConfigCommand::SetAllowedOrigins(AllowedOrigins(origins.collect()))).await
+    let origins = request.origins.0.iter().map(|origin| as_sent_by_browsers(origin));
+    let origins = AllowedOrigins(origins.collect::<Result<_, _>>().map_err(ApiError::from)?);
+    let lacks_users = !origins.0.is_empty()
+        && app.handle.configuration().is_some_and(|config| config.users.is_empty());
+    let warning = "the origins have no effect until the cluster has users; see `quorate user add`";
+    let change = barrier::submit(&app, ConfigCommand::SetAllowedOrigins(origins)).await?;
+    Ok(change.with_warnings(lacks_users.then(|| warning.to_owned())))
+}
+
+/// Writes the port of `origin` without leading zeros, and omits it if it is the scheme's default.
+fn as_sent_by_browsers(origin: &str) -> Result<String, Rejection> {
+    let has_port = |(_, port): &(&str, &str)| port.bytes().all(|byte| byte.is_ascii_digit());
+    let Some((site, port)) = origin.rsplit_once(':').filter(has_port) else {
+        return Ok(origin.to_owned());
+    };
+    match (site.split_once("://"), port.parse::<u16>()) {
+        (Some(("http", _)), Ok(80)) | (Some(("https", _)), Ok(443)) => Ok(site.to_owned()),
+        (_, Ok(port)) => Ok(format!("{site}:{port}")),
+        (_, Err(_)) => Err(Rejection::BadOrigin { origin: format!("{origin:.80}") }),
+    }
 }
 
 pub(crate) async fn merge(
