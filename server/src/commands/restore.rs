@@ -21,6 +21,9 @@ use crate::output::{print, print_json};
 
 /// Arguments of `quorate restore`.
 #[derive(Args, Debug)]
+#[command(override_usage = "\
+quorate restore [OPTIONS] <DATABASE> <FILE>
+       quorate restore [OPTIONS] <DATABASE> --from <URL>")]
 #[command(after_help = "\
 Examples:
   quorate restore demo demo.sqlite
