@@ -33,6 +33,7 @@ mod batch;
 mod compaction;
 mod copy;
 mod disks;
+mod election_wait;
 mod entry;
 mod environment;
 mod handover;
@@ -411,10 +412,16 @@ impl Shard {
         self.reads.is_reading(id)
     }
 
-    /// If this replica leads, an index that covers every write acknowledged so far.
+    /// If this replica leads and is not handing over, an index that covers every write acknowledged
+    /// so far.
     #[must_use]
     pub fn acknowledged_index(&self) -> Option<Index> {
-        self.reads.acknowledged_index(&self.raft, &self.copy)
+        self.reads.fresh_index(&self.raft, &self.copy)
+    }
+
+    /// Reports which peers answer. Default reads wait for an election only if a quorum does.
+    pub(crate) fn observe_peers(&mut self, is_answering: impl Fn(NodeId) -> bool) {
+        self.reads.observe_peers(&self.raft, is_answering);
     }
 
     /// The permit to read the copy directly, if it has every write that this node has acknowledged.

@@ -5,7 +5,7 @@
 //! the copy has applied that much. One query serves all reads that arrived before it was sent.
 //!
 //! No quorum confirms the answer. A read waits for at most [`WAIT_MAX`] and then goes to the owner.
-//! Only a copy without an owner serves what it has.
+//! Only a copy that has no owner and [expects none](super::election_wait) serves what it has.
 
 use std::time::Duration;
 

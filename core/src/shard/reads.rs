@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::api::{EngineCallKind, RequestId};
 use super::batch::WriteBatch;
 use super::copy::LocalCopy;
+use super::election_wait::ElectionWait;
 use super::environment::{Environment, committed_term, not_owner};
 use super::owner_poll::{OwnerPoll, WAIT_MAX};
 use super::read_permit::ReadPermit;
@@ -116,6 +117,7 @@ pub(super) struct Reads {
     /// Reads that wait for what the owner has acknowledged, or for a change.
     fresh: Vec<FreshRead>,
     poll: OwnerPoll,
+    election: ElectionWait,
     /// The highest index that the copy failed to apply in time for a default read. Until it gets
     /// there, further reads do not wait for it.
     overdue: Index,
@@ -173,7 +175,7 @@ impl Reads {
         } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_)) {
             self.wait_for_required(Index::ZERO, read);
         } else {
-            let acknowledged = self.acknowledged_index(cx.raft, cx.copy);
+            let acknowledged = self.fresh_index(cx.raft, cx.copy);
             let (wait, until) = match (read.consistency, acknowledged) {
                 (Consistency::After(index), _) => (FreshWait::Beyond(index), cx.env.now + WAIT_MAX),
                 (_, Some(index)) => (FreshWait::Applied(index), cx.env.now + WAIT_MAX),
@@ -209,6 +211,12 @@ impl Reads {
         })
     }
 
+    /// The index that a default read must see, if this replica can tell. During a handover it cannot:
+    /// the successor may acknowledge writes before this replica hears of its election.
+    pub(super) fn fresh_index(&self, raft: &Raft, copy: &LocalCopy) -> Option<Index> {
+        self.acknowledged_index(raft, copy).filter(|_| !raft.is_transferring())
+    }
+
     /// The current permit to read the copy, unless every read has to wait or fail.
     pub(super) fn permit(&self, raft: &Raft, copy: &LocalCopy) -> Option<ReadPermit> {
         let (applied, position) = (copy.applied(), copy.position());
@@ -217,12 +225,11 @@ impl Reads {
             epoch: copy.epoch(),
             position,
             term_start: raft.term_start(position.index),
-            is_owner: !raft.is_transferring()
-                && self.acknowledged_index(raft, copy).is_some_and(|index| index <= applied),
+            is_owner: self.fresh_index(raft, copy).is_some_and(|index| index <= applied),
         })
     }
 
-    /// The next query for the owner's [`Self::acknowledged_index`]: its recipient and its number.
+    /// The next query for the owner's [`Self::fresh_index`]: its recipient and its number.
     pub(super) fn next_owner_query(&mut self) -> Option<(NodeId, u64)> {
         self.poll.take_query()
     }
@@ -238,11 +245,17 @@ impl Reads {
         }
     }
 
+    /// See [`ElectionWait::observe_peers`].
+    pub(super) fn observe_peers(&mut self, raft: &Raft, is_answering: impl Fn(NodeId) -> bool) {
+        self.election.observe_peers(raft, is_answering);
+    }
+
     /// Releases the default reads that have caught up, redirects those that have waited long enough,
     /// and asks the owner on behalf of the others.
     fn serve_fresh_reads(&mut self, cx: &mut ReadContext) {
         let (now, applied) = (cx.env.now, cx.copy.applied());
         self.poll.observe(now, cx.raft.leader(), cx.raft.commit());
+        self.election.observe(now, cx.raft);
         let remote_owner = cx.raft.leader().filter(|_| !cx.raft.is_leader());
         // No copy is known to be further, and this one is about to catch up.
         let is_owner_catching_up =
@@ -252,9 +265,8 @@ impl Reads {
         let mut has_waiters = false;
         for mut fresh in std::mem::take(&mut self.fresh) {
             if let FreshWait::Answer(_) = fresh.wait {
-                fresh.wait = self
-                    .acknowledged_index(cx.raft, cx.copy)
-                    .map_or(fresh.wait, FreshWait::Applied);
+                fresh.wait =
+                    self.fresh_index(cx.raft, cx.copy).map_or(fresh.wait, FreshWait::Applied);
             }
             let mut is_late = now >= fresh.until;
             let reached = match fresh.wait {
@@ -276,7 +288,10 @@ impl Reads {
             } else if !is_late || is_owner_catching_up || is_between_owners {
                 has_waiters |= matches!(fresh.wait, FreshWait::Answer(_));
                 self.fresh.push(fresh);
-            } else if remote_owner.is_some() {
+            } else if remote_owner.is_some()
+                || self.election.expects_owner(now, fresh.read.deadline)
+            {
+                // Without an owner, the router retries the read, and may find a peer that has one.
                 sometimes!(ReadSentToOwner);
                 self.fail_read(fresh.read.id, not_owner(cx.raft));
             } else {

@@ -422,6 +422,7 @@ impl ShardHost {
                     coalesced.entry(link).or_default().push((log, message));
                 }
             }
+            shard.observe_peers(|node| cluster.view().links.is_answering(node));
             if let Some((owner, number)) = shard.next_owner_query()
                 && let Some(link) = cluster.view().links.usable(owner)
             {

@@ -73,3 +73,59 @@ fn a_copy_that_is_behind_serves_what_it_has_once_the_owner_is_gone() {
     world.wait(SECOND * 8, |w| w[follower].sql_replies.contains_key(&id));
     assert_eq!(row_count(&world[follower].sql_replies[&id]), 0);
 }
+
+/// Kills the owner after it has acknowledged a write, before the others know of the commit.
+fn lose_owner_after_a_write(sync_latency: Duration) -> (World, [usize; 2]) {
+    let (mut world, _, owner, follower) = owner_and_follower();
+    let others = [follower, (follower + 1) % 3];
+    world.run(SECOND);
+    assert_done(&write(&mut world, owner, insert(1)));
+    world.kill(owner);
+    others.iter().for_each(|at| world[*at].sync_latency = sync_latency);
+    (world, others)
+}
+
+#[test]
+fn default_reads_wait_for_a_slow_election() {
+    for sync_ms in [400, 700, 1100] {
+        let (mut world, others) = lose_owner_after_a_write(Duration::from_millis(sync_ms));
+        let mut reads = Vec::new();
+        for _ in 0..40 {
+            reads.extend(others.map(|at| {
+                (at, world.submit(at, ("demo", None), Op::Read(DEFAULT), select_all(), SECOND * 20))
+            }));
+            world.run(SECOND / 10);
+        }
+        for (at, id) in reads {
+            world.wait(SECOND * 21, |w| w[at].sql_replies.contains_key(&id));
+            assert_eq!(row_count(&world[at].sql_replies[&id]), 1, "syncs of {sync_ms} ms");
+        }
+    }
+}
+
+#[test]
+fn default_reads_outlast_an_election_that_never_ends() {
+    let (mut world, [at, _]) = lose_owner_after_a_write(SECOND * 60);
+    let waits = [(); 3].map(|()| read(&mut world, at, Op::Read(DEFAULT)).1.as_secs());
+    // The first ends before its timeout, and the second when the election is given up.
+    assert!(matches!(waits, [8, 1 | 2, 0]), "{waits:?}");
+}
+
+#[test]
+fn default_reads_wait_for_no_election_without_a_quorum() {
+    let (mut world, _, owner, follower) = owner_and_follower();
+    world.run(SECOND);
+    world.partition(&[follower], &[owner, (follower + 1) % 3]);
+    let waits = [(); 2].map(|()| read(&mut world, follower, Op::Read(DEFAULT)).1);
+    assert!(waits[0] < SECOND * 2 && waits[1] < SECOND / 10, "{waits:?}");
+}
+
+#[test]
+fn a_waiting_default_read_moves_to_a_peer_that_reaches_the_owner() {
+    let (mut world, _, owner, follower) = owner_and_follower();
+    world.run(SECOND);
+    world.cut(owner, follower);
+    assert_done(&write(&mut world, owner, insert(1)));
+    let (rows, took) = read(&mut world, follower, Op::Read(DEFAULT));
+    assert!(rows == 1 && took < SECOND * 3, "{rows} rows after {took:?}");
+}

@@ -112,12 +112,32 @@ fn default_read_waits_one_second_for_a_silent_owner_and_later_ones_do_not() {
     world.write_ok(owner, insert(1));
     let first = world.read(other, Consistency::AsConfigured);
     world.run(990);
+    world.with(other, |shard, _| shard.observe_peers(|_| false));
     assert!(!world.replies.contains_key(&first));
     world.run(70);
     assert!(world.rows(first)[0].rows.is_empty());
     let second = world.read(other, Consistency::AsConfigured);
     world.settle();
     world.assert_done(second);
+}
+
+#[test]
+fn owner_that_is_handing_over_serves_no_default_read() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let next = world.other_than(owner);
+    world.with(owner, |shard, now| shard.log_mut().transfer(now, next)).expect("it leads");
+    let order = world.wires.remove(&(owner, next)).expect("the order to campaign");
+    world.isolate(owner);
+    for message in order {
+        world.with(next, |shard, now| shard.receive(now, owner, message));
+    }
+    world.settle();
+    world.write_ok(next, insert(1));
+    assert!(world.shard(owner).log().is_leader());
+    let id = world.read(owner, Consistency::AsConfigured);
+    world.settle();
+    assert!(!world.replies.contains_key(&id));
+    assert_eq!(world.shard(owner).acknowledged_index(), None);
 }
 
 #[test]
