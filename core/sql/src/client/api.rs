@@ -84,7 +84,7 @@ impl ClientConfig {
         }
     }
 
-    /// Timeout of one attempt on one server. Without it, a server partitioned from the cluster
+    /// Timeout of the first attempt of a request. Without it, a server partitioned from the cluster
     /// would hold the request until its deadline.
     pub(super) fn attempt_timeout(&self) -> Duration {
         self.idle_timeout * 2

@@ -48,6 +48,8 @@ pub(super) struct PendingRequest {
     pub(super) suspects: Suspects,
     /// Consecutive failed attempts.
     pub(super) failures: u32,
+    /// The attempts that a server could not finish in time.
+    pub(super) timeouts: u32,
     pub(super) last_error: Option<RequestError>,
     pub(super) retry_at: Option<Time>,
     /// The connection on which the last attempt failed.
@@ -81,6 +83,7 @@ impl PendingRequest {
             in_doubt: false,
             suspects: Suspects::default(),
             failures: 0,
+            timeouts: 0,
             last_error: None,
             retry_at: None,
             avoid: None,

@@ -177,6 +177,8 @@ impl Client {
         let Some(pending) = self.requests.pending.get(&ticket) else { return };
         let is_indivisible = pending.request.transaction.is_indivisible();
         let (timeout, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
+        // If the whole cluster is slow, attempts of equal length would all end too early.
+        let attempt = attempt + attempt / 2 * pending.timeouts;
         let until_margin = timeout.saturating_sub(pending.reply_margin()).max(timeout / 2);
         let timeout = match op {
             _ if op.is_read_only() && pending.last_error != Some(RequestError::Busy) => {
@@ -540,6 +542,7 @@ impl Client {
                 let unknown = matches!(error, RequestError::OutcomeUnknown);
                 sometimes!(op.may_commit() && unknown, OutcomeInDoubt);
                 pending.in_doubt |= op.may_commit() && unknown;
+                pending.timeouts += u32::from(unknown || error == RequestError::TimedOut);
                 pending.avoid = Some(connection);
                 pending.last_error = Some(error);
                 let retry = (self.config.backoff_min, self.config.backoff_max);

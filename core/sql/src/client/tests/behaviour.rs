@@ -68,6 +68,17 @@ fn fails_over_instead_of_reporting_a_server_local_error() {
 }
 
 #[test]
+fn attempts_get_longer_until_a_slow_cluster_can_answer() {
+    let mut world = World::of(3);
+    world.write_ok(0);
+    world.set_all(&Behavior::NeedsTimeout(Duration::from_secs(5)));
+    let ticket = world.write(1, 20_000);
+    world.deliver_and_run_for(20_000);
+    assert!(world.succeeded(ticket), "{:?}", world.results);
+    assert_eq!(world.keys[&1], 1);
+}
+
+#[test]
 fn error_from_all_servers_is_reported() {
     let mut world = World::of(3);
     let missing = vec![NodeId(2)];

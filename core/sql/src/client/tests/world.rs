@@ -59,6 +59,8 @@ pub(super) enum Behavior {
     Fails(RequestError),
     /// Executes the request but reports an unknown outcome.
     AppliesWithUnknownOutcome,
+    /// Does that only if the request's timeout is shorter than this.
+    NeedsTimeout(Duration),
 }
 
 pub(super) struct Server {
@@ -418,6 +420,10 @@ impl World {
                 return true;
             }
             Behavior::AppliesWithUnknownOutcome if owner_needed => {
+                self.run(to, &request);
+                Reply::Failed(RequestError::OutcomeUnknown)
+            }
+            Behavior::NeedsTimeout(needed) if owner_needed && request.timeout < needed => {
                 self.run(to, &request);
                 Reply::Failed(RequestError::OutcomeUnknown)
             }
