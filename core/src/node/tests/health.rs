@@ -288,6 +288,25 @@ fn server_on_probation_serves_reads_for_one_that_cannot_reach_the_owner() {
     assert!(world.now.since(began) < SLOW);
 }
 
+#[test]
+fn impaired_server_sends_no_reads_to_one_that_is_shutting_down() {
+    let read_only = crate::sql::TransactionMode::ReadOnly(Consistency::Local);
+    for distance in [1, 2] {
+        let (mut world, _, owner, slow) = settled();
+        world[slow].sync_latency = SLOW;
+        keep_writing(&mut world, owner, SECOND * 5);
+        assert_eq!(ailment(&world, slow, slow), Some(Ailment::Storage));
+        // An open transaction prolongs the shutdown.
+        let stopping = (slow + distance) % 3;
+        world.begin(stopping, read_only);
+        world.stop(stopping);
+        world.run(SECOND / 10);
+        let began = world.now;
+        world.begin(slow, read_only);
+        assert!(world.now.since(began) < SLOW);
+    }
+}
+
 /// Five servers, of which n1 cannot reach n0, the owner and the coordinator, so it gets no verdicts.
 fn with_cut_off_follower() -> World {
     let names = ["n0", "n1", "n2", "n3", "n4"];

@@ -36,6 +36,11 @@ impl Route {
     }
 }
 
+/// Whether `peer` is shutting down. It then refuses new transactions, and soon all reads.
+fn is_leaving(cx: &Context, peer: NodeId) -> bool {
+    cx.links.info(peer).is_some_and(|info| info.leaving)
+}
+
 impl PendingSql {
     /// The way to the holder of the request's snapshot or result, to the presumed owner, or to any
     /// online copy for a read that allows it.
@@ -48,7 +53,7 @@ impl PendingSql {
             let servers = shard.servers().map(|(node, _)| node);
             let mut copies: Vec<NodeId> =
                 servers.filter(|it| !self.unusable.contains(it) && is_online(shard, *it)).collect();
-            copies.sort_by_key(|node| cx.impairment(*node).is_some());
+            copies.sort_by_key(|node| (is_leaving(cx, *node), cx.impairment(*node).is_some()));
             let named = self.owner_hint.into_iter().chain(self.better_copy(cx));
             return Route::first_of(cx, named.chain(copies));
         }
@@ -94,6 +99,7 @@ impl PendingSql {
         let usable = relays.iter().copied().chain(others).filter(|node| {
             is_online(shard, *node)
                 && cx.links.is_answering(*node)
+                && !is_leaving(cx, *node)
                 && (!is_impaired(node) || relays.contains(node))
                 && !self.unusable.contains(node)
         });
