@@ -268,7 +268,7 @@ marks! {
     BeginAbandoned = "begin-abandoned",
     /// A default read uses its copy as it is, because the shard has no working owner.
     ReadWithoutOwner = "read-without-owner",
-    /// A default read goes to the owner, because its copy is behind.
+    /// A default read goes to the owner, because its copy is behind or an election is under way.
     ReadSentToOwner = "read-sent-to-owner",
     /// A client's session expires, and its unapplied requests move to a new one.
     SessionReplaced = "client-session-replaced",
