@@ -208,6 +208,25 @@ fn write_quorum_that_needs_further_servers_causes_a_warning() {
     }
 }
 
+/// Creates a database, and waits until a write has reached its write quorum.
+fn create_writable(node: &Node, name: &str, settings: &Value) {
+    eventually("the database accepts writes", SETTLE_TIMEOUT, || {
+        node.send("PUT", &format!("/db/{name}"), &json!({ "settings": settings }))?;
+        node.sql(name, "PRAGMA user_version = 1").check(0, &[])
+    });
+}
+
+#[test]
+fn leaving_server_warns_of_the_write_quorums_that_end() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 4);
+    create_writable(&nodes[0], "fixed", &json!({ "writeQuorum": 4 }));
+    create_writable(&nodes[0], "moved", &json!({ "writeQuorum": 3, "copies": 3 }));
+    let copies = nodes[0].get("/db/moved").unwrap().1["shards"]["main"]["copies"].take();
+    let leaver = nodes.iter().find(|node| copies.get(&node.name).is_some()).unwrap();
+    leaver.run(&["stop", "--leave"]).assert(0, &["no quorum for writes to fixed/main. Add"]);
+}
+
 #[test]
 fn ignored_parts_of_a_request_are_reported() {
     let lab = Lab::loopback();

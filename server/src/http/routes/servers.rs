@@ -1,5 +1,7 @@
 //! `/admin/servers`: the servers' processes and load, and changes of their membership.
 
+use std::collections::BTreeSet;
+
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -7,7 +9,7 @@ use axum::{Extension, Json};
 use quorate_core::Command;
 use quorate_core::configuration::Role;
 use quorate_core::load::LoadSample;
-use quorate_core::node::Departure;
+use quorate_core::node::{Departure, QuorumLoss, ShardName};
 use quorate_core::stats::{NodeStats, StatsDetail};
 use quorate_core::wire::BarrierScope;
 use serde_json::{Value, json};
@@ -53,7 +55,9 @@ pub(crate) async fn remove(
 ) -> Changed {
     audit(&app, &principal, &server, json!("remove"));
     let loss = quorum_loss(&app, &server).await;
-    Ok(commit(&app, Command::RemoveServer { server }).await?.with_warnings(loss))
+    Ok(commit(&app, Command::RemoveServer { server })
+        .await?
+        .with_warnings(loss.as_ref().map(ToString::to_string)))
 }
 
 pub(crate) async fn leave(
@@ -63,7 +67,16 @@ pub(crate) async fn leave(
     _: NoBody,
 ) -> Result<(StatusCode, Change), Response> {
     audit(&app, &principal, &server, json!("leave"));
-    Ok((StatusCode::ACCEPTED, commit(&app, Command::Leave { server }).await?))
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let loss = quorum_loss(&app, &server).await.and_then(|mut loss| {
+        // These shards get another copy before the server is removed.
+        let moving = config.shards().filter(|shard| shard.wanted_copies().is_some());
+        let moving = BTreeSet::from_iter(moving.map(ShardName::from));
+        loss.shards.retain(|shard| !moving.contains(shard));
+        (loss.configuration || !loss.shards.is_empty()).then_some(loss)
+    });
+    let change = commit(&app, Command::Leave { server }).await?;
+    Ok((StatusCode::ACCEPTED, change.with_warnings(loss.as_ref().map(ToString::to_string))))
 }
 
 pub(crate) async fn set_role(
@@ -75,7 +88,9 @@ pub(crate) async fn set_role(
     audit(&app, &principal, &server, json!(request));
     let role = request.role;
     let loss = quorum_loss(&app, &server).await.filter(|_| role == Role::Replica);
-    Ok(commit(&app, Command::SetRole { server, role }).await?.with_warnings(loss))
+    Ok(commit(&app, Command::SetRole { server, role })
+        .await?
+        .with_warnings(loss.as_ref().map(ToString::to_string)))
 }
 
 pub(crate) async fn set_registration(
@@ -97,7 +112,7 @@ async fn commit(app: &App, command: Command) -> Changed {
     barrier::commit(app, command, BarrierScope::Membership).await
 }
 
-/// The warning about the quorums that end without the vote of `server`.
-async fn quorum_loss(app: &App, server: &str) -> Option<String> {
-    Some(app.handle.quorum_loss(Departure::Removal(server.to_owned())).await.ok()??.to_string())
+/// The quorums that end without the vote of `server`.
+async fn quorum_loss(app: &App, server: &str) -> Option<QuorumLoss> {
+    app.handle.quorum_loss(Departure::Removal(server.to_owned())).await.ok()?
 }
