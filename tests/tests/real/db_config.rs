@@ -228,6 +228,24 @@ fn leaving_server_warns_of_the_write_quorums_that_end() {
 }
 
 #[test]
+fn list_names_the_elected_owner_without_a_coordinator() {
+    let lab = Lab::loopback();
+    let mut nodes = with_database(&lab, 5);
+    let shards = json!({ "main": { "servers": ["n1", "n2", "n3"] } });
+    create_writable(&nodes[0], "three", &json!({ "writeQuorum": 3, "shards": shards }));
+    for index in [4, 3, 0] {
+        nodes[index].kill();
+    }
+    eventually("the new owner is listed", SETTLE_TIMEOUT, || {
+        // Wakes the shard if it has fallen asleep.
+        nodes[1].run(&["sql", "three", "SELECT 1", "--linearizable"]).check(0, &[])?;
+        let shard = nodes[1].get("/db/three")?.1["shards"]["main"].take();
+        let is_new = matches!(shard["owner"].as_str(), Some("n2" | "n3"));
+        if is_new { Ok(()) } else { Err(shard.to_string()) }
+    });
+}
+
+#[test]
 fn ignored_parts_of_a_request_are_reported() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);

@@ -106,13 +106,15 @@ fn shard_view(shard: ShardRef<'_>, elected: Option<NodeId>, status: &Status) -> 
     let copies = shard.shard.copies.iter();
     let copies =
         copies.map(|(node, status)| (name(*node), copy_status(*status, *node, unreachable)));
-    // The configuration does not know that a server has yielded its shards for lack of space.
+    // The configuration does not know that a server has yielded its shards for lack of space, nor,
+    // without a coordinator, that it is down.
     let has_yielded = |node: NodeId| {
         let is_about_node = |condition: &Condition| {
             matches!(condition.cause, Cause::DiskLow { .. } | Cause::DiskFull { .. })
                 && condition.subject.server() == Some(&name(node))
         };
-        shard.shard.owner.is_none() && status.conditions.iter().any(is_about_node)
+        shard.shard.owner.is_none()
+            && (unreachable.contains(&node) || status.conditions.iter().any(is_about_node))
     };
     let owner = shard.preferred_owner();
     let owner =
