@@ -1,7 +1,7 @@
 //! End-to-end simulations: determinism, small campaigns and scripted scenarios.
 
 use quorate_core::backup::BackupSettings;
-use quorate_core::configuration::{DatabaseRules, PlacementRule};
+use quorate_core::configuration::{DatabaseRules, PlacementRule, Registration};
 use quorate_sim::plan::{
     Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan,
     OperatorRequest, Plan, Profile, RestoreSource, ScheduledAction, SwapStep, UpgradePlan,
@@ -342,6 +342,18 @@ fn operator_takes_back_rules_that_no_server_can_satisfy() {
     let (report, _) = run_plan(scripted(1, script), Options::default());
     assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
     assert!(report.converged_ms >= Some(2_000), "it takes two commands: {:?}", report.converged_ms);
+}
+
+#[test]
+fn operator_brings_an_offline_copy_back_when_the_last_online_one_is_gone() {
+    let offline = |host| at(5_000, DatabaseRequest::SetOffline("main", host, true).sent_to(0, 0));
+    let stop = at(7_000, Action::Request { host: 0, order: OperatorRequest::Stop });
+    let mut plan = scripted(1, vec![offline(1), offline(2), stop]);
+    plan.hosts[0].returns_after_leaving = false;
+    plan.defaults.new_node_strategy = Registration::Dynamic;
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
+    assert_eq!(report.budget_exceeded_by, None);
 }
 
 #[test]

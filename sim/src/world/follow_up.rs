@@ -153,8 +153,16 @@ impl World {
     }
 }
 
-/// Removes a server that is gone for good, unless the cluster must do that by itself.
+/// Removes a server that is gone for good, unless the cluster must do that by itself. Neither can
+/// while the other copies of one of its shards are offline, so those are brought back first.
 fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
+    let lacks_copy = |shard: &ShardRef<'_>| {
+        let mut copies = shard.masters().filter(|(node, _)| running.contains(node));
+        !copies.any(|(node, _)| shard.shard.copies.get(&node).is_some_and(|it| it.is_complete()))
+    };
+    if let Some(change) = config.shards().filter(lacks_copy).find_map(set_online) {
+        return Some(Command::Change(change));
+    }
     let (node, _) = config.servers.iter().find(|(node, server)| {
         let is_kept = server.registration == Registration::Static
             || config.defaults.auto_remove == AutoRemove::Never;
@@ -163,15 +171,17 @@ fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command
     Some(Command::RemoveServer { server: node.to_string() })
 }
 
+/// Brings an offline copy back.
+fn set_online(shard: ShardRef<'_>) -> Option<ConfigCommand> {
+    let (node, _) =
+        shard.shard.copies.iter().find(|(_, status)| **status == CopyStatus::Offline)?;
+    Some(ConfigCommand::SetOffline { log: shard.shard.log, node: *node, offline: false })
+}
+
 /// Brings an offline copy back, or resets the rules that the servers cannot satisfy.
 fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
-    let mut copies = shard.shard.copies.iter();
-    if let Some((node, _)) = copies.find(|(_, status)| **status == CopyStatus::Offline) {
-        return Some(ConfigCommand::SetOffline {
-            log: shard.shard.log,
-            node: *node,
-            offline: false,
-        });
+    if let Some(change) = set_online(shard) {
+        return Some(change);
     }
     let masters = Vec::from_iter(shard.masters().map(|(_, server)| &server.name));
     let staying = shard.config.masters().filter(|(_, it)| !it.is_leaving);
