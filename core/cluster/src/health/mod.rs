@@ -45,7 +45,8 @@ pub enum Fitness {
     OnProbation,
     /// It has been slow lately, or has stopped answering.
     Slow,
-    /// It could not be elected, or this node is impaired and cannot wait for it to become reachable.
+    /// It could not be elected, or this node is impaired or needs an impaired server, and so cannot
+    /// wait for it to become reachable.
     Unreachable,
 }
 
@@ -217,7 +218,8 @@ impl Health {
     /// wait for one before it stops passing work to another.
     pub(crate) fn fitness(&self, cx: &View, node: NodeId) -> Fitness {
         let (me, is_impaired) = (cx.id(), self.impairment(cx, node).is_some());
-        if node != me && self.impairment(cx, me).is_some() && !cx.links.is_answering(node) {
+        let is_held_up = || self.impairment(cx, me).is_some() || self.needs_impaired_peer(cx, me);
+        if node != me && !cx.links.is_answering(node) && is_held_up() {
             return Fitness::Unreachable;
         }
         if self.reaches_majority(cx, node) == Some(false)

@@ -26,7 +26,13 @@ pub(super) struct PolicyInputs<'a> {
 
 impl PolicyInputs<'_> {
     pub(super) fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
-        let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
+        let is_impaired = self.cluster.impairment(self.cx.id()).is_some();
+        // An impaired owner that is cut off from the coordinator may know of no other candidate.
+        let returned = shard.away_masters().filter(|node| {
+            is_impaired && shard.shard.owner.is_none() && self.has_returned(shard, *node)
+        });
+        let eligible = shard.candidates().into_iter().chain(returned);
+        let eligible = eligible.filter(|node| self.may_lead(shard, *node));
         // By an outdated order of preference, the successor would hand the shard straight back.
         // If round trips exceed the election timeout, a handover would stop writes for seconds.
         let stays = (self.cluster.is_config_outdated() || self.cluster.election_pace() > 2)
@@ -48,7 +54,7 @@ impl PolicyInputs<'_> {
             away_masters: shard.away_masters().collect(),
             asynchronous: settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: eligible.min_by_key(rank),
-            is_impaired: self.cluster.impairment(self.cx.id()).is_some(),
+            is_impaired,
             election_pace: self.cluster.election_pace(),
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
@@ -60,6 +66,13 @@ impl PolicyInputs<'_> {
             statement_timeout_ms: settings.statement_timeout_ms,
             secret: shard.config.secret,
         }
+    }
+
+    /// Whether a server that is listed as away has a healthy copy and a later configuration.
+    fn has_returned(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
+        let report = self.reports.report(shard.shard.log, node);
+        report.is_some_and(|report| report.state == CopyState::Healthy)
+            && self.cx.links.info(node).is_some_and(|info| info.version > shard.config.version)
     }
 
     /// Whether `node` is not shutting down and could take over the shard immediately.

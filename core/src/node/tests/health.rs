@@ -400,6 +400,40 @@ fn owner_that_needs_an_impaired_peer_for_its_majority_hands_over() {
 }
 
 #[test]
+fn owner_that_needs_an_impaired_peer_does_not_wait_for_an_unreachable_successor() {
+    let (mut world, log, others) = with_preferred_owner();
+    let leader = coordinator(&world, 0);
+    let slow = *others.iter().rfind(|at| **at != leader).unwrap();
+    world[slow].sync_latency = SLOW;
+    world.wait(SECOND * 15, |w| ailment(w, 1, slow).is_some());
+    // The first two in the order of preference are cut off, and the third is not.
+    let healthy = Vec::from_iter(others.iter().copied().filter(|at| *at != slow));
+    healthy[..2].iter().for_each(|at| world.cut(1, *at));
+    keep_writing(&mut world, healthy[2], SECOND * 10);
+    assert!(!world.leads(1, log));
+    assert!(keep_writing(&mut world, healthy[2], SECOND * 5) < SLOW / 10);
+}
+
+#[test]
+fn impaired_owner_hands_over_to_a_server_whose_return_it_has_missed() {
+    let mut world = with_database(3, &Defaults::default(), &places(&["n1", "n0", "n2"]));
+    let log = log(&world, 0, "demo");
+    world.run(SECOND * 3);
+    assert_eq!(coordinator(&world, 0), 0);
+    world.kill(2);
+    world.wait(SECOND * 15, |w| status_of(w, 1, 2) == Some(ServerStatus::Away));
+    world.run(SECOND);
+    world.cut(0, 1);
+    world.start(2);
+    world.wait(SECOND * 15, |w| status_of(w, 0, 2) == Some(ServerStatus::Online));
+    assert_eq!(status_of(&world, 1, 2), Some(ServerStatus::Away));
+    assert!(world.leads(1, log));
+    world[1].sync_latency = SLOW;
+    keep_writing(&mut world, 2, SECOND * 10);
+    assert!(!world.leads(1, log));
+}
+
+#[test]
 fn owner_that_keeps_losing_its_shard_in_brief_outages_is_impaired() {
     // The loss counts whenever it falls between the reports of the servers.
     for phase in 0..10 {
