@@ -691,6 +691,121 @@ fn position_of_seal(fs: &SimFs) -> (PathBuf, usize) {
     (path, offsets[0])
 }
 
+/// Corrupts `corruptions` random places in the segments of `history`, in each of 20 rounds.
+fn check_random_corruption(history: &[Vec<HistoryStep>], seed: u64, corruptions: usize) {
+    let (fs, written) = write_history(history, true);
+    let (newest, seal) = position_of_seal(&fs);
+    let paths = segments(&fs);
+    let mut rng = TestRng(seed);
+    let mut outcomes = Outcomes::default();
+    for _ in 0..20 {
+        let corrupted = fs.copy();
+        let mut context = String::new();
+        for _ in 0..corruptions {
+            let path = &paths[rng.below(paths.len())];
+            corrupted.tamper(path, |bytes| {
+                let bound = if *path == newest { seal } else { bytes.len() };
+                let offset = rng.below(bound);
+                let end = (offset + 1 + rng.below(64)).min(bound);
+                context += &format!("{path:?} {offset}..{end}; ");
+                for byte in &mut bytes[offset..end] {
+                    *byte ^= 1 << rng.below(8);
+                }
+            });
+        }
+        outcomes.check(&corrupted, &written, &context);
+    }
+}
+
+/// The inputs with which the property below once failed. They are written out because a saved seed
+/// would generate other inputs whenever the strategy changes.
+#[test]
+fn corruption_of_known_hard_histories_is_harmless_or_reported() {
+    use HistoryStep::*;
+    let cases = [
+        (
+            vec![
+                vec![Append { log: 2, back: 0, count: 2, bytes: 4097 }],
+                vec![
+                    Snapshot { log: 0, back: 0, reset: true, bytes: 1242 },
+                    Append { log: 0, back: 0, count: 2, bytes: 4954 },
+                ],
+                vec![Identity(0)],
+                vec![Append { log: 2, back: 0, count: 1, bytes: 0 }],
+                vec![Snapshot { log: 2, back: 0, reset: false, bytes: 0 }],
+                vec![Copy(0, 1)],
+            ],
+            0,
+            1,
+        ),
+        (
+            vec![
+                vec![Append { log: 0, back: 0, count: 2, bytes: 4112 }],
+                vec![Append { log: 2, back: 0, count: 2, bytes: 1457 }],
+                vec![Identity(0)],
+                vec![DropLog(2)],
+                vec![
+                    Append { log: 1, back: 0, count: 3, bytes: 5047 },
+                    Snapshot { log: 1, back: 0, reset: false, bytes: 1106 },
+                ],
+                vec![Identity(0)],
+            ],
+            20_458_230_399_637_133,
+            3,
+        ),
+        (
+            vec![
+                vec![Truncate { log: 0, back: 0 }],
+                vec![Snapshot { log: 1, back: 0, reset: false, bytes: 0 }],
+                vec![Snapshot { log: 0, back: 0, reset: false, bytes: 1156 }, DropLog(1)],
+                vec![Identity(0)],
+                vec![
+                    Append { log: 0, back: 0, count: 2, bytes: 4812 },
+                    Append { log: 1, back: 0, count: 2, bytes: 2807 },
+                ],
+            ],
+            5_303_171_246_765_634_325,
+            1,
+        ),
+        (
+            vec![
+                vec![
+                    Append { log: 2, back: 0, count: 3, bytes: 4064 },
+                    Append { log: 1, back: 0, count: 3, bytes: 4072 },
+                ],
+                vec![Snapshot { log: 1, back: 2, reset: true, bytes: 0 }],
+                vec![Append { log: 1, back: 0, count: 1, bytes: 1587 }],
+                vec![Append { log: 1, back: 0, count: 1, bytes: 0 }],
+                vec![Identity(0)],
+            ],
+            1_583_058_591_488_844_662,
+            3,
+        ),
+        (
+            vec![
+                vec![Identity(0)],
+                vec![Identity(0)],
+                vec![Snapshot { log: 2, back: 0, reset: false, bytes: 0 }],
+                vec![Append { log: 1, back: 0, count: 2, bytes: 2547 }],
+                vec![
+                    Append { log: 0, back: 0, count: 2, bytes: 2332 },
+                    Append { log: 0, back: 0, count: 3, bytes: 3632 },
+                ],
+                vec![DropLog(2)],
+                vec![
+                    Append { log: 0, back: 0, count: 1, bytes: 4652 },
+                    Append { log: 2, back: 0, count: 1, bytes: 2482 },
+                ],
+            ],
+            0,
+            1,
+        ),
+    ];
+    for (history, seed, corruptions) in cases {
+        check_random_corruption(&history, seed, corruptions);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
@@ -700,28 +815,7 @@ proptest! {
         seed in any::<u64>(),
         corruptions in 1..6usize,
     ) {
-        let (fs, written) = write_history(&history, true);
-        let (newest, seal) = position_of_seal(&fs);
-        let paths = segments(&fs);
-        let mut rng = TestRng(seed);
-        let mut outcomes = Outcomes::default();
-        for _ in 0..20 {
-            let corrupted = fs.copy();
-            let mut context = String::new();
-            for _ in 0..corruptions {
-                let path = &paths[rng.below(paths.len())];
-                corrupted.tamper(path, |bytes| {
-                    let bound = if *path == newest { seal } else { bytes.len() };
-                    let offset = rng.below(bound);
-                    let end = (offset + 1 + rng.below(64)).min(bound);
-                    context += &format!("{path:?} {offset}..{end}; ");
-                    for byte in &mut bytes[offset..end] {
-                        *byte ^= 1 << rng.below(8);
-                    }
-                });
-            }
-            outcomes.check(&corrupted, &written, &context);
-        }
+        check_random_corruption(&history, seed, corruptions);
     }
 
     #[test]

@@ -270,3 +270,27 @@ proptest! {
         crash_everywhere(&history, 1);
     }
 }
+
+/// A history with which the property above once failed. It is written out because a saved seed would
+/// generate another history whenever the strategy changes.
+#[test]
+fn history_that_drops_and_refills_logs_survives_a_crash_at_every_point() {
+    use HistoryStep::*;
+    let history = [
+        vec![Identity(0)],
+        vec![Identity(0)],
+        vec![Append { log: 0, back: 1, count: 1, bytes: 4118 }],
+        vec![Append { log: 2, back: 2, count: 1, bytes: 2402 }, Peer(5)],
+        vec![
+            Snapshot { log: 1, back: 3, reset: true, bytes: 1499 },
+            Append { log: 1, back: 0, count: 1, bytes: 1825 },
+        ],
+        vec![Append { log: 1, back: 0, count: 2, bytes: 1379 }, Copy(1, 5), DropLog(2)],
+        vec![DropLog(2), Append { log: 1, back: 0, count: 3, bytes: 3287 }, Peer(0)],
+        vec![HardState(1, 1), Append { log: 2, back: 0, count: 1, bytes: 534 }],
+        vec![DropLog(0)],
+        vec![Snapshot { log: 0, back: 3, reset: false, bytes: 1122 }],
+        vec![Copy(0, 2), Append { log: 0, back: 0, count: 3, bytes: 834 }],
+    ];
+    crash_everywhere(&history, 1);
+}

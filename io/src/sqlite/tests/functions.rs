@@ -69,6 +69,21 @@ fn value() -> impl Strategy<Value = String> {
     ]
 }
 
+/// Evaluates each of [`CALLS`] on three literals, with SQLite's functions and with their replacements.
+fn assert_replacements_match([first, second, third]: [&str; 3], encoding: &str) {
+    let [builtin, replaced] = connections(encoding);
+    for call in CALLS {
+        // Also read the argument types afterwards, since a call must not change them.
+        let sql = format!(
+            "SELECT quote(CAST({call} AS BLOB)) || typeof({call}) || typeof(?1) || typeof(?2)
+               FROM (SELECT {first} AS a, {second} AS b, {third} AS c)"
+        );
+        let sql = sql.replace("?1", "a").replace("?2", "b").replace("?3", "c");
+        let evaluate = |conn: &Connection| conn.query_row(&sql, [], |row| row.get::<_, String>(0));
+        assert_eq!(evaluate(&builtin), evaluate(&replaced), "{sql}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
@@ -77,19 +92,18 @@ proptest! {
         values in prop::array::uniform3(value()),
         encoding in prop::sample::select(vec!["UTF-8", "UTF-8", "UTF-16le"]),
     ) {
-        let [first, second, third] = &values;
-        let [builtin, replaced] = connections(encoding);
-        for call in CALLS {
-            // Also read the argument types afterwards, since a call must not change them.
-            let sql = format!(
-                "SELECT quote(CAST({call} AS BLOB)) || typeof({call}) || typeof(?1) || typeof(?2)
-                   FROM (SELECT {first} AS a, {second} AS b, {third} AS c)"
-            );
-            let sql = sql.replace("?1", "a").replace("?2", "b").replace("?3", "c");
-            let evaluate = |conn: &Connection| conn.query_row(&sql, [], |row| row.get::<_, String>(0));
-            prop_assert_eq!(evaluate(&builtin), evaluate(&replaced), "{}", sql);
-        }
+        assert_replacements_match(values.each_ref().map(String::as_str), encoding);
     }
+}
+
+#[test]
+fn replacement_functions_match_sqlite_on_stray_bytes() {
+    let empty = "CAST(x'' AS TEXT)";
+    // A BLOB of half a character.
+    assert_replacements_match(["CAST(x'6161' AS TEXT)", "x'61'", empty], "UTF-16le");
+    // A character of four bytes, followed by one more continuation byte.
+    let overlong = "CAST(x'f09f9880a9' AS TEXT)";
+    assert_replacements_match([overlong, overlong, empty], "UTF-8");
 }
 
 #[test]
