@@ -584,7 +584,7 @@ paths:
               required: [cluster_version]
               properties:
                 cluster_version: { $ref: "#/components/schemas/ClusterVersion" }
-            example: { cluster_version: 2 }
+            example: { cluster_version: 4 }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
@@ -598,7 +598,7 @@ paths:
         default: { $ref: "#/components/responses/Error" }
     put:
       operationId: setAllowedOrigins
-      summary: Replace those origins, which needs cluster version 2
+      summary: Replace those origins
       x-role: admin
       requestBody:
         required: true

@@ -11,8 +11,13 @@
 //!   receive depends on the [`Versions`] that they have announced.
 //! * A gate can be removed once no supported version precedes it, except from `apply` and from readers:
 //!   logs and backups are kept for ever.
+//!
+//! These rules protect releases, and there has been none yet. Until the first, a format may change
+//! without a gate. `tests/record-formats.sh` then moves every constant below beyond the numbers that
+//! have been in use, so that the files and the nodes of earlier builds are refused instead of misread.
 
 use core::fmt;
+use core::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -21,15 +26,27 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
-    /// Stands for the formats of any build before the first release.
-    pub const UNRELEASED: Self = Self(0);
-    /// Release 0.2.
-    pub const FIRST: Self = Self(1);
+    /// Stands for a file that does not state its version, as those of early builds did not.
+    pub const UNSTATED: Self = Self(0);
+    /// The oldest version that can be read. Lower numbers belong to builds before the first release.
+    ///
+    /// No release creates a cluster of this version. It gives the first release a version to upgrade
+    /// from, so that upgrades are tested before anybody depends on one.
+    pub const FIRST: Self = Self(3);
     /// Release 0.3: the configuration and the backup's manifest list the allowed origins of web pages.
-    pub const ALLOWED_ORIGINS: Self = Self(2);
+    pub const ALLOWED_ORIGINS: Self = Self(4);
 
     /// The version of a new cluster.
     pub const NEWEST: Self = Self::ALLOWED_ORIGINS;
+
+    /// The numbers of all versions whose logs and backups this build reads.
+    pub const READABLE: RangeInclusive<u8> = Self::FIRST.0..=Self::NEWEST.0;
+
+    /// The versions with which the releases up to this one create a cluster, oldest first. Each has a
+    /// directory in `tests/fixtures`.
+    pub fn of_releases() -> impl Iterator<Item = Self> {
+        Self::READABLE.skip(1).map(Self)
+    }
 }
 
 /// A range of cluster versions, including both ends.
@@ -48,7 +65,8 @@ impl Versions {
     /// The versions of the release that introduces `newest`.
     #[must_use]
     pub const fn up_to(newest: ClusterVersion) -> Self {
-        let oldest = if newest.0 > 1 { ClusterVersion(newest.0 - 1) } else { newest };
+        let has_predecessor = newest.0 > ClusterVersion::FIRST.0;
+        let oldest = if has_predecessor { ClusterVersion(newest.0 - 1) } else { newest };
         Self { oldest, newest }
     }
 
@@ -65,7 +83,7 @@ impl Versions {
     pub fn check(self, found: impl Into<Self>) -> Result<(), VersionMismatch> {
         let found = found.into();
         let overlaps = found.oldest <= self.newest && self.oldest <= found.newest;
-        match overlaps && found.oldest != ClusterVersion::UNRELEASED {
+        match overlaps && found.oldest >= ClusterVersion::FIRST {
             true => Ok(()),
             false => Err(VersionMismatch { found, supported: self }),
         }
@@ -117,7 +135,7 @@ pub struct VersionMismatch {
 impl fmt::Display for VersionMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { found, supported } = self;
-        if found.oldest == ClusterVersion::UNRELEASED {
+        if found.oldest < ClusterVersion::FIRST {
             return f.write_str(
                 "comes from a build before the first release; export each database with that build's \
                  `quorate backup` or `quorate restore --output`, and load it with `quorate db create --from`",
@@ -165,12 +183,19 @@ mod tests {
     #[test]
     fn only_consecutive_releases_run_together() {
         let release = |newest| Versions::up_to(ClusterVersion(newest));
-        let refusal = |found: Versions| release(4).check(found).unwrap_err().to_string();
-        assert!((3..=5).all(|other| release(4).check(release(other)).is_ok()));
-        assert!(refusal(release(2)).ends_with("until it has version 3"));
-        assert!(refusal(release(6)).ends_with("that supports version 5"));
-        let unreleased =
-            Versions { oldest: ClusterVersion::UNRELEASED, newest: ClusterVersion(19) };
-        assert!(refusal(unreleased).contains("`quorate db create --from`"));
+        let refusal = |found: Versions| release(104).check(found).unwrap_err().to_string();
+        assert!((103..=105).all(|other| release(104).check(release(other)).is_ok()));
+        assert!(refusal(release(102)).ends_with("until it has version 103"));
+        assert!(refusal(release(106)).ends_with("that supports version 105"));
+    }
+
+    #[test]
+    fn builds_before_the_first_release_are_refused_whatever_else_they_claim() {
+        for oldest in (0..ClusterVersion::FIRST.0).map(ClusterVersion) {
+            for newest in [oldest, ClusterVersion::NEWEST] {
+                let refusal = Versions::SUPPORTED.check(Versions { oldest, newest }).unwrap_err();
+                assert!(refusal.to_string().contains("`quorate db create --from`"), "{refusal}");
+            }
+        }
     }
 }

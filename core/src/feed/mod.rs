@@ -72,6 +72,6 @@ mod encoding_tests {
             .with::<Option<Page>>("page")
             .with::<FeedHead>("head")
             .with::<Option<Chunk>>("chunk")
-            .assert_recorded("feed", crate::ClusterVersion::NEWEST.0);
+            .assert_recorded("feed", crate::ClusterVersion::READABLE);
     }
 }

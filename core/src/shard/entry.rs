@@ -229,6 +229,6 @@ mod tests {
             .with::<crate::shard::session::Session>("session")
             .with::<crate::sql::Outcome>("response")
             .with::<crate::spool::Cell>("spool")
-            .assert_recorded("shard", crate::ClusterVersion::NEWEST.0);
+            .assert_recorded("shard", crate::ClusterVersion::READABLE);
     }
 }

@@ -311,6 +311,6 @@ mod tests {
             .with::<Option<crate::configuration::Configuration>>("configuration")
             .with::<crate::backup::Segment>("backup segment")
             .with::<crate::backup::Manifest>("backup manifest")
-            .assert_recorded("node", crate::ClusterVersion::NEWEST.0);
+            .assert_recorded("node", crate::ClusterVersion::READABLE);
     }
 }

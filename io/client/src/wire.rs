@@ -229,6 +229,6 @@ mod tests {
             .with::<Hello>("hello")
             .with::<ToServer>("request")
             .with::<ToClient>("response")
-            .assert_recorded("client", quorate_raft::version::ClusterVersion::NEWEST.0);
+            .assert_recorded("client", quorate_raft::version::ClusterVersion::READABLE);
     }
 }

@@ -66,12 +66,27 @@ impl BackupStore {
         let json = self.identities.decode_all((&path, stored.starts_with(AGE_MAGIC)), &stored)?;
         let Versioned { cluster_version } =
             serde_json::from_slice(&json).map_err(|error| damaged(&path, error))?;
-        check_version(&path, cluster_version.unwrap_or(ClusterVersion::UNRELEASED))?;
+        check_version(&path, cluster_version.unwrap_or(ClusterVersion::UNSTATED))?;
         let manifest: Manifest =
             serde_json::from_slice(&json).map_err(|error| damaged(&path, error))?;
         match manifest.cluster == cluster {
             true => Ok(manifest),
             false => Err(damaged(&path, "it belongs to another cluster")),
+        }
+    }
+
+    /// Refuses the backup of `cluster` if even its oldest manifest has a version that this release
+    /// cannot read. Snapshots do not state a version, so without this check a restore that needs no
+    /// log segment would take one of any build for its own.
+    pub(super) async fn check_cluster_version(
+        &self,
+        cluster: ClusterId,
+    ) -> Result<(), BackupError> {
+        let Some(oldest) = self.manifests(cluster).await?.pop_first() else { return Ok(()) };
+        match self.get_manifest(cluster, oldest).await {
+            Err(error @ BackupError::Version { .. }) => Err(error),
+            // A database can be restored although the manifest is damaged or has another key.
+            _ => Ok(()),
         }
     }
 

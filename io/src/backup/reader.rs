@@ -172,20 +172,23 @@ impl BackupReader {
     /// which is durable and self-contained. Damaged objects are bypassed if others cover them.
     ///
     /// # Errors
-    /// The target cannot be reached, or the store or the local disk fails.
+    /// The backup has an unsupported version, the target cannot be reached, or the store or the local
+    /// disk fails.
     pub fn restore(
         &self,
         history: &History,
         target: RestoreTarget,
         dir: &Path,
     ) -> Result<(PathBuf, RestorePoint), BackupError> {
+        self.runtime.block_on(self.store.check_cluster_version(history.timeline.cluster))?;
         let (file, point) = self.restore_for_upload(history, target, dir)?;
         adopt(&file, true).map_err(|error| BackupError::Local(error.to_string()))?;
         Ok((file, point))
     }
 
     /// Like [`Self::restore`], but verifies only the checksums of the pages, and does not sync the
-    /// file. A node that receives it runs the other checks.
+    /// file. A node that receives it runs the other checks. The caller must have read a manifest of the
+    /// cluster, which checks the backup's version.
     ///
     /// # Errors
     /// As for [`Self::restore`].

@@ -346,7 +346,7 @@ fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreE
     let first = lines.next().filter(|line| line.starts_with("quorate ")).ok_or_else(unknown)?;
     let version = match first.strip_prefix(VERSION_PREFIX) {
         Some(number) => ClusterVersion(number.parse().map_err(|_| unknown())?),
-        None => ClusterVersion::UNRELEASED,
+        None => ClusterVersion::UNSTATED,
     };
     let checked = Versions::SUPPORTED.check(version);
     checked.map_err(|mismatch| StoreError::Version { dir: dir.to_owned(), mismatch })?;

@@ -245,6 +245,6 @@ mod tests {
         quorate_codec::schema::Roots::default()
             .with::<Vec<Change>>("manifest")
             .with::<(LogId, Entry)>("entry")
-            .assert_recorded("log-store", quorate_core::ClusterVersion::NEWEST.0);
+            .assert_recorded("log-store", quorate_core::ClusterVersion::READABLE);
     }
 }

@@ -60,6 +60,6 @@ mod tests {
     fn encodings_match_the_recorded_schemas() {
         quorate_codec::schema::Roots::default()
             .with::<StreamState>("baton")
-            .assert_recorded("baton", quorate_core::ClusterVersion::NEWEST.0);
+            .assert_recorded("baton", quorate_core::ClusterVersion::READABLE);
     }
 }

@@ -1,11 +1,18 @@
 //! Checks that the previous release could read what a node sends and stores, by its recorded schemas.
 
-use quorate_codec::schema::{self, Schema};
+use quorate_codec::schema::Schema;
 use quorate_core::backup::BackupOp;
 use quorate_core::raft::Payload;
 use quorate_core::{LogId, Output, StorageOp, Versions, shard};
 
 use crate::plan::UpgradePlan;
+
+/// The recorded schemas of the cluster version before the newest. The files are links to those
+/// in `quorate-codec`, because a published crate cannot include the files of another.
+const RECORDS: [&str; 2] = [
+    include_str!("../../previous-schemas/node.json"),
+    include_str!("../../previous-schemas/shard.json"),
+];
 
 /// The schemas of the previous release.
 #[derive(Debug)]
@@ -16,9 +23,8 @@ pub(crate) struct PreviousFormats {
 
 impl PreviousFormats {
     pub(crate) fn new(plan: UpgradePlan) -> Self {
-        let records = schema::NODE_AND_SHARD[usize::from(Versions::SUPPORTED.oldest.0) - 1];
         let [node, shard] =
-            records.map(|json| Schema::parse(&json.replace(plan.unreleased.unwrap_or(""), "")));
+            RECORDS.map(|json| Schema::parse(&json.replace(plan.unreleased.unwrap_or(""), "")));
         Self { node, shard }
     }
 

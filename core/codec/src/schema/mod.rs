@@ -18,10 +18,6 @@ use crate::{Error, encode, leading_fields};
 
 pub use roots::Roots;
 
-/// The records of what nodes send and store, for each cluster version before the newest.
-pub const NODE_AND_SHARD: &[[&str; 2]] =
-    &[[include_str!("../../schemas/1/node.json"), include_str!("../../schemas/1/shard.json")]];
-
 /// Fields or variants, in order.
 type Members = Vec<(String, Shape)>;
 

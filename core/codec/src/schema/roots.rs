@@ -1,6 +1,7 @@
 //! Compares the types of this build with the recorded schemas.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::{env, fs};
 
@@ -29,21 +30,23 @@ impl Roots {
         self
     }
 
-    /// Compares the types with `schemas/VERSION/PART.json` of every cluster version up to `newest`.
-    /// With `QUORATE_RECORD` in the environment, a missing record of `newest` is written first.
+    /// Compares the types with `schemas/VERSION/PART.json` of each of the cluster `versions`. With
+    /// `QUORATE_RECORD` in the environment, a missing record of the newest one is written instead.
     ///
     /// # Panics
     /// The types are incompatible with a record.
-    pub fn assert_recorded(&self, part: &str, newest: u8) {
-        for version in 1..=newest {
-            let directory =
-                Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("schemas/{version}"));
-            let path = directory.join(format!("{part}.json"));
-            if version == newest && !path.exists() && env::var_os("QUORATE_RECORD").is_some() {
-                let written = fs::create_dir_all(directory)
-                    .and_then(|()| fs::write(&path, self.schema.to_json()));
-                written.expect("the schema can be recorded");
-            }
+    pub fn assert_recorded(&self, part: &str, versions: RangeInclusive<u8>) {
+        let newest = *versions.end();
+        let directory =
+            |version| Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("schemas/{version}"));
+        let path = |version| directory(version).join(format!("{part}.json"));
+        if !path(newest).exists() && env::var_os("QUORATE_RECORD").is_some() {
+            return fs::create_dir_all(directory(newest))
+                .and_then(|()| fs::write(path(newest), self.schema.to_json()))
+                .expect("the schema can be recorded");
+        }
+        for version in versions {
+            let path = path(version);
             let recorded = fs::read_to_string(&path).map_err(|error| error.to_string());
             if let Err(problem) =
                 recorded.and_then(|it| self.compare(&Schema::parse(&it), version < newest))

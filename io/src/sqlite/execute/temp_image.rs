@@ -249,6 +249,6 @@ mod tests {
     fn encodings_match_the_recorded_schemas() {
         quorate_codec::schema::Roots::default()
             .with::<Vec<TempObject>>("image")
-            .assert_recorded("temp-image", quorate_core::ClusterVersion::NEWEST.0);
+            .assert_recorded("temp-image", quorate_core::ClusterVersion::READABLE);
     }
 }

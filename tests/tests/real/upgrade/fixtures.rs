@@ -9,7 +9,7 @@ use quorate_tests::{CheckOutput as _, Lab, Node, eventually, files_under};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::DEADLINE;
+use super::{DEADLINE, hashes};
 use crate::continuous_backup::await_current;
 
 /// What the recording release has observed.
@@ -81,16 +81,15 @@ pub(super) fn node_of(lab: &Lab, store: &str) -> Node {
     ])
 }
 
-/// Every version that has been released. The newest one may not be yet.
-fn released() -> impl Iterator<Item = ClusterVersion> {
-    let all = (1..=ClusterVersion::NEWEST.0).map(ClusterVersion);
-    all.filter(|version| *version <= Versions::SUPPORTED.oldest || archive(*version).exists())
+fn extract(archive: &Path) -> Lab {
+    let (lab, archive) = (Lab::loopback(), archive.display().to_string());
+    lab.run_program(1, Path::new("tar"), &["-xf", &archive, "-C", &lab.path_string("")])
+        .assert(0, &[]);
+    lab
 }
 
 fn unpack(version: ClusterVersion) -> (Lab, Expected) {
-    let (lab, archive) = (Lab::loopback(), archive(version).display().to_string());
-    lab.run_program(1, Path::new("tar"), &["-xf", &archive, "-C", &lab.path_string("")])
-        .assert(0, &[]);
+    let lab = extract(&archive(version));
     let expected = fs::read(lab.path("expected.json")).expect("a fixture");
     (lab, serde_json::from_slice(&expected).expect("JSON"))
 }
@@ -132,7 +131,9 @@ fn layout(lab: &Lab, node: &Node) -> BTreeSet<String> {
 
 #[test]
 fn directory_of_a_supported_release_is_continued_without_new_kinds_of_files() {
-    for version in released().filter(|version| Versions::SUPPORTED.contains(*version)) {
+    for version in
+        ClusterVersion::of_releases().filter(|version| Versions::SUPPORTED.contains(*version))
+    {
         let (lab, mut expected) = unpack(version);
         // Whether an import leaves a segment depends on timing. The other backup has one.
         let plain = kinds_of_files(&lab, &lab.path("plain"));
@@ -161,7 +162,9 @@ fn directory_of_a_supported_release_is_continued_without_new_kinds_of_files() {
 
 #[test]
 fn backups_of_every_release_rebuild_a_cluster() {
-    for (version, store) in released().flat_map(|it| [(it, "plain"), (it, "encrypted")]) {
+    for (version, store) in
+        ClusterVersion::of_releases().flat_map(|it| [(it, "plain"), (it, "encrypted")])
+    {
         let (lab, expected) = unpack(version);
         let mut node = lab.node(2).with(["--zone", "east"]);
         node.start();
@@ -176,12 +179,58 @@ fn backups_of_every_release_rebuild_a_cluster() {
 
 #[test]
 fn directory_of_an_unsupported_version_is_refused_and_not_changed() {
-    let (lab, _) = unpack(ClusterVersion::FIRST);
+    let (lab, _) = unpack(ClusterVersion::NEWEST);
     let mut node = lab.node(1);
     for (format, advice) in
         [("cluster version 200", "run a newer release"), ("15", "`quorate backup`")]
     {
         fs::write(node.data.join("FORMAT"), format!("quorate {format}\n")).expect("written");
         super::assert_refused(&mut node, advice);
+    }
+}
+
+/// The directory and the backups that a build with cluster version 1 has written.
+fn unpack_earlier_build() -> Lab {
+    extract(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/earlier-build.tar.xz"))
+}
+
+const EARLIER_BUILD: &str = "comes from a build before the first release; export each database";
+
+#[test]
+fn directory_of_an_earlier_build_is_refused_and_not_changed() {
+    let lab = unpack_earlier_build();
+    let mut node = lab.node(1);
+    super::assert_refused(&mut node, EARLIER_BUILD);
+    let before = hashes(&node.data);
+    node.run(&["recover", "--unsafe"]).assert(1, &[EARLIER_BUILD]);
+    assert_eq!(hashes(&node.data), before);
+}
+
+#[test]
+fn backup_of_an_earlier_build_is_refused_and_not_changed() {
+    for name in ["plain", "encrypted"] {
+        let lab = unpack_earlier_build();
+        let [store, key, file] = [name, "backup.key", "out.sqlite"].map(|it| lab.path_string(it));
+        let before = hashes(&lab.path(name));
+        // An operator who moves to a new cluster may well keep the location of the backup.
+        let mut node = lab.node(2).with(["--backup-to", &store]);
+        node.start();
+        lab.await_cluster([&node]);
+        // The last state of `tenant` in the plain backup is a snapshot, which states no version.
+        for command in [
+            &["restore", "demo", "--output", &file][..],
+            &["restore", "tenant", "--output", &file],
+            &["restore-cluster", "--yes"],
+            &["backups", "verify"],
+        ] {
+            node.run(&[command, &["--from", &store, "--identity", &key]].concat())
+                .assert(1, &[EARLIER_BUILD]);
+        }
+        assert!(!Path::new(&file).exists());
+        node.run_ok(&["db", "create", "demo"]);
+        await_current(&node);
+        let mut after = hashes(&lab.path(name));
+        after.retain(|path, _| before.contains_key(path));
+        assert_eq!(after, before);
     }
 }

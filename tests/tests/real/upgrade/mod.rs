@@ -6,6 +6,7 @@ mod rolling;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_tests::{Node, files_under};
@@ -28,18 +29,20 @@ fn request(address: &str, authorization: &str, path: &str, body: &Value) -> Resu
     if response.status() == 200 { Ok(json) } else { Err(format!("{}: {json}", response.status())) }
 }
 
-/// Checks that a node exits with `advice`, and changes nothing but the process id in its lock file.
+/// The hash of each file under `directory`, apart from the lock file with its process id.
+fn hashes(directory: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
+    let files = files_under(directory).into_iter().filter(|path| !path.ends_with("lock"));
+    BTreeMap::from_iter(files.map(|path| {
+        let hash = blake3::hash(&fs::read(&path).expect("readable"));
+        (path, hash)
+    }))
+}
+
+/// Checks that a node exits with `advice`, and does not change its directory.
 fn assert_refused(node: &mut Node, advice: &str) {
-    let content = |node: &Node| {
-        let files = files_under(&node.data).into_iter().filter(|path| !path.ends_with("lock"));
-        BTreeMap::from_iter(files.map(|path| {
-            let hash = blake3::hash(&fs::read(&path).expect("readable"));
-            (path, hash)
-        }))
-    };
-    let before = content(node);
+    let before = hashes(&node.data);
     node.start();
     assert_ne!(node.exit_code(), 0);
     assert!(node.log().contains(advice), "{}", node.log());
-    assert_eq!(content(node), before);
+    assert_eq!(hashes(&node.data), before);
 }

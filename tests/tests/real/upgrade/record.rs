@@ -23,10 +23,10 @@ fn shell(lab: &Lab, script: &str) -> String {
 }
 
 #[test]
-#[ignore = "runs once for each cluster version"]
+#[ignore = "tests/record-formats.sh runs it"]
 fn record_fixture() {
     let path = archive(ClusterVersion::NEWEST);
-    assert!(!path.exists(), "a fixture is never recorded again");
+    assert!(!path.exists(), "the fixture of a version is never replaced");
     let lab = Lab::loopback();
     let mut node = node_of(&lab, "plain");
     node.start();

@@ -1,4 +1,4 @@
-//! A rolling upgrade from the binary of the previous release, which `tests/upgrade.sh` builds.
+//! A rolling upgrade from a binary of the previous cluster version, which `tests/upgrade.sh` builds.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -151,7 +151,7 @@ fn divergence(
 
 #[test]
 fn recorded_logs_lead_to_the_same_configurations() {
-    for version in (1..=ClusterVersion::NEWEST.0).map(ClusterVersion) {
+    for version in ClusterVersion::of_releases() {
         let (limits, logs) = recorded(version);
         assert!(LIMITS.starts_with(&limits), "version {version} has the limits {limits:?}");
         assert_eq!(
@@ -164,7 +164,7 @@ fn recorded_logs_lead_to_the_same_configurations() {
 
 #[test]
 fn a_placement_rule_that_ignores_zones_is_noticed() {
-    let found = divergence(recorded(ClusterVersion::FIRST).1, |state, command| {
+    let found = divergence(recorded(ClusterVersion::NEWEST).1, |state, command| {
         let servers = &mut state.as_mut().unwrap().servers;
         let places = matches!(command, ConfigCommand::CreateDatabase { rules, .. } if rules.settings.zone.is_none());
         let zones =
