@@ -96,3 +96,6 @@ pub use storage::{
 pub use time::{Time, WallTime};
 pub use version::{ClusterVersion, Release, VersionMismatch, Versions};
 pub use versions::SqliteVersion;
+
+/// Whether this crate was built with the `dev` profile, as by `cargo run` and `cargo test`.
+pub const IS_DEV_BUILD: bool = cfg!(debug_assertions);

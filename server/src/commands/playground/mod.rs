@@ -35,6 +35,12 @@ use crate::exit::Failure;
 
 /// Name of the playground's database.
 const DATABASE: &str = "demo";
+/// The README starts the playground from a development build, whose speed a newcomer should not take
+/// for that of Quorate.
+const BUILD_NOTICE: Option<&str> = match quorate_core::IS_DEV_BUILD {
+    true => Some("figures of a development build; a release is several times faster"),
+    false => None,
+};
 /// Polling interval for nodes and signals while a script waits.
 const TICK: Duration = Duration::from_millis(20);
 /// Interval between status lines in script mode.
@@ -167,6 +173,9 @@ impl Playground {
         echo: bool,
     ) -> Result<Self, Failure> {
         print_line(&format!("starting {count} nodes in {}", dir.display()));
+        if let Some(notice) = BUILD_NOTICE {
+            print_line(&format!("note: these are {notice}"));
+        }
         let nodes = cluster::start(dir, count, &interrupted)?;
         let (options, token) = cluster::provision(&nodes)?;
         let link = |node: &NodeProcess| format!("http://127.0.0.1:{}/#{token}", node.http_port);

@@ -10,9 +10,9 @@ use ratatui::style::{Color, Modifier, Style, Stylize as _};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Cell, Paragraph, Row, Table, Wrap};
 
-use super::DATABASE;
 use super::board::{Board, BoardState, NodeRow};
 use super::nodes::ProcessState;
+use super::{BUILD_NOTICE, DATABASE};
 
 /// Height of the writer panel, including its border.
 const STATS_HEIGHT: u16 = 6;
@@ -134,7 +134,9 @@ fn draw_stats(frame: &mut Frame<'_>, area: Rect, state: &BoardState) {
         )),
         Line::from(last_error.unwrap_or_default()).red(),
     ];
-    frame.render_widget(Paragraph::new(lines).block(Block::bordered().title(" writer ")), area);
+    let notice = BUILD_NOTICE.map(|notice| format!(" {notice} ")).unwrap_or_default();
+    let block = Block::bordered().title(" writer ").title_bottom(notice.yellow());
+    frame.render_widget(Paragraph::new(lines).block(block), area);
 }
 
 /// Formats a duration in milliseconds or seconds.
@@ -201,6 +203,15 @@ mod tests {
                 assert!(screen.contains(wanted), "{nodes} nodes, {wanted}:\n{screen}");
             }
         }
+    }
+
+    #[test]
+    fn only_a_development_build_says_that_a_release_is_faster() {
+        let screen = render(&board(3), (80, 24));
+        assert_eq!(
+            screen.contains("a release is several times faster"),
+            quorate_core::IS_DEV_BUILD
+        );
     }
 
     #[test]
