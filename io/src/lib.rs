@@ -54,3 +54,20 @@ pub fn cores() -> usize {
     static CORES: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
     *CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from))
 }
+
+#[doc(hidden)]
+pub use quorate_core::IS_DEV_BUILD;
+
+/// The `debug_assert!` of this crate and of the server.
+///
+/// The `dev` profile does not optimize these two, and the checks that `debug-assertions` adds to the
+/// standard library's inline functions would take a fifth of their run time. It therefore turns that
+/// option off for them. This macro keeps their own assertions in force in such a build.
+#[macro_export]
+macro_rules! dev_assert {
+    ($($argument:tt)+) => {
+        if $crate::IS_DEV_BUILD {
+            assert!($($argument)+);
+        }
+    };
+}

@@ -1,35 +1,8 @@
-//! The `quorate` binary: command line, HTTP API and logging. The protocol logic is in
-//! `quorate-core`, and the I/O in `quorate-io`.
+//! The `quorate` binary. Its code is in the package's library, which Cargo can begin to compile while
+//! the other crates are still being optimized. A binary would have to wait for them.
 #![forbid(unsafe_code)]
 
-mod admission;
-mod api;
-mod api_client;
-mod auth;
-mod changes;
-mod cli;
-mod commands;
-mod exit;
-mod gateway;
-mod hrana;
-mod http;
-mod listener;
-mod native;
-mod output;
-mod proxy;
-mod random;
-mod request_stats;
-mod secret_file;
-mod shutdown;
-#[cfg(test)]
-mod test_support;
-mod timeouts;
-
 use std::process::ExitCode;
-
-use clap::Parser;
-
-use crate::cli::Command;
 
 #[global_allocator]
 static ALLOCATOR: quorate_io::Allocator = quorate_io::Allocator;
@@ -38,33 +11,5 @@ fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         quorate_io::use_builtin_name_services();
     }
-    let result = match cli::Cli::parse().command {
-        Command::Start(args) => commands::start::run(&args),
-        Command::Status(args) => commands::status::run(&args),
-        Command::Stop(args) => commands::stop::run(&args),
-        Command::Server(args) => commands::server::run(&args),
-        Command::Db(args) => commands::db::run(&args),
-        Command::User(args) => commands::user::run(&args),
-        Command::Key(args) => commands::key::run(&args),
-        Command::Origins(args) => commands::origins::run(&args),
-        Command::Ps(args) => commands::activity::ps(&args),
-        Command::Cancel(args) => commands::activity::cancel(&args),
-        Command::Sql(args) => commands::sql::run(&args),
-        Command::Shell(args) => commands::shell::run(&args),
-        Command::Changes(args) => commands::changes::run(&args),
-        Command::Proxy(args) => commands::proxy::run(&args),
-        Command::Run(args) => commands::run::run(&args),
-        Command::Playground(args) => commands::playground::run(&args),
-        Command::Verify(args) => commands::verify::run(&args),
-        Command::Sync(args) => commands::sync::run(&args),
-        Command::Backup(args) => commands::backup::run(&args),
-        Command::Backups(args) => commands::backups::run(&args),
-        Command::Restore(args) => commands::restore::run(&args),
-        Command::RestoreCluster(args) => commands::restore_cluster::run(&args),
-        Command::Upgrade(args) => commands::upgrade::run(&args),
-        Command::Merge(args) => commands::merge::run(&args),
-        Command::Recover(args) => commands::recover::run(&args),
-        Command::Completions { shell } => commands::completions(shell),
-    };
-    result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
+    quorate::run()
 }

@@ -95,9 +95,9 @@ pub fn failing_runs(directory: &Path) -> impl Iterator<Item = FailingRun> {
     })
 }
 
-/// The path in the first of `variables` that is set, or that of a new build of `package`.
-fn locate(package: &str, variables: &[&str]) -> PathBuf {
-    variables.iter().find_map(std::env::var_os).map_or_else(|| build(package), PathBuf::from)
+/// The path in the first of `variables` that is set, or that of a new build of the binary `name`.
+fn locate(name: &str, variables: &[&str]) -> PathBuf {
+    variables.iter().find_map(std::env::var_os).map_or_else(|| build(name), PathBuf::from)
 }
 
 /// Builds `targets` in the profile of this test, and returns Cargo's messages.
@@ -107,17 +107,30 @@ fn cargo_build(targets: &[&str]) -> String {
     command.args(["build", "--quiet", "--message-format", "json-render-diagnostics"]);
     command.args(targets).current_dir(WORKSPACE);
     command.args((!cfg!(debug_assertions)).then_some("--release"));
+    // Cargo has described this test's package in the environment. The build script of ring asks to be run
+    // again when those variables change, which would rebuild the node here, and again in the next build.
+    for (name, _) in std::env::vars_os() {
+        let is_about_package =
+            |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        if name.to_str().is_some_and(is_about_package) {
+            command.env_remove(name);
+        }
+    }
     let output = command.output().expect("cargo runs");
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "failed to build {targets:?}:\n{text}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Builds the binary of the same name in `package`, and returns its path.
-fn build(package: &str) -> PathBuf {
-    let text = cargo_build(&["--package", package, "--bin", package]);
+/// Builds the workspace's binary `name`, and returns its path.
+fn build(name: &str) -> PathBuf {
+    // The tests have been built with the features of the whole workspace, so selecting it reuses their
+    // build. An optimized binary is built for benchmarks, and must not have the features for tests.
+    let selection =
+        if cfg!(debug_assertions) { &["--workspace"][..] } else { &["--package", name] };
+    let text = cargo_build(&[selection, &["--bin", name]].concat());
     let messages = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let mut paths = messages.filter(|message| message["target"]["name"] == package);
+    let mut paths = messages.filter(|message| message["target"]["name"] == name);
     let path = paths.find_map(|message| message["executable"].as_str().map(PathBuf::from));
-    path.unwrap_or_else(|| panic!("cargo reported no executable for {package}"))
+    path.unwrap_or_else(|| panic!("cargo reported no executable for {name}"))
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -68,22 +69,35 @@ fn no_statement_is_recognized_by_its_exact_text() {
     }
 }
 
-/// The Markdown files under `directory`, apart from hidden files, build output and dependencies.
-fn documents(directory: &Path) -> Vec<PathBuf> {
+/// The files under `directory` with an extension, apart from hidden files, build output and dependencies.
+fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
     let found = entries.flat_map(|entry| match entry.file_name().to_string_lossy().as_ref() {
         name if name.starts_with('.') || ["target", "node_modules"].contains(&name) => Vec::new(),
-        _ if entry.file_type().unwrap().is_dir() => documents(&entry.path()),
-        _ => Vec::from_iter(Some(entry.path()).filter(|it| it.extension() == Some("md".as_ref()))),
+        _ if entry.file_type().unwrap().is_dir() => files(&entry.path(), extension),
+        name if name.ends_with(extension) => vec![entry.path()],
+        _ => Vec::new(),
     });
     found.collect()
+}
+
+/// proptest finds the failures that it has saved by the path of the test's source file. If that file
+/// moves, they are silently no longer replayed.
+#[test]
+fn saved_failures_of_property_tests_belong_to_a_source_file() {
+    for path in files(Path::new(ROOT), ".txt") {
+        let name = path.with_extension("rs").display().to_string();
+        let Some((package, module)) = name.split_once("/proptest-regressions/") else { continue };
+        let source = fs::read_to_string(format!("{package}/src/{module}")).unwrap_or_default();
+        assert!(source.contains("proptest!"), "move {} along with its test", path.display());
+    }
 }
 
 #[test]
 fn documents_link_to_files_that_exist() {
     let link = regex_lite::Regex::new(r"\]\(([\w./-]+)[#)]").unwrap();
     let mut checked = 0;
-    for path in documents(Path::new(ROOT)) {
+    for path in files(Path::new(ROOT), ".md") {
         for found in link.captures_iter(&fs::read_to_string(&path).unwrap()) {
             let target = path.with_file_name(&found[1]);
             assert!(target.exists(), "{} links to {}", path.display(), &found[1]);
@@ -93,12 +107,34 @@ fn documents_link_to_files_that_exist() {
     assert!(checked > 100, "only {checked} links were found");
 }
 
+/// Each package of the workspace's dependency graph with its features, as `cargo tree` lists it.
+fn resolved_features(arguments: &[&str]) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--frozen", "--workspace", "--prefix", "none", "--format", "{p} {f}"]);
+    let output = cargo.args(arguments).current_dir(ROOT).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8(output.stdout).unwrap();
+    text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+/// If the tests enabled one more feature of a package, Cargo would compile that package again for them,
+/// and all that depend on it. See "Build times" in CONTRIBUTING.md.
 #[test]
-fn the_dist_profile_optimizes_every_package() {
+fn tests_reuse_the_packages_that_cargo_run_has_built() {
+    let (running, testing) =
+        (resolved_features(&["--edges", "normal,build"]), resolved_features(&[]));
+    assert!(running.iter().any(|line| line.starts_with("tokio ")));
+    let rebuilt = Vec::from_iter(running.difference(&testing));
+    assert!(rebuilt.is_empty(), "dev-dependencies add features to {rebuilt:#?}");
+}
+
+#[test]
+fn the_dist_profile_optimizes_every_package_that_is_linked() {
     let manifest: toml::Table = toml::from_str(include_str!("../../Cargo.toml")).unwrap();
     let overrides = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
     let (dist, release) = (overrides("dist"), overrides("release"));
-    for name in dist.keys().chain(release.keys()) {
+    // `quorate-sqlite` replaces all of this package's code.
+    for name in dist.keys().chain(release.keys()).filter(|name| *name != "libsqlite3-sys") {
         let level = [dist, release].into_iter().find_map(|it| it.get(name)?.get("opt-level"));
         let level = level.and_then(toml::Value::as_integer);
         assert!(level.is_none_or(|it| it >= 2), "optimize {name} in [profile.dist.package]");

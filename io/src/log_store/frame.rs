@@ -89,7 +89,7 @@ impl SegmentHeader {
             out.extend_from_slice(&field.to_le_bytes());
         }
         out.extend_from_slice(&self.node.0.to_le_bytes());
-        debug_assert_eq!(out.len(), SEGMENT_HEADER_BYTES);
+        crate::dev_assert!(out.len() == SEGMENT_HEADER_BYTES);
         let crc = crc32c::crc32c(&out[12..]);
         out[8..12].copy_from_slice(&crc.to_le_bytes());
         out.resize(BLOCK_BYTES, 0);
@@ -239,7 +239,7 @@ fn encode(out: &mut Vec<u8>, pos: FramePosition, flags: u64, parts: [&[u8]; 3]) 
     for field in [flags, pos.segment, pos.offset, pos.number, pos.salt] {
         out.extend_from_slice(&field.to_le_bytes());
     }
-    debug_assert_eq!(out.len(), FRAME_HEADER_BYTES);
+    crate::dev_assert!(out.len() == FRAME_HEADER_BYTES);
     let crc = crc32c::crc32c(&out[8..]);
     out[4..8].copy_from_slice(&crc.to_le_bytes());
     parts.iter().for_each(|part| out.extend_from_slice(part));

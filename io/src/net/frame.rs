@@ -90,7 +90,7 @@ impl FrameWriter {
                 self.flush()?;
             }
         }
-        debug_assert!(self.plain.len() < PLAIN_BYTES_MAX);
+        crate::dev_assert!(self.plain.len() < PLAIN_BYTES_MAX);
         Ok(())
     }
 
@@ -220,7 +220,7 @@ impl PacketReader {
         self.reserve(bytes);
         self.plain.resize(start + bytes, 0);
         let filled = fill(&mut self.plain[start..])?;
-        debug_assert!(filled <= bytes);
+        crate::dev_assert!(filled <= bytes);
         self.plain.truncate(start + filled);
         Ok(())
     }

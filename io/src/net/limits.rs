@@ -88,7 +88,7 @@ impl HandshakeLimiter {
         state.open += 1;
         state.by_address.insert(address, address_count + 1);
         state.by_source.insert(source, source_count + 1);
-        debug_assert!(state.by_address.len() <= state.open);
+        crate::dev_assert!(state.by_address.len() <= state.open);
         Some(HandshakePermit { limiter: self.clone(), address })
     }
 
@@ -107,7 +107,7 @@ impl HandshakeLimiter {
         }
         let count = known.map_or(0, |f| f.count).saturating_add(1);
         state.failures.insert(source, Failures { count, expiry: now + FAILURE_TTL });
-        debug_assert!(state.failures.len() <= FAILURES_MAX);
+        crate::dev_assert!(state.failures.len() <= FAILURES_MAX);
         let factor = 1_u32.checked_shl(count - 1).unwrap_or(u32::MAX);
         self.limits.penalty_initial.saturating_mul(factor).min(self.limits.penalty_max)
     }
@@ -139,7 +139,7 @@ pub fn evict<K: Copy + Eq + Hash, V, T: Ord>(
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
         let mut state = self.limiter.state();
-        debug_assert!(state.open > 0);
+        crate::dev_assert!(state.open > 0);
         state.open = state.open.saturating_sub(1);
         decrement(&mut state.by_address, self.address);
         decrement(&mut state.by_source, Source::from(self.address));

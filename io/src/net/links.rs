@@ -368,7 +368,7 @@ impl LinkTable {
         let Ok(permit) = self.events.reserve().await else { return };
         let mut state = self.state();
         let was_in_flight = state.dialing.remove(&addr);
-        debug_assert!(was_in_flight, "each dial completes exactly once");
+        crate::dev_assert!(was_in_flight, "each dial completes exactly once");
         permit.send(NetEvent::DialFailed { addr, error });
     }
 

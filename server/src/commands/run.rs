@@ -91,7 +91,7 @@ fn library_directory(binaries: &Path) -> Result<PathBuf, Failure> {
     if !binaries.join(LIBRARY).exists() {
         return Err(Failure::Usage(format!(
             "the client library is not installed in {}; in Quorate's source, run: \
-             packaging/install-library.sh {}",
+             packaging/install.sh {}",
             installed.display(),
             binaries.parent().unwrap_or(binaries).display()
         )));

@@ -62,7 +62,7 @@ pub(crate) struct RowFormat {
 pub(crate) fn write_json(out: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
     // Cannot fail: the output is in memory and all map keys are strings.
     let written = serde_json::to_writer(out, value);
-    debug_assert!(written.is_ok(), "{written:?}");
+    quorate_io::dev_assert!(written.is_ok(), "{written:?}");
 }
 
 /// The spools that a response refers to. They are released on drop.

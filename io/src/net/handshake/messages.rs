@@ -291,7 +291,7 @@ fn transcript(
 }
 
 fn write_noise(noise: &mut HandshakeState, process_id: &[u8; PROCESS_ID_BYTES], out: &mut [u8]) {
-    debug_assert_eq!(out.len(), NOISE_BYTES);
+    crate::dev_assert!(out.len() == NOISE_BYTES);
     let written = noise.write_message(process_id, out);
     assert_eq!(written.ok(), Some(NOISE_BYTES), "Noise messages have a fixed length");
 }

@@ -86,7 +86,10 @@ impl Multicast {
 
     /// Sends a datagram on every working interface.
     pub(crate) fn send(&self, datagram: &Bytes) {
-        debug_assert!(datagram.len() <= DATAGRAM_BYTES_MAX, "the core sent an oversized datagram");
+        crate::dev_assert!(
+            datagram.len() <= DATAGRAM_BYTES_MAX,
+            "the core sent an oversized datagram"
+        );
         if datagram.len() > DATAGRAM_BYTES_MAX {
             self.shared.count(|c| c.datagrams_oversized += 1);
             return;

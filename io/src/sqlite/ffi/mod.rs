@@ -79,7 +79,7 @@ pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
     let rc =
         unsafe { ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, 0) };
-    debug_assert_eq!(rc, ffi::SQLITE_OK);
+    crate::dev_assert!(rc == ffi::SQLITE_OK);
     rc != ffi::SQLITE_OK || current != 0
 }
 
@@ -99,6 +99,6 @@ fn take_counter(conn: &Connection, op: c_int) -> u64 {
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
     let rc =
         unsafe { ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, 1) };
-    debug_assert_eq!(rc, ffi::SQLITE_OK);
+    crate::dev_assert!(rc == ffi::SQLITE_OK);
     u64::from(current.cast_unsigned())
 }
