@@ -12,7 +12,7 @@ fn quick_start() -> String {
     let (section, _) = rest.split_once("\n## ").expect("a following section");
     let mut blocks = section.split("```").skip(1).step_by(2);
     // The binary under test stands in for the installed one.
-    assert_eq!(blocks.next(), Some("sh\ncargo install --locked --path server\n"));
+    assert_eq!(blocks.next(), Some("sh\npackaging/install.sh\n"));
     let commands = blocks.map(|block| match block.split_once('\n').expect("a language") {
         ("sh", commands) => commands.to_owned(),
         ("js", code) => format!("cat > app.mjs <<'END'\n{code}END\n"),
