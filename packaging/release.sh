@@ -13,8 +13,8 @@
 #   build         build the static binary and the client library with that profile
 #   package       write the archive, Debian package, image, chart, SBOM and checksums
 #   test-install  install and run them
-#   test-system   run the system tests on the packaged binary and library
-#   test-upgrade  upgrade a cluster from the previous release
+#   test-system   run the system tests of .ci/run on the packaged binary and library
+#   test-full     run .ci/full on them, which includes an upgrade from the previous release
 #
 # Other steps:
 #   version=X.Y.Z  set the version in the sources
@@ -52,7 +52,8 @@ step_lint() {
     cargo deny --locked check bans licenses sources
     cargo package --workspace --locked --allow-dirty --quiet --list >/dev/null
     actionlint .github/workflows/*.yml
-    shellcheck packaging/*.sh tests/{upgrade,install/run}.sh packaging/debian/{build.sh,postinst,postrm,prerm}
+    shellcheck .ci/{full,clippy-wrapper} tests/{upgrade,record-formats,install/run}.sh packaging/*.sh \
+        packaging/debian/{build.sh,postinst,postrm,prerm}
     helm lint --quiet --strict packaging/helm/quorate --values tests/install/values.yaml
 }
 
@@ -134,14 +135,13 @@ step_package() {
 step_test-install() { tests/install/run.sh "$artifacts"; }
 
 step_test-system() {
-    local -x QUORATE_BIN=$prefix/bin/quorate
-    tests/system.sh discovery::
-    # The other skipped tests inject faults with LD_PRELOAD, which a static binary ignores.
-    tests/system.sh --skip={discovery::,lost_writes::,continuous_backup::clocks::} \
+    # The skipped tests inject faults with LD_PRELOAD, which a static binary ignores.
+    QUORATE_BIN=$prefix/bin/quorate tests/system.sh --quick \
+        --skip={lost_writes::,continuous_backup::clocks::} \
         --skip=gray_failures::{{owner,coordinator}_with_a_slow_disk,owner_whose_copies}
 }
 
-step_test-upgrade() { tests/upgrade.sh "$prefix/bin/quorate"; }
+step_test-full() { QUORATE_BIN=$prefix/bin/quorate .ci/full; }
 
 set_version() {
     sed -Ei "/^(version|quorate-.*path)/ s/(version = \"=?)[^\"]+/\1$1/" Cargo.toml
@@ -152,7 +152,7 @@ set_version() {
 }
 
 if [ $# -eq 0 ]; then
-    set -- tools lint advisories crates instrument train build package test-{install,system,upgrade}
+    set -- tools lint advisories crates instrument train build package test-{install,system,full}
 fi
 if [[ $# -eq 1 && $1 = version=* ]]; then
     set_version "${1#*=}"

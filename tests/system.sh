@@ -1,6 +1,9 @@
 #!/usr/bin/env bash
-# Installs the prerequisites of the system tests and runs them. Arguments filter by test name.
-# See docs/internals/testing.md.
+# Installs the prerequisites of the system tests and runs them. See docs/internals/testing.md.
+#
+#   tests/system.sh [ARGUMENT...]          all tests; the arguments filter them as for `cargo test`
+#   tests/system.sh --quick [ARGUMENT...]  those that .ci/run runs
+#   tests/system.sh --slow                 the others: the trace viewer's, and those in slow-tests.txt
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -26,22 +29,43 @@ report() {
 }
 trap report EXIT
 
-# These tests mostly wait, so run more of them at once than there are cores.
-export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
-# Selecting the whole workspace reuses the build of `cargo test --workspace`.
-cargo build --workspace --locked --lib --test loopback --test worlds
+# Selecting the whole workspace reuses the build of `cargo test`.
+cargo build --workspace --locked --lib --bins
 binaries=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
 export QUORATE_BIN=${QUORATE_BIN:-$binaries/quorate}
 export QUORATE_SIM_BIN=${QUORATE_SIM_BIN:-$binaries/quorate-sim}
-cargo test --workspace --locked --lib -- --ignored --skip explore "$@"
+# These tests mostly wait, so run more of them at once than there are cores.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
+mapfile -t slow < <(grep '^[a-z]' tests/slow-tests.txt)
+
 run() {
     cargo test --workspace --locked --no-fail-fast --features quorate-tests/system "$@" |
         tee -a "$output"
 }
-if [ $# -gt 0 ]; then
-    run --test real --test simulator --test storage --test view -- "$@"
-else
-    # Kubernetes and moto use enough CPU to cause elections in other tests' clusters.
-    run --test real -- discovery::
-    run --test real --test simulator --test storage --test view -- --skip discovery::
-fi
+run_quick() {
+    cargo test --workspace --locked --lib -- --ignored --skip explore "$@"
+    run --test real --test simulator --test storage -- "${slow[@]/#/--skip=}" "$@"
+}
+run_slow() {
+    local listed name
+    listed=$(cargo test --workspace --locked --features quorate-tests/system --test real -- --list)
+    for name in "${slow[@]}"; do
+        grep -qF "$name" <<<"$listed" || { echo "slow-tests.txt: no test matches $name" >&2 && exit 1; }
+    done
+    # These programs use enough CPU to cause elections in other tests' clusters, so run fewer at once.
+    RUST_TEST_THREADS=2 run --test real -- "${slow[@]}"
+    run --test view
+}
+
+case ${1:-} in
+    --quick) run_quick "${@:2}" ;;
+    --slow) run_slow ;;
+    '')
+        run_quick
+        run_slow
+        ;;
+    *)
+        cargo test --workspace --locked --lib -- --ignored --skip explore "$@"
+        run --test real --test simulator --test storage --test view -- "$@"
+        ;;
+esac

@@ -13,7 +13,7 @@ jobs:
 
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 300
     container:
       image: rust:1.95-bookworm
       # Podman's storage cannot be on the container's own overlay.

@@ -1,10 +1,14 @@
 //! End-to-end simulations of failover clients, with only scripted faults.
 
+mod seeds;
+
 use std::time::Duration;
 
 use quorate_sim::outcome::Report;
 use quorate_sim::plan::{Action, AppWorkload, FatalRequest, Plan, ScheduledAction};
 use quorate_sim::{Options, run_plan};
+
+use crate::seeds::seeds;
 
 fn at(ms: u64, action: Action) -> ScheduledAction {
     ScheduledAction { at: ms * 1_000_000, action }
@@ -34,6 +38,10 @@ fn total(reports: &[Report], counter: &str) -> u64 {
     reports.iter().map(|report| report.counts[counter]).sum()
 }
 
+fn mean(reports: &[Report], counter: &str) -> f64 {
+    total(reports, counter) as f64 / reports.len() as f64
+}
+
 /// A transfer that runs without the write lock may conflict, with or without a fault. One run has
 /// only about 150, so the share is judged over all of them.
 fn assert_few_conflicts(reports: &[Report]) {
@@ -44,9 +52,9 @@ fn assert_few_conflicts(reports: &[Report]) {
     assert!(conflicts * 10 < committed);
 }
 
-/// Simulates eight seeds, each with its own script.
+/// Simulates several seeds, each with its own script.
 fn simulate_seeds(script: impl Fn(u64) -> Vec<ScheduledAction>) -> Vec<Report> {
-    let reports = Vec::from_iter((0..8).map(|seed| simulate(seed, script(seed))));
+    let reports = Vec::from_iter(seeds(0..8).map(|seed| simulate(seed, script(seed))));
     assert_few_conflicts(&reports);
     reports
 }
@@ -68,8 +76,8 @@ fn rolling_crashes_cause_no_client_errors() {
         };
         [(0, 0), (1, 1), (2, 2)].map(crash).to_vec()
     });
-    let [switches, replays] = ["client-switches", "client-replays"].map(|it| total(&reports, it));
-    assert!(switches > 20 && replays > 5, "{switches} switches, {replays} replays");
+    let [switches, replays] = ["client-switches", "client-replays"].map(|it| mean(&reports, it));
+    assert!(switches > 2.5 && replays > 0.625, "{switches} switches, {replays} replays per run");
 }
 
 #[test]
@@ -80,8 +88,8 @@ fn rolling_pauses_cause_no_client_errors() {
         };
         [(0, 0), (1, 1), (2, 2)].map(pause).to_vec()
     });
-    let switches = total(&reports, "client-switches");
-    assert!(switches > 20, "{switches} switches");
+    let switches = mean(&reports, "client-switches");
+    assert!(switches > 2.5, "{switches} switches per run");
 }
 
 #[test]

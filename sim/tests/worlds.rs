@@ -1,5 +1,7 @@
 //! End-to-end simulations: determinism, small campaigns and scripted scenarios.
 
+mod seeds;
+
 use quorate_core::backup::BackupSettings;
 use quorate_core::configuration::{DatabaseRules, PlacementRule, Registration};
 use quorate_sim::plan::{
@@ -9,9 +11,11 @@ use quorate_sim::plan::{
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
+use crate::seeds::seeds;
+
 #[test]
 fn runs_are_deterministic() {
-    for seed in 0..5 {
+    for seed in seeds(0..5) {
         let report = run_twice(seed);
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
     }
@@ -40,7 +44,7 @@ fn fault_free_cluster_accepts_writes_through_every_node() {
 
 #[test]
 fn small_swarm_campaign_is_clean() {
-    for seed in 1_000..1_020 {
+    for seed in seeds(1_000..1_020) {
         let (report, _) = run(seed, Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
         assert!(report.converged_ms.is_some(), "seed {seed}: every clean run converges");
@@ -66,7 +70,7 @@ fn local_reads_are_monotonic_and_fresh_under_faults() {
 
 #[test]
 fn healed_majority_serves_while_the_others_keep_their_faults() {
-    for seed in 0..8 {
+    for seed in seeds(0..8) {
         let (report, _) = run_plan(Profile::Liveness.plan(seed), Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
         assert!(report.counts["requests-judged"] > 50, "seed {seed}: {:?}", report.counts);
@@ -97,7 +101,7 @@ fn node_recovers_from_a_crash_at_every_step_of_replacing_a_copy() {
     let names = ["receiving", "finishing", "placed", "recording", "recorded", "opening", "tidying"];
     for (step, name) in SwapStep::ALL.into_iter().zip(names) {
         // The seed determines whether the power fails and which writes survive.
-        for seed in 0..8 {
+        for seed in seeds(0..8) {
             let host = 2;
             let (moment, down) = (CrashPoint::Swap(step), 500_000_000);
             let script = vec![
