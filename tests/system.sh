@@ -38,8 +38,10 @@ export QUORATE_SIM_BIN=${QUORATE_SIM_BIN:-$binaries/quorate-sim}
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
 mapfile -t slow < <(grep '^[a-z]' tests/slow-tests.txt)
 
+# The binary has no tests. Without it Cargo would see `mime` only as the dependency of a macro, and would
+# build it again with other options, and then all that uses that macro, including the engine.
 run() {
-    cargo test --workspace --locked --no-fail-fast --features quorate-tests/system "$@" |
+    cargo test --workspace --locked --no-fail-fast --features quorate-tests/system --bin quorate "$@" |
         tee -a "$output"
 }
 run_quick() {
