@@ -5,6 +5,8 @@
 # QUORATE_BIN names the new binary; the default is a build of the current source. QUORATE_PREVIOUS_BIN
 # names an existing binary of the previous version.
 set -euo pipefail
+QUORATE_BIN=${QUORATE_BIN:+$(realpath "$QUORATE_BIN")}
+QUORATE_PREVIOUS_BIN=${QUORATE_PREVIOUS_BIN:+$(realpath "$QUORATE_PREVIOUS_BIN")}
 cd "$(dirname "$0")/.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 work=$target/previous
@@ -27,11 +29,11 @@ export_previous_source() {
     cargo update --quiet --workspace --offline
 }
 
-if [ -z "${QUORATE_BIN:-}" ]; then
+if [ -z "$QUORATE_BIN" ]; then
     cargo build --locked --bin quorate
     QUORATE_BIN=$target/debug/quorate
 fi
-if [ -z "${QUORATE_PREVIOUS_BIN:-}" ]; then
+if [ -z "$QUORATE_PREVIOUS_BIN" ]; then
     (export_previous_source)
     # The intermediate files go to the usual directory, which already has the dependencies.
     CARGO_BUILD_BUILD_DIR=$target cargo build --locked --bin quorate \
