@@ -9,7 +9,7 @@ use quorate_tests::{CheckOutput as _, Lab, Node, eventually, files_under};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{DEADLINE, hashes};
+use super::{DEADLINE, hash, hashes};
 use crate::continuous_backup::await_current;
 
 /// What the recording release has observed.
@@ -229,8 +229,8 @@ fn backup_of_an_earlier_build_is_refused_and_not_changed() {
         assert!(!Path::new(&file).exists());
         node.run_ok(&["db", "create", "demo"]);
         await_current(&node);
-        let mut after = hashes(&lab.path(name));
-        after.retain(|path, _| before.contains_key(path));
-        assert_eq!(after, before);
+        for (path, expected) in before {
+            assert_eq!(hash(&path), expected, "{} has changed", path.display());
+        }
     }
 }

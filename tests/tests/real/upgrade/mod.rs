@@ -29,13 +29,15 @@ fn request(address: &str, authorization: &str, path: &str, body: &Value) -> Resu
     if response.status() == 200 { Ok(json) } else { Err(format!("{}: {json}", response.status())) }
 }
 
-/// The hash of each file under `directory`, apart from the lock file with its process id.
+fn hash(file: &Path) -> blake3::Hash {
+    blake3::hash(&fs::read(file).unwrap_or_else(|error| panic!("{}: {error}", file.display())))
+}
+
+/// The hash of each file under `directory`, apart from the lock file with its process id. No node may
+/// be writing there, because its temporary files can vanish between listing and reading.
 fn hashes(directory: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
     let files = files_under(directory).into_iter().filter(|path| !path.ends_with("lock"));
-    BTreeMap::from_iter(files.map(|path| {
-        let hash = blake3::hash(&fs::read(&path).expect("readable"));
-        (path, hash)
-    }))
+    BTreeMap::from_iter(files.map(|path| (path.clone(), hash(&path))))
 }
 
 /// Checks that a node exits with `advice`, and does not change its directory.
