@@ -25,7 +25,7 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn each_crate_depends_only_on_the_layers_below_it() {
-    let layers: [(&str, &[&str]); 9] = [
+    let layers: [(&str, &[&str]); 10] = [
         ("core/codec", &[]),
         ("core/raft", &[]),
         ("core/cluster", &["raft"]),
@@ -33,6 +33,7 @@ fn each_crate_depends_only_on_the_layers_below_it() {
         ("core", &["raft", "cluster", "sql"]),
         ("io/client", &["raft", "sql"]),
         ("io/libsqlite3", &["client", "sql"]),
+        ("server/http", &[]),
         ("sim", &["raft", "cluster", "sql", "core"]),
         ("sim/model", &["raft"]),
     ];

@@ -47,6 +47,7 @@ use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
 use quorate_core::configuration::UserRole;
+use quorate_http::BodyReadTimeout;
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::embedded::{EmbeddedStream, StreamError, StreamedRows};
@@ -62,7 +63,6 @@ use self::stream::{Stream, StreamExecutor, StreamState, TIMEOUT};
 use crate::auth::{Need, Peer};
 use crate::gateway::Backend;
 use crate::http::App;
-use crate::http::body_timeout::BodyReadTimeout;
 use crate::http::request_body::{self, BodyError};
 use crate::{auth, proxy};
 

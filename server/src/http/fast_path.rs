@@ -7,7 +7,6 @@
 //! place.
 
 use std::convert::Infallible;
-use std::pin::Pin;
 
 use axum::Router;
 use axum::body::Body;
@@ -17,9 +16,9 @@ use hyper::body::Body as _;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use quorate_core::budget::SMALL_BYTES_MAX;
+use quorate_http::{BodyReadTimeout, ResponseFuture};
 
 use super::body::Object;
-use super::body_timeout::BodyReadTimeout;
 use super::routes::sql;
 use super::routes::sql::SqlAccess;
 use super::{App, cors, request_body};
@@ -27,8 +26,6 @@ use crate::api::sql::SqlBody;
 use crate::auth::{Need, Peer, Principal};
 use crate::gateway::Backend;
 use crate::{auth, hrana};
-
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
 /// The service for one connection. Cheap to clone.
 #[derive(Clone)]

@@ -7,22 +7,19 @@
 //!
 //! Limits:
 //! - Connections: [`server::CONNECTIONS_MAX`]. Event subscribers: [`EVENTS_MAX`].
-//! - Headers must arrive within [`server::HEADER_TIMEOUT`] of their first byte, and the next
-//!   request within [`server::IDLE_TIMEOUT`].
-//! - A request body may stall for [`body_timeout::BODY_READ_TIMEOUT`], and a response for
+//! - Headers must arrive within [`quorate_http::HEADER_TIMEOUT`] of their first byte, and the next
+//!   request within [`quorate_http::IDLE_TIMEOUT`].
+//! - A request body may stall for [`quorate_http::BODY_READ_TIMEOUT`], and a response for
 //!   [`write_timeout::WRITE_TIMEOUT`].
 //! - Body size: [`BODY_BYTES_MAX`], [`crate::admission::request_bytes_max`] for SQL, or
 //!   [`quorate_io::snapshot::UPLOAD_BYTES_MAX`] for a restore.
 //! - Status routes respond within [`HANDLER_TIMEOUT`].
 
 mod body;
-pub(crate) mod body_timeout;
 mod cors;
 mod error;
 mod fast_path;
-mod header_timeout;
 pub(crate) mod layout_feed;
-mod repoll;
 pub(crate) mod request_body;
 pub(crate) mod routes;
 pub(crate) mod server;

@@ -2,25 +2,21 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::http::{HeaderValue, Request, StatusCode, header};
+use axum::http::{Request, header};
 use axum::response::Response;
-use hyper::server::conn::http1;
-use hyper::service::{Service, service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use futures_util::future::BoxFuture;
+use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use quorate_http::{BodyReadTimeout, Handler, ResponseFuture, Stream, serve_connection};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::body_timeout::{BODY_READ_TIMEOUT, BodyReadTimeout};
 use super::fast_path::FastPath;
-use super::header_timeout::{HeaderReadTimeout, RequestInProgress};
-use super::repoll::repoll;
 use super::tls::accept;
 use super::upgrade::UpgradeTracker;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
@@ -31,11 +27,6 @@ use crate::shutdown::{DrainGuard, Phase, Shutdown};
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 pub(crate) const CONNECTIONS_MAX: u32 = 4096;
-/// Timeout for receiving a request's headers.
-pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Idle timeout between requests. It exceeds the usual 60 s of load balancers and pools, so that
-/// they close the connection first.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits for draining a rejected client's request, so that it receives the error response.
@@ -66,7 +57,6 @@ pub(crate) async fn serve_with<S>(
     shutdown: Shutdown,
 ) where
     S: HttpService + Send + 'static,
-    S::Future: Send,
 {
     let handler = ConnectionHandler {
         service,
@@ -98,12 +88,22 @@ async fn idle_deadline(shutdown: &Shutdown) {
 
 /// Alias for the service type of one connection.
 pub(crate) trait HttpService:
-    Service<Request<BodyReadTimeout>, Response = Response, Error = Infallible>
+    Service<
+        Request<BodyReadTimeout>,
+        Response = Response,
+        Error = Infallible,
+        Future = ResponseFuture,
+    > + Sync
 {
 }
 
-impl<S: Service<Request<BodyReadTimeout>, Response = Response, Error = Infallible>> HttpService
-    for S
+impl<S: Sync> HttpService for S where
+    S: Service<
+            Request<BodyReadTimeout>,
+            Response = Response,
+            Error = Infallible,
+            Future = ResponseFuture,
+        >
 {
 }
 
@@ -201,52 +201,39 @@ async fn reject_plain_http(mut stream: TcpStream) {
     }
 }
 
+/// Serves a connection until it has ended, even if it switches to WebSocket.
 async fn http(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    stream: impl Stream + 'static,
     service: impl HttpService,
     shutdown: &Shutdown,
 ) -> hyper::Result<()> {
-    let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(16 * 1024);
-    let in_progress = RequestInProgress::default();
-    let stream = HeaderReadTimeout::new(stream, in_progress.clone(), HEADER_TIMEOUT);
-    let upgrades = UpgradeTracker::new(shutdown.clone());
-    let (stream, tracker) = (upgrades.limit_reads(stream), upgrades.clone());
-    let service = service_fn(move |mut request: Request<_>| {
-        in_progress.store(true, Ordering::Relaxed);
-        if request.headers().contains_key(header::UPGRADE) {
-            request.extensions_mut().insert(tracker.guard());
-        }
-        let response =
-            service.call(request.map(|body| BodyReadTimeout::new(body, BODY_READ_TIMEOUT)));
-        let in_progress = in_progress.clone();
-        async move {
-            let Ok(mut response) = response.await;
-            // No more headers follow an upgrade, so the header timeout stays off.
-            let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-            in_progress.store(is_upgrade, Ordering::Relaxed);
-            // Otherwise the client's next request could race with the end of the connection.
-            if shutdown.has_begun() && !is_upgrade {
-                response
-                    .headers_mut()
-                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
-            }
-            Ok::<_, Infallible>(response)
-        }
-    });
-    // An error, such as a disconnect or oversized headers, affects only this connection.
-    let served = async {
-        let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
-        let mut connection = std::pin::pin!(connection);
-        tokio::select! {
-            served = repoll(connection.as_mut()) => return served,
-            () = idle_deadline(shutdown) => {}
-        }
-        connection.as_mut().graceful_shutdown();
-        let _ = connection.await;
-        Ok(())
-    };
-    let served = served.await;
+    let upgrades = &UpgradeTracker::new(shutdown.clone());
+    let stream = Box::new(upgrades.limit_reads(stream));
+    let served = serve_connection(stream, &RequestHandler { service, upgrades, shutdown }).await;
     upgrades.finished().await;
     served
+}
+
+/// Passes the requests of one connection to its service.
+struct RequestHandler<'a, S> {
+    service: S,
+    upgrades: &'a UpgradeTracker,
+    shutdown: &'a Shutdown,
+}
+
+impl<S: HttpService> Handler for RequestHandler<'_, S> {
+    fn respond(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
+        if request.headers().contains_key(header::UPGRADE) {
+            request.extensions_mut().insert(self.upgrades.guard());
+        }
+        self.service.call(request)
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        self.shutdown.has_begun()
+    }
+
+    fn close_requested(&self) -> BoxFuture<'_, ()> {
+        Box::pin(idle_deadline(self.shutdown))
+    }
 }

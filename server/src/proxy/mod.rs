@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, header};
+use futures_util::FutureExt as _;
 use hyper::service::service_fn;
 use quorate_client::{ConnectError, Options};
 use tokio::sync::Semaphore;
@@ -148,7 +149,8 @@ pub(crate) async fn serve(listener: BoundListener, proxy: Proxy, tls: Option<Tls
     let (routes, shutdown) = (routes(proxy.clone()), proxy.shutdown.clone());
     let delay = proxy.timeouts.shutdown_delay();
     let sweeping = tokio::spawn(pool::sweep(proxy.clone()));
-    let service = service_fn(move |request| dispatch(proxy.clone(), routes.clone(), request));
+    let service =
+        service_fn(move |request| dispatch(proxy.clone(), routes.clone(), request).boxed());
     let drain = async {
         shutdown.drain(delay).await;
         shutdown.advance(Phase::Stopped);

@@ -12,13 +12,13 @@ use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
+use quorate_http::BodyReadTimeout;
 
 use super::{Proxy, ProxyCaller, layout};
 use crate::api::sql::SqlBody;
 use crate::changes::{ChangesParams, reconnect};
 use crate::gateway::Backend;
 use crate::hrana;
-use crate::http::body_timeout::BodyReadTimeout;
 use crate::http::request_body::LargeJson;
 use crate::http::routes::readiness::{SHUTTING_DOWN, readiness_response};
 use crate::http::routes::sql;

@@ -29,6 +29,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use quorate_core::budget::{Overloaded, SMALL_BYTES_MAX};
+use quorate_http::HEADER_TIMEOUT;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tungstenite::protocol::CloseFrame;
 use tungstenite::protocol::frame::coding::CloseCode;
@@ -45,7 +46,6 @@ use super::{Gateway, RequestContext};
 use crate::admission::{budget, request_bytes_max};
 use crate::gateway::Backend;
 use crate::http::request_body::parse_with;
-use crate::http::server::HEADER_TIMEOUT;
 use crate::http::upgrade::UpgradeGuard;
 use crate::shutdown::Phase;
 

@@ -1,7 +1,6 @@
 //! Read timeout for request bodies.
 //!
-//! Without it, clients that stall in the middle of a request could hold every connection slot. The
-//! listener wraps every request body.
+//! Without it, clients that stall in the middle of a request could hold every connection slot.
 
 use std::io;
 use std::pin::Pin;
@@ -13,11 +12,8 @@ use axum::body::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
-/// Maximum time without progress while reading a body. Same as the write timeout.
-pub(crate) const BODY_READ_TIMEOUT: Duration = super::WRITE_TIMEOUT;
-
 /// A body that fails if no data arrives for `max_wait`. A slow but steady sender is not affected.
-pub(crate) struct BodyReadTimeout<B = Incoming> {
+pub struct BodyReadTimeout<B = Incoming> {
     body: B,
     max_wait: Duration,
     /// Timer, started by the first pending read after the last data.

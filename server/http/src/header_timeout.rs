@@ -14,14 +14,16 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
+use crate::Stream;
+
 /// Set from the end of a request's headers until its response is ready. Data read in that time is
 /// the body or a pipelined request.
 pub(crate) type RequestInProgress = Arc<AtomicBool>;
 
 /// A stream whose reads fail if a request's headers are not complete within `max_wait`. For the
 /// first request, the timer starts when the connection is accepted.
-pub(crate) struct HeaderReadTimeout<S> {
-    stream: S,
+pub(crate) struct HeaderReadTimeout {
+    stream: Box<dyn Stream>,
     in_progress: RequestInProgress,
     max_wait: Duration,
     /// Whether headers are being read.
@@ -30,14 +32,18 @@ pub(crate) struct HeaderReadTimeout<S> {
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> HeaderReadTimeout<S> {
-    pub(crate) fn new(stream: S, in_progress: RequestInProgress, max_wait: Duration) -> Self {
+impl HeaderReadTimeout {
+    pub(crate) fn new(
+        stream: Box<dyn Stream>,
+        in_progress: RequestInProgress,
+        max_wait: Duration,
+    ) -> Self {
         let timer = Some(Box::pin(tokio::time::sleep(max_wait)));
         Self { stream, in_progress, max_wait, has_begun: true, timer }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for HeaderReadTimeout<S> {
+impl AsyncRead for HeaderReadTimeout {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -63,7 +69,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderReadTimeout<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderReadTimeout<S> {
+impl AsyncWrite for HeaderReadTimeout {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -103,7 +109,7 @@ mod tests {
     async fn header_timeout_does_not_apply_between_requests() {
         let (server, mut client) = tokio::io::duplex(100);
         let (in_progress, max_wait) = (RequestInProgress::default(), Duration::from_millis(50));
-        let mut server = HeaderReadTimeout::new(server, in_progress.clone(), max_wait);
+        let mut server = HeaderReadTimeout::new(Box::new(server), in_progress.clone(), max_wait);
         for _ in 0..3 {
             client.write_all(b"head").await.unwrap();
             server.read_exact(&mut [0; 4]).await.unwrap();
@@ -127,8 +133,11 @@ mod tests {
     #[tokio::test]
     async fn silent_new_connection_times_out() {
         let (server, _client) = tokio::io::duplex(100);
-        let mut server =
-            HeaderReadTimeout::new(server, RequestInProgress::default(), Duration::from_millis(50));
+        let mut server = HeaderReadTimeout::new(
+            Box::new(server),
+            RequestInProgress::default(),
+            Duration::from_millis(50),
+        );
         assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }
