@@ -229,7 +229,8 @@ def cargo(directory, mutant, command):
     sources = directory / "quorate-mutant"
     write_sources(sources, mutant)
     command = [CARGO, *command, "--quiet", "--target-dir", directory / "target"]
-    settings = {"CARGO_INCREMENTAL": "1", "CARGO_PROFILE_RELEASE_CODEGEN_UNITS": "256"}
+    settings = {f"CARGO_PROFILE_{name}_CODEGEN_UNITS": "256" for name in ["DEV", "RELEASE"]}
+    settings["CARGO_INCREMENTAL"] = "1"
     return subprocess.run(
         command, cwd=sources, env=os.environ | settings, capture_output=True, text=True
     )
