@@ -25,16 +25,10 @@ use tokio::time::Instant;
 
 use super::layouts::{LayoutReceiver, LayoutVersion};
 use super::progress::ProgressRelay;
-use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
+use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT, VERSION_REFUSAL};
 use crate::admission::{MeteredReader, budget, request_bytes_max};
 use crate::auth::{Denial, Need, Peer, Principal, authenticate_client};
 use crate::http::{App, WRITE_TIMEOUT};
-
-/// The reason given to a client of another protocol version.
-const VERSION_REFUSAL: &str = concat!(
-    "the client is too old or too new; use the client library, shell or proxy of release ",
-    env!("CARGO_PKG_VERSION")
-);
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
 const BACKPRESSURE_BYTES: usize = 1024 * 1024;

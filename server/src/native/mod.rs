@@ -20,6 +20,19 @@ use crate::auth::Peer;
 use crate::http::{App, accept};
 use crate::listener::{BoundListener, Slot};
 
+/// The reason given to a client of another protocol version. The release number alone would not do
+/// as advice, because the builds between two releases share one.
+const VERSION_REFUSAL: &str = concat!(
+    "the client is too old or too new; use the client library, shell or proxy from the same build \
+     as the server, which has version ",
+    env!("CARGO_PKG_VERSION")
+);
+
+/// Whether a server of any build has given `reason` because of the client's version.
+pub(crate) fn is_version_refusal(reason: &str) -> bool {
+    reason.split(';').next() == VERSION_REFUSAL.split(';').next()
+}
+
 /// Maximum number of concurrent clients. Further connections wait in the listen backlog.
 const CLIENTS_MAX: u32 = 4096;
 /// Timeout for the TLS handshake, and separately for the hello message.

@@ -6,6 +6,7 @@ use quorate_core::sql::RequestError;
 
 use crate::exit::Failure;
 use crate::hrana::StreamError;
+use crate::native::is_version_refusal;
 
 const TOKEN_ADVICE: &str = "An admin token is valid only on its node's host; a user's token \
     (`quorate user token add NAME`) is valid everywhere";
@@ -116,6 +117,9 @@ pub(crate) fn connect_failure(error: &ConnectError) -> Failure {
         ConnectError::InvalidUrl { .. } | ConnectError::Tls { .. } => {
             Failure::Usage(error.to_string())
         }
+        ConnectError::Refused { reason } if is_version_refusal(reason) => {
+            Failure::Refused(format!("the cluster rejected this client: {reason}"))
+        }
         ConnectError::Refused { reason } => Failure::PermissionDenied(format!(
             "the cluster rejected this client: {reason}. Pass a user token with QUORATE_TOKEN, \
              --token or --token-file, or use --data on a node's host"
@@ -165,5 +169,19 @@ pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
             format!("{reason}. No changes were made. {TOKEN_ADVICE}")
         }
         other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_of_another_version_is_not_told_to_pass_a_token() {
+        let failure =
+            |reason: &str| connect_failure(&ConnectError::Refused { reason: reason.to_owned() });
+        let outdated = failure("the client is too old or too new; use release 9.0.0");
+        assert!(matches!(outdated, Failure::Refused(text) if !text.contains("token")));
+        assert!(matches!(failure("authentication failed"), Failure::PermissionDenied(_)));
     }
 }
