@@ -13,12 +13,11 @@ fi
 
 # Fail now, and not after the build, if the prefix cannot be used.
 prefix=${1:-${CARGO_HOME:-$HOME/.cargo}}
-mkdir -p "$prefix"/{bin,lib/quorate}
-prefix=$(cd "$prefix" && pwd)
-if [[ ! -w $prefix/bin || ! -w $prefix/lib/quorate ]]; then
+if ! mkdir -p "$prefix"/{bin,lib/quorate} || [[ ! -w $prefix/bin || ! -w $prefix/lib/quorate ]]; then
     echo "install.sh: you cannot write to $prefix; nothing was installed. Name another prefix." >&2
     exit 1
 fi
+prefix=$(cd "$prefix" && pwd)
 
 cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-target}
