@@ -44,7 +44,11 @@ impl Configuration {
             .databases_for_import()
             .into_iter()
             .find(|database| database.id == shard.database.id)?;
-        ensure_placement(&mut rules, &logs, &self.name_of(node));
+        // With a number of copies, the cluster may choose other servers unless the list names this one.
+        let is_implied = rules.settings.copies.is_none();
+        ensure_placement(&mut rules, &logs, &self.name_of(node), is_implied);
+        // The import ends this setting in any case, and `node` may be in another zone.
+        rules.settings.commits_in_zone = false;
         Some(ConfigCommand::Configure {
             name,
             id,

@@ -335,7 +335,7 @@ fn create_imported_databases(
     for database in &reservation.databases {
         let mut rules = database.rules.clone();
         rename(&mut rules, &reservation.name, name);
-        ensure_placement(&mut rules, &database.logs, name);
+        ensure_placement(&mut rules, &database.logs, name, true);
         // The importer has to vote, and its zone is not recorded yet.
         rules.settings.commits_in_zone = false;
         databases::create(config, &database.name, database.id, &rules, validation)?;
@@ -372,14 +372,16 @@ fn rename(rules: &mut DatabaseRules, from: &str, to: &str) {
 }
 
 /// Changes the rules so that the server `name` is a master with a copy of every shard in `shards`.
+/// `is_implied` says that the `<NEW_NODE>` marker is enough for that.
 pub(super) fn ensure_placement(
     rules: &mut DatabaseRules,
     shards: &BTreeMap<String, LogId>,
     name: &str,
+    is_implied: bool,
 ) {
     let rule = PlacementRule::Server(name.to_owned());
     let placed = |places: &[PlacementRule]| {
-        places.contains(&rule) || places.contains(&PlacementRule::NewNode)
+        places.contains(&rule) || is_implied && places.contains(&PlacementRule::NewNode)
     };
     for shard in shards.keys() {
         let by_default = placed(&rules.settings.placements);

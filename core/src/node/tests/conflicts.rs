@@ -340,6 +340,20 @@ fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
 }
 
 #[test]
+fn an_operator_merges_from_a_server_that_the_cluster_has_given_no_copy() {
+    let mut world = conflicting_clusters(1, 3);
+    let settings = Settings { copies: Some(1), ..Settings::default() };
+    fill_with(&mut world, 1, "solo", DatabaseRules { settings, ..Default::default() }, 20..22);
+    let merging =
+        (1..4).find(|at| world.node(*at).shard(log(&world, 1, "solo")).is_none()).unwrap();
+    world.heal();
+    world.run(SECOND * 3);
+    assert!(matches!(request_merge(&mut world, merging, 0), CommandReply::Done { .. }));
+    assert_eq!(archived_rows(&mut world, merging), rows(10..13));
+    world.wait(SECOND * 10, |w| online_keys(w, merging, "solo", "main") == Some(rows(20..22)));
+}
+
+#[test]
 fn removed_servers_rejoin_when_a_merge_is_interrupted() {
     let mut world = conflicting_clusters(2, 3);
     assert_stays_split(&mut world, JOINER);
