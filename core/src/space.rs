@@ -20,6 +20,8 @@ use crate::ids::NodeId;
 /// The log reserve is this fraction (1/n) of the disk, up to [`RESERVE_BYTES_MAX`].
 const RESERVE_DIVISOR: u64 = 16;
 const RESERVE_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// A disk is [`SpaceLevel::Low`] with fewer than this many reserves to spare.
+const LOW_RESERVES: u64 = 3;
 
 /// A measurement of the disk that holds a node's logs and copies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -69,7 +71,7 @@ impl DiskSpace {
             (SpaceLevel::Exhausted, reserve / 16, self.margin()),
             (SpaceLevel::Full, reserve, self.margin()),
             // Writes continue at this level, so the free space varies more.
-            (SpaceLevel::Low, 3 * reserve, reserve),
+            (SpaceLevel::Low, LOW_RESERVES * reserve, reserve),
         ];
         let is_reached = |(level, spare, margin): &(SpaceLevel, u64, u64)| {
             self.spare() < spare + if current >= *level { *margin } else { 0 }
@@ -114,6 +116,12 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
+    /// The bytes that new copies may take before the disk is [`SpaceLevel::Low`], unless it is already.
+    pub(crate) fn room_for_copies(&self) -> Option<u64> {
+        let room = self.space.spare().saturating_sub(LOW_RESERVES * self.space.reserve());
+        (self.level == SpaceLevel::Ample).then_some(room)
+    }
+
     /// The bytes that a transaction may use, depending on whether it enlarges the database.
     pub(crate) fn room(&self, enlarges: bool) -> u64 {
         match (self.level, enlarges) {

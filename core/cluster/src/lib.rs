@@ -71,4 +71,4 @@ pub use local_peers::{LocalAccess, LocalPeers};
 pub use peers::links::{Link, Links};
 pub use peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 pub use persist::{LogBatch, PersistQueue};
-pub use replicas::{Replica, Replicas};
+pub use replicas::{ArrivalProgress, Replica, Replicas};

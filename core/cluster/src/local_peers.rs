@@ -57,7 +57,7 @@ impl LocalPeers {
             access.admin_token == token
                 && config.last_incarnation(*node).is_some_and(|last| last.number <= *issued_in)
                 && !config.expelled.contains_key(node)
-                && config.servers.values().all(|server| server.replaces != Some(*node))
+                && config.servers.values().all(|server| !server.replaces.contains(node))
         })
     }
 

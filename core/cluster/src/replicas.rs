@@ -31,6 +31,18 @@ pub struct Replica<'a> {
     pub is_donor: bool,
 }
 
+/// What a server has reported about a copy that is not complete yet.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct ArrivalProgress {
+    /// The last applied entry.
+    pub applied: Index,
+    /// The bytes that it has received of a snapshot.
+    pub received: u64,
+    /// Whether a snapshot is being prepared or checked. That shows in neither number, and the transfer
+    /// fails by itself if it hangs.
+    pub is_checking: bool,
+}
+
 /// The replicas on one node. Every default describes a node that has none, as `()` does.
 pub trait Replicas {
     /// The logs that have a replica here, in ascending order.
@@ -58,9 +70,20 @@ pub trait Replicas {
         false
     }
 
-    /// Whether the disk of this node or of a peer has room for further copies.
-    fn has_room(&self, _node: NodeId) -> bool {
-        true
+    /// The bytes that further copies may take on the disk of this node or of a peer, or `None` if it is
+    /// short of space already.
+    fn room(&self, _node: NodeId) -> Option<u64> {
+        Some(u64::MAX)
+    }
+
+    /// The approximate size of the largest copy of `log` on any server, in bytes.
+    fn copy_bytes(&self, _log: LogId) -> u64 {
+        0
+    }
+
+    /// How far the incomplete copy of `log` on `node` has come. `None` if it is held back on purpose.
+    fn arrival(&self, _log: LogId, _node: NodeId) -> Option<ArrivalProgress> {
+        None
     }
 
     /// The longest stall of any replica's storage.

@@ -238,6 +238,17 @@ impl Cluster {
         planned_shard_change(view!(self), &self.requests, shard, raft, keeps_former_voters)
     }
 
+    /// On the coordinator: the copies that it has given up because they made no progress.
+    pub fn stalled_copies(&self) -> impl Iterator<Item = (LogId, NodeId)> {
+        self.coordinator.placing().stalled_copies()
+    }
+
+    /// Whether this node is the coordinator, and has no copy left that it could move or wait for.
+    #[must_use]
+    pub fn is_placement_at_rest(&self) -> bool {
+        self.coordinator.placing().is_at_rest()
+    }
+
     /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
     /// election could explain its absence.
     #[must_use]

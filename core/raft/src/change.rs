@@ -14,6 +14,8 @@ use crate::time::Time;
 pub struct MembershipChange {
     /// The new voters and tie-breaker.
     pub voter_set: VoterSet,
+    /// See [`Membership::announced`].
+    pub announced: Option<VoterSet>,
     /// The new learners.
     pub learners: BTreeSet<NodeId>,
     /// The cluster configuration version that the change implements.
@@ -67,10 +69,10 @@ impl Raft {
     /// A [`ChangeError`] if the change is rejected. Nothing is appended.
     pub fn change(&mut self, now: Time, change: MembershipChange) -> Result<Index, ChangeError> {
         self.check_change(now, &change)?;
-        let MembershipChange { voter_set, learners, version } = change;
+        let MembershipChange { voter_set, announced, learners, version } = change;
         let current = self.log.membership();
         let outgoing = (voter_set != current.incoming).then(|| current.incoming.clone());
-        let membership = Membership { incoming: voter_set, outgoing, learners, version };
+        let membership = Membership { incoming: voter_set, outgoing, announced, learners, version };
         Ok(self.append_membership(now, membership))
     }
 

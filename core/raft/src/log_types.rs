@@ -24,6 +24,9 @@ pub struct Membership {
     pub incoming: VoterSet,
     /// The old voters during joint consensus. Decisions then need a quorum of both sets.
     pub outgoing: Option<VoterSet>,
+    /// The voters that the leader means to change to, once they have stored this entry. They have no
+    /// effect on any quorum.
+    pub announced: Option<VoterSet>,
     /// Members that receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
     /// The cluster configuration version that this membership implements.

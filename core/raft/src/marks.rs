@@ -174,6 +174,10 @@ marks! {
     ClaimDeadlock = "claim-deadlock",
     /// Copies move while a server counts as lost.
     LostCopyReplaced = "lost-copy-replaced",
+    /// An incomplete copy has made no progress for so long that it no longer counts.
+    CopyStalled = "copy-stalled",
+    /// A new shard whose first voters are missing starts again on others.
+    ShardRestarted = "shard-restarted",
     /// A server that is leaving has no copies left that the cluster has placed.
     ServerEmptied = "server-emptied",
     /// An unreachable dynamic server stays, because a shard has no quorum without it.

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 pub struct CopyReport {
     /// The last applied log index.
     pub applied: Index,
+    /// The approximate size of its file, in bytes.
+    pub bytes: u64,
     /// The copy's state.
     pub state: CopyState,
     /// The copy's integrity state.
@@ -19,7 +21,7 @@ impl CopyReport {
     #[must_use]
     pub fn absent() -> Self {
         let state = CopyState::NeedsSnapshot(String::new());
-        Self { applied: Index::ZERO, state, trust: TrustReport::default() }
+        Self { applied: Index::ZERO, bytes: 0, state, trust: TrustReport::default() }
     }
 }
 

@@ -320,6 +320,9 @@ pub trait Engine {
     /// The position of the last entry committed in the copy; zero for a new copy.
     fn position(&self) -> Position;
 
+    /// The size of the copy's file, in bytes. It may leave out the commits since [`Engine::sync`].
+    fn file_bytes(&self) -> u64;
+
     /// Returns the committed metadata records, sorted by key. None has an empty value.
     ///
     /// # Errors

@@ -206,6 +206,7 @@ impl BarrierCheck<'_> {
         };
         let local_ready = !serves_here || local.is_some_and(is_ready);
         served
+            && !shard.awaits_start()
             && local_ready
             && self.roles_are_settled(shard)
             && stuck_shard(self.cx, self.shards, self.copies, log).is_none()

@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_cluster::{Cluster, Host, LogBatch, Notice, Replica, Replicas, Stall, StopReason};
+use quorate_cluster::{
+    ArrivalProgress, Cluster, Host, LogBatch, Notice, Replica, Replicas, Stall, StopReason,
+};
 
 use super::barrier::{Barriers, barrier_check};
 use super::context::{context, view};
@@ -30,9 +32,10 @@ use super::sync::verify::Verifications;
 use super::{CommandReply, Event, NodeConfig, Output};
 use crate::ids::{Index, LinkId, LogId, NodeId};
 use crate::raft::Message;
-use crate::space::SpaceLevel;
+use crate::shard::Obstacle;
+use crate::space::{Disk, SpaceLevel};
 use crate::time::Time;
-use crate::transfer::CopyCall;
+use crate::transfer::{CopyCall, CopyReport, CopyState};
 use crate::wire::fragments::Reassembly;
 
 /// Everything on a node but its lifecycle.
@@ -197,8 +200,29 @@ impl Replicas for ShardHost {
         self.shards.space_level(self.id) == SpaceLevel::Exhausted
     }
 
-    fn has_room(&self, node: NodeId) -> bool {
-        self.shards.space_level(node) == SpaceLevel::Ample
+    fn room(&self, node: NodeId) -> Option<u64> {
+        self.shards.disks().get(&node).map_or(Some(u64::MAX), Disk::room_for_copies)
+    }
+
+    fn copy_bytes(&self, log: LogId) -> u64 {
+        let others = self.copies.reports.reports_for(log).map(|(_, report)| report.bytes);
+        others.chain(self.shards.shard(log).map(|it| it.copy().bytes())).max().unwrap_or(0)
+    }
+
+    fn arrival(&self, log: LogId, node: NodeId) -> Option<ArrivalProgress> {
+        let report = match node == self.id {
+            true => self.copies.receiver.own_report(self.now, &self.shards, log),
+            false => self.copies.reports.report(log, node).cloned(),
+        };
+        let CopyReport { applied, state, trust, .. } = report.unwrap_or_else(CopyReport::absent);
+        let (received, is_checking) = match state {
+            CopyState::Receiving(transfer) => (transfer.done, transfer.done == transfer.total),
+            CopyState::Healthy | CopyState::Opening | CopyState::NeedsSnapshot(_) => (0, false),
+        };
+        // A copy that contradicts another may be the intact one, and is kept until that is decided.
+        let is_evidence =
+            matches!(trust.obstacle, Some(Obstacle::Rejected(_) | Obstacle::Disputed));
+        (!is_evidence).then_some(ArrivalProgress { applied, received, is_checking })
     }
 
     fn stall(&self) -> Stall {
@@ -287,6 +311,10 @@ impl Host for ShardHost {
                 self.pending.forget_peer(peer);
                 self.copies.receiver.link_lost(context!(self, cluster), peer);
                 self.restores.link_lost(peer);
+                if !cluster.view().is_server(peer) {
+                    // A removed server goes on reporting for as long as it votes.
+                    self.copies.retain_servers(|node| *node != peer);
+                }
             }
             Notice::PeerRestarted(peer) => {
                 self.shards.on_peer_restarted(peer);

@@ -55,6 +55,8 @@ pub struct ShardPolicy {
     pub election_pace: u32,
     /// Whether this copy is `ONLINE` and may serve local reads.
     pub online: bool,
+    /// See [`ShardRef::awaits_start`](crate::configuration::ShardRef::awaits_start).
+    pub awaits_start: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a
     /// caretaker, which may not insert.
     pub static_owner: Option<StaticOwner>,
@@ -242,7 +244,7 @@ impl EngineCallKind {
             }
             Self::ReadSpool(bytes) => engine.read_spool(*bytes).map(Response::SpoolRead),
             Self::ApplyChunk(chunk) => engine.apply_chunk(chunk).map(|()| Response::Applied),
-            Self::Sync => engine.sync().map(Response::Synced),
+            Self::Sync => Ok(Response::Synced(engine.sync()?, engine.file_bytes())),
             Self::Trim => engine.trim().map(Response::Trimmed),
             Self::Open { .. }
             | Self::Query(..)
@@ -261,8 +263,8 @@ impl EngineCallKind {
 /// runs.
 #[derive(Clone, PartialEq, Debug)]
 pub enum EngineResponse {
-    /// To [`EngineCallKind::Open`]: the copy's position and metadata records.
-    Opened(Position, Vec<MetadataRecord>),
+    /// To [`EngineCallKind::Open`]: the copy's position, metadata records and [`Engine::file_bytes`].
+    Opened(Position, Vec<MetadataRecord>, u64),
     /// To [`EngineCallKind::Execute`] and [`EngineCallKind::Finish`].
     Executed(ExecuteResult),
     /// To [`EngineCallKind::Begin`].
@@ -277,8 +279,8 @@ pub enum EngineResponse {
     Applied,
     /// To [`EngineCallKind::ReadSpool`].
     SpoolRead(Bytes),
-    /// To [`EngineCallKind::Sync`]: the copy is durable up to this position.
-    Synced(Position),
+    /// To [`EngineCallKind::Sync`]: the durable position, and [`Engine::file_bytes`].
+    Synced(Position, u64),
     /// To [`EngineCallKind::Trim`].
     Trimmed(Trimmed),
     /// To [`EngineCallKind::Query`].

@@ -88,7 +88,10 @@ impl Handover {
         env: &Environment,
         copy: &LocalCopy,
     ) -> Option<NodeId> {
-        self.transfer_pending = false;
+        // An owner that is about to lose its vote lets its transactions end first.
+        let membership = raft.membership();
+        let next = membership.announced.as_ref().unwrap_or(&membership.incoming);
+        self.transfer_pending = raft.is_leader() && !next.voters.contains(&raft.node());
         let now = env.now;
         // A broken copy may be the reason why no entry of this term commits: a follower may need
         // entries that only another leader can read.
@@ -108,7 +111,7 @@ impl Handover {
         let me = raft.node();
         let grace_period = env.limits.grace_period;
         // A learner cannot take over yet, and trying would delay the next attempt.
-        let is_voter = |node: &NodeId| raft.membership().incoming.voters.contains(node);
+        let is_voter = |node: &NodeId| membership.incoming.voters.contains(node);
         match env.policy.preferred.filter(is_voter) {
             Some(node) if node != me && raft.is_caught_up(now, node) => Some(node),
             _ if now < self.lead_until => None,

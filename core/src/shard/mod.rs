@@ -532,6 +532,10 @@ impl Shard {
     /// [`ChangeError`]: nothing was appended.
     pub fn change(&mut self, now: Time, change: MembershipChange) -> Result<Index, ChangeError> {
         self.env.now = now;
+        // An owner that loses its vote loses the shard too, which would abort its transactions.
+        if !change.voter_set.voters.contains(&self.raft.node()) && self.delays_handover() {
+            return Err(ChangeError::Transferring);
+        }
         let result = self.raft.change(now, change);
         self.drive();
         result
@@ -632,8 +636,9 @@ impl Shard {
             EngineResponse::Active { writer, queries } => {
                 self.with_progress(|progress, cx| progress.on_active(cx, writer, queries))
             }
-            EngineResponse::Opened(position, metadata) => {
-                self.with_copy(|copy, cx| copy.on_opened(cx, position, &metadata))
+            EngineResponse::Opened(position, metadata, file_bytes) => {
+                self.with_copy(|copy, cx| copy.on_opened(cx, position, &metadata));
+                self.copy.set_file_bytes(file_bytes);
             }
             EngineResponse::Executed(executed) => {
                 let is_deposed = !self.raft.is_leader();
@@ -658,7 +663,10 @@ impl Shard {
             EngineResponse::Committed | EngineResponse::Applied | EngineResponse::RolledBack => {
                 self.copy.on_call_completed();
             }
-            EngineResponse::Synced(position) => self.copy.on_synced(position),
+            EngineResponse::Synced(position, file_bytes) => {
+                self.copy.on_synced(position);
+                self.copy.set_file_bytes(file_bytes);
+            }
             EngineResponse::Trimmed(trimmed) => {
                 self.copy.on_trimmed(trimmed.is_complete);
                 self.writer.set_free_pages(trimmed.free_page_bytes);
@@ -684,12 +692,6 @@ impl Shard {
     /// Whether this replica should lead, by its own policy.
     pub(crate) fn is_preferred_owner(&self) -> bool {
         self.env.policy.preferred == Some(self.raft.node())
-    }
-
-    /// Whether another node is the preferred owner, and has caught up with this leader.
-    pub(crate) fn has_successor(&self, now: Time) -> bool {
-        let preferred = self.env.policy.preferred;
-        preferred.is_some_and(|node| node != self.raft.node() && self.raft.is_caught_up(now, node))
     }
 
     /// Whether a leadership transfer would abort an interactive transaction or a long statement.
@@ -1352,6 +1354,12 @@ impl Shard {
         else {
             return;
         };
+        let is_busy = self.delays_handover();
+        self.handover.transfer(&mut self.raft, &self.env, successor, is_busy);
+    }
+
+    /// Whether the owner has work to finish before it gives up the shard, and is able to.
+    fn delays_handover(&self) -> bool {
         let is_busy = match self.writer.lock(&self.transactions) {
             WriteLock::Transaction | WriteLock::Run => true,
             WriteLock::Free | WriteLock::Batch => {
@@ -1361,7 +1369,7 @@ impl Shard {
             }
         };
         let is_stuck = self.env.policy.is_impaired && self.copy.is_stalled(self.env.now);
-        self.handover.transfer(&mut self.raft, &self.env, successor, is_busy && !is_stuck);
+        is_busy && !is_stuck
     }
 
     /// Fails waiting requests if this leader's copy is unusable and no peer could take over.

@@ -228,7 +228,7 @@ impl EventLogger {
             }
         }
         for (id, server) in old.servers.iter().filter(|(id, _)| !new.servers.contains_key(*id)) {
-            let replaced = new.servers.values().any(|s| s.replaces == Some(*id));
+            let replaced = new.servers.values().any(|s| s.replaces.contains(id));
             if *id == self.me && self.state == Some(State::Leaving) {
                 info!(version, "this node was removed from the cluster for graceful shutdown");
             } else if *id == self.me {
@@ -267,7 +267,7 @@ fn role_and_registration(server: &Server) -> (&'static str, &'static str) {
 fn log_server_joined(version: u64, id: NodeId, joined: &Server, old: &Configuration) {
     let (server, addr) = (&joined.name, joined.addresses.node);
     let (role, registration) = role_and_registration(joined);
-    match joined.replaces.filter(|before| old.servers.contains_key(before)) {
+    match joined.replaces.first().copied().filter(|before| old.servers.contains_key(before)) {
         Some(previous_id) => {
             info!(version, server, %id, %previous_id, %addr, "server rejoined with a new id");
         }

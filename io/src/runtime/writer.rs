@@ -171,7 +171,7 @@ impl Writer {
         self.idle_damage.take().map_or(Ok(()), Err)?;
         let Some(expected) = self.suspended_at else { return Ok(()) };
         match self.open(self.generation, false) {
-            Ok(EngineResponse::Opened(position, _)) if position == expected => Ok(()),
+            Ok(EngineResponse::Opened(position, ..)) if position == expected => Ok(()),
             opened => {
                 // The fault makes the core reopen the copy and compare it with the log.
                 self.engine = None;
@@ -331,9 +331,10 @@ impl Writer {
         engine.spool_to(self.spooler.clone());
         engine.interrupt_on(Arc::clone(&self.closing))?;
         *lock(&self.worker) = Some(Worker::current(Some(engine.watch())));
-        let (position, records) = (engine.position(), engine.metadata()?);
+        let opened =
+            EngineResponse::Opened(engine.position(), engine.metadata()?, engine.file_bytes());
         (self.engine, self.generation) = (Some(Box::new(engine)), generation);
-        Ok(EngineResponse::Opened(position, records))
+        Ok(opened)
     }
 }
 

@@ -505,6 +505,10 @@ impl SqliteEngine {
 }
 
 impl Engine for SqliteEngine {
+    fn file_bytes(&self) -> u64 {
+        std::fs::metadata(&self.path).map_or(0, |file| file.len())
+    }
+
     fn position(&self) -> Position {
         self.meta.at
     }

@@ -301,11 +301,7 @@ impl<'a> ClusterStatsBuilder<'a> {
     fn shard(&self, shard: ShardRef<'_>, views: &[&CopyStatusView]) -> ShardRow {
         let owner = self.owners.get(&shard.shard.log);
         let (writes, why) = self.writes(shard);
-        // The additional copy of a move votes only once it is complete.
-        let surplus =
-            shard.wanted_copies().map_or(0, |it| shard.shard.copies.len().saturating_sub(it));
-        let arrivals = shard.arrivals().filter(|node| shard.masters().any(|(it, _)| it == *node));
-        let masters = shard.masters().count() - arrivals.take(surplus).count();
+        let masters = shard.masters().count();
         let quorum = |rule: QuorumRule| QuorumView {
             rule: match rule {
                 QuorumRule::Majority => "majority".to_owned(),

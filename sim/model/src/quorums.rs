@@ -40,7 +40,7 @@ mod tests {
         let tie_breaker = voters.first().copied();
         let incoming = VoterSet { voters, tie_breaker };
         let (outgoing, learners) = (None, BTreeSet::new());
-        Membership { incoming, outgoing, learners, version: ConfigVersion(1) }
+        Membership { incoming, outgoing, announced: None, learners, version: ConfigVersion(1) }
     }
 
     #[test]

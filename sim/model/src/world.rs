@@ -101,6 +101,7 @@ impl World {
         Membership {
             incoming: voter_set(self.voters),
             outgoing: None,
+            announced: None,
             learners: self.learners.iter().copied().map(NodeId).collect(),
             version: ConfigVersion(1),
         }
@@ -110,6 +111,11 @@ impl World {
     pub fn change(&self) -> Option<MembershipChange> {
         let (voter_set, learners) = (voter_set(self.change_to), BTreeSet::new());
         let version = ConfigVersion(2);
-        (!self.change_to.is_empty()).then_some(MembershipChange { voter_set, learners, version })
+        (!self.change_to.is_empty()).then_some(MembershipChange {
+            voter_set,
+            announced: None,
+            learners,
+            version,
+        })
     }
 }

@@ -119,7 +119,13 @@ mod tests {
 
     fn simple(voter_set: VoterSet) -> Membership {
         let version = ConfigVersion(1);
-        Membership { incoming: voter_set, outgoing: None, learners: BTreeSet::new(), version }
+        Membership {
+            incoming: voter_set,
+            outgoing: None,
+            announced: None,
+            learners: BTreeSet::new(),
+            version,
+        }
     }
 
     #[test]

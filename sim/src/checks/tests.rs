@@ -32,6 +32,7 @@ fn membership(voters: &[u128], tie_breaker: u128, version: u64) -> Membership {
     Membership {
         incoming: VoterSet { voters, tie_breaker: Some(NodeId(tie_breaker)) },
         outgoing: None,
+        announced: None,
         learners: BTreeSet::new(),
         version: ConfigVersion(version),
     }

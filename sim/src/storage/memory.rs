@@ -125,12 +125,9 @@ fn write(
         if create {
             files.clear_faults(generation);
         }
-        return Some(
-            files
-                .store
-                .open(generation, create)
-                .and_then(|copy| Ok(EngineResponse::Opened(copy.position(), copy.metadata()?))),
-        );
+        return Some(files.store.open(generation, create).and_then(|copy| {
+            Ok(EngineResponse::Opened(copy.position(), copy.metadata()?, copy.file_bytes()))
+        }));
     }
     let meets_bad_page = files.meets_bad_page(open, context.rng);
     let is_corrupt = files.corrupt.contains(&open?);

@@ -110,6 +110,82 @@ fn cluster_grows_to_nine_servers_and_then_loses_four_without_a_failed_request() 
     }
 }
 
+/// Waits until no shard is moving and no server has anything to report.
+fn await_rest(nodes: &[Node], databases: usize) {
+    await_shares(nodes, databases * 3, SETTLE_TIMEOUT * 3);
+    eventually("no condition is left", SETTLE_TIMEOUT * 3, || {
+        let (_, status) = nodes[0].get("/status")?;
+        if status["conditions"] == json!([]) {
+            Ok(())
+        } else {
+            Err(status["conditions"].to_string())
+        }
+    });
+}
+
+/// The last server leaves and joins again and again, and each time takes half of its zone's copies.
+#[test]
+fn databases_stay_writable_when_any_server_or_zone_is_killed_in_the_middle_of_moves() {
+    const DATABASES: usize = 18;
+    let lab = Lab::loopback();
+    let zones = ["b", "b", "c", "c", "a", "a"].into_iter().enumerate();
+    let mut nodes = Vec::from_iter(zones.map(|(at, zone)| lab.node(at + 1).with(["--zone", zone])));
+    lab.start(&mut nodes);
+    for number in 0..DATABASES {
+        let name = format!("db{number}");
+        nodes[0].put_database(&name, &json!({ "copies": 3 })).unwrap();
+        nodes[0].execute(&name, TABLE).unwrap();
+    }
+    let (entries, last_id) =
+        ([0, 2].map(|at| HttpClient::for_node(&nodes[at])), AtomicUsize::new(0));
+    let insert = |entry: usize, database: usize| {
+        let id = last_id.fetch_add(1, Ordering::Relaxed);
+        let body = json!({ "sql": format!("INSERT INTO t VALUES ({id})") });
+        match entries[entry].post(&format!("/db/db{database}/execute"), &body)? {
+            (200, _) => Ok((database, id)),
+            (status, body) => Err(format!("db{database}: {status} {body}")),
+        }
+    };
+    let write = |entry: usize, is_running: quorate_tests::Running<'_>| {
+        let attempts = (0..DATABASES).cycle().take_while(|_| is_running());
+        let paced = attempts.inspect(|_| std::thread::sleep(Duration::from_millis(50)));
+        Vec::from_iter(paced.filter_map(|database| insert(entry, database).ok()))
+    };
+    let acknowledged = under_load(2, write, || {
+        for victims in [4..6, 0..2, 2..4].into_iter().chain((0..6).map(|at| at..at + 1)) {
+            // A round counts only if the moves are caught half done.
+            let is_moving = (0..10).any(|_| {
+                await_rest(&nodes, DATABASES);
+                assert!(nodes[5].command(&["stop", "--leave"]).output().unwrap().status.success());
+                assert_eq!(nodes[5].exit_code(), 9);
+                nodes[5].start();
+                eventually("a copy has arrived", SETTLE_TIMEOUT, || {
+                    let server = servers(&nodes[0])?.remove(&nodes[5].name).unwrap_or_default();
+                    let has_one = server["copies"].as_u64() > server["arriving"].as_u64();
+                    if has_one { Ok(()) } else { Err(server.to_string()) }
+                });
+                nodes[0].get("/status").unwrap().1["moving"] != 0
+            });
+            assert!(is_moving);
+            nodes[victims.clone()].iter_mut().for_each(Node::kill);
+            for database in 0..DATABASES {
+                let what = format!("a write succeeds without the servers {victims:?}");
+                eventually(&what, SETTLE_TIMEOUT, || {
+                    insert(usize::from(victims.contains(&0)), database)
+                });
+            }
+            nodes[victims].iter_mut().for_each(Node::start);
+        }
+    });
+    await_rest(&nodes, DATABASES);
+    for database in 0..DATABASES {
+        let ids = acknowledged.iter().flatten().filter(|it| it.0 == database);
+        let ids = Vec::from_iter(ids.map(|it| it.1.to_string()));
+        let query = format!("SELECT count(*) FROM t WHERE id IN ({})", ids.join(","));
+        assert_eq!(nodes[0].query(&format!("db{database}"), &query).unwrap()[0][0], ids.len());
+    }
+}
+
 #[test]
 fn every_command_works_through_a_server_without_a_copy() {
     let lab = Lab::loopback();

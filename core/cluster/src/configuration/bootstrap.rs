@@ -1,4 +1,4 @@
-//! Bootstraps a shard's log exactly once, with one set of initial voters.
+//! Starts a shard's log exactly once, with one set of initial voters.
 //!
 //! The configuration entry that creates a shard fixes its initial membership. The first log entry
 //! is not replicated: each initial voter writes identical bytes as committed entry 1 of term 1 when
@@ -7,36 +7,32 @@
 //! acknowledgements:
 //!
 //! > `{A, B, C}` bootstrap the log. The shard moves to `{A, D, E}`, and B and C delete their
-//! > copies. Later the shard is placed on both again. If they could rewrite the first entry, they
+//! > logs. Later the shard is placed on both again. If they could rewrite the first entry, they
 //! > would be two of its three voters and elect a leader of an empty log, next to the log of
 //! > `{A, D, E}`. The shard would have two histories.
 //!
-//! A voter may therefore write the first entry only while it is in
-//! [`ShardBootstrap::pending_voters`]. It leaves that set permanently when the log's leader has
-//! seen it hold the log, or when it loses its placement or is removed from the cluster.
+//! A node therefore keeps the log of a shard for as long as the shard exists, even after deleting its
+//! copy. It writes the first entry only if it has no such log and is in
+//! [`ShardBootstrap::pending_voters`]. It leaves that set once the leader has seen it hold the log, or
+//! has excluded it. Losing its placement is not enough, because its vote may be needed to exclude it.
 //!
-//! There is one exception: no voter leaves the set before the log has had a leader, because the
-//! log may not be able to start without it if others fail. This is safe because the membership does
-//! not change until a leader was seen, so no voter has deleted the log.
+//! # Starting again
 //!
-//! The set alone is not enough, because a restarted node replays old configuration versions in
-//! which it is still pending. A node that deletes logs must also follow these rules:
-//!
-//! * It stores the configuration version through which it has initialized all its logs, atomically
-//!   with the entries from [`Configuration::logs_to_initialize`], and never initializes a log from
-//!   that version or earlier again. A log already received from its leader is left unchanged.
-//! * Without the log it grants no vote. A copy created by replication votes only once its log
-//!   contains a membership from a later configuration version than the one that created the copy.
-//!   It may have been a voter before and forgotten its acknowledgements: if B above had missed the
-//!   move, an empty C would give it a quorum.
+//! An initial voter may have failed just before it was chosen. The choice is therefore provisional until
+//! a quorum of the voters has acknowledged it by electing a leader, and the configuration log has recorded
+//! that. A shard that was created empty accepts no write before then, so it can start again on other
+//! voters without losing anything. The entry that orders this gives it a new log id. A late report that
+//! the former log has started is then rejected, and that log never accepts a write.
 
 use std::collections::BTreeSet;
 
 use super::cluster::Configuration;
-use super::database::{CopyStatus, ImportOrigin, Shard, ShardBootstrap};
-use super::placement;
+use super::command::Applied;
+use super::database::{CopyStatus, ImportOrigin, PlacementEntry, Shard, ShardBootstrap};
+use super::ownership::ShardRef;
+use super::{placement, placer};
 use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
-use crate::raft::{Entry, Membership, Payload, VoterSet};
+use crate::raft::{Entry, Membership, Payload, Quorum, VoterSet};
 
 impl ShardBootstrap {
     pub(super) fn new(
@@ -47,33 +43,74 @@ impl ShardBootstrap {
         assert!(voters.contains(&tie_breaker), "the tie-breaker is one of the voters");
         let incoming = VoterSet { voters: voters.clone(), tie_breaker: Some(tie_breaker) };
         let first = Membership { incoming, version, ..Membership::default() };
-        Self { first, pending_voters: voters, led: false, origin: None }
-    }
-
-    /// Removes the pending voters that lost their placement, once the log has had a leader.
-    fn remove_unplaced(&mut self, placed: &BTreeSet<NodeId>) {
-        if self.led {
-            self.pending_voters.retain(|node| placed.contains(node));
-        }
+        Self { first, pending_voters: voters, led: false, empty_in: None, origin: None }
     }
 }
 
-impl Configuration {
-    /// The logs that `node` must initialize, each with its committed first entry.
+impl ShardRef<'_> {
+    /// Whether the shard must not accept writes yet, because it may still start again.
     ///
-    /// `initialized_through` is the stored configuration version through which the node has
-    /// initialized all logs. The caller replaces it with this version in the same write, and skips
-    /// logs that it already holds.
+    /// A recovery changes the cluster id, and may lose the end of the configuration log. The absence of a
+    /// record then proves nothing about an older shard.
     #[must_use]
-    pub fn logs_to_initialize(
-        &self,
-        node: NodeId,
-        initialized_through: ConfigVersion,
-    ) -> Vec<(LogId, Entry)> {
-        let first =
-            |shard: &Shard| Some((shard.log, shard.first_entry(node, initialized_through)?));
-        self.shards().filter_map(|shard| first(shard.shard)).collect()
+    pub fn awaits_start(self) -> bool {
+        let bootstrap = self.shard.bootstrap.as_ref();
+        bootstrap.is_some_and(|it| !it.led && it.empty_in == Some(self.config.cluster))
     }
+
+    /// This shard without content, and with its online masters as initial voters. Their copies are all
+    /// equal, and so start as online. `None` if no master is online.
+    pub(super) fn started_empty(self) -> Option<Shard> {
+        let masters = self.masters().map(|(id, _)| id);
+        let voters =
+            BTreeSet::from_iter(masters.filter(|id| placement::is_online(self.config, *id)));
+        let status = |id: NodeId| match voters.contains(&id) {
+            true => CopyStatus::Online,
+            false => CopyStatus::NotAvailable,
+        };
+        let copies = self.servers().map(|(id, _)| (id, status(id))).collect();
+        let shard = Shard { copies, revised: self.config.version.next(), ..self.shard.clone() };
+        let tie_breaker = ShardRef { shard: &shard, ..self }.preferred_leader()?;
+        let mut bootstrap = ShardBootstrap::new(voters, tie_breaker, shard.revised);
+        bootstrap.empty_in = Some(self.config.cluster);
+        Some(Shard { bootstrap: Some(bootstrap), ..shard })
+    }
+
+    /// This shard under the next log id, if it cannot start on its initial voters but could on others.
+    pub(crate) fn restarted(self) -> Option<Shard> {
+        let first = &self.shard.bootstrap.as_ref().filter(|_| self.awaits_start())?.first;
+        if Quorum::of(first).is_met(|id| placement::is_online(self.config, id)) {
+            return None;
+        }
+        let mut shard = Shard { log: self.config.last_log.next(), ..self.shard.clone() };
+        shard.copies.clear();
+        if self.wanted_copies().is_some() {
+            shard.placements.retain(|place| !matches!(place, PlacementEntry::Joined(_)));
+        }
+        for node in placer::initial_servers(ShardRef { shard: &shard, ..self }) {
+            placement::insert(&mut shard.placements, node);
+        }
+        let placed = ShardRef { shard: &shard, ..self };
+        // Like any other shard, it waits for a master that is away rather than lower its write quorum.
+        let voters_min = first.incoming.voters.len().min(placed.masters().count());
+        let restarted = placed.started_empty()?;
+        (restarted.bootstrap.as_ref()?.pending_voters.len() >= voters_min).then_some(restarted)
+    }
+}
+
+/// Applies [`ConfigCommand::RestartShards`](super::ConfigCommand::RestartShards).
+pub(super) fn restart(config: &mut Configuration, logs: &[LogId]) -> Applied {
+    let mut applied = Applied::Unchanged;
+    for log in logs {
+        let Some(old) = config.shard_of(*log) else { continue };
+        let Some(shard) = old.restarted() else { continue };
+        let ((name, shard_name), mut database) = (old.names(), old.database.clone());
+        config.last_log = shard.log;
+        database.shards.insert(shard_name, shard.into());
+        config.databases.insert(&name, database);
+        applied = Applied::Changed;
+    }
+    applied
 }
 
 impl Shard {
@@ -94,35 +131,19 @@ impl Shard {
         self.revised = version;
     }
 
-    /// The log's first entry, if `node` must write it: see [`Configuration::logs_to_initialize`].
+    /// The log's committed first entry, if `node` must write it unless it has the log already.
     #[must_use]
-    pub fn first_entry(&self, node: NodeId, initialized_through: ConfigVersion) -> Option<Entry> {
-        let bootstrap = self.bootstrap.as_ref()?;
-        if !bootstrap.pending_voters.contains(&node)
-            || bootstrap.first.version <= initialized_through
-        {
-            return None;
-        }
+    pub fn first_entry(&self, node: NodeId) -> Option<Entry> {
+        let bootstrap = self.bootstrap.as_ref().filter(|it| it.pending_voters.contains(&node))?;
         let payload = Payload::Membership(bootstrap.first.clone());
         Some(Entry { index: Index(1), term: Term(1), payload })
     }
 
-    /// The bootstrap state that remains when the shard is placed only on `placed`.
-    pub(super) fn bootstrap_with_placement(
-        &self,
-        placed: &BTreeSet<NodeId>,
-    ) -> Option<ShardBootstrap> {
-        let mut bootstrap = self.bootstrap.clone()?;
-        bootstrap.remove_unplaced(placed);
-        Some(bootstrap).filter(|f| !f.pending_voters.is_empty())
-    }
-
-    /// The bootstrap state that remains after a leader has seen `nodes` hold the log.
+    /// The bootstrap state that remains once a leader has reported that `nodes` need not start the log.
     pub(super) fn bootstrap_without(&self, nodes: &BTreeSet<NodeId>) -> Option<ShardBootstrap> {
         let mut bootstrap = self.bootstrap.clone()?;
         bootstrap.led = true;
         bootstrap.pending_voters.retain(|id| !nodes.contains(id));
-        bootstrap.remove_unplaced(&self.copies.keys().copied().collect());
         Some(bootstrap).filter(|f| !f.pending_voters.is_empty())
     }
 }

@@ -213,12 +213,12 @@ pub enum ConfigCommand {
         /// `true` to take the copy offline, `false` to return it.
         offline: bool,
     },
-    /// Records that these nodes hold a shard's log and must never initialize it again. Sent by the
-    /// shard's leader after it has committed an entry of its own term.
+    /// Records that a shard's log has started, and that these first voters need not initialize it any
+    /// more. Sent by the shard's leader after it has committed an entry of its own term.
     LogInitialized {
         /// The shard's log.
         log: LogId,
-        /// The nodes that hold the log, including the leader.
+        /// The nodes that hold the log, including the leader, or that have lost their vote.
         nodes: BTreeSet<NodeId>,
     },
     /// Offers to absorb `cluster`. This cluster cannot dissolve while the offer stands.
@@ -320,6 +320,16 @@ pub enum ConfigCommand {
         /// Its zone.
         zone: Option<String>,
     },
+    /// Records whether a server's disk lacks room for further copies.
+    SetShortOfSpace {
+        /// The server.
+        node: NodeId,
+        /// Whether it lacks room.
+        is_short: bool,
+    },
+    /// Gives new shards that cannot start other first voters, and a new log id. A shard that has
+    /// started in the meantime is skipped.
+    RestartShards(Vec<LogId>),
     /// Adds and drops copies of the databases that have a number of them. Invalid steps are skipped.
     Place(Vec<PlacementStep>),
     /// The leader of these shards reports that their voters have followed a move. A shard whose copies

@@ -258,6 +258,8 @@ pub struct Shard {
     pub revised: ConfigVersion,
     /// Whether a move has begun, and the log's voters are not known to have followed it yet.
     pub is_moving: bool,
+    /// The servers whose copies that move has dropped. They may still vote, and so must not leave.
+    pub outgoing: BTreeSet<NodeId>,
     /// How the log is bootstrapped. `None` once no initial voter may still initialize it.
     pub bootstrap: Option<ShardBootstrap>,
 }
@@ -285,6 +287,8 @@ pub struct ShardBootstrap {
     /// Whether the log has had a leader, which implies that a quorum of the initial voters holds
     /// it.
     pub led: bool,
+    /// The cluster in which the shard was created without content. `None` if it may have had any.
+    pub empty_in: Option<ClusterId>,
     /// The imported content that the log starts from, held by the only initial voter. `None` for an
     /// empty shard.
     pub origin: Option<ImportOrigin>,

@@ -305,8 +305,16 @@ pub(super) fn end_moves(
     logs: &[LogId],
     observed: ConfigVersion,
 ) -> Applied {
-    let end = |shard: &mut Shard| shard.is_moving &= shard.revised > observed;
-    logs.iter().fold(Applied::Unchanged, |applied, log| applied.or(change_shard(config, *log, end)))
+    let mut applied = Applied::Unchanged;
+    for log in logs {
+        let shard = config.shard_of(*log).filter(|it| it.shard.revised <= observed);
+        let Some(has_surplus) = shard.map(ShardRef::has_surplus) else { continue };
+        applied = applied.or(change_shard(config, *log, |shard| {
+            shard.outgoing.clear();
+            shard.is_moving &= has_surplus;
+        }));
+    }
+    applied
 }
 
 fn store_copy_status(

@@ -5,8 +5,8 @@ use super::command::{Applied, ConfigCommand, change, server_mut};
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{
-    archiving, databases, import, merge, placer, recipients, restoration, servers, shard_recovery,
-    upgrade, users,
+    archiving, bootstrap, databases, import, merge, placer, recipients, restoration, servers,
+    shard_recovery, upgrade, users,
 };
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
@@ -93,10 +93,11 @@ fn initial_config(
         addresses,
         joined: version,
         incarnation: Some(incarnation),
-        replaces: None,
+        replaces: Vec::new(),
         impairment: None,
         zone: None,
         is_leaving: false,
+        is_short_of_space: false,
     };
     Configuration {
         cluster,
@@ -152,6 +153,10 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         ConfigCommand::SetAllowedOrigins(origins) => {
             origins.check().map(|()| change(&mut config.allowed_origins, origins.clone()))
         }
+        ConfigCommand::SetShortOfSpace { node, is_short } => {
+            Ok(change(&mut server_mut(config, *node)?.is_short_of_space, *is_short))
+        }
+        ConfigCommand::RestartShards(logs) => Ok(bootstrap::restart(config, logs)),
         ConfigCommand::Place(steps) => Ok(placer::apply_steps(config, steps)),
         ConfigCommand::MovesEnded { logs, observed_version } => {
             Ok(databases::end_moves(config, logs, *observed_version))

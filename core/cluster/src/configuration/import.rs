@@ -252,10 +252,11 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
             release,
             writes_before: u64::MAX,
         }),
-        replaces: None,
+        replaces: Vec::new(),
         impairment: None,
         zone: None,
         is_leaving: false,
+        is_short_of_space: false,
     }
 }
 

@@ -90,7 +90,7 @@ pub(super) fn recover(
     let server = server_mut(config, survivor)?;
     server.status = ServerStatus::Online;
     server.role = Role::Master;
-    server.replaces = None;
+    server.replaces.clear();
     config.servers.retain(|id, _| *id == survivor);
     config.owner_slots = vec![survivor];
     bootstrap_with_survivor(config, survivor);

@@ -39,6 +39,7 @@ mod upgrade;
 mod user;
 mod users;
 mod validation;
+mod votes;
 
 pub use access::{Caller, Rights};
 pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
@@ -55,7 +56,7 @@ pub use moves::{ShardChange, ShardPresence, placement_changes, preview};
 pub use origins::AllowedOrigins;
 pub use ownership::ShardRef;
 pub use placer::{PlacementStep, Prospects, StepKind, plan_placement};
-pub use plan::{PeerHealth, plan, plan_shard};
+pub use plan::{PeerHealth, announce_first, plan, plan_shard};
 pub use problems::problems;
 pub use recipients::{BackupRecipients, RecipientKeys, RecipientSource};
 pub use rejection::{Rejection, check_server_name, check_zone_name};
@@ -66,3 +67,4 @@ pub use server::{Addresses, Ailment, Impairment, Registration, Role, Server, Ser
 pub use signing::{PublicKey, SignedTokens, SigningChange};
 pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};
 pub use users::check_user_name;
+pub use votes::Resilience;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::cluster::Configuration;
 use super::database::{CopyStatus, Database, PlacementEntry, QuorumRule, Shard};
 use super::rotation;
-use super::server::{Role, Server, ServerStatus};
+use super::server::{Server, ServerStatus};
 use crate::ids::{LogId, NodeId};
 
 /// A shard, together with the database and configuration that contain it.
@@ -79,18 +79,13 @@ impl<'a> ShardRef<'a> {
     }
 
     /// The servers on which the shard is placed, in placement order.
-    pub fn servers(self) -> impl Iterator<Item = (NodeId, &'a Server)> {
+    pub fn servers(self) -> impl Iterator<Item = (NodeId, &'a Server)> + Clone {
         let config = self.config;
         self.shard.placements.iter().filter_map(move |place| match place {
             PlacementEntry::Named(name) => config.by_name(name),
             PlacementEntry::Joined(node) => config.servers.get(node).map(|server| (*node, server)),
             PlacementEntry::NewNode => None,
         })
-    }
-
-    /// The [`ShardRef::servers`] that are masters, and so may vote and own the shard.
-    pub fn masters(self) -> impl Iterator<Item = (NodeId, &'a Server)> {
-        self.servers().filter(move |(_, server)| self.database.role_of(server) == Role::Master)
     }
 
     /// The [`ShardRef::masters`] that are away, and would receive or update a copy by themselves if

@@ -140,8 +140,7 @@ pub(super) fn mark_copies_unavailable(config: &mut Configuration, node: NodeId) 
     });
 }
 
-/// Brings every shard in line with its placement: exactly the placed servers have a copy, and
-/// unplaced ones may no longer initialize the log.
+/// Brings every shard in line with its placement: exactly the placed servers have a copy.
 pub(super) fn reconcile(config: &mut Configuration) {
     let reconcile = reconciler(config);
     change_shards(config, reconcile);
@@ -175,8 +174,7 @@ fn reconciled(
     };
     // Nearly all shards are in line already, which can be established without allocating.
     let resolved = || shard.placements.iter().filter_map(|place| resolve(place, names));
-    if shard.bootstrap.is_none()
-        && shard.placements.iter().all(stays)
+    if shard.placements.iter().all(stays)
         && resolved().all(|node| shard.copies.contains_key(&node))
         && shard.copies.keys().all(|node| resolved().any(|placed| placed == *node))
     {
@@ -185,12 +183,8 @@ fn reconciled(
     let mut placements = shard.placements.clone();
     placements.retain(stays);
     let placed: BTreeSet<NodeId> = placements.iter().filter_map(|p| resolve(p, names)).collect();
-    let bootstrap = shard.bootstrap_with_placement(&placed);
     let same_copies = shard.copies.keys().eq(placed.iter());
-    if placements == shard.placements && same_copies && bootstrap == shard.bootstrap {
-        return None;
-    }
-    let mut shard = Shard { placements, bootstrap, ..shard.clone() };
+    let mut shard = Shard { placements, ..shard.clone() };
     if !same_copies {
         shard.copies.retain(|node, _| placed.contains(node));
         for node in placed {

@@ -1,9 +1,10 @@
 //! Chooses the servers for the shards of databases that ask for a number of copies.
 //!
 //! A copy moves in two steps: one is added, and once all are complete, the least wanted one is
-//! dropped. Each step follows from the configuration, so a new coordinator continues where the last one
-//! stopped. [`plan_shard`](super::plan_shard) changes the voters, and the shard's leader reports when that
-//! has ended the move.
+//! dropped, if the [rule for votes](super::Resilience) allows it. Each step follows from the
+//! configuration, so a new coordinator continues where the last one stopped.
+//! [`plan_shard`](super::plan_shard) changes the voters, and the shard's leader reports when that has ended
+//! the move.
 //!
 //! Only a shard's leader makes a copy complete. A shard without a quorum therefore loses no copy.
 
@@ -49,12 +50,16 @@ pub enum StepKind {
 pub struct Prospects {
     /// The servers that have been away for so long that their copies are replaced.
     pub lost: BTreeSet<NodeId>,
-    /// The servers that can take further copies.
-    pub receptive: BTreeSet<NodeId>,
+    /// The servers that can take further copies, each with the bytes that it has room for.
+    pub receptive: BTreeMap<NodeId, u64>,
+    /// The copies that have made no progress towards being complete. They do not count, and their
+    /// servers do not get the same shards again.
+    pub stalled: BTreeSet<(LogId, NodeId)>,
 }
 
 /// The next steps, at most one per shard. No server is given more than `arrivals_max` incomplete
-/// copies of shards that are known to have a quorum. In order of priority, they:
+/// copies of shards that are known to have a quorum, or more bytes than it has room for. `size_of` gives
+/// the bytes of one copy of a shard. In order of priority, the steps:
 ///
 /// 1. restore the number of copies of a shard, and empty the servers that are leaving;
 /// 2. spread a shard over zones;
@@ -63,10 +68,11 @@ pub struct Prospects {
 pub fn plan_placement(
     config: &Configuration,
     prospects: &Prospects,
+    size_of: &dyn Fn(LogId) -> u64,
     arrivals_max: usize,
 ) -> Vec<PlacementStep> {
     let mut placer = Placer::new(config, prospects);
-    let mut arrivals: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let mut targets = Targets::new(prospects, arrivals_max);
     let (mut steps, mut candidates) = (Vec::new(), Vec::new());
     let step = |shard: ShardRef<'_>, node, kind| PlacementStep {
         log: shard.shard.log,
@@ -75,13 +81,10 @@ pub fn plan_placement(
         observed_version: config.version,
     };
     for shard in config.shards().filter(|shard| shard.may_move()) {
-        // Without a quorum, a copy would occupy its place for good. Exactly half of the voters may
-        // be one, which shows once the copy receives data.
-        let receives = |node| shard.shard.copies[&node] == CopyStatus::Synchronizing;
-        for node in
-            shard.arrivals().filter(|it| shard.vote_margin() + isize::from(receives(*it)) > 0)
+        let log = shard.shard.log;
+        for node in shard.expected_arrivals().filter(|it| !prospects.stalled.contains(&(log, *it)))
         {
-            *arrivals.entry(node).or_default() += 1;
+            targets.assign(node, size_of(log));
         }
         // The copies that are about to be dropped must not count as load.
         let surplus = placer.surplus_copy(shard);
@@ -91,22 +94,21 @@ pub fn plan_placement(
             None => candidates.push(shard),
         }
     }
-    let mut targets = prospects.receptive.clone();
-    targets.retain(|node| arrivals.get(node).is_none_or(|count| *count < arrivals_max));
-    let urgency = |shard: ShardRef<'_>| Some(placer.addition(shard, &targets)?.urgency);
+    let urgency = |shard: ShardRef<'_>| {
+        Some(placer.addition(shard, size_of(shard.shard.log), &targets)?.urgency)
+    };
     let mut wanted =
         Vec::from_iter(candidates.into_iter().filter_map(|it| Some((urgency(it)?, it))));
     wanted.sort_by_key(|(urgency, _)| Reverse(*urgency));
     for (_, shard) in wanted {
-        let Some(Addition { to, from, .. }) = placer.addition(shard, &targets) else { continue };
+        let bytes = size_of(shard.shard.log);
+        let Some(Addition { to, from, .. }) = placer.addition(shard, bytes, &targets) else {
+            continue;
+        };
         placer.add_load(to, 1);
         from.into_iter().for_each(|node| placer.add_load(node, -1));
         steps.push(step(shard, to, StepKind::Add));
-        let count = arrivals.entry(to).or_default();
-        *count += 1;
-        if *count >= arrivals_max {
-            targets.remove(&to);
-        }
+        targets.assign(to, bytes);
     }
     steps
 }
@@ -118,7 +120,7 @@ pub(super) fn initial_servers(shard: ShardRef<'_>) -> Vec<NodeId> {
     let placer = Placer::new(shard.config, &prospects);
     let mut holders = placer.counted(shard);
     let named = holders.len();
-    let all = BTreeSet::from_iter(shard.config.servers.keys().copied());
+    let all = Vec::from_iter(shard.config.servers.keys().copied());
     let mut online = all.clone();
     online.retain(|node| placement::is_online(shard.config, *node));
     while Some(holders.len()) < shard.wanted_copies() {
@@ -138,21 +140,21 @@ pub(super) fn apply_steps(config: &mut Configuration, steps: &[PlacementStep]) -
     for PlacementStep { log, node, kind, observed_version } in steps.iter().copied() {
         let shard = config.shard_of(log).filter(|shard| shard.may_move());
         let Some(shard) = shard.filter(|it| it.shard.revised <= observed_version) else { continue };
-        let mut placements = shard.shard.placements.clone();
+        let mut changed = super::Shard { is_moving: true, ..shard.shard.clone() };
         match kind {
             StepKind::Add
                 if config.servers.contains_key(&node)
                     && !shard.shard.copies.contains_key(&node) =>
             {
-                placement::insert(&mut placements, node);
+                placement::insert(&mut changed.placements, node);
             }
             StepKind::Drop if shard.is_dispensable(node) => {
-                placements.retain(|place| *place != PlacementEntry::Joined(node));
+                changed.placements.retain(|place| *place != PlacementEntry::Joined(node));
+                changed.outgoing.insert(node);
             }
             StepKind::Add | StepKind::Drop => continue,
         }
         let ((name, shard_name), mut database) = (shard.names(), shard.database.clone());
-        let changed = super::Shard { placements, is_moving: true, ..shard.shard.clone() };
         database.shards.insert(shard_name, changed.into());
         let database = placement::reconcile_database(config, database);
         config.databases.insert(&name, database);
@@ -162,14 +164,16 @@ pub(super) fn apply_steps(config: &mut Configuration, steps: &[PlacementStep]) -
 }
 
 impl Configuration {
-    /// The number of copies on `node` that the cluster has placed, and would move if it left.
-    #[must_use]
-    pub fn movable_copies(&self, node: NodeId) -> usize {
-        let is_movable = |shard: &ShardRef<'_>| {
-            shard.wanted_copies().is_some()
-                && shard.shard.placements.contains(&PlacementEntry::Joined(node))
-        };
-        self.shards().filter(is_movable).count()
+    /// The shards whose copy or vote the cluster has to move before `node` can leave.
+    pub fn shards_to_move(&self, node: NodeId) -> impl Iterator<Item = ShardRef<'_>> {
+        self.shards().filter(move |shard| {
+            // The copy of a server that the list names is never dropped, but its vote moves.
+            let may_vote = || shard.shard.is_moving || shard.masters().any(|(id, _)| id == node);
+            shard.shard.outgoing.contains(&node)
+                || shard.wanted_copies().is_some()
+                    && shard.shard.copies.contains_key(&node)
+                    && (movable(*shard).any(|id| id == node) || may_vote())
+        })
     }
 }
 
@@ -191,18 +195,29 @@ impl ShardRef<'_> {
         self.shard.copies.iter().filter(is_arriving).map(|(node, _)| *node)
     }
 
-    /// Whether a move has ended once the log has committed `membership`: no copy is left to drop, and
-    /// the masters are the voters.
+    /// Those [`Self::arrivals`] that can become complete, because the shard has a quorum. Exactly half of
+    /// the voters may be one, which shows once the copy receives data.
+    pub(crate) fn expected_arrivals(self) -> impl Iterator<Item = NodeId> {
+        let receives = move |node| self.shard.copies[&node] == CopyStatus::Synchronizing;
+        self.arrivals().filter(move |it| self.vote_margin() + isize::from(receives(*it)) > 0)
+    }
+
+    /// Whether a move has ended once the log has committed `membership`: the masters are the voters, and
+    /// a copy has been dropped or none has to be.
     #[must_use]
     pub fn ends_move(self, membership: &Membership) -> bool {
-        let masters =
-            self.servers().filter(|(_, it)| self.database.configured_role(it) == Role::Master);
-        let has_surplus = self.wanted_copies().is_some_and(|wanted| masters.count() > wanted)
-            && movable(self).next().is_some();
         self.shard.is_moving
-            && !has_surplus
+            && !(self.shard.outgoing.is_empty() && self.has_surplus())
             && !membership.is_joint()
             && membership.incoming.voters == self.masters().map(|(node, _)| node).collect()
+    }
+
+    /// Whether a copy is left to drop.
+    pub(super) fn has_surplus(self) -> bool {
+        let is_movable = |node| movable(self).any(|id| id == node);
+        let copies = self.servers().filter(|(node, it)| self.accepts(it) || is_movable(*node));
+        self.wanted_copies().is_some_and(|wanted| copies.count() > wanted)
+            && movable(self).next().is_some()
     }
 
     /// Whether `server` may hold one of the [`Self::wanted_copies`].
@@ -222,21 +237,18 @@ impl ShardRef<'_> {
         complete.count().cast_signed() - away.count().cast_signed()
     }
 
-    fn is_complete_on(self, node: NodeId) -> bool {
-        self.shard.copies.get(&node).is_some_and(|status| status.is_complete())
-    }
-
-    /// Whether the shard has its number of copies without that on `node`, and a majority of its voters
-    /// is complete. A complete copy gives way only to complete ones.
+    /// Whether the shard has its number of copies without that on `node`, and loses no resilience. A
+    /// complete copy gives way only to complete ones.
     fn is_dispensable(self, node: NodeId) -> bool {
         let others = self.servers().filter(|(id, _)| *id != node);
         let others = others.filter(|(_, it)| self.database.configured_role(it) == Role::Master);
         let others =
             others.filter(|(id, _)| self.is_complete_on(*id) || !self.is_complete_on(node));
-        let voters = || self.masters().filter(|(id, _)| *id != node);
+        let (before, after) = (self.resilience_without(None), self.resilience_without(Some(node)));
         self.shard.placements.contains(&PlacementEntry::Joined(node))
             && Some(others.count()) >= self.wanted_copies()
-            && voters().filter(|(id, _)| self.is_complete_on(*id)).count() * 2 > voters().count()
+            && after.may_replace(before)
+            && after.servers >= 0
     }
 }
 
@@ -262,17 +274,47 @@ struct Addition {
     urgency: Urgency,
 }
 
+/// What each receptive server can still take.
+struct Targets(BTreeMap<NodeId, Capacity>);
+
+struct Capacity {
+    bytes: u64,
+    /// The number of further copies that may arrive at the same time.
+    arrivals: usize,
+}
+
+impl Targets {
+    fn new(prospects: &Prospects, arrivals: usize) -> Self {
+        let servers = prospects.receptive.iter();
+        Self(servers.map(|(node, bytes)| (*node, Capacity { bytes: *bytes, arrivals })).collect())
+    }
+
+    fn assign(&mut self, node: NodeId, bytes: u64) {
+        if let Some(left) = self.0.get_mut(&node) {
+            left.bytes = left.bytes.saturating_sub(bytes);
+            left.arrivals = left.arrivals.saturating_sub(1);
+        }
+    }
+
+    fn with(&self, suffices: impl Fn(&Capacity) -> bool) -> Vec<NodeId> {
+        self.0.iter().filter(|(_, left)| suffices(left)).map(|(node, _)| *node).collect()
+    }
+}
+
 struct Placer<'a> {
     config: &'a Configuration,
     prospects: &'a Prospects,
     /// The number of copies on each server, once the moves so far have ended.
     loads: BTreeMap<NodeId, isize>,
+    /// The servers on which a copy has stalled.
+    stalling: BTreeSet<NodeId>,
 }
 
 impl<'a> Placer<'a> {
     fn new(config: &'a Configuration, prospects: &'a Prospects) -> Self {
         let load = |node: &NodeId| (*node, config.databases.copies_on(*node).cast_signed());
-        Self { config, prospects, loads: config.servers.keys().map(load).collect() }
+        let stalling = prospects.stalled.iter().map(|(_, node)| *node).collect();
+        Self { config, prospects, loads: config.servers.keys().map(load).collect(), stalling }
     }
 
     fn add_load(&mut self, node: NodeId, copies: isize) {
@@ -282,7 +324,13 @@ impl<'a> Placer<'a> {
     /// The servers whose copies count towards the shard's number.
     fn counted(&self, shard: ShardRef<'_>) -> Vec<NodeId> {
         let servers = shard.servers().filter(|(_, server)| shard.accepts(server));
-        servers.map(|(node, _)| node).filter(|node| !self.prospects.lost.contains(node)).collect()
+        let is_given_up =
+            |node| self.prospects.lost.contains(&node) || self.is_stalled(shard, node);
+        servers.map(|(node, _)| node).filter(|node| !is_given_up(*node)).collect()
+    }
+
+    fn is_stalled(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
+        self.prospects.stalled.contains(&(shard.shard.log, node)) && !shard.is_complete_on(node)
     }
 
     fn layout(&self, shard: ShardRef<'_>, holders: impl Iterator<Item = NodeId>) -> Layout {
@@ -304,7 +352,7 @@ impl<'a> Placer<'a> {
         &self,
         shard: ShardRef<'_>,
         holders: &[NodeId],
-        targets: &BTreeSet<NodeId>,
+        targets: &[NodeId],
     ) -> Option<NodeId> {
         self.lightest_per_zone(shard, holders, targets).into_iter().min_by_key(|node| {
             (self.layout(shard, holders.iter().copied().chain([*node])), self.rank(shard, *node))
@@ -316,7 +364,7 @@ impl<'a> Placer<'a> {
         &self,
         shard: ShardRef<'_>,
         holders: &[NodeId],
-        targets: &BTreeSet<NodeId>,
+        targets: &[NodeId],
     ) -> Vec<NodeId> {
         let mut lightest = BTreeMap::new();
         for node in targets {
@@ -324,6 +372,7 @@ impl<'a> Placer<'a> {
             if shard.accepts(server)
                 && !holders.contains(node)
                 && !shard.shard.copies.contains_key(node)
+                && !self.is_stalled(shard, *node)
             {
                 let candidate = (self.rank(shard, *node), *node);
                 let zone = shard.database.settings.zone_of(server);
@@ -334,13 +383,15 @@ impl<'a> Placer<'a> {
         lightest.into_values().map(|(_, node)| node).collect()
     }
 
-    /// Orders servers by load. Equal ones are ordered differently for each shard, so that the copies of
-    /// a lost server have many different donors.
-    fn rank(&self, shard: ShardRef<'_>, node: NodeId) -> (isize, u64) {
+    /// Orders servers by load. One that cannot take copies has the fewest, and so must be put last. Equal
+    /// ones are ordered differently for each shard, so that the copies of a lost server have many
+    /// different donors.
+    fn rank(&self, shard: ShardRef<'_>, node: NodeId) -> (bool, isize, u64) {
         const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
         let mix = |bits: u64| bits.wrapping_mul(GOLDEN_RATIO).rotate_left(32);
-        let joined = self.config.servers[&node].joined;
-        (self.loads[&node], mix(mix(mix(shard.shard.log.0) ^ joined.0)))
+        let server = &self.config.servers[&node];
+        let is_avoided = server.is_short_of_space || self.stalling.contains(&node);
+        (is_avoided, self.loads[&node], mix(mix(mix(shard.shard.log.0) ^ server.joined.0)))
     }
 
     /// The least wanted copy of a shard that has too many, or has one that does not count.
@@ -350,12 +401,17 @@ impl<'a> Placer<'a> {
         }
         let counted = self.counted(shard);
         let has_too_many = Some(counted.len()) > shard.wanted_copies();
-        let movable = movable(shard).filter(|node| has_too_many || !counted.contains(node));
-        movable.min_by_key(|node| {
+        // A stalled copy goes before a lost one, which would be of use if its server returned.
+        let uncounted =
+            movable(shard).filter(|it| !counted.contains(it) && shard.is_dispensable(*it));
+        if let Some(node) = uncounted.min_by_key(|node| !self.is_stalled(shard, *node)) {
+            return Some(node);
+        }
+        movable(shard).filter(|node| has_too_many && counted.contains(node)).min_by_key(|node| {
             let rest = self.layout(shard, counted.iter().copied().filter(|it| it != node));
             let is_online = placement::is_online(self.config, *node);
             let load = Reverse(self.loads[node]);
-            (counted.contains(node), rest.0, is_online, rest.1, load, shard.is_complete_on(*node))
+            (rest, is_online, load, shard.is_complete_on(*node))
         })
     }
 
@@ -366,21 +422,35 @@ impl<'a> Placer<'a> {
     }
 
     /// The copy that the shard should get next, if any of `targets` can take it.
-    fn addition(&self, shard: ShardRef<'_>, targets: &BTreeSet<NodeId>) -> Option<Addition> {
+    fn addition(&self, shard: ShardRef<'_>, bytes: u64, targets: &Targets) -> Option<Addition> {
         let (counted, wanted) = (self.counted(shard), shard.wanted_copies()?);
+        let ready = targets.with(|left| left.bytes >= bytes && left.arrivals > 0);
         if counted.len() < wanted {
             // The former voters stay until a new zone has a complete copy.
             let may_have_quorum = shard.vote_margin() >= 0
                 && shard.servers().any(|(node, _)| shard.is_complete_on(node));
-            let to = self.best_target(shard, &counted, targets).filter(|_| may_have_quorum)?;
+            // If copy after copy stalls, the shard is at fault, and would spread to every server.
+            let stalled = shard.servers().filter(|(node, _)| self.is_stalled(shard, *node));
+            if !may_have_quorum || stalled.count() > wanted {
+                return None;
+            }
+            // It waits for a busy server in the right zone. From any other, it would have to move again.
+            let best =
+                self.best_target(shard, &counted, &targets.with(|left| left.bytes >= bytes))?;
+            let to = self.best_target(shard, &counted, &ready)?;
+            let layout_with = |node| self.layout(shard, counted.iter().copied().chain([node]));
             let urgency = Urgency::Repair(wanted - counted.len());
-            return Some(Addition { to, from: None, urgency });
+            return (layout_with(to) == layout_with(best)).then_some(Addition {
+                to,
+                from: None,
+                urgency,
+            });
         }
         if counted.len() > wanted || !counted.iter().all(|node| shard.is_complete_on(*node)) {
             return None;
         }
         let current = self.layout(shard, counted.iter().copied());
-        let moves = self.lightest_per_zone(shard, &counted, targets).into_iter().flat_map(|to| {
+        let moves = self.lightest_per_zone(shard, &counted, &ready).into_iter().flat_map(|to| {
             movable(shard).filter(|it| counted.contains(it)).map(move |from| (from, to))
         });
         let outcomes = moves.map(|(from, to)| {

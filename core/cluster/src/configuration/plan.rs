@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::cluster::Configuration;
 use super::database::CopyStatus;
 use super::ownership::ShardRef;
-use super::server::{Role, ServerStatus};
+use super::server::Role;
+use super::votes::Resilience;
 use crate::ids::NodeId;
 use crate::raft::{Membership, MembershipChange, Quorum, VoterSet};
 
@@ -17,8 +18,8 @@ pub struct PeerHealth<'a> {
     pub reachable: &'a dyn Fn(NodeId) -> bool,
     /// Whether a member holds all committed entries. True for the leader itself.
     pub caught_up: &'a dyn Fn(NodeId) -> bool,
-    /// Whether the voters that have lost their placement are still needed: their copies may decide a
-    /// dispute, or the leader is one of them and is about to hand the shard over.
+    /// Whether the voters that have lost their placement are still needed, because their copies may
+    /// decide a dispute.
     pub keeps_former_voters: bool,
 }
 
@@ -38,15 +39,16 @@ impl PeerHealth<'_> {
 /// The members that a log should have.
 struct DesiredMembership<'a> {
     config: &'a Configuration,
-    /// The masters, and whether each may be promoted to voter.
+    /// The masters, and whether the copy of each is complete.
     masters: BTreeMap<NodeId, bool>,
     /// The nodes that should receive the log, as learners unless they vote.
     admitted: BTreeSet<NodeId>,
-    /// Voters that lost their placement, or are outside the new zone, but keep voting until their
-    /// replacements have caught up.
+    /// The number of voters that the settings ask for.
+    wanted_voters: usize,
+    /// Voters that are no longer masters, but keep their vote until another takes it over. Any other
+    /// former master has been removed or demoted, and loses its vote at once.
     lingering: BTreeSet<NodeId>,
-    /// The masters that lingering voters wait for: those that will catch up without an operator.
-    awaited: BTreeSet<NodeId>,
+    zone_of: &'a dyn Fn(NodeId) -> Option<&'a str>,
 }
 
 /// The next membership change for the configuration log, or `None` if none is needed or possible.
@@ -65,10 +67,15 @@ pub fn plan(
     membership: &Membership,
     health: &PeerHealth<'_>,
 ) -> Option<MembershipChange> {
-    let masters = config.masters().map(|(id, _)| (id, true)).collect();
-    let admitted = config.servers.keys().copied().collect();
-    let (lingering, awaited) = (BTreeSet::new(), BTreeSet::new());
-    let desired = DesiredMembership { config, masters, admitted, lingering, awaited };
+    let voters = membership.incoming.voters.iter().copied();
+    let desired = DesiredMembership {
+        config,
+        masters: config.masters().map(|(id, _)| (id, true)).collect(),
+        admitted: config.servers.keys().copied().collect(),
+        wanted_voters: config.masters().count(),
+        lingering: voters.filter(|id| is_replaced(config, *id)).collect(),
+        zone_of: &|id| config.servers.get(&id)?.zone.as_deref(),
+    };
     desired.next_change(membership, health)
 }
 
@@ -78,9 +85,8 @@ pub fn plan(
 /// its status** until its server is removed, demoted or unplaced, so quorums do not shrink when a
 /// server is down. All other copies are learners.
 ///
-/// When a shard moves, unplaced voters keep voting until the newly placed online masters have
-/// caught up, so a move never reduces durability. They do not wait for an `OFFLINE` copy, which
-/// needs an operator. See also [`PeerHealth::keeps_former_voters`].
+/// When a shard moves, a former voter keeps its vote until a new master takes it over in the same
+/// change, however long that takes: see [`Resilience`] and [`PeerHealth::keeps_former_voters`].
 ///
 /// With `autoDeploy` off, a copy becomes a member only when it is requested (`SYNCHRONIZING`),
 /// because receiving the log would deploy it. An `OFFLINE` copy does not become a member either.
@@ -99,7 +105,6 @@ pub fn plan_shard(
         return None;
     }
     let status = |id: NodeId| shard.shard.copies.get(&id).copied();
-    let complete = |id: NodeId| status(id).is_some_and(CopyStatus::is_complete);
     let admitted = |id: &NodeId| {
         membership.contains(*id)
             || match status(*id) {
@@ -109,20 +114,63 @@ pub fn plan_shard(
             }
     };
     let masters: BTreeMap<NodeId, bool> =
-        shard.masters().map(|(id, _)| (id, complete(id))).collect();
+        shard.masters().map(|(id, _)| (id, shard.is_complete_on(id))).collect();
     let admitted: BTreeSet<NodeId> = shard.servers().map(|(id, _)| id).filter(admitted).collect();
     let is_master = |id: &NodeId| {
         let server = shard.config.servers.get(id);
         server.is_some_and(|server| shard.database.configured_role(server) == Role::Master)
     };
     let former = membership.incoming.voters.iter().filter(|id| !masters.contains_key(id));
-    let lingering = former.copied().filter(is_master).collect();
-    let is_expected =
-        |id: &&NodeId| admitted.contains(id) && status(**id) != Some(CopyStatus::Offline);
-    let awaited = masters.keys().filter(is_expected).copied().collect();
-    let config = shard.config;
-    DesiredMembership { config, masters, admitted, lingering, awaited }
+    let (config, wanted_voters) = (shard.config, shard.wanted_voters());
+    let lingering =
+        former.copied().filter(|id| is_master(id) || is_replaced(config, *id)).collect();
+    let zone_of = &|id| shard.zone_of(id);
+    DesiredMembership { config, masters, admitted, wanted_voters, lingering, zone_of }
         .next_change(membership, health)
+}
+
+/// Whether `node` is gone, and a master with an empty disk has taken over its name.
+fn is_replaced(config: &Configuration, node: NodeId) -> bool {
+    !config.servers.contains_key(&node)
+        && config.masters().any(|(_, server)| server.replaces.contains(&node))
+}
+
+/// The entry to append for the `planned` change: its announcement, and once the voters on which it
+/// relies have acknowledged that, the change itself. `has_stored` says whether a member holds the entry
+/// of `membership`.
+///
+/// A server looks healthy for an election timeout after it has failed, and a membership takes effect
+/// as soon as it is appended. A leader that made such a server the tie-breaker of two voters, or the
+/// only voter, could neither commit that entry nor take it back. An announcement can be taken back.
+#[must_use]
+pub fn announce_first(
+    planned: Option<MembershipChange>,
+    membership: &Membership,
+    health: &PeerHealth<'_>,
+    has_stored: impl Fn(NodeId) -> bool,
+) -> Option<MembershipChange> {
+    let current = &membership.incoming;
+    let Some(change) = planned else {
+        return membership.announced.as_ref().map(|_| MembershipChange {
+            voter_set: current.clone(),
+            announced: None,
+            learners: membership.learners.clone(),
+            version: membership.version,
+        });
+    };
+    let next = &change.voter_set;
+    // The tie-breaker of an odd number of voters decides nothing.
+    if next == current || next.voters == current.voters && next.voters.len() % 2 == 1 {
+        return Some(change);
+    }
+    if membership.announced.as_ref() == Some(next) {
+        let is_acknowledged =
+            next.voters.iter().all(|id| has_stored(*id) || !health.is_healthy(*id));
+        return is_acknowledged.then_some(change);
+    }
+    let learners = &(&change.learners | &next.voters) - &current.voters;
+    let (announced, version) = (Some(change.voter_set), change.version);
+    Some(MembershipChange { voter_set: current.clone(), announced, learners, version })
 }
 
 impl DesiredMembership<'_> {
@@ -147,32 +195,51 @@ impl DesiredMembership<'_> {
         if voter_set == membership.incoming && learners == membership.learners {
             return None;
         }
-        Some(MembershipChange { voter_set, learners, version: self.config.version })
+        Some(MembershipChange {
+            voter_set,
+            announced: None,
+            learners,
+            version: self.config.version,
+        })
     }
 
+    /// The next voters on the way to the masters.
     fn voters(&self, membership: &Membership, health: &PeerHealth<'_>) -> BTreeSet<NodeId> {
-        let current_voters = &membership.incoming.voters;
-        let mut voters = BTreeSet::new();
-        for (id, may_vote) in &self.masters {
-            let follows = membership.learners.contains(id) && health.is_healthy(*id);
-            let replaces = self.config.servers.get(id).and_then(|server| server.replaces);
-            if current_voters.contains(id) || (follows && *may_vote) {
-                voters.insert(*id);
-            } else if let Some(old) = replaces.filter(|old| current_voters.contains(old)) {
-                // A replaced server keeps its vote until its successor can take it, in one joint
-                // change.
-                voters.insert(old);
-            }
+        let works = |id: NodeId| health.is_healthy(id) && self.masters.get(&id) != Some(&false);
+        let masters = BTreeSet::from_iter(self.masters.keys().copied());
+        let staying = &masters & &membership.incoming.voters;
+        let mut ready = &masters & &membership.learners;
+        ready.retain(|id| works(*id));
+        let goal = &staying | &ready;
+        if self.lingering.is_empty() {
+            return goal;
         }
-        let servers = &self.config.servers;
-        let is_catching_up = |id: &NodeId| {
-            !(voters.contains(id) && health.is_healthy(*id))
-                && servers.get(id).is_some_and(|s| s.status == ServerStatus::Online)
+
+        // If the whole move is not possible yet, a part of it may be.
+        let current = &staying | &self.lingering;
+        let vacancy = (current.len() < self.wanted_voters).then_some(None);
+        let mut leaving = Vec::from_iter(self.lingering.iter().copied());
+        leaving.sort_by_key(|id| works(*id));
+        let exchange = |old: Option<NodeId>, new: NodeId| {
+            current.iter().copied().filter(|id| Some(*id) != old).chain([new]).collect()
         };
-        if health.keeps_former_voters || self.awaited.iter().any(is_catching_up) {
-            voters.extend(&self.lingering);
-        }
-        voters
+        let partial = (vacancy.into_iter().chain(leaving.into_iter().map(Some)))
+            .flat_map(|old| ready.iter().map(move |new| exchange(old, *new)));
+
+        let resilience = |voters: &BTreeSet<NodeId>| {
+            Resilience::of(voters.iter().map(|id| ((self.zone_of)(*id), works(*id))))
+        };
+        // An operator may ask for less than the log has, for example for fewer copies.
+        let intended = Resilience::of(masters.iter().map(|id| ((self.zone_of)(*id), true)));
+        let required =
+            resilience(&current).limited_to(Resilience { voters: self.wanted_voters, ..intended });
+        let is_needed = |id| health.keeps_former_voters && self.config.servers.contains_key(&id);
+        let next = std::iter::once(goal).chain(partial).find(|next| {
+            !next.is_empty()
+                && resilience(next).may_replace(required)
+                && !current.difference(next).copied().any(is_needed)
+        });
+        next.unwrap_or(current)
     }
 
     fn tie_breaker(

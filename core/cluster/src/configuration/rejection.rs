@@ -688,6 +688,20 @@ pub enum Rejection {
         /// How many masters in each zone could hold the shard.
         zones: BTreeMap<String, usize>,
     },
+    /// A server was to leave, but its copies could only move into zones that have enough votes.
+    #[error(
+        "without '{server}', {database}/{shard} would survive the loss of fewer zones; first start \
+         another server in its zone or in a new one. To give up that protection instead, run \
+         `quorate server remove {server}`"
+    )]
+    ZoneNeeded {
+        /// The server.
+        server: String,
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+    },
     /// A database was to commit in a zone to which it has not spread.
     #[error(
         "{shard} has no copy in zone '{zone}' yet; first raise \"copies\" so that some spread there, \

@@ -97,6 +97,8 @@ pub struct Server {
     pub zone: Option<String>,
     /// Set while its copies move elsewhere, after which it is removed. A restart clears it.
     pub is_leaving: bool,
+    /// Set while its disk has no room for further copies, so that new shards avoid it.
+    pub is_short_of_space: bool,
     /// The server's network addresses.
     pub addresses: Addresses,
     /// The configuration version in which the server joined.
@@ -104,7 +106,12 @@ pub struct Server {
     /// The last incarnation known to the cluster. It lets a peer that has never met this server
     /// detect an outdated copy of its data directory.
     pub incarnation: Option<Incarnation>,
-    /// The server whose name this one took over. Its vote moves to this server in one membership
-    /// change.
-    pub replaces: Option<NodeId>,
+    /// The servers whose name this one took over, the latest first. Each keeps its votes until another
+    /// server takes them over, which may not have happened when a disk is lost for the second time.
+    pub replaces: Vec<NodeId>,
+}
+
+impl Server {
+    /// The most entries in [`Self::replaces`].
+    pub(super) const PREDECESSORS_MAX: usize = 16;
 }

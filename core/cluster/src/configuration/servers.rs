@@ -74,10 +74,11 @@ pub(super) fn join(
     config.expelled.remove(&node);
     let before = config.departed.remove(&node).map(|(_, incarnation)| incarnation);
     let incarnation = newer(before, incarnation);
-    let (role, registration) = match replaces.and_then(|old| remove_entry(config, old)) {
-        Some(old) => (old.role, old.registration),
-        None => (config.defaults.role_of(name), config.defaults.registration_of(name)),
+    let (role, registration, earlier) = match replaces.and_then(|old| remove_entry(config, old)) {
+        Some(old) => (old.role, old.registration, old.replaces),
+        None => (config.defaults.role_of(name), config.defaults.registration_of(name), Vec::new()),
     };
+    let predecessors = replaces.into_iter().chain(earlier).filter(|old| *old != node);
     let joined = config.version.next();
     let status = ServerStatus::Online;
     let name = name.to_owned();
@@ -89,10 +90,11 @@ pub(super) fn join(
         addresses,
         joined,
         incarnation,
-        replaces,
+        replaces: predecessors.take(Server::PREDECESSORS_MAX).collect(),
         impairment: None,
         zone: None,
         is_leaving: false,
+        is_short_of_space: false,
     };
     config.servers.insert(node, server);
     placement::add_server(config, node, replaces);
@@ -165,8 +167,13 @@ fn begin_leave(config: &mut Configuration, node: NodeId) -> Result<Applied, Reje
             Some(_) => validation::check_copies(shard)?,
             None => check_master_copy_remains_in(shard, node)?,
         }
-        if shard.database.settings.commits_in_zone && shard.masters().any(|(id, _)| id == node) {
+        let may_vote = shard.database.role_of(&config.servers[&node]) == Role::Master;
+        if shard.database.settings.commits_in_zone && may_vote {
             validation::check_zone(shard)?;
+        }
+        if shard.wanted_copies().is_some() && !shard.has_zones_to_move_to() {
+            let (server, (database, shard)) = (config.name_of(node), shard.names());
+            return Err(Rejection::ZoneNeeded { server, database, shard });
         }
     }
     Ok(applied)
@@ -355,8 +362,8 @@ pub(super) fn remove(
         config.expelled.insert(node, config.version.next());
         forget_oldest(&mut config.expelled, Configuration::EXPELLED_MAX, |at| *at);
     }
-    for server in config.servers.values_mut().filter(|s| s.replaces == Some(node)) {
-        server.replaces = None;
+    for server in config.servers.values_mut() {
+        server.replaces.retain(|old| *old != node);
     }
     placement::reconcile(config);
     Ok(Applied::Changed)

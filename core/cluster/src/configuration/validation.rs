@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster::Configuration;
 use super::database::{
-    CopyStatus, Database, IGNORED_SHARD_NAMES, MAIN, PlacementEntry, PlacementRule, QuorumRule,
-    Settings, Shard, ShardBootstrap, WILDCARD, role_of_name,
+    Database, IGNORED_SHARD_NAMES, MAIN, PlacementEntry, PlacementRule, QuorumRule, Settings,
+    Shard, WILDCARD, role_of_name,
 };
 use super::ownership::ShardRef;
 use super::rejection::{Rejection, check_server_name, check_zone_name};
@@ -127,6 +127,7 @@ impl ShardBuilder<'_> {
             copies: before.map(|shard| shard.copies.clone()).unwrap_or_default(),
             revised: before.map_or(version, |shard| shard.revised),
             is_moving: before.is_some_and(|shard| shard.is_moving),
+            outgoing: before.map(|shard| shard.outgoing.clone()).unwrap_or_default(),
             bootstrap: before.and_then(|shard| shard.bootstrap.clone()),
         };
         if before.is_none() {
@@ -144,10 +145,11 @@ impl ShardBuilder<'_> {
         if self.validation != Validation::AlreadyAccepted {
             check_quorums(self.view(shard, &built), 0)?;
         }
-        match before {
-            Some(before) => check_move(self.view(shard, before), self.view(shard, &built))?,
-            None => self.bootstrap_log(shard, &mut built)?,
-        }
+        let view = self.view(shard, &built);
+        let Some(before) = before else {
+            return view.started_empty().ok_or_else(|| no_master_online(view));
+        };
+        check_move(self.view(shard, before), view)?;
         Ok(built)
     }
 
@@ -233,28 +235,6 @@ impl ShardBuilder<'_> {
         shard.owner = Some(owner.to_owned());
         Ok(())
     }
-
-    /// Chooses the initial voters: the online masters. Their copies are all empty and so equal, and
-    /// start as online.
-    fn bootstrap_log(&self, name: &str, shard: &mut Shard) -> Result<(), Rejection> {
-        let view = self.view(name, shard);
-        let (online, away): (Vec<_>, Vec<_>) =
-            view.masters().partition(|(_, server)| server.status == ServerStatus::Online);
-        let voters: BTreeSet<NodeId> = online.into_iter().map(|(id, _)| id).collect();
-        let away = away.into_iter().map(|(_, server)| server.name.clone()).collect();
-        let status = |id: NodeId| match voters.contains(&id) {
-            true => CopyStatus::Online,
-            false => CopyStatus::NotAvailable,
-        };
-        shard.copies = view.servers().map(|(id, _)| (id, status(id))).collect();
-        let Some(tie_breaker) = self.view(name, shard).preferred_leader() else {
-            let (database, shard) = (self.name.to_owned(), name.to_owned());
-            return Err(Rejection::NoMasterOnline { database, shard, away });
-        };
-        shard.bootstrap =
-            Some(ShardBootstrap::new(voters, tie_breaker, self.config.version.next()));
-        Ok(())
-    }
 }
 
 /// Checks that the cluster has enough servers for the shard's number of copies.
@@ -303,9 +283,13 @@ fn check_move(from: ShardRef<'_>, to: ShardRef<'_>) -> Result<(), Rejection> {
     if has_online_master(to) || !has_online_master(from) {
         return Ok(());
     }
-    let away = to.masters().map(|(_, server)| server.name.clone()).collect();
-    let (database, shard) = to.names();
-    Err(Rejection::NoMasterOnline { database, shard, away })
+    Err(no_master_online(to))
+}
+
+fn no_master_online(shard: ShardRef<'_>) -> Rejection {
+    let away = shard.masters().map(|(_, server)| server.name.clone()).collect();
+    let (database, shard) = shard.names();
+    Rejection::NoMasterOnline { database, shard, away }
 }
 
 /// Checks that each fixed quorum is within the number of masters the shard could have, minus

@@ -10,7 +10,7 @@ use super::requests::Requests;
 use crate::api::Event;
 use crate::configuration::{
     AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason, Server,
-    ServerStatus, ShardRef, plan, plan_shard,
+    ServerStatus, ShardRef, announce_first, plan, plan_shard,
 };
 use crate::context::{Context, View};
 use crate::health::{Fitness, Health};
@@ -48,6 +48,10 @@ pub(crate) struct CoordinatorState {
 impl CoordinatorState {
     pub(crate) fn next(&self) -> Option<Time> {
         self.leader_since.map(|_| self.next)
+    }
+
+    pub(crate) fn placing(&self) -> &Placing {
+        &self.placing
     }
 
     pub(crate) fn schedule_now(&mut self) {
@@ -246,6 +250,7 @@ impl CoordinatorState {
             self.rejected_renames.clear();
         } else if !established && self.leader_since.is_some() {
             self.leader_since = None;
+            self.placing = Placing::default();
             requests.abort_waiters(cx);
         }
     }
@@ -268,7 +273,7 @@ pub(super) fn planned_change(cx: &View, requests: &Requests) -> Option<Membershi
     let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
     let health =
         PeerHealth { reachable: &is_available, caught_up: &caught_up, keeps_former_voters: false };
-    plan(config, raft.membership(), &health)
+    next_entry(plan(config, raft.membership(), &health), raft, &health)
 }
 
 /// The next membership change for a shard that this node leads.
@@ -283,7 +288,17 @@ pub(crate) fn planned_shard_change(
     let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
     let health =
         PeerHealth { reachable: &is_available, caught_up: &caught_up, keeps_former_voters };
-    plan_shard(shard, raft.membership(), &health)
+    next_entry(plan_shard(shard, raft.membership(), &health), raft, &health)
+}
+
+fn next_entry(
+    planned: Option<MembershipChange>,
+    raft: &Raft,
+    health: &PeerHealth<'_>,
+) -> Option<MembershipChange> {
+    let has_stored =
+        |node| node == raft.node() || raft.matched(node) >= Some(raft.membership_index());
+    announce_first(planned, raft.membership(), health, has_stored)
 }
 
 /// Whether membership planning may rely on `node`: it is connected, responds, is not recorded as
@@ -306,9 +321,12 @@ fn is_available_member(
             && !requests.peer_is_leaving(cx, node)
 }
 
-/// Whether the log's membership is committed and not joint.
+/// Whether the log's membership is committed, and no change is announced or under way.
 pub fn membership_is_committed(raft: &Raft) -> bool {
-    !raft.membership().is_joint() && raft.membership_index() <= raft.commit()
+    let membership = raft.membership();
+    !membership.is_joint()
+        && membership.announced.is_none()
+        && raft.membership_index() <= raft.commit()
 }
 
 /// The command that records `node` as away.

@@ -1,6 +1,7 @@
 //! The control plane: the configuration log, its coordinator and operator commands.
 
 mod apply;
+mod arrivals;
 mod commands;
 pub(crate) mod config_log;
 mod config_relay;

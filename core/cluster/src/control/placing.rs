@@ -1,12 +1,14 @@
 //! Runs the [placer](crate::configuration::plan_placement) on the coordinator.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use super::arrivals::Arrivals;
 use crate::configuration::{
-    ConfigCommand, Prospects, RemoveReason, Server, ServerStatus, plan_placement,
+    ConfigCommand, Configuration, Prospects, RemoveReason, ServerStatus, plan_placement,
 };
 use crate::context::View;
-use crate::ids::{ConfigVersion, NodeId};
+use crate::ids::{ConfigVersion, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::replicas::Replicas;
 use crate::time::Time;
@@ -15,13 +17,24 @@ use crate::time::Time;
 const SHARDS_PER_HEARTBEAT: usize = 1_000;
 /// The most steps in one entry.
 const STEPS_MAX: usize = 1_024;
+/// Sizes and free space change with every write. They alone cause a pass only after this many intervals.
+const SETTLED_INTERVALS: u32 = 64;
+/// However soon copies are replaced, one may make no progress for this many times `max_no_heartbeat`.
+/// That leaves time to notice the loss of a donor, and to try another.
+const PATIENCE_MIN: u32 = 4;
+
+/// The configuration version, the lost servers and the receptive ones.
+type Inputs = (ConfigVersion, BTreeSet<NodeId>, Vec<NodeId>);
 
 /// Decides when the placer has to run.
 #[derive(Default, Debug)]
 pub(crate) struct Placing {
-    next: Time,
-    /// The inputs of the last pass, if it found nothing to do.
-    settled: Option<(ConfigVersion, Prospects)>,
+    last_pass: Time,
+    /// The inputs of the last pass, if it found nothing to do or to wait for.
+    settled: Option<Inputs>,
+    /// Whether the last pass found no step to take, and no copy on its way.
+    is_at_rest: bool,
+    arrivals: Arrivals,
 }
 
 impl Placing {
@@ -34,32 +47,80 @@ impl Placing {
     ) -> Option<ConfigCommand> {
         // An entry that has not been applied may hold the steps that a pass would find.
         let raft = cx.raft.filter(|raft| raft.applied() == raft.last_index())?;
-        let config = cx.cluster_config.filter(|_| cx.now >= self.next)?;
-        let is_receptive = |(node, server): &(&NodeId, &Server)| {
-            server.status == ServerStatus::Online
-                && server.impairment.is_none()
-                && raft.is_caught_up(cx.now, **node)
-                && replicas.has_room(**node)
-        };
-        let receptive = config.servers.iter().filter(is_receptive).map(|(node, _)| *node).collect();
-        let inputs = (config.version, Prospects { lost, receptive });
-        if self.settled.as_ref() == Some(&inputs) {
+        let config = cx.cluster_config?;
+        let heartbeats = 1 + config.databases.shard_count() / SHARDS_PER_HEARTBEAT;
+        let interval = cx.config.timings.heartbeat * u32::try_from(heartbeats).ok()?;
+        let elapsed = Some(cx.now.since(self.last_pass)).filter(|elapsed| *elapsed >= interval)?;
+        let mut receptive = BTreeMap::new();
+        for (node, server) in config.servers.iter().map(|(node, server)| (*node, server)) {
+            if server.status == ServerStatus::Online && raft.is_caught_up(cx.now, node) {
+                let room = replicas.room(node);
+                if room.is_none() != server.is_short_of_space && cx.is_connected(node) {
+                    return Some(ConfigCommand::SetShortOfSpace { node, is_short: room.is_none() });
+                }
+                receptive.extend(room.filter(|_| server.impairment.is_none()).map(|it| (node, it)));
+            }
+        }
+        let inputs = (config.version, lost.clone(), receptive.keys().copied().collect());
+        if self.settled.as_ref() == Some(&inputs) && elapsed < interval * SETTLED_INTERVALS {
             return None;
         }
-        let heartbeats = 1 + config.databases.shard_count() / SHARDS_PER_HEARTBEAT;
-        self.next = cx.now + cx.config.timings.heartbeat * u32::try_from(heartbeats).ok()?;
-        let mut steps = plan_placement(config, &inputs.1, cx.config.cluster_limits.arrivals_max);
-        steps.truncate(STEPS_MAX);
-        if !steps.is_empty() {
-            sometimes!(!inputs.1.lost.is_empty(), LostCopyReplaced);
-            return Some(ConfigCommand::Place(steps));
-        }
-        let mut leaving = config.servers.iter().filter(|(_, server)| server.is_leaving);
-        let emptied = leaving.find(|(node, _)| config.movable_copies(**node) == 0);
-        sometimes!(emptied.is_some(), ServerEmptied);
-        // Whether the removal is accepted depends on more than these inputs.
-        self.settled = emptied.is_none().then_some(inputs);
-        emptied
-            .map(|(node, _)| ConfigCommand::Remove { node: *node, reason: RemoveReason::Operator })
+        self.last_pass = cx.now;
+        // Time in which no pass ran is not held against a copy.
+        self.observe_arrivals(cx, config, replicas, elapsed.min(interval * 2));
+        let prospects = Prospects { lost, receptive, stalled: self.arrivals.stalled().collect() };
+        let command = restarts(config).or_else(|| {
+            let (size_of, limits) = (|log| replicas.copy_bytes(log), &cx.config.cluster_limits);
+            let mut steps = plan_placement(config, &prospects, &size_of, limits.arrivals_max);
+            steps.truncate(STEPS_MAX);
+            sometimes!(!steps.is_empty() && !prospects.lost.is_empty(), LostCopyReplaced);
+            (!steps.is_empty()).then_some(ConfigCommand::Place(steps))
+        });
+        self.is_at_rest = command.is_none() && !self.arrivals.is_any_expected();
+        let command = command.or_else(|| removal(config));
+        self.settled = (command.is_none() && self.arrivals.is_empty()).then_some(inputs);
+        command
     }
+
+    fn observe_arrivals(
+        &mut self,
+        cx: &View,
+        config: &Configuration,
+        replicas: &dyn Replicas,
+        elapsed: Duration,
+    ) {
+        let copies = config
+            .shards()
+            .flat_map(|shard| shard.expected_arrivals().map(move |node| (shard.shard.log, node)));
+        let current =
+            copies.filter_map(|(log, node)| Some(((log, node), replicas.arrival(log, node)?)));
+        let timings = &cx.config.timings;
+        let patience = timings.replace_after.max(timings.max_no_heartbeat * PATIENCE_MIN);
+        self.arrivals.observe(&current.collect(), elapsed, patience);
+    }
+
+    /// See [`Prospects::stalled`].
+    pub(crate) fn stalled_copies(&self) -> impl Iterator<Item = (LogId, NodeId)> {
+        self.arrivals.stalled()
+    }
+
+    pub(crate) fn is_at_rest(&self) -> bool {
+        self.is_at_rest
+    }
+}
+
+/// Starts the new shards again whose first voters are missing.
+fn restarts(config: &Configuration) -> Option<ConfigCommand> {
+    let shards = config.shards().filter(|shard| shard.restarted().is_some());
+    let logs = Vec::from_iter(shards.map(|shard| shard.shard.log).take(STEPS_MAX));
+    sometimes!(!logs.is_empty(), ShardRestarted);
+    (!logs.is_empty()).then_some(ConfigCommand::RestartShards(logs))
+}
+
+/// Removes a server that is leaving, and whose copies and votes have all moved.
+fn removal(config: &Configuration) -> Option<ConfigCommand> {
+    let mut leaving = config.servers.iter().filter(|(_, server)| server.is_leaving);
+    let (node, _) = leaving.find(|(node, _)| config.shards_to_move(**node).next().is_none())?;
+    sometimes!(ServerEmptied);
+    Some(ConfigCommand::Remove { node: *node, reason: RemoveReason::Operator })
 }

@@ -211,7 +211,11 @@ impl Explorer {
         let version = ConfigVersion(self.version);
         let joint = voter_set != current.incoming;
         let without_leader = !voter_set.voters.contains(&leader);
-        if self.net.change(leader, MembershipChange { voter_set, learners, version }).is_ok() {
+        if self
+            .net
+            .change(leader, MembershipChange { voter_set, announced: None, learners, version })
+            .is_ok()
+        {
             self.mark(if joint { "joint change" } else { "learners changed" });
             if without_leader {
                 self.mark("leader removes itself");

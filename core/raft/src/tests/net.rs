@@ -97,6 +97,7 @@ pub(super) fn membership(voters: &[NodeId], learners: &[NodeId]) -> Membership {
     Membership {
         incoming: voter_set(voters),
         outgoing: None,
+        announced: None,
         learners: learners.iter().copied().collect(),
         version: ConfigVersion(1),
     }
@@ -111,6 +112,7 @@ pub(super) fn voter_set(voters: &[NodeId]) -> VoterSet {
 pub(super) fn change(voters: &[NodeId], learners: &[NodeId], version: u64) -> MembershipChange {
     MembershipChange {
         voter_set: voter_set(voters),
+        announced: None,
         learners: learners.iter().copied().collect(),
         version: ConfigVersion(version),
     }

@@ -30,7 +30,13 @@ fn voter_sets(universe: u8) -> Vec<VoterSet> {
 
 fn joint(outgoing: &VoterSet, incoming: &VoterSet) -> Membership {
     let (incoming, outgoing) = (incoming.clone(), Some(outgoing.clone()));
-    Membership { incoming, outgoing, learners: BTreeSet::new(), version: ConfigVersion(1) }
+    Membership {
+        incoming,
+        outgoing,
+        announced: None,
+        learners: BTreeSet::new(),
+        version: ConfigVersion(1),
+    }
 }
 
 fn met(set: &VoterSet, bits: u8) -> bool {

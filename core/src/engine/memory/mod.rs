@@ -442,6 +442,10 @@ impl MemoryEngine {
 }
 
 impl Engine for MemoryEngine {
+    fn file_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
     fn position(&self) -> Position {
         self.at
     }

@@ -9,6 +9,7 @@ use crate::configuration::{ConfigCommand, CopyStatus, CopyUpdate, ServerStatus, 
 use crate::ids::{ConfigVersion, Index, LogId, NodeId};
 use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
+use crate::raft::Raft;
 use crate::time::Time;
 use crate::transfer::CopyState;
 
@@ -83,7 +84,12 @@ impl ShardDuties {
         self.copy_requests.get(&shard.shard.log).is_some_and(|it| it.revised == shard.shard.revised)
     }
 
-    /// Reports the initial voters that hold the log, so that they can never initialize it again.
+    /// Whether this node has recently reported on the log.
+    pub(crate) fn has_reported(&self, log: LogId) -> bool {
+        self.last_requested.contains_key(&(log, None))
+    }
+
+    /// Reports that the log has started, and which initial voters need not initialize it any more.
     pub(crate) fn report_log_initialized(
         &mut self,
         cx: &mut Context,
@@ -101,11 +107,7 @@ impl ShardDuties {
         if bootstrap.origin.is_some() && shard.shard.copies.get(&me).is_some_and(not_online) {
             return None;
         }
-        let holds = |node: &NodeId| {
-            *node == me || local.log().matched(*node).is_some_and(|index| index > Index::ZERO)
-        };
-        let nodes: BTreeSet<NodeId> =
-            bootstrap.pending_voters.iter().filter(|n| holds(n)).copied().collect();
+        let nodes = settled_voters(shard, local.log());
         if nodes.is_empty() {
             return None;
         }
@@ -198,9 +200,7 @@ impl ShardDuties {
     ) -> bool {
         let log = shard.shard.log;
         let Some(raft) = shards.shard(log).map(|local| local.log()) else { return false };
-        let mut pending =
-            shard.shard.bootstrap.iter().flat_map(|bootstrap| &bootstrap.pending_voters);
-        pending.any(|node| *node == cx.id() || raft.matched(*node) > Some(Index::ZERO))
+        !settled_voters(shard, raft).is_empty()
             || has_move_ended(shards, shard)
             || !self.awaits_update(shard)
                 && shard.shard.copies.iter().any(|(node, status)| {
@@ -210,6 +210,17 @@ impl ShardDuties {
                             && raft.is_active(cx.now, *node)
                 })
     }
+}
+
+/// The pending initial voters that hold the log, or that its leader `raft` has excluded.
+fn settled_voters(shard: ShardRef<'_>, raft: &Raft) -> BTreeSet<NodeId> {
+    let pending = shard.shard.bootstrap.iter().flat_map(|bootstrap| &bootstrap.pending_voters);
+    let is_settled = |node: &NodeId| {
+        *node == raft.node()
+            || raft.matched(*node) > Some(Index::ZERO)
+            || !raft.membership().is_voter(*node) && raft.membership_index() <= raft.commit()
+    };
+    pending.copied().filter(is_settled).collect()
 }
 
 fn has_move_ended(shards: &ShardRegistry, shard: ShardRef<'_>) -> bool {

@@ -14,7 +14,7 @@ use super::release::has_moved_away;
 use super::sql_router::sql_context;
 use crate::configuration::{ConfigCommand, Configuration, ShardRef};
 use crate::engine::Fault;
-use crate::ids::{ClusterId, ConfigVersion, Generation, LinkId, LogId, NodeId};
+use crate::ids::{ClusterId, Generation, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{context, push_packet, view};
 use crate::node::host::ShardHost;
@@ -112,7 +112,7 @@ impl ShardHost {
         let (me, log) = (self.id, shard.shard.log);
         // The log of a listed shard is never deleted, so storage shows whether it was initialized
         // before.
-        let first = shard.shard.first_entry(me, ConfigVersion::ZERO);
+        let first = shard.shard.first_entry(me);
         // A server that lost its placement keeps voting until the shard's log has committed its
         // exclusion.
         let on_disk = self.pending.recovered().contains_key(&log);
@@ -318,10 +318,7 @@ impl ShardHost {
             if self.shards.shard(log).is_some_and(|local| local.log().is_established_leader())
                 && let Some(shard) = config.shard_of(log)
             {
-                // A handover waits for open transactions, whereas the leader's removal would abort them.
-                let hands_over = shard.masters().all(|(node, _)| node != self.id)
-                    && self.shards.shard(log).is_some_and(|it| it.has_successor(self.now));
-                let keeps_voters = hands_over || self.copies.is_disputed(&self.shards, shard);
+                let keeps_voters = self.copies.is_disputed(&self.shards, shard);
                 if let Some(change) = self
                     .shards
                     .shard(log)
@@ -330,6 +327,15 @@ impl ShardHost {
                 {
                     // Fails while another change is in progress; the next run plans it again.
                     let _ = local.change(self.now, change);
+                }
+                if self
+                    .shards
+                    .shard(log)
+                    .is_some_and(|it| it.log().membership().announced.is_some())
+                {
+                    // The acknowledgements take one round trip, for which writes may be waiting.
+                    self.shards
+                        .schedule_leader_tasks(self.now + self.node_config.timings.heartbeat / 10);
                 }
                 let initialized =
                     self.duties.report_log_initialized(context!(self, cluster), shard);
@@ -451,7 +457,12 @@ impl ShardHost {
             let ballots: Vec<_> = iter::from_fn(|| shard.next_ballot()).collect();
             let short_of_space = shard.take_reclaim_request(self.space.next_request());
             let deadline = shard.next_timeout();
+            let has_started = shard.policy().awaits_start && shard.log().is_established_leader();
             self.shards.set_due(log, deadline);
+            if has_started && !self.duties.has_reported(log) {
+                // The first write waits for this report.
+                self.shards.schedule_leader_tasks(self.now);
+            }
             if let Some(((node, term), before)) = new_owner {
                 let before = before.filter(|before| node == self.id && *before != node);
                 let takeover =

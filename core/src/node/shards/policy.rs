@@ -57,6 +57,7 @@ impl PolicyInputs<'_> {
             is_impaired,
             election_pace: self.cluster.election_pace(),
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
+            awaits_start: shard.awaits_start(),
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.len(),
             ddl_refusal: self.sqlite_versions.ddl_refusal(self.cx, shard),

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::condition::Blocked::{Inserts, LinearizableReads, Readiness, Reads, Writes};
 use super::condition::ConditionKind as Kind;
 use super::condition::Severity::{Critical, Info, Warning};
+use super::condition::ShardName;
 use crate::backup::Loss;
 use crate::configuration::{Ailment, Rejection};
 use crate::ids::ClusterId;
@@ -166,6 +167,32 @@ causes! {
     /// Shard: it is placed on `servers` that have not joined.
     ServersAwaited { servers: Vec<String> }
         => Kind::new(Info, "servers_awaited", "AWAITED").unshared();
+
+    // Gaps between the settings and the facts.
+
+    /// Shard: only `complete` of the `wanted` copies are. Those on the `awaited` servers are not.
+    TooFewCopies { complete: usize, wanted: usize, awaited: Vec<String> }
+        => Kind::new(Warning, "too_few_copies", "COPIES").delayed();
+    /// Shard: it has only `voting` of the `wanted` voters, which must be in `zone` if it commits there.
+    /// The copies of the `awaited` masters are not complete.
+    TooFewVoters { voting: usize, wanted: usize, zone: Option<String>, awaited: Vec<String> }
+        => Kind::new(Warning, "too_few_voters", "VOTERS").delayed();
+    /// Shard: its copies are in this many `zones`, but could be in `wanted`.
+    TooFewZones { zones: usize, wanted: usize }
+        => Kind::new(Warning, "too_few_zones", "ZONES").delayed();
+    /// Cluster or shard: no majority of its `voters` is left without the `votes` in `zone`.
+    ZoneHoldsQuorum { zone: Option<String>, votes: usize, voters: usize }
+        => Kind::new(Warning, "zone_holds_quorum", "ZONES").delayed();
+    /// Shard: its votes cannot move `from` their servers, because those in `to` get no copy.
+    MoveBlocked { from: Vec<String>, to: Vec<String> }
+        => Kind::new(Warning, "move_blocked", "MOVE").delayed();
+    /// Copy: it has made no progress for so long that the coordinator has given it up.
+    CopyStalled
+        => Kind::new(Warning, "copy_stalled", "MOVE");
+    /// Server: it is leaving, but this many `shards` cannot move, among them `first`. If there are none,
+    /// its removal is refused.
+    LeaveBlocked { shards: usize, first: Option<ShardName> }
+        => Kind::new(Warning, "leave_blocked", "LEAVE").delayed();
 
     // Copies.
 

@@ -16,6 +16,7 @@
 pub(crate) mod cause;
 pub(crate) mod condition;
 pub(crate) mod departure;
+mod gaps;
 mod inspector;
 pub(crate) mod monitor;
 pub(crate) mod readiness;

@@ -185,7 +185,8 @@ impl Inspector<'_> {
                 false
             }
             Cause::CopyCatchingUp => !unhealthy.iter().any(|it| it.server() == c.subject.server()),
-            Cause::DiskSlow { .. }
+            Cause::ConfigurationBehind
+            | Cause::DiskSlow { .. }
             | Cause::FollowerBehind { .. }
             | Cause::ServerUnreachable { .. } => !unhealthy.contains(&c.subject),
             _ => true,

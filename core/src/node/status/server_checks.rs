@@ -48,6 +48,7 @@ impl Inspector<'_> {
             self.check_peers(config, found);
             self.check_releases(config, found);
             self.check_health(config, found);
+            self.check_placement(config, found);
             self.check_followers(config, found);
             for WrongClock { server, ahead_ms, is_outvoted } in self.backups.wrong_clocks(self) {
                 let cause =

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::cause::{Cause, MissingVoters};
 use super::condition::{Condition, Subject};
+use super::gaps::shard_gaps;
 use super::inspector::Inspector;
 use crate::backup::AuditFailure;
 use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
@@ -97,6 +98,9 @@ impl ShardCheck<'_> {
             }
         } else {
             [self.ownership(), self.no_usable_copy()].into_iter().flatten().for_each(&mut add);
+        }
+        if let Some(raft) = self.local().map(Shard::log).filter(|raft| raft.is_leader()) {
+            shard_gaps(shard, &raft.membership().incoming.voters).into_iter().for_each(&mut add);
         }
         let servers: Vec<String> = shard.missing_servers().map(str::to_owned).collect();
         if !servers.is_empty() {

@@ -325,6 +325,54 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!("{subject} is placed on servers that have not joined: {}", servers.join(", ")),
             "Start them, or change the placement with `quorate db config`".to_owned(),
         ),
+        Cause::TooFewCopies { complete, wanted, awaited } => (
+            format!("{subject} has {complete} of its {wanted} copies"),
+            restore_redundancy(awaited, None),
+        ),
+        Cause::TooFewVoters { voting, wanted, zone, awaited } => (
+            format!("{subject} has {voting} of its {wanted} voters"),
+            restore_redundancy(awaited, zone.as_deref()),
+        ),
+        Cause::TooFewZones { zones, wanted } => (
+            format!("{subject} has copies in only {zones} of {wanted} possible zones"),
+            "Its copies spread by themselves, except those that its server list names. If this \
+             persists, give each zone a healthy master with enough disk space"
+                .to_owned(),
+        ),
+        Cause::ZoneHoldsQuorum { zone, votes, voters } => (
+            format!(
+                "{subject} has {votes} of its {voters} voters {}, and no majority without them",
+                zone.as_ref().map_or("outside any zone".to_owned(), |it| format!("in zone '{it}'"))
+            ),
+            match subject {
+                Subject::Cluster => "Start masters in further zones, until each zone has fewer than half",
+                _ => "Use `quorate db config` to choose a number of copies or a server list that gives \
+                      each zone fewer than half",
+            }
+            .to_owned(),
+        ),
+        Cause::MoveBlocked { from, to } => (
+            format!("{subject} cannot move away from {} without a complete copy on {}", from.join(", "), to.join(", ")),
+            "Keep the former servers running. Start the new ones and bring their copies online, or \
+             choose others with `quorate db config`"
+                .to_owned(),
+        ),
+        Cause::CopyStalled => (
+            format!("the copy of {subject} has made no progress, and no longer counts"),
+            "Check that server's disk and log. Another server gets the copy if one can take it".to_owned(),
+        ),
+        Cause::LeaveBlocked { shards, first } => (
+            match first {
+                Some(first) => format!(
+                    "{subject} cannot finish leaving: {shards} of its copies cannot move, among them {first}"
+                ),
+                None => format!("{subject} cannot finish leaving, because the cluster still needs it"),
+            },
+            format!(
+                "Start any servers that are down, and keep another healthy master with enough disk \
+                 space in its zone. To cancel the leave, restart {subject}"
+            ),
+        ),
         Cause::CopiesInDoubt { owner } => (
             unwritable(format!("a copy contradicts that of its owner {owner}")),
             "The copies are being compared, and a majority repairs the others; start any servers \
@@ -448,6 +496,19 @@ pub(super) fn run_on<'a>(subject: &'a Subject, cause: &'a Cause) -> Option<&'a s
         Cause::JoinWithoutQuorum { advice } => advice.run_on(),
         Cause::Split { seen_by, .. } => Some(seen_by),
         _ => subject.server(),
+    }
+}
+
+/// The next step for a shard that lacks copies or voters.
+fn restore_redundancy(awaited: &[String], zone: Option<&str>) -> String {
+    let zone = zone.map(|zone| format!(" in zone '{zone}'")).unwrap_or_default();
+    let another = format!("another master with enough disk space{zone}");
+    match awaited {
+        [] => format!("Start {another}, or ask for fewer with `quorate db config`"),
+        _ => format!(
+            "Make sure that {} can run and catch up. If a server is lost, start {another}",
+            awaited.join(", ")
+        ),
     }
 }
 

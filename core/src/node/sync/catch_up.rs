@@ -102,6 +102,7 @@ mod tests {
         let applied = |index| {
             Some(CopyReport {
                 applied: Index(index),
+                bytes: 0,
                 state: CopyState::Healthy,
                 trust: Default::default(),
             })

@@ -160,7 +160,7 @@ impl Receiver {
         })
     }
 
-    pub(super) fn own_report(
+    pub(crate) fn own_report(
         &self,
         now: Time,
         shards: &ShardRegistry,
@@ -179,7 +179,8 @@ impl Receiver {
             }
             (None, None) => CopyState::Opening,
         };
-        Some(CopyReport { applied: local.applied(), state, trust: local.trust_report(now) })
+        let (applied, bytes) = (local.applied(), local.copy().bytes());
+        Some(CopyReport { applied, bytes, state, trust: local.trust_report(now) })
     }
 
     pub(crate) fn local_copy_statuses(

@@ -202,8 +202,12 @@ mod tests {
     #[test]
     fn an_unchanged_report_is_resent_only_periodically() {
         let mut reports = Reports::default();
-        let report =
-            CopyReport { applied: Index(1), state: CopyState::Healthy, trust: Default::default() };
+        let report = CopyReport {
+            applied: Index(1),
+            bytes: 0,
+            state: CopyState::Healthy,
+            trust: Default::default(),
+        };
         let mut sent = |now| reports.update_own(now, [(LogId(1), report.clone())].into_iter()).0;
         assert_eq!(sent(Time::ZERO).len(), 1);
         assert_eq!(sent(Time::ZERO + RESEND_INTERVAL / 2).len(), 0);

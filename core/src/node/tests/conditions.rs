@@ -181,7 +181,7 @@ fn a_shard_whose_voters_were_replaced_names_the_server_to_recover() {
 }
 
 #[test]
-fn a_voter_that_was_replaced_before_it_learned_of_the_shard_counts_as_missing() {
+fn a_voter_that_was_replaced_before_it_learned_of_the_shard_still_completes_its_quorum() {
     let mut world = cluster(5, &Defaults::default());
     world.run(SECOND);
     world.kill(4);
@@ -194,8 +194,8 @@ fn a_voter_that_was_replaced_before_it_learned_of_the_shard_counts_as_missing() 
     // It is reachable, but cannot rejoin under its name.
     world.start(4);
     world.run(SECOND * 8);
-    let codes = codes(&world, 0);
-    assert!(codes.contains(&"shard_no_quorum") && !codes.contains(&"shard_no_owner"), "{codes:?}");
+    assert_eq!(codes(&world, 0), ["server_away"]);
+    assert_done(&write(&mut world, 0, insert(1)));
 }
 
 #[test]

@@ -628,7 +628,8 @@ pub(super) fn report_copy(
     (state, applied): (CopyState, u64),
 ) {
     let link = world.link_between(to, from).expect("the nodes are connected");
-    let report = CopyReport { applied: crate::Index(applied), state, trust: Default::default() };
+    let report =
+        CopyReport { applied: crate::Index(applied), bytes: 0, state, trust: Default::default() };
     let packet = Packet::Copies { cluster: world.config(to).cluster, copies: vec![(log, report)] };
     let bytes = encode_packet(&packet).into();
     world.input(to, Input::Cluster(ClusterInput::Packet { link, bytes }));

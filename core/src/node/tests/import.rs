@@ -605,6 +605,9 @@ fn former_server_of_the_source_follows_without_importing() {
     world.kill(dissolving);
     let alone = |w: &World| w.config(stays).servers.len() == 1;
     world.wait(SECOND * 20, |w| alone(w) && w.has_converged(&[stays]));
+    world.wait(SECOND, |w| {
+        w.shard(stays, log(w, stays, "solo")).log().membership().voters().len() == 1
+    });
     let insert_ok = |w: &mut World, key| is_success(&insert_into(w, stays, "solo", key));
     assert!((10..15).all(|key| insert_ok(&mut world, key)), "{world:?}");
     world.heal();

@@ -57,6 +57,7 @@ mod sqlite_versions;
 mod stats;
 mod stuck;
 mod suspects;
+mod votes;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -58,7 +58,10 @@ fn shard_is_served_while_its_only_new_master_is_down() {
         let read = Op::Read(Consistency::AsConfigured);
         assert_done(&world.query(at, "demo", read, select_all()));
         let conditions = world.node(at).conditions();
-        assert_eq!(Vec::from_iter(conditions.iter().map(|c| c.kind().code)), ["server_away"]);
+        assert_eq!(
+            Vec::from_iter(conditions.iter().map(|c| c.kind().code)),
+            ["server_away", "move_blocked"]
+        );
     }
 }
 

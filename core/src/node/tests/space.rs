@@ -12,7 +12,7 @@ pub(super) struct SmallDisk {
     pub reported: Option<DiskSpace>,
 }
 
-const RESERVE: u64 = 2_000;
+pub(super) const RESERVE: u64 = 2_000;
 
 impl Machine {
     pub(super) fn disk_space(&self) -> Option<DiskSpace> {
@@ -34,7 +34,7 @@ fn on_small_disks(count: usize, settings: &Settings) -> (World, LogId) {
 }
 
 /// Makes another program take all but `free_bytes` of a disk.
-fn leave_free(world: &mut World, at: usize, free_bytes: u64) {
+pub(super) fn leave_free(world: &mut World, at: usize, free_bytes: u64) {
     let foreign_bytes = world[at].disk_space().unwrap().free_bytes - free_bytes;
     world[at].small_disk = Some(SmallDisk { foreign_bytes, reported: None });
 }

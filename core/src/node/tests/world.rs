@@ -192,9 +192,11 @@ impl Machine {
                 Ok(EngineResponse::Hashed(*mark, Err(bad_page)))
             }
             _ if writes && has_bad_page => Err(bad_page),
-            EngineCallKind::Open { .. } => {
-                Ok(EngineResponse::Opened(engine.position(), engine.metadata()?))
-            }
+            EngineCallKind::Open { .. } => Ok(EngineResponse::Opened(
+                engine.position(),
+                engine.metadata()?,
+                engine.file_bytes(),
+            )),
             EngineCallKind::Execute(batch, limits) => {
                 engine.execute(batch, limits).map(EngineResponse::Executed)
             }
@@ -211,7 +213,7 @@ impl Machine {
                 }
             }
             EngineCallKind::Trim => engine.trim().map(EngineResponse::Trimmed),
-            EngineCallKind::Sync => engine.sync().map(EngineResponse::Synced),
+            EngineCallKind::Sync => Ok(EngineResponse::Synced(engine.sync()?, engine.file_bytes())),
             EngineCallKind::Query(id, _, _) if self.corrupt_on_read.contains(&(log, live)) => {
                 Ok(EngineResponse::Queried(*id, Err(Fault::Corrupt("malformed".to_owned()))))
             }

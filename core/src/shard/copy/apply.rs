@@ -51,6 +51,8 @@ pub(super) struct ApplyState {
     pub(super) synced: Position,
     /// Bytes of effects submitted since the last sync was requested.
     pub(super) unsynced_bytes: u64,
+    /// The size of the file when it was last opened or synced.
+    pub(super) file_bytes: u64,
     /// Bytes of large transactions submitted since the last sync completed.
     pub(super) run_bytes: u64,
     /// When entries were last submitted to the engine.

@@ -40,6 +40,15 @@ impl LocalCopy {
         }
     }
 
+    /// The approximate size of the copy, in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.apply_state.file_bytes + self.apply_state.unsynced_bytes
+    }
+
+    pub(in crate::shard) fn set_file_bytes(&mut self, bytes: u64) {
+        self.apply_state.file_bytes = bytes;
+    }
+
     pub(in crate::shard) fn on_synced(&mut self, position: Position) {
         self.complete(PendingEngineCall::Sync);
         self.apply_state.synced = position;

@@ -65,7 +65,7 @@ fn preferred_owner_takes_over_as_soon_as_it_votes() {
         let voters = [A, B, C].into_iter().filter(|node| !learners.contains(node)).collect();
         let voter_set = VoterSet { voters, tie_breaker: Some(owner) };
         let (learners, version) = (learners.iter().copied().collect(), ConfigVersion(version));
-        let change = MembershipChange { voter_set, learners, version };
+        let change = MembershipChange { voter_set, announced: None, learners, version };
         world.with(owner, |shard, now| shard.change(now, change)).unwrap();
         world.run(500);
     };

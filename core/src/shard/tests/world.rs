@@ -398,7 +398,7 @@ impl World {
         let voters = voters.iter().copied().collect();
         let voter_set = VoterSet { voters, tie_breaker: Some(owner) };
         let (learners, version) = (BTreeSet::new(), ConfigVersion(2));
-        let change = MembershipChange { voter_set, learners, version };
+        let change = MembershipChange { voter_set, announced: None, learners, version };
         self.with(owner, |shard, now| shard.change(now, change)).expect("the owner leads");
     }
 
@@ -712,7 +712,7 @@ fn run_engine_call(
             }
             engine.kill();
             host.opened = true;
-            EngineResponse::Opened(engine.position(), engine.metadata()?)
+            EngineResponse::Opened(engine.position(), engine.metadata()?, engine.file_bytes())
         }
         EngineCallKind::Execute(batch, asked) => {
             EngineResponse::Executed(engine.execute(&batch, &limits(asked))?)
@@ -735,7 +735,7 @@ fn run_engine_call(
         }
         EngineCallKind::Sync if host.sync_fails => return Err(Fault::Io("injected".to_owned())),
         EngineCallKind::Trim => EngineResponse::Trimmed(engine.trim()?),
-        EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?),
+        EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?, engine.file_bytes()),
         EngineCallKind::QuerySnapshot(..)
         | EngineCallKind::PrivateStep(..)
         | EngineCallKind::CloseSnapshot(_) => {

@@ -249,7 +249,7 @@ impl FileVolume {
     ) -> CheckResult {
         let open = &mut self.process.as_mut().expect("a process is running").open;
         match (&call.kind, response) {
-            (EngineCallKind::Open { generation, create }, EngineResponse::Opened(at, _)) => {
+            (EngineCallKind::Open { generation, create }, EngineResponse::Opened(at, ..)) => {
                 open.insert(
                     log,
                     OpenCopy {
@@ -278,7 +278,7 @@ impl FileVolume {
                     open.at = if last.at.index > open.at.index { last.at } else { open.at };
                 }
             }
-            (_, EngineResponse::Synced(at)) => {
+            (_, EngineResponse::Synced(at, _)) => {
                 let state =
                     open.get(&log).and_then(|it| self.copies.get_mut(&(log, it.generation)));
                 state.into_iter().for_each(|state| state.synced = *at);

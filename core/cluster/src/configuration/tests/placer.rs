@@ -46,14 +46,24 @@ fn filled(config: &Configuration, count: u128, rules: &DatabaseRules) -> Configu
 
 fn prospects(config: &Configuration, lost: &[u128]) -> Prospects {
     let online = config.servers.iter().filter(|(_, it)| it.status == ServerStatus::Online);
-    Prospects { lost: nodes(lost), receptive: online.map(|(node, _)| *node).collect() }
+    let receptive = online.map(|(node, _)| (*node, u64::MAX)).collect();
+    Prospects { lost: nodes(lost), receptive, ..Prospects::default() }
+}
+
+/// The next steps, if every copy has 40 bytes.
+fn next_steps(
+    config: &Configuration,
+    prospects: &Prospects,
+    arrivals_max: usize,
+) -> Vec<PlacementStep> {
+    plan_placement(config, prospects, &|_| 40, arrivals_max)
 }
 
 /// Runs the placer until it is done, as if every copy arrived. Returns the number of added copies too.
 fn settled(config: &Configuration, lost: &[u128]) -> (Configuration, usize) {
     let (mut config, mut added) = (config.clone(), 0);
     for _ in 0..1_000 {
-        let steps = plan_placement(&config, &prospects(&config, lost), 4);
+        let steps = next_steps(&config, &prospects(&config, lost), 4);
         if steps.is_empty() {
             return (config, added);
         }
@@ -118,7 +128,7 @@ fn shards_without_a_quorum_do_not_hold_up_the_repair_of_others() {
     config = after(&config, &away(lost));
     // No copy arrives.
     for _ in 0..40 {
-        let steps = plan_placement(&config, &prospects(&config, &[lost]), 1);
+        let steps = next_steps(&config, &prospects(&config, &[lost]), 1);
         if !steps.is_empty() {
             config = after(&config, &ConfigCommand::Place(steps));
         }
@@ -145,11 +155,11 @@ fn zone_that_commits_needs_a_copy_first() {
 #[test]
 fn copy_is_replaced_only_once_its_server_is_lost_and_dropped_only_once_replaced() {
     let config = after(&grown(&filled(&zoned("aaa"), 1, &with_copies(3)), "a"), &away(3));
-    assert_eq!(plan_placement(&config, &prospects(&config, &[]), 4), []);
-    let steps = plan_placement(&config, &prospects(&config, &[3]), 4);
+    assert_eq!(next_steps(&config, &prospects(&config, &[]), 4), []);
+    let steps = next_steps(&config, &prospects(&config, &[3]), 4);
     let config = after(&config, &ConfigCommand::Place(steps));
     assert_eq!(loads(&config), [1, 1, 1, 1]);
-    assert_eq!(plan_placement(&config, &prospects(&config, &[3]), 4), []);
+    assert_eq!(next_steps(&config, &prospects(&config, &[3]), 4), []);
     let (log, observed_version) = (config.last_log, config.version);
     let early = PlacementStep { log, node: node(1), kind: StepKind::Drop, observed_version };
     assert_unchanged(&config, &ConfigCommand::Place(vec![early]));
@@ -162,14 +172,77 @@ fn copy_is_replaced_only_once_its_server_is_lost_and_dropped_only_once_replaced(
 fn shard_without_a_quorum_stays_where_it_is() {
     let config = grown(&filled(&zoned("aaa"), 1, &with_copies(3)), "aa");
     let config = after(&after(&config, &away(2)), &away(3));
-    assert_eq!(plan_placement(&config, &prospects(&config, &[2, 3]), 4), []);
+    assert_eq!(next_steps(&config, &prospects(&config, &[2, 3]), 4), []);
 }
 
 #[test]
-fn server_without_room_gets_no_copy() {
+fn server_gets_only_the_copies_that_it_has_room_for() {
     let config = grown(&filled(&zoned("aaa"), 8, &with_copies(3)), "a");
-    let prospects = Prospects { receptive: nodes(&[1, 2, 3]), ..Prospects::default() };
-    assert_eq!(plan_placement(&config, &prospects, 4), []);
+    let with_room =
+        |bytes| Prospects { receptive: [(node(4), bytes)].into(), ..Prospects::default() };
+    assert_eq!(next_steps(&config, &with_room(36), 4), []);
+    let config = after(&config, &ConfigCommand::Place(next_steps(&config, &with_room(100), 4)));
+    assert_eq!(loads(&config)[3], 2);
+    assert_eq!(next_steps(&config, &with_room(100), 4), [], "those on their way count too");
+}
+
+#[test]
+fn new_shards_avoid_a_server_that_is_short_of_space() {
+    let config =
+        after(&zoned("aaaa"), &ConfigCommand::SetShortOfSpace { node: node(2), is_short: true });
+    assert_eq!(loads(&filled(&config, 8, &with_copies(3))), [8, 0, 8, 8]);
+}
+
+#[test]
+fn last_server_of_a_third_zone_keeps_its_votes() {
+    let config = filled(&zoned("abbcc"), 4, &with_copies(3));
+    assert!(refused(&config, &leave(1)).to_string().contains("the loss of fewer zones"));
+    // Its successor is lost after the leave has begun.
+    let config = after(&after(&grown(&config, "a"), &leave(1)), &away(6));
+    let (config, _) = settled(&config, &[6]);
+    assert!(config.shards().all(|shard| shard.masters().any(|(id, _)| id == node(1))));
+    let (config, _) = settled(&after(&config, &online(6)), &[]);
+    assert_eq!((zones(&config), loads(&config)[0]), (["abc".into()].into(), 0));
+}
+
+#[test]
+fn brief_outage_during_a_move_does_not_cost_a_zone() {
+    let config = grown(&filled(&zoned("abc"), 2, &with_copies(3)), "b");
+    let steps = next_steps(&config, &prospects(&config, &[]), 4);
+    let log = steps[0].log;
+    let config = after(&after(&config, &ConfigCommand::Place(steps)), &away(1));
+    let (status, observed_version) = (CopyStatus::Online, config.version);
+    let update = CopyUpdate { log, node: node(4), status, observed_version };
+    let (config, _) = settled(&after(&config, &ConfigCommand::SetCopies(vec![update])), &[]);
+    assert!(config.shard_of(log).unwrap().masters().any(|(id, _)| id == node(1)));
+}
+
+#[test]
+fn database_that_commits_in_a_zone_has_three_voters_wherever_its_other_copies_are() {
+    let config = filled(&zoned("aaaaa"), 1, &local(Some(5)));
+    let (spread, _) = settled(&grown(&config, "bb"), &[]);
+    assert_eq!(zones(&spread), ["aaabb".into()].into());
+    for config in [config, spread] {
+        assert_eq!(config.shards().next().unwrap().masters().count(), 3);
+    }
+}
+
+#[test]
+fn resilience_counts_the_failures_that_leave_a_majority() {
+    // A capital letter is a voter whose copy is not complete.
+    let cases = [
+        ("abc", 1, 1),
+        ("aabc", 1, 0),
+        ("aabbc", 2, 1),
+        ("abcde", 2, 2),
+        ("Abc", 0, 0),
+        ("aB", -1, 0),
+    ];
+    for (voters, servers, zones) in cases {
+        let each = (0..voters.len()).map(|at| &voters[at..=at]);
+        let resilience = Resilience::of(each.map(|zone| (Some(zone), zone >= "a")));
+        assert_eq!(resilience, Resilience { voters: voters.len(), servers, zones }, "{voters}");
+    }
 }
 
 #[test]

@@ -23,8 +23,8 @@ fn planned(
 /// The membership after both entries of a joint change.
 fn apply_change(membership: &Membership, change: MembershipChange) -> Membership {
     check(membership, &change);
-    let MembershipChange { voter_set, learners, version } = change;
-    Membership { incoming: voter_set, outgoing: None, learners, version }
+    let MembershipChange { voter_set, announced, learners, version } = change;
+    Membership { incoming: voter_set, outgoing: None, announced, learners, version }
 }
 
 /// Checks that Raft would accept the change, and that every joint quorum intersects all old and new
@@ -216,18 +216,18 @@ fn moving_shard_keeps_old_voters_until_new_ones_catch_up() {
     assert_members(&members, &[1, 2], &[3, 4]);
     let one = after(&moved, &set_copy(&moved, "notes", 3, CopyStatus::Online));
     let members = converged(&one, "notes", &members);
-    assert_eq!(members.incoming.voters, nodes(&[1, 2, 3]), "one copy alone would be too few");
+    assert_eq!(members.incoming.voters, nodes(&[2, 3]), "one voter gives way to another");
     let both = caught_up(&one, "notes");
     let members = converged(&both, "notes", &members);
     assert_members(&members, &[3, 4], &[]);
-    // The move does not wait for a server that is away.
+    // A former voter stands in for a server that is away.
     let d_away = after(&one, &away(4));
     let members = converged(&d_away, "notes", &converged(&moved, "notes", &first));
-    assert_members(&members, &[3], &[4]);
+    assert_members(&members, &[2, 3], &[4]);
 }
 
 #[test]
-fn moving_shard_does_not_wait_for_an_offline_copy() {
+fn former_voter_stands_in_for_an_offline_copy() {
     let (config, first) = demo(&["a", "b", "c", "d"], "a b");
     let moved = after(&config, &configure(&rules(&[("notes", "c d")])));
     let receiving = converged(&moved, "notes", &first);
@@ -241,7 +241,7 @@ fn moving_shard_does_not_wait_for_an_offline_copy() {
     assert_eq!(converged(&neither, "notes", &receiving).incoming, receiving.incoming);
     let one = caught_up(&offline(&moved, 4, true), "notes");
     let members = converged(&one, "notes", &receiving);
-    assert_members(&members, &[3], &[4]);
+    assert_members(&members, &[2, 3], &[4]);
     let both = caught_up(&offline(&one, 4, false), "notes");
     assert_eq!(converged(&both, "notes", &members).incoming.voters, nodes(&[3, 4]));
 }
@@ -254,6 +254,22 @@ fn wiped_server_takes_its_predecessors_vote_in_one_change() {
     assert_members(&members, &[1, 2, 3], &[9]);
     let members = converged(&caught_up(&wiped, "notes"), "notes", &members);
     assert_members(&members, &[1, 2, 9], &[]);
+}
+
+#[test]
+fn server_that_is_wiped_twice_does_not_leave_one_voter() {
+    let (config, first) = demo(&["a", "b"], "a b");
+    let wiped = after(&after(&config, &away(2)), &join(8, "b"));
+    let wiped = after(&after(&wiped, &away(8)), &join(9, "b"));
+    assert_members(&converged(&wiped, "notes", &first), &[1, 2], &[9]);
+}
+
+#[test]
+fn shard_does_not_shrink_to_voters_of_which_one_is_down() {
+    let (config, first) = demo(&["a", "b", "c"], "a b c");
+    let smaller = after(&config, &configure(&rules(&[("notes", "a b")])));
+    assert_eq!(planned(&smaller, "notes", &first, &[2]), None);
+    assert_members(&converged(&smaller, "notes", &first), &[1, 2], &[]);
 }
 
 #[test]

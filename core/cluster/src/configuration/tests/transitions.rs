@@ -42,7 +42,7 @@ fn new_server_replaces_an_away_server_of_the_same_name() {
     let is_kept = changed.servers.contains_key(&node(2));
     assert!(!is_kept, "the old server is removed in the same version");
     let new = &changed.servers[&node(9)];
-    assert_eq!((new.role, new.replaces), (Role::Replica, Some(node(2))));
+    assert_eq!((new.role, &new.replaces[..]), (Role::Replica, &[node(2)][..]));
     assert_eq!(changed.version, config.version.next());
 }
 

@@ -62,6 +62,7 @@ fn copy_reports_follow_the_current_server() {
         let progress = CopyProgress { done, total: 100, ..CopyProgress::from(NodeId(1)) };
         let report = CopyReport {
             applied: Index(5),
+            bytes: 0,
             state: CopyState::Receiving(progress),
             trust: Default::default(),
         };

@@ -68,7 +68,7 @@ fn overlapping_workspaces_do_not_keep_the_wal_from_restarting() {
             oldest.run(&mut fixture, "INSERT INTO t(rowid) VALUES(random())");
             oldest.commit(&mut fixture);
             let synced = fixture.call(EngineCallKind::Sync);
-            assert!(matches!(synced, EngineResponse::Synced(_)), "{synced:?}");
+            assert!(matches!(synced, EngineResponse::Synced(..)), "{synced:?}");
         }
     }
     // 40 MB were written, and a checkpoint is due after 4 MB.

@@ -1,0 +1,231 @@
+//! The rule for votes on running nodes, and the conditions for a shard that has less than it should.
+
+use super::space::has_condition;
+use super::*;
+
+/// A static server for each letter of `zones`, which names its zone. The first `running` form a cluster.
+fn zoned(zones: &str, running: usize) -> World {
+    let mut world = machines(zones.len(), &Defaults::default());
+    for (at, zone) in zones.chars().enumerate() {
+        world[at].config.join.zone = Some(zone.into());
+        world[at].config.timings.replace_after = SECOND * 4;
+    }
+    (0..running).for_each(|at| world.start(at));
+    world.converge(SECOND * 5, &Vec::from_iter(0..running));
+    world.run(SECOND);
+    world
+}
+
+fn copies(count: u8) -> Settings {
+    Settings { copies: Some(count), ..Settings::default() }
+}
+
+fn filled(world: &mut World, settings: &Settings) -> LogId {
+    create_demo_with_table(world, 0, settings);
+    insert_keys(world, 0, 0..10);
+    world.run(SECOND);
+    log(world, 0, "demo")
+}
+
+fn voters(world: &World, at: usize, log: LogId) -> BTreeSet<NodeId> {
+    world.shard(at, log).log().membership().incoming.voters.clone()
+}
+
+fn status_on(world: &World, at: usize, log: LogId, holder: NodeId) -> Option<CopyStatus> {
+    world.config(at).shard_of(log).unwrap().shard.copies.get(&holder).copied()
+}
+
+/// Starts server `at`, and returns its id once it is a member in its zone.
+fn join(world: &mut World, at: usize) -> NodeId {
+    world.start(at);
+    let id = world.id(at);
+    world.wait(SECOND * 10, |w| w.config(1).servers.get(&id).is_some_and(|it| it.zone.is_some()));
+    id
+}
+
+fn begin_leave(world: &mut World, at: usize) {
+    let reply = world.call(at, SECOND * 3, Command::Leave { server: format!("n{at}") });
+    assert_matches!(reply, CommandReply::Done { .. });
+}
+
+#[test]
+fn voters_of_a_zone_do_not_give_way_to_copies_that_cannot_vote() {
+    let mut world = zoned("rrrpppr", 6);
+    let log = filled(
+        &mut world,
+        &Settings { commits_in_zone: true, zone: Some("r".into()), ..copies(3) },
+    );
+    let first = voters(&world, 0, log);
+    for lost in [2, 1] {
+        world.kill(lost);
+        world.run(SECOND * 15);
+        assert_eq!(voters(&world, 0, log), first);
+    }
+    assert_matches!(write(&mut world, 0, insert(10)), Reply::Failed(_));
+    world.start(1);
+    world.wait(SECOND * 15, |w| has_condition(w, 3, "too_few_voters"));
+    let successor = join(&mut world, 6);
+    world.wait(SECOND * 15, |w| voters(w, 0, log) == [w.id(0), w.id(1), successor].into());
+    world.wait(SECOND * 15, |w| !has_condition(w, 3, "too_few_voters"));
+}
+
+#[test]
+fn shard_survives_the_loss_of_a_zone_at_every_moment_of_a_move() {
+    let mut world = zoned("abca", 3);
+    let log = filled(&mut world, &copies(3));
+    let (old, new) = (world.id(0), join(&mut world, 3));
+    begin_leave(&mut world, 0);
+    world.wait(SECOND * 15, |w| {
+        let now = voters(w, 1, log);
+        assert_eq!(now.len(), 3);
+        assert!(now.contains(&old) != now.contains(&new));
+        now.contains(&new) && !w.config(1).servers.contains_key(&old)
+    });
+}
+
+#[test]
+fn leaving_server_keeps_its_vote_if_its_successor_fails_at_the_last_moment() {
+    let mut world = zoned("aaaa", 3);
+    let log = filled(&mut world, &copies(3));
+    let (first, old, new) = (voters(&world, 1, log), world.id(0), join(&mut world, 3));
+    begin_leave(&mut world, 0);
+    world.wait(SECOND * 5, |w| {
+        status_on(w, coordinator(w, 1), log, new) == Some(CopyStatus::Online)
+    });
+    world.kill(3);
+    world.wait(SECOND * 20, |w| has_condition(w, 1, "leave_blocked"));
+    assert_eq!(voters(&world, 1, log), first);
+    world.start(3);
+    world.wait(SECOND * 15, |w| !w.config(1).servers.contains_key(&old));
+    assert!(voters(&world, 1, log).contains(&new));
+}
+
+#[test]
+fn only_voter_finishes_its_transaction_before_its_vote_moves() {
+    let mut world = zoned("aaa", 3);
+    let log = filled(&mut world, &places(&["n0"]));
+    let txn = world.begin(0, TransactionMode::Immediate);
+    configure(&mut world, 0, places(&["n1"]));
+    for key in 10..14 {
+        world.run(SECOND / 2);
+        assert_eq!(world.run_step(0, txn, insert(key)).error(), None);
+    }
+    assert_done(&world.commit(0, txn, None));
+    world.wait(SECOND * 5, |w| w.leads(1, log) && keys(w, 1, log) == rows(0..14));
+}
+
+#[test]
+fn move_to_a_server_that_is_down_keeps_the_former_voter_and_is_reported() {
+    let mut world = zoned("aaa", 3);
+    let log = filled(&mut world, &places(&["n0", "n1"]));
+    world.kill(2);
+    configure(&mut world, 0, places(&["n0", "n2"]));
+    world.wait(SECOND * 15, |w| has_condition(w, 1, "move_blocked"));
+    assert_eq!(voters(&world, 0, log), [world.id(0), world.id(1)].into());
+}
+
+#[test]
+fn copy_that_never_arrives_is_given_up_for_another() {
+    reaches!(CopyStalled);
+    let mut world = zoned("aaaaa", 3);
+    let log = filled(&mut world, &copies(3));
+    world[3].unopenable.extend((1..100).map(|generation| (log, Generation(generation))));
+    let broken = join(&mut world, 3);
+    world.kill(2);
+    world.wait(SECOND * 15, |w| status_on(w, 0, log, broken).is_some());
+    let working = join(&mut world, 4);
+    world.wait(SECOND * 40, |w| voters(w, 0, log).contains(&working));
+    world.wait(SECOND * 5, |w| status_on(w, 0, log, broken).is_none());
+    world.wait(SECOND * 5, |w| has_condition(w, 1, "copy_stalled"));
+}
+
+#[test]
+fn copy_is_not_sent_to_a_disk_that_is_too_small_for_it() {
+    let mut world = zoned("aaaa", 3);
+    let log = filled(&mut world, &copies(3));
+    insert_keys(&mut world, 0, 10..60);
+    // The disk is not short of space, but would be with 100 bytes more.
+    world[3].small_disk = Some(Default::default());
+    space::leave_free(&mut world, 3, 4 * space::RESERVE + 99);
+    let small = join(&mut world, 3);
+    world.kill(2);
+    assert!(!world.until(SECOND * 15, |w| status_on(w, 0, log, small).is_some()));
+    world[3].small_disk = Some(Default::default());
+    world.wait(SECOND * 15, |w| voters(w, 0, log).contains(&small));
+}
+
+#[test]
+fn server_that_has_just_failed_does_not_become_the_tie_breaker() {
+    let mut world = zoned("aaa", 3);
+    let owner = coordinator(&world, 0);
+    let (other, third) = ((owner + 1) % 3, (owner + 2) % 3);
+    let names = [owner, other].map(|at| format!("n{at}"));
+    let settings =
+        Settings { write_quorum: QuorumRule::Count(1), ..places(&[&names[0], &names[1]]) };
+    filled(&mut world, &settings);
+    [owner, third].into_iter().for_each(|at| world.block(other, at));
+    change(&mut world, owner, ConfigCommand::SetTieBreakers(vec![names[1].clone()]));
+    world.run(SECOND * 8);
+    assert_done(&write(&mut world, owner, insert(10)));
+}
+
+#[test]
+fn new_shard_starts_again_if_its_tie_breaker_had_just_lost_its_disk() {
+    reaches!(ShardRestarted);
+    let mut world = zoned("aaa", 3);
+    let at = coordinator(&world, 0);
+    let lost = (at + 1) % 3;
+    let names = [lost, at].map(|at| format!("n{at}"));
+    world.kill(lost);
+    let rules = DatabaseRules { settings: places(&[&names[0], &names[1]]), ..Default::default() };
+    change(&mut world, at, create_demo(rules));
+    world.launch(&names[0], Defaults::default());
+    world.run(SECOND * 15);
+    assert_done(&write(&mut world, at, sql(TABLE, &[])));
+}
+
+#[test]
+fn new_shard_accepts_no_write_until_its_start_is_recorded() {
+    let mut world = zoned("aaa", 3);
+    let at = (coordinator(&world, 0) + 1) % 3;
+    let rules = DatabaseRules { settings: places(&[&format!("n{at}")]), ..Default::default() };
+    change(&mut world, at, create_demo(rules));
+    world.partition(&[at], &[(at + 1) % 3, (at + 2) % 3]);
+    world.run(SECOND);
+    assert!(world.leads(at, log(&world, at, "demo")));
+    assert_matches!(write(&mut world, at, sql(TABLE, &[])), Reply::Failed(_));
+    world.heal();
+    world.run(SECOND * 10);
+    assert_done(&write(&mut world, at, sql(TABLE, &[])));
+}
+
+#[test]
+fn missing_copy_is_reported_until_it_is_back() {
+    let mut world = zoned("aaaa", 3);
+    filled(&mut world, &copies(3));
+    world.call(0, SECOND * 3, remove("n2"));
+    world.wait(SECOND * 10, |w| (0..2).all(|at| has_condition(w, at, "too_few_copies")));
+    join(&mut world, 3);
+    world.wait(SECOND * 10, |w| w.node(0).conditions().is_empty());
+}
+
+#[test]
+fn lost_zone_is_reported_although_its_copy_is_replaced() {
+    let mut world = zoned("bbcca", 5);
+    filled(&mut world, &copies(3));
+    world.kill(4);
+    world.wait(SECOND * 25, |w| has_condition(w, 0, "too_few_zones"));
+    world.start(4);
+    world.wait(SECOND * 15, |w| w.node(0).conditions().is_empty());
+}
+
+#[test]
+fn zone_that_holds_a_quorum_is_reported() {
+    let mut world = zoned("aabca", 5);
+    world.wait(SECOND * 10, |w| has_condition(w, 2, "zone_holds_quorum"));
+    let mut world = zoned("aabbc", 5);
+    filled(&mut world, &copies(3));
+    assert!(!world.until(SECOND * 5, |w| !w.node(0).conditions().is_empty()));
+    configure(&mut world, 0, copies(4));
+    world.wait(SECOND * 10, |w| has_condition(w, 2, "zone_holds_quorum"));
+}
