@@ -9,8 +9,8 @@ use quorate_core::sql::Position;
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use super::Checks;
-use super::ShardKey;
 use super::quorum::copies_needed;
+use super::{ShardKey, votes};
 use crate::disk::{Directory, Disks, ShadowLog};
 use crate::outcome::{CheckResult, Violation, ensure};
 
@@ -234,6 +234,7 @@ impl Checks {
     /// - `replica-votes`: a new voter is not a master on which the shard is placed.
     /// - `voter-dropped`: a removed voter is still such a master. Being unreachable must not cost a
     ///   master its vote.
+    /// - The violations of [`votes::check_voter_count`].
     pub(crate) fn check_shard_membership(
         &self,
         node: NodeId,
@@ -253,7 +254,9 @@ impl Checks {
             );
             return Err(Violation::new("membership-of-uncommitted-version", detail));
         };
-        let Some(masters) = masters(config, log) else { return Ok(()) };
+        let Some((shard, masters)) = config.shard_of(log).zip(masters(config, log)) else {
+            return Ok(());
+        };
         let (old, new) = (&before.incoming.voters, &after.incoming.voters);
         if let Some(added) = new.difference(old).find(|id| !masters.contains(id)) {
             let detail = format!(
@@ -263,6 +266,7 @@ impl Checks {
             );
             return Err(Violation::new("replica-votes", detail));
         }
+        votes::check_voter_count(shard, old, new)?;
         if let Some(dropped) = old.difference(new).find(|id| masters.contains(id)) {
             let detail = format!(
                 "{node:?} removes voter {dropped:?} from {log:?}, but it is still a master of the \
@@ -324,6 +328,7 @@ impl Checks {
 
     /// Checks a write acknowledged by the owner that runs on `directory`. Reports:
     /// - `replied-before-commit`: the entry is not committed.
+    /// - `write-before-start`: the shard is new, and could still start again without the write.
     /// - `acknowledged-below-quorum`: fewer voters than the write quorum have the entry on disk.
     ///   Voters that had it when it was committed count too, because a retry may be answered after
     ///   they have left.
@@ -350,6 +355,13 @@ impl Checks {
             );
             return Err(Violation::new("replied-before-commit", detail));
         }
+        let history =
+            cluster.and_then(|it| self.config_ledger(it)).filter(|it| !it.is_continuation());
+        let start = history
+            .and_then(|it| it.last_config_with(log)?.shard_of(log)?.shard.bootstrap.as_ref());
+        ensure(start.is_none_or(|it| it.led || it.origin.is_some()), "write-before-start", || {
+            format!("{node:?} acknowledges entry {} of {log:?}, which has {start:?}", at.index)
+        })?;
         if asynchronous || in_base {
             return Ok(());
         }

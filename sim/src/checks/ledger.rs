@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_core::configuration::{ConfigCommand, Configuration, RemoveReason};
-use quorate_core::node::decode_command;
+use quorate_core::node::{ShardName, decode_command};
 use quorate_core::raft::{Entry, Membership, Payload, Snapshot};
 use quorate_core::shard::StageId;
 use quorate_core::sql::Position;
@@ -74,9 +74,11 @@ pub(crate) struct Ledger {
 }
 
 /// The static owner of each shard that has one.
-fn static_owners(config: &Configuration) -> BTreeMap<LogId, String> {
+fn static_owners(config: &Configuration) -> BTreeMap<ShardName, String> {
     let shards = config.shards();
-    shards.filter_map(|shard| Some((shard.shard.log, shard.shard.owner.clone()?))).collect()
+    shards
+        .filter_map(|shard| shard.shard.owner.clone().map(|owner| (shard.into(), owner)))
+        .collect()
 }
 
 /// Whether an operator command is allowed to change static owners.
@@ -94,16 +96,17 @@ fn may_change_owners(command: &ConfigCommand) -> bool {
 }
 
 fn check_static_owners_kept(
-    owners: &BTreeMap<LogId, String>,
+    owners: &BTreeMap<ShardName, String>,
     after: Option<&Configuration>,
     command: &ConfigCommand,
 ) -> CheckResult {
     let Some(after) = after else { return Ok(()) };
-    for (log, owner) in owners {
-        let current = after.shard_of(*log).and_then(|shard| shard.shard.owner.as_ref());
+    for (name, owner) in owners {
+        let current =
+            after.shard(&name.database, &name.shard).and_then(|shard| shard.shard.owner.as_ref());
         ensure(current == Some(owner), "static-owner-replaced", || {
             format!(
-                "the static owner of {log:?} changed from {owner} to {current:?} after {command:?}"
+                "the static owner of {name} changed from {owner} to {current:?} after {command:?}"
             )
         })?;
     }
@@ -440,6 +443,7 @@ impl Ledger {
             let copies = config.shard_of(log).into_iter().flat_map(|it| it.shard.copies.values());
             copies.filter(|status| status.is_complete()).count()
         };
+        self.history.last().map_or(Ok(()), |before| super::votes::check_drops(before, after))?;
         after.shards().try_for_each(|shard| {
             let log = shard.shard.log;
             let had = self.history.last().map_or(0, |before| complete(before, log));

@@ -31,6 +31,7 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transactions;
+pub(crate) mod votes;
 pub(crate) mod workloads;
 
 pub(crate) use backup::{Location, StoredTimeline};

@@ -28,6 +28,7 @@ use super::owner_commands::{is_owner_command, restore_as_write};
 use super::{ProcessId, SimEvent, World};
 use crate::checks::copies::OnlineGrant;
 use crate::checks::transactions::{Ending, Transcript};
+use crate::checks::votes;
 use crate::checks::workloads::RequestRecord;
 use crate::checks::{DIALS_MAX, PENDING_MAX, RequestKey, check_bound};
 use crate::checks::{OperationIntent, ShardKey};
@@ -613,6 +614,10 @@ impl World {
                             "{node:?} changes the members of {log:?} in term {term}, but the last committed entry has term {committed:?}"
                         )
                     })?;
+                    let proposed = self.disks.get(dir).written(log).and_then(|it| it.membership());
+                    if let Some((ledger, membership)) = ledger.zip(proposed) {
+                        votes::check_acknowledged(&self.disks, ledger, node, membership)?;
+                    }
                 }
                 DeferredCheck::LogDropped(log) => {
                     let Some(cluster) = cluster else { continue };
