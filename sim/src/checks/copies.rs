@@ -233,7 +233,7 @@ impl Checks {
     /// - `membership-of-uncommitted-version`: the change is based on an uncommitted configuration.
     /// - `replica-votes`: a new voter is not a master on which the shard is placed.
     /// - `voter-dropped`: a removed voter is still such a master. Being unreachable must not cost a
-    ///   master its vote.
+    ///   master its vote, unless the shard has more of them than it has votes.
     /// - The violations of [`votes::check_voter_count`].
     pub(crate) fn check_shard_membership(
         &self,
@@ -267,7 +267,9 @@ impl Checks {
             return Err(Violation::new("replica-votes", detail));
         }
         votes::check_voter_count(shard, old, new)?;
-        if let Some(dropped) = old.difference(new).find(|id| masters.contains(id)) {
+        if let Some(dropped) = old.difference(new).find(|id| masters.contains(id))
+            && masters.len() <= votes::wanted_voters(shard)
+        {
             let detail = format!(
                 "{node:?} removes voter {dropped:?} from {log:?}, but it is still a master of the \
                  shard in configuration version {}: {before:?} -> {after:?}",
