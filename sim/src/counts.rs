@@ -78,6 +78,8 @@ counts! {
     SnapshotsRefused = "directory-snapshots-refused",
     /// A disk was wiped.
     Wipes = "wipes",
+    /// Running servers destroyed for good.
+    ServersLost = "servers-lost",
     /// An operator ran an unsafe recovery after a loss of quorum.
     Recoveries = "recoveries",
     /// A disk stopped accepting writes.

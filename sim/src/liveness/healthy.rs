@@ -1,8 +1,9 @@
 //! The state in which every run within its fault budget must end.
 //!
-//! Each group forms one cluster, whose configuration lists exactly the running servers. In every
-//! log the masters vote, and no change is in progress. Every copy is `ONLINE` and has the committed
-//! content. No server reports a problem.
+//! Each group forms one cluster, whose configuration lists the running servers, and the lost ones
+//! that the operator has not removed. In every log the masters vote, and no change is in progress. Every
+//! copy on a running server is `ONLINE` and has the committed content. Each server reports the
+//! [gaps] that the cluster cannot close, and no other problem.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +12,10 @@ use quorate_core::node::Cause;
 use quorate_core::raft::VoterSet;
 use quorate_core::{LogId, NodeId, Standing, State};
 
-use super::{Observation, RunningServer};
+use super::{Observation, RunningServer, gaps};
 use crate::checks::Ledger;
 use crate::checks::copies::masters;
+use crate::checks::votes::wanted_voters;
 use crate::hash::mix;
 use crate::world::Probe;
 
@@ -48,12 +50,20 @@ pub(crate) fn check(
     let mut health = Health::default();
     for servers in observation.groups.values() {
         let config = check_cluster(observation, servers, &mut health)?;
+        let mut gaps = BTreeSet::from_iter(gaps::of_cluster(config));
         for shard in config.shards() {
-            check_shard(observation, servers, shard, &mut health)?;
+            let voters = check_shard(observation, servers, shard, &mut health)?;
+            gaps.extend(gaps::of_shard(shard, &voters));
         }
         for RunningServer { host, status, .. } in servers {
-            let alarm = status.conditions.iter().find(|it| !is_injected(&it.cause));
-            require!(alarm.is_none(), "host {host} is healthy, but reports {alarm:?}");
+            let alarms =
+                Vec::from_iter(status.conditions.iter().filter(|it| !is_injected(&it.cause)));
+            let reported =
+                BTreeSet::from_iter(alarms.iter().map(|it| (it.kind().code, it.subject.clone())));
+            require!(
+                reported == gaps,
+                "host {host} should report {gaps:?}, but reports {alarms:?}"
+            );
         }
     }
     Ok(health)
@@ -73,7 +83,10 @@ fn check_cluster<'a>(
     for (id, listed) in &config.servers {
         let is_running = servers.iter().any(|server| server.id() == *id);
         require!(
-            is_running && listed.status == ServerStatus::Online,
+            match listed.status {
+                ServerStatus::Online => is_running,
+                ServerStatus::Away => observation.lost.contains(id),
+            },
             "{id:?} '{}' is listed as {:?} (running: {is_running})",
             listed.name,
             listed.status
@@ -109,7 +122,8 @@ fn check_log(
     };
     require!(masters.contains(leader), "the last leader of {log:?}, {leader:?}, is not a master");
     let chosen = config.tie_breakers.iter().filter_map(|name| Some(config.by_name(name)?.0));
-    let chosen = chosen.into_iter().find(|id| masters.contains(id));
+    let may_decide = |id: &NodeId| masters.contains(id) && servers.iter().any(|it| it.id() == *id);
+    let chosen = chosen.into_iter().find(may_decide);
     for RunningServer { host, directory, .. } in servers {
         if !members.contains(&directory.node) {
             continue;
@@ -132,10 +146,11 @@ fn check_log(
         }
         let VoterSet { voters, tie_breaker } = &membership.incoming;
         let is_expected = !membership.is_joint()
+            && membership.announced.is_none()
             && voters == masters
             && members.iter().all(|id| membership.contains(*id))
             && (log != LogId::CONFIGURATION || membership.members().len() == members.len())
-            && tie_breaker.is_some_and(|id| chosen.map_or(masters.contains(&id), |it| it == id));
+            && tie_breaker.is_some_and(|id| chosen.map_or(may_decide(&id), |it| it == id));
         require!(
             is_expected,
             "{log:?} has {membership:?}, but its servers are {members:?}, its masters {masters:?}, \
@@ -146,19 +161,25 @@ fn check_log(
     Ok(*leader)
 }
 
+/// Returns the voters.
 fn check_shard(
     observation: &Observation<'_>,
     servers: &[RunningServer<'_>],
     shard: ShardRef<'_>,
     health: &mut Health,
-) -> Result<(), Problem> {
+) -> Result<BTreeSet<NodeId>, Problem> {
     let (config, log) = (shard.config, shard.shard.log);
     let Some(ledger) = observation.ledgers.shard(config.cluster, log) else {
         return Err(format!("{log:?} ({}/{}) has not started", shard.database_name, shard.name));
     };
     super::placement::misplacement(shard).map_or(Ok(()), Err)?;
     let members = shard.servers().map(|(id, _)| id).collect();
-    let masters = masters(config, log).unwrap_or_default();
+    let eligible = masters(config, log).unwrap_or_default();
+    let masters = BTreeSet::from_iter(shard.masters().map(|(id, _)| id));
+    require!(
+        masters.is_subset(&eligible) && masters.len() == wanted_voters(shard).min(eligible.len()),
+        "{log:?} is placed on the masters {eligible:?}, but {masters:?} are to vote"
+    );
     check_log(ledger, config, servers, (&members, &masters), health)?;
     for server @ RunningServer { host, directory, .. } in servers {
         health.probes.push((*host, config.cluster, log));
@@ -186,5 +207,5 @@ fn check_shard(
             ledger.content.position()
         );
     }
-    Ok(())
+    Ok(masters)
 }

@@ -5,12 +5,13 @@
 //! committed logs, and the replies to status requests and probe writes.
 
 pub(crate) mod electability;
+mod gaps;
 pub(crate) mod healthy;
 pub(crate) mod outages;
 mod placement;
 pub(crate) mod service;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{ClusterId, NodeId, Status};
 
@@ -49,6 +50,8 @@ pub(crate) struct Observation<'a> {
     pub ledgers: &'a Checks,
     /// Whether the hosts have engines. Without them, no shard is ever opened.
     pub has_engines: bool,
+    /// The servers that are gone for good, and that the operator leaves in the configuration.
+    pub lost: BTreeSet<NodeId>,
 }
 
 #[cfg(test)]
@@ -57,6 +60,7 @@ mod tests {
     fn checks_cannot_look_into_a_node() {
         let sources = [
             include_str!("electability.rs"),
+            include_str!("gaps.rs"),
             include_str!("healthy.rs"),
             include_str!("outages.rs"),
             include_str!("service.rs"),

@@ -1,14 +1,16 @@
 //! Where the copies of a healthy cluster must have ended up.
 
 use quorate_core::NodeId;
-use quorate_core::configuration::{PlacementEntry, Role, Server, ShardRef};
+use quorate_core::configuration::{PlacementEntry, Role, Server, ServerStatus, ShardRef};
 
 /// Describes what the cluster should still change about a shard that has a number of copies.
 pub(super) fn misplacement(shard: ShardRef<'_>) -> Option<String> {
     let (config, settings, log) = (shard.config, &shard.database.settings, shard.shard.log);
     let wanted = shard.wanted_copies()?;
     let is_eligible = |server: &Server| {
-        !server.is_leaving && shard.database.configured_role(server) == Role::Master
+        server.status == ServerStatus::Online
+            && !server.is_leaving
+            && shard.database.configured_role(server) == Role::Master
     };
     let eligible = config.servers.iter().filter(|(_, server)| is_eligible(server));
     let (holders, others): (Vec<_>, Vec<_>) =
@@ -22,6 +24,15 @@ pub(super) fn misplacement(shard: ShardRef<'_>) -> Option<String> {
     }
     if holders.len() != wanted {
         return None;
+    }
+    // Only a voter may take over from a voter.
+    let at_home = holders.iter().chain(&others).filter(|(_, it)| settings.is_at_home(it)).count();
+    let mut lost = shard.servers().filter(|(_, server)| server.status == ServerStatus::Away);
+    let has_named = movable().count() < wanted;
+    if let Some((_, server)) = lost.find(|(node, _)| is_movable(*node))
+        && (!settings.commits_in_zone || at_home >= 3 && !has_named)
+    {
+        return Some(format!("{log:?} keeps its copy on the lost server {}", server.name));
     }
     if shard.shard.is_moving && shard.shard.copies.values().all(|status| status.is_complete()) {
         return Some(format!("the move of {log:?} has not been reported as ended"));

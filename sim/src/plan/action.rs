@@ -224,6 +224,8 @@ pub enum Action {
     CrashAt { host: usize, moment: CrashPoint, skip: u32, down: u64 },
     /// Wipes a disk. The host restarts as a new node with the same name.
     Wipe { host: usize, down: u64 },
+    /// Destroys a host. It never starts again.
+    Lose { host: usize },
     /// Makes a file-system backup of a data directory.
     BackUp { host: usize },
     /// Rolls a data directory back to backup number `copy` (0 is the most recent), provided that
@@ -344,6 +346,7 @@ impl Action {
             | Self::CrashAt { host, .. }
             | Self::Install { host, .. }
             | Self::Wipe { host, .. }
+            | Self::Lose { host }
             | Self::BackUp { host }
             | Self::Restore { host, .. }
             | Self::Clone { host }

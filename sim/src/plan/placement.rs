@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use super::Action;
+use super::schedule::ActionGenerator;
 use crate::random::{RngStream, SimRng};
 
 /// The zones that hosts may have.
@@ -18,6 +20,8 @@ pub struct PlacementPlan {
     pub replace_after: Duration,
     /// Whether the operator recovers the shards that have a copy on a server that is away.
     pub recovers_shards: bool,
+    /// The hosts whose finite disks are several times as large as the others, as a bit mask.
+    pub large_disks: u64,
 }
 
 impl PlacementPlan {
@@ -34,6 +38,35 @@ impl PlacementPlan {
             copies: [(); 4].map(|()| rng.pick(&[1, 2, 2, 3, 3, 3, 4])),
             replace_after: Duration::from_millis(rng.pick(&[0, 1_000, 5_000])),
             recovers_shards: rng.one_in(4),
+            large_disks: 0,
+        }
+    }
+}
+
+impl ActionGenerator<'_> {
+    /// Schedules the faults that placement exists for: servers that are lost for good, outages of a whole
+    /// zone, and a server on which no copy can arrive.
+    pub(super) fn placement_faults(&mut self) {
+        let plan = self.plan;
+        let Some(placement) = plan.placement.as_ref().filter(|_| plan.script.is_empty()) else {
+            return;
+        };
+        for _ in 0..self.rng.below(3) {
+            let (at, host) = (self.rng.below(plan.faults_until), self.host());
+            self.push(at, Action::Lose { host });
+        }
+        for _ in 0..self.rng.below(3) {
+            let (at, zone) = (self.rng.below(plan.faults_until), self.rng.pick(&ZONES));
+            let in_zone =
+                (0..self.hosts).filter(|host| placement.zones.get(*host) == Some(&Some(zone)));
+            let (hosts, down) = (in_zone.map(|host| 1 << host).sum(), self.duration());
+            if hosts != 0 {
+                self.push(at, Action::Crash { hosts, power: true, down });
+            }
+        }
+        if self.rng.one_in(4) {
+            let (at, host) = (self.rng.below(plan.faults_until) / 2, self.host());
+            self.push(at, Action::FillDisk { host, lasts: plan.faults_until - at });
         }
     }
 }

@@ -85,6 +85,13 @@ impl Profile {
                 plan = Self::Churn.plan(seed);
                 plan.placement =
                     plan.databases.as_ref().map(|_| PlacementPlan::draw(seed, plan.hosts.len()));
+                let mut space = SimRng::new(!seed, RngStream::Space);
+                if let (Some(placement), Some(databases)) =
+                    (&mut plan.placement, &mut plan.databases)
+                    && space.one_in(3)
+                {
+                    (databases.disk_bytes, placement.large_disks) = (Some(48_000), space.bits());
+                }
                 return plan;
             }
             Self::Crash => "pause long-pause crash crash-at-write crash-many",

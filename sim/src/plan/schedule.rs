@@ -58,6 +58,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     generator.reseed(0x5bac, RngStream::Space).space_takers();
     generator.reseed(1, RngStream::Merges).merges();
     generator.reseed(1, RngStream::Liveness).permanent_faults();
+    generator.reseed(0x105e, RngStream::Placement).placement_faults();
     generator.reseed(0x0bad, RngStream::Faults).upgrades();
     generator.actions
 }
@@ -437,7 +438,7 @@ mod tests {
         let kinds = "Partition Pause Crash CrashAt Wipe BackUp Restore Clone FailDisk SlowDisk \
                      Drift Jump SlowLinks Reset Request FillDisk TakeSpace SlowEngines HangEngines \
                      CorruptCopy DamageCopy CorruptLog Trigger Configure AddShard DropShard SetOwner \
-                     SetOffline StartSnapshot BackUp( Restore( Sync(";
+                     SetOffline StartSnapshot Lose BackUp( Restore( Sync(";
         for kind in kinds.split(' ') {
             assert!(all.contains(kind), "{kind} is never drawn");
         }

@@ -106,6 +106,7 @@ impl Words<'_> {
             Action::Wipe { down, .. } => {
                 format!("{name} loses its disk and restarts after {}", duration(down))
             }
+            Action::Lose { .. } => format!("{name} is lost for good"),
             Action::BackUp { .. } => format!("the data directory of {name} is backed up"),
             Action::Restore { .. } => {
                 format!("the data directory of {name} is rolled back, if its peers can detect that")

@@ -8,11 +8,10 @@
 //! Most plans skip the faults that would exceed the budget. The others inject some of them.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use quorate_core::configuration::{Configuration, ServerStatus};
 use quorate_core::raft::{Membership, VoterSet};
-use quorate_core::{ClusterId, LogId, NodeId};
+use quorate_core::{LogId, NodeId};
 
 use super::World;
 use crate::checks::copies::masters;
@@ -44,17 +43,6 @@ enum Integrity {
     Damaged,
     Intact,
 }
-
-/// The initial voters of shards that have never held their log.
-#[derive(Default, Debug)]
-pub(super) struct InitialVoters {
-    /// Those that may still initialize it.
-    pending: BTreeSet<Voter>,
-    /// Those that have lost that right with their placement. Only a leader can give them the log.
-    excluded: BTreeSet<Voter>,
-}
-
-type Voter = (ClusterId, LogId, NodeId);
 
 impl World {
     /// Whether to inject `fault`. Notes it if it exceeds the budget.
@@ -153,79 +141,6 @@ impl World {
             && keeps_future_quorums(self, config, &integrity)
     }
 
-    /// Checks the budget after a cluster's configuration has changed. Removing a server or moving a
-    /// shard can leave too few copies to outweigh an earlier fault.
-    pub(super) fn review_budget(&mut self, cluster: ClusterId) {
-        self.review_initial_voters(cluster);
-        let config = self.checks.config(cluster).filter(|it| it.dissolved_into.is_none());
-        // A wiped server forms a new cluster, which needs all of them again even if it absorbs the old.
-        let remaining = self.plan.starting().filter(|it| !self.hosts[it.index].is_gone).count();
-        let lacks_servers = |it: &Configuration| {
-            !it.expect_met && !it.absorbed.is_empty() && remaining < it.defaults.expect as usize
-        };
-        if self.hosts.iter().any(|host| host.is_gone) && config.is_some_and(lacks_servers) {
-            return self.exceed_budget("a new cluster that expects more servers than are left");
-        }
-        if self.has_lost_or_damaged && config.is_some_and(is_recovering) {
-            return self.exceed_budget("the recovery of a shard after a lasting fault");
-        }
-        if config.is_some_and(|config| self.has_chosen_lost_tie_breaker(config)) {
-            return self.exceed_budget("the choice of a tie-breaker that has just been lost");
-        }
-        let integrity = |node, log| self.integrity(node, log);
-        if self.budget_exceeded_by.is_none()
-            && self.has_lost_or_damaged
-            && config.is_some_and(|config| !keeps_future_quorums(self, config, &integrity))
-        {
-            self.exceed_budget("a smaller membership after a lasting fault");
-        }
-    }
-
-    /// Checks the budget if a voter has lost its placement before it ever held the log.
-    fn review_initial_voters(&mut self, cluster: ClusterId) {
-        let Some(config) = self.checks.config(cluster) else { return };
-        let pending = BTreeSet::from_iter(config.shards().flat_map(|shard| {
-            let voters = shard.shard.bootstrap.iter().flat_map(|it| &it.pending_voters);
-            voters.map(move |node| (cluster, shard.shard.log, *node))
-        }));
-        let mut voters = std::mem::take(&mut self.initial_voters);
-        let lacks_log = |(_, log, node): &Voter| !self.holds_log(*node, *log);
-        let is_unplaced = |(_, log, node): &Voter| {
-            config.shard_of(*log).is_some_and(|it| !it.shard.copies.contains_key(node))
-        };
-        let ended = voters.pending.extract_if(.., |it| it.0 == cluster && !pending.contains(it));
-        let excluded = Vec::from_iter(ended.filter(is_unplaced).filter(lacks_log));
-        voters.pending.extend(pending);
-        voters.excluded.retain(lacks_log);
-        self.initial_voters = voters;
-        let is_tolerated =
-            |world: &Self| world.keeps_quorums(config, &|node, log| world.integrity(node, log));
-        let is_at_risk = self.has_lost_or_damaged && !excluded.is_empty() && is_tolerated(self);
-        self.initial_voters.excluded.extend(excluded);
-        if is_at_risk && !is_tolerated(self) {
-            self.exceed_budget("the removal of a new shard's voter after a lasting fault");
-        }
-    }
-
-    fn holds_log(&self, node: NodeId, log: LogId) -> bool {
-        let mut own = self.directories().filter(|it| it.node == node);
-        own.any(|it| it.written(log).is_some_and(|written| written.membership().is_some()))
-    }
-
-    /// Whether a quorum now depends on a tie-breaker that the operator has named before its loss could be
-    /// noticed. Losing it a moment later would have exceeded the budget too.
-    fn has_chosen_lost_tie_breaker(&self, config: &Configuration) -> bool {
-        let is_unnoticed = |node: NodeId| {
-            let mut heard = self.hosts.iter().filter_map(|host| host.last_received.get(&node));
-            self.integrity(node, LogId::CONFIGURATION) == Integrity::Lost
-                && heard
-                    .any(|at| Duration::from_nanos(self.now - at) <= self.plan.timings.election_max)
-        };
-        let mut chosen = config.tie_breakers.iter().filter_map(|name| config.by_name(name));
-        chosen.any(|(node, _)| is_unnoticed(node))
-            && !self.keeps_quorums(config, &|node, log| self.integrity(node, log))
-    }
-
     /// Checks that every damaged value can still be outvoted. A copy that has fallen behind the compacted
     /// log has no vote, and one that was fetched in the meantime is no more evidence than its donor.
     pub(super) fn review_damaged_values(&mut self) {
@@ -289,13 +204,6 @@ impl World {
         config: &Configuration,
         integrity: &dyn Fn(NodeId, LogId) -> Integrity,
     ) -> bool {
-        let integrity = |node, log| {
-            let is_excluded = self.initial_voters.excluded.contains(&(config.cluster, log, node));
-            if is_excluded && !self.holds_log(node, log) {
-                return Integrity::Lost;
-            }
-            integrity(node, log)
-        };
         logs_of(config).all(|log| {
             let ledger = self.checks.ledger(config.cluster, log);
             let commit = ledger.map(|ledger| ledger.commit()).unwrap_or_default();

@@ -164,7 +164,14 @@ impl World {
             let server = RunningServer { host, directory, status };
             groups.entry(state.plan.credentials).or_default().push(server);
         }
-        Observation { groups, ledgers: &self.checks, has_engines: self.plan.databases.is_some() }
+        let configs = self.checks.ledgers().iter().filter_map(|ledger| ledger.config());
+        let lost = configs.flat_map(|config| self.servers_left_lost(config)).collect();
+        Observation {
+            groups,
+            ledgers: &self.checks,
+            has_engines: self.plan.databases.is_some(),
+            lost,
+        }
     }
 
     /// Whether the cause of a condition is a fault that outlasts the others: a wrong clock, a host

@@ -213,9 +213,6 @@ impl World {
             let after = directory.written_log.cluster.and_then(|c| self.checks.config_ledger(c));
             let removed = after.map_or(0, |l| l.removals()) - removed_before;
             self.counts.add_many(Count::Removals, removed);
-            if let Some(cluster) = directory.written_log.cluster {
-                self.review_budget(cluster);
-            }
             trace_host!(
                 self,
                 host,

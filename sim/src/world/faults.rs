@@ -62,6 +62,12 @@ impl World {
             }
             Action::Install { host, is_new } => self.hosts[host].has_new_release = is_new,
             Action::Wipe { host, down } => self.wipe(host, down)?,
+            Action::Lose { host } => {
+                if self.hosts[host].is_up() && self.stays_away(host, false) {
+                    self.counts.add(Count::ServersLost);
+                    self.kill(host, true, None)?;
+                }
+            }
             Action::BackUp { host } => {
                 if let Some(dir) = self.hosts[host].dir {
                     self.disks.get_mut(dir).back_up();

@@ -1,16 +1,17 @@
 //! The operator's actions after the faults, in a run that is within its budget.
 //!
 //! Operators can ask for a shard that accepts no writes, and can create databases on both sides of a
-//! partition. No server may overrule them, so they take those decisions back. They go by the
-//! committed configuration alone, and repair nothing that a server should repair by itself.
+//! partition. No server may overrule them, so they take those decisions back, by documented steps that
+//! keep all data. They go by the committed logs alone, and repair nothing that a server should repair by
+//! itself.
 
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::{
-    AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, Registration, Role,
-    ServerStatus, Settings, ShardRef,
+    AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, QuorumRule,
+    Registration, Role, Server, ServerStatus, Settings, ShardRef,
 };
-use quorate_core::{ClusterId, Command, DatabaseId, NodeId};
+use quorate_core::{ClusterId, Command, DatabaseId, LogId, NodeId};
 
 use super::World;
 use crate::checks::quorum::copies_needed;
@@ -23,19 +24,26 @@ impl World {
     /// Sends the next command for each group of hosts that needs one.
     pub(super) fn follow_up(&mut self) -> CheckResult {
         for host in 0..self.hosts.len() {
-            if let Some(dir) = self.hosts[host].dir.filter(|dir| self.has_nothing_to_import(*dir)) {
+            if self.hosts[host].dir.is_some_and(|dir| self.has_nothing_to_import(dir)) {
                 // Its refusal asks for a restart with `--new-identity`.
                 self.kill(host, false, None)?;
-                self.disks.get_mut(dir).retire();
-                self.new_directory(host);
-                self.schedule_start(host, MS);
+                self.start_afresh(host);
             }
         }
+        self.add_expected_server();
         let groups = BTreeSet::from_iter(self.hosts.iter().map(|host| host.plan.credentials));
         for group in groups {
             let Some((config, command)) = self.next_command(group) else { continue };
             let members = self.running().filter(|(_, node)| node.cluster() == Some(config.cluster));
-            let hosts = Vec::from_iter(members.map(|(host, _)| host));
+            let hosts = match command {
+                // A merge runs on one master, and is renewed there until it has ended.
+                Command::Merge { .. } => {
+                    let masters =
+                        members.filter(|(_, it)| config.masters().any(|(id, _)| id == it.id()));
+                    Vec::from_iter(masters.map(|(host, _)| host).take(1))
+                }
+                _ => Vec::from_iter(members.map(|(host, _)| host)),
+            };
             if !hosts.is_empty() {
                 let host = self.rng.fault.pick(&hosts);
                 self.issue_command(host, command)?;
@@ -88,19 +96,6 @@ impl World {
                 return Some((config, drop(&reserved.name)));
             }
         }
-        for other in &configs {
-            // Only a single server can bring its databases along, and only under unused names.
-            let is_taken = |name: &&String| {
-                other.servers.len() > 1
-                    || main.databases.contains_key(name)
-                    || configs
-                        .iter()
-                        .any(|it| it.cluster < other.cluster && it.databases.contains_key(name))
-            };
-            if let Some(name) = other.databases.keys().find(is_taken) {
-                return Some((other, drop(name)));
-            }
-        }
         // The other cluster may refuse to import a database whose rules name its servers.
         let mut single =
             configs.iter().chain([&main]).filter(|it| !configs.is_empty() && it.servers.len() == 1);
@@ -118,16 +113,80 @@ impl World {
         if let Some((node, _)) = holders.find(|(node, _)| !running.contains(node)) {
             return Some((main, Command::RemoveServer { server: node.to_string() }));
         }
+        for other in &configs {
+            // Only a single server brings its databases along by itself, and only under unused names.
+            let is_taken =
+                |name: &String| other.servers.len() > 1 || main.databases.contains_key(name);
+            if other.databases.keys().any(is_taken) {
+                let merge = Command::Merge { into: main.cluster };
+                return Some((
+                    other,
+                    other.shards().find_map(set_online).map_or(merge, Command::Change),
+                ));
+            }
+        }
         if !running.iter().all(|node| main.servers.contains_key(node)) {
             return None;
         }
-        if main.servers.len() > running.len() {
+        if main.servers.len() > running.len() + self.servers_left_lost(main).len() {
             return Some((main, removal(main, &running)?));
         }
         let has_clients = self.hosts[0].plan.credentials == group;
         let change = main.shards().find_map(lift_restriction);
         let change = change.or_else(|| self.missing_shard(main).filter(|_| has_clients))?;
         Some((main, Command::Change(change)))
+    }
+
+    /// The lost servers that the operator does not remove, so that the cluster has to do without them. In
+    /// half of the runs that is all of them, provided that the settings allow writes while they are listed.
+    pub(super) fn servers_left_lost(&self, config: &Configuration) -> BTreeSet<NodeId> {
+        let gone = self.hosts.iter().filter(|host| host.is_gone).filter_map(|host| host.dir);
+        let mut lost = BTreeSet::from_iter(gone.map(|dir| self.disks.get(dir).node));
+        lost.retain(|node| {
+            config.servers.get(node).is_some_and(|it| is_kept(config, it) && !it.is_leaving)
+        });
+        let works_without = |log, masters: BTreeSet<NodeId>, rule| {
+            let ledger = self.checks.ledger(config.cluster, log);
+            let voters = ledger.and_then(|it| Some(it.commit_membership.as_ref()?.voters()));
+            let needed = copies_needed(rule, masters.len()).max(masters.len() / 2 + 1);
+            masters.is_disjoint(&lost)
+                || (&masters - &lost).len() >= needed
+                    && voters.is_some_and(|voters| (&masters & &lost).is_subset(&voters))
+        };
+        let is_writable = |shard: ShardRef<'_>| {
+            let masters = shard.masters().map(|(node, _)| node).collect();
+            works_without(shard.shard.log, masters, shard.write_quorum())
+                && !lost.iter().any(|node| shard.is_static_owner(*node))
+        };
+        let masters = config.masters().map(|(node, _)| node).collect();
+        // An upgrade cannot be finalized while a server is away, and a leave may need its place.
+        let stays = self.plan.seed % 8 < 4
+            && self.plan.upgrade.is_none()
+            && config.servers.values().all(|server| !server.is_leaving)
+            && works_without(LogId::CONFIGURATION, masters, QuorumRule::Majority)
+            && config.shards().all(is_writable);
+        if stays { lost } else { BTreeSet::new() }
+    }
+
+    /// Starts a new server in place of a lost one, if a cluster waits for more than are left.
+    fn add_expected_server(&mut self) {
+        let left = self.plan.starting().filter(|it| !self.hosts[it.index].is_gone).count();
+        let mut configs =
+            self.running().filter_map(|(_, node)| self.checks.config(node.cluster()?));
+        let is_needed = configs.any(|it| !it.expect_met && left < it.defaults.expect as usize);
+        drop(configs);
+        if let Some(host) = self.hosts.iter().position(|host| is_needed && host.is_gone) {
+            self.hosts[host].is_gone = false;
+            self.start_afresh(host);
+        }
+    }
+
+    fn start_afresh(&mut self, host: usize) {
+        if let Some(dir) = self.hosts[host].dir {
+            self.disks.get_mut(dir).retire();
+        }
+        self.new_directory(host);
+        self.schedule_start(host, MS);
     }
 
     /// Creates a database or shard that a client uses.
@@ -164,11 +223,34 @@ fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command
         return Some(Command::Change(change));
     }
     let (node, _) = config.servers.iter().find(|(node, server)| {
-        let is_kept = server.registration == Registration::Static
-            || config.defaults.auto_remove == AutoRemove::Never;
-        is_kept && server.status == ServerStatus::Away && !running.contains(node)
+        is_kept(config, server) && server.status == ServerStatus::Away && !running.contains(node)
     })?;
     Some(Command::RemoveServer { server: node.to_string() })
+}
+
+/// Whether the cluster keeps `server` listed while it is down.
+fn is_kept(config: &Configuration, server: &Server) -> bool {
+    server.registration == Registration::Static || config.defaults.auto_remove == AutoRemove::Never
+}
+
+/// Whether a vote has nowhere to go: its zone lacks a server for it.
+fn lacks_server_in_zone(shard: ShardRef<'_>) -> bool {
+    let settings = &shard.database.settings;
+    let staying_in = |zone: Option<&str>| {
+        let servers = shard.config.servers.iter().filter(|(node, server)| {
+            !server.is_leaving
+                && shard.database.role_of(server) == Role::Master
+                && (shard.wanted_copies().is_some() || shard.shard.copies.contains_key(node))
+        });
+        servers.filter(|(_, server)| settings.zone_of(server) == zone).count()
+    };
+    let voting_in = |zone| shard.masters().filter(|(_, it)| settings.zone_of(it) == zone).count();
+    let leaving =
+        shard.masters().filter(|(_, it)| it.is_leaving && shard.wanted_copies().is_some());
+    settings.commits_in_zone && staying_in(settings.zone.as_deref()) < Settings::ZONE_VOTERS_MIN
+        || leaving
+            .map(|(_, it)| settings.zone_of(it))
+            .any(|zone| staying_in(zone) < voting_in(zone))
 }
 
 /// Brings an offline copy back.
@@ -189,6 +271,7 @@ fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
         staying.filter(|(_, it)| shard.database.configured_role(it) == Role::Master).count();
     if copies_needed(shard.write_quorum(), masters.len()) <= masters.len()
         && !masters.is_empty()
+        && !lacks_server_in_zone(shard)
         && shard
             .servers()
             .all(|(_, server)| !server.is_leaving || shard.wanted_copies() <= Some(staying))

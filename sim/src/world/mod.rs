@@ -139,7 +139,6 @@ pub(crate) struct World {
     budget_exceeded_by: Option<&'static str>,
     /// Whether a lasting fault has been injected.
     has_lost_or_damaged: bool,
-    initial_voters: budget::InitialVoters,
     compared_damage: damage::ComparedDamage,
     /// Set once the fault-free phase has begun.
     fault_free: Option<FaultFreePhase>,
@@ -214,7 +213,6 @@ impl World {
             service: plan.liveness.map(|liveness| Service::new(liveness, plan.faults_until)),
             budget_exceeded_by: plan.misconfiguration(),
             has_lost_or_damaged: false,
-            initial_voters: budget::InitialVoters::default(),
             compared_damage: damage::ComparedDamage::default(),
             fault_free: None,
             queue,

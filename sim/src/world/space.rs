@@ -66,23 +66,25 @@ impl HostSpace {
 }
 
 impl World {
-    /// The size of every disk until faults end, if they are finite.
-    fn planned_disk_bytes(&self) -> Option<u64> {
-        self.plan.databases.as_ref()?.disk_bytes
+    /// The size of a host's disk until faults end, if it is finite.
+    fn planned_disk_bytes(&self, host: usize) -> Option<u64> {
+        let is_large =
+            self.plan.placement.as_ref().is_some_and(|it| it.large_disks >> host & 1 == 1);
+        Some(self.plan.databases.as_ref()?.disk_bytes? * if is_large { 5 } else { 1 })
     }
 
-    /// The size of every disk, if they are finite.
-    fn disk_bytes(&self) -> Option<u64> {
-        let bytes = self.planned_disk_bytes()?;
+    /// The size of a host's disk, if it is finite.
+    fn disk_bytes(&self, host: usize) -> Option<u64> {
+        let bytes = self.planned_disk_bytes(host)?;
         Some(if self.fault_free.is_some() { AMPLE_BYTES } else { bytes })
     }
 
     /// Measures a host's disk, if it is finite.
     pub(super) fn measure(&mut self, host: usize) -> Option<DiskSpace> {
-        let (total_bytes, dir) = (self.disk_bytes()?, self.hosts[host].dir?);
+        let (total_bytes, dir) = (self.disk_bytes(host)?, self.hosts[host].dir?);
         let directory = self.disks.get(dir);
         let (mut entry_bytes, mut needed_entry_bytes) = (0, 0);
-        let planned = DiskSpace { free_bytes: 0, total_bytes: self.planned_disk_bytes()? };
+        let planned = DiskSpace { free_bytes: 0, total_bytes: self.planned_disk_bytes(host)? };
         let control_entry_bytes = planned.reserve() / CONTROL_ENTRIES_PER_RESERVE;
         let node = self.hosts[host].node.as_ref();
         for (log, stored) in directory.durable.logs.range(LogId(LogId::CONFIGURATION.0 + 1)..) {
