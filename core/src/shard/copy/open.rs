@@ -4,7 +4,7 @@ use super::{CopyContext, CopyState, LocalCopy, PendingEngineCall};
 use crate::engine::{Fault, MetadataRecord};
 use crate::ids::{Generation, Index, Term};
 use crate::marks::sometimes;
-use crate::shard::api::{EngineCallKind, ShardPolicy};
+use crate::shard::api::EngineCallKind;
 use crate::shard::environment::committed_term;
 use crate::shard::identity::CopyIdentity;
 use crate::shard::session::SessionTable;
@@ -13,12 +13,6 @@ use crate::storage::Standing;
 use crate::time::Time;
 
 impl LocalCopy {
-    /// Whether writes must wait until the start of the log is recorded. After a restart, the node's
-    /// configuration may predate that record, but then any content shows that it exists.
-    pub(in crate::shard) fn awaits_start(&self, policy: &ShardPolicy) -> bool {
-        policy.awaits_start && self.position().index == Index::ZERO
-    }
-
     /// When a closed copy is opened again.
     pub(in crate::shard) fn reopens_at(&self) -> Option<Time> {
         let CopyState::Closed { until } = self.state else { return None };

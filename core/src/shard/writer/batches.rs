@@ -86,7 +86,7 @@ impl Writer {
             return false;
         }
         let idle = cx.copy.is_open()
-            && !cx.copy.awaits_start(&cx.env.policy)
+            && !cx.env.policy.awaits_start
             && !cx.handover.are_writes_paused(cx.env.now)
             && !cx.copy.holds_writes(cx.raft)
             && !self.is_restore_waiting()

@@ -153,7 +153,7 @@ impl Writer {
         if !copy.is_open() {
             return unavailable("the copy is being opened");
         }
-        if copy.awaits_start(&env.policy) {
+        if env.policy.awaits_start {
             return unavailable("the cluster has not recorded the start of the new shard yet");
         }
         if let Some(error) = self.space_rejection(raft, env) {

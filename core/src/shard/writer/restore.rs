@@ -70,9 +70,7 @@ impl Writer {
             && !cx.raft.is_transferring()
             && cx.raft.term() == stage.term;
         let busy = self.is_executing() || self.is_sending() || cx.transactions.is_locked();
-        if leads
-            && (busy || cx.copy.awaits_start(&cx.env.policy) || cx.raft.membership().is_joint())
-        {
+        if leads && (busy || cx.env.policy.awaits_start || cx.raft.membership().is_joint()) {
             return;
         }
         let state = match leads {
