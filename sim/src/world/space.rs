@@ -267,6 +267,13 @@ impl World {
         let (log, written) = match call {
             CopyCall::Import { origin, .. } => (origin.log, 0),
             CopyCall::Write { len, .. } => (log, u64::from(*len)),
+            // A restored file may come from another shard, and be much larger.
+            CopyCall::StageUpload { .. }
+            | CopyCall::FinishStage { .. }
+            | CopyCall::InstallStaged { .. } => {
+                let files = self.backups.iter().filter_map(|file| self.plan.tier.read_file(file));
+                (log, files.map(|copy| copy.disk_bytes()).max().unwrap_or(0))
+            }
             _ => (log, 0),
         };
         let copies = self.disks.iter().flat_map(|(_, directory)| directory.copies(log));
