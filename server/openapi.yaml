@@ -377,16 +377,20 @@ paths:
   /db/{db}/backup:
     get:
       operationId: downloadShard
-      summary: Download this node's copy of a shard
+      summary: Download a shard
+      description: The file includes every write that was acknowledged before the request. Otherwise the status is 503.
       x-role: admin
       x-scope: database
-      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      parameters:
+        - $ref: "#/components/parameters/db"
+        - $ref: "#/components/parameters/shard"
+        - { name: allow_stale, in: query, description: Take this node's copy even if it may lack acknowledged writes., schema: { type: boolean }, example: false }
       responses:
         "200":
           description: A SQLite file.
           headers:
             x-quorate-lsn: { description: The last log entry in the file., schema: { type: integer } }
-            x-quorate-may-lack-writes: { description: The copy could not be confirmed to be current., schema: { type: boolean } }
+            x-quorate-may-lack-writes: { description: The copy could not be confirmed to be current. Never true without `allow_stale`., schema: { type: boolean } }
           content: { application/vnd.sqlite3: {} }
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/restore:

@@ -40,13 +40,12 @@ const ACTIONS = {
       return [`Removed server ${name}.`, ...warnings].join(" Warning: ");
     }],
   backup: (target) => [`Download a backup of ${shardName(target)}?`,
-    "This saves this node's copy as a SQLite file. For large databases, prefer the quorate backup command.",
+    "This saves a SQLite file with every acknowledged write. For large databases, prefer the quorate backup command.",
     async () => {
       const response = await request(shardPath(target, "backup"));
       const file = await response.blob();
       save(file, `${shardName(target).replace("/", "-")}.sqlite`);
-      const warning = response.headers.get("x-quorate-may-lack-writes") === "true" ? " It may lack the latest writes." : "";
-      return `Downloaded ${formatBytes(file.size)}, up to entry ${response.headers.get("x-quorate-lsn")}.${warning}`;
+      return `Downloaded ${formatBytes(file.size)}, up to entry ${response.headers.get("x-quorate-lsn")}.`;
     }],
   resync: (target) => [`Resync this node's copy of ${shardName(target)}?`,
     "A full copy is fetched from another server. The current one stays in use until then, and is archived.",

@@ -149,7 +149,10 @@ impl Client {
         let request = request.header("authorization", authorization);
         let response = request.call().map_err(|error| self.transport_failure(&error))?;
         if !response.status().is_success() {
-            self.parse_response::<serde_json::Value>(Ok(response))?;
+            match response.status() {
+                StatusCode::SERVICE_UNAVAILABLE => self.parse_outcome(Ok(response)),
+                _ => self.parse_response::<serde_json::Value>(Ok(response)),
+            }?;
             let problem = format!("the node at {} did not return a backup", self.label);
             return Err(Failure::Refused(problem));
         }

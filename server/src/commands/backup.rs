@@ -1,4 +1,4 @@
-//! `quorate backup`: downloads a node's copy of each shard to an SQLite file.
+//! `quorate backup`: downloads a copy of each shard to an SQLite file.
 
 use std::io::{IsTerminal as _, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -39,14 +39,17 @@ Examples:
   quorate backup world/client_usa usa.sqlite
   quorate backup world world.sqlite          one file per shard, such as world-main.sqlite
 
-The backup is an ordinary SQLite database: a snapshot of the node's copy at one entry of the
-shard's log. The node catches up first. If it cannot confirm that it is up to date, the command
-warns that the newest writes may be missing. The node must hold a copy of every shard to back up.")]
+The backup is an ordinary SQLite database: a snapshot at one entry of the shard's log. It includes
+every write that was acknowledged before the command began. If the node cannot confirm that, for
+example without a quorum, the command fails with exit code 4. Works through any node.")]
 pub(crate) struct Backup {
     /// DB (all shards) or DB/SHARD
     database: String,
     /// Output file, which must not exist yet
     file: PathBuf,
+    /// Take the node's copy even if it may lack acknowledged writes, and warn if so
+    #[arg(long)]
+    allow_stale: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -69,7 +72,7 @@ pub(crate) fn run(args: &Backup) -> Result<(), Failure> {
     for (shard, file) in shards.iter().zip(&files) {
         let context = |failure: Failure| failure.with_context(&format!("{database}/{shard}"));
         let Download { lsn, bytes, may_lack_writes, .. } =
-            fetch(&client, database, shard, file).map_err(context)?;
+            fetch(&client, database, shard, file, args.allow_stale).map_err(context)?;
         let file = file.display();
         // Ignore a closed standard output: the remaining shards must still be backed up.
         let _ =
@@ -79,7 +82,7 @@ pub(crate) fn run(args: &Backup) -> Result<(), Failure> {
         } else if may_lack_writes {
             eprintln!(
                 "warning: {file} may lack the newest writes: the node at {} could not confirm \
-                 that its copy is up to date. Back up again once `quorate status` shows a quorum",
+                 that its copy is up to date",
                 client.label
             );
         }
@@ -106,8 +109,10 @@ pub(super) fn fetch(
     database: &str,
     shard: &str,
     file: &Path,
+    allow_stale: bool,
 ) -> Result<Download<()>, Failure> {
-    let download = client.download(&format!("/db/{database}/backup?shard={shard}"))?;
+    let path = format!("/db/{database}/backup?shard={shard}&allow_stale={allow_stale}");
+    let download = client.download(&path)?;
     let Download { lsn, bytes: total, may_lack_writes, body } = download;
     let write_error =
         |error: io::Error| Failure::Refused(format!("cannot write {}: {error}", file.display()));

@@ -17,6 +17,7 @@ pub(super) fn create(
     name: &str,
     settings: SettingsJson,
     source: &str,
+    allow_stale: bool,
 ) -> Result<String, Failure> {
     let (source, None) = parse_database_name(source)? else {
         return Err(Failure::usage("--from-db takes a whole database, not a shard"));
@@ -27,12 +28,9 @@ pub(super) fn create(
     let (dir, mut files, mut bytes) = (working_dir(None)?, Vec::new(), 0);
     for shard in view.shards.keys() {
         let file = dir.path().join(format!("{shard}.sqlite"));
-        let download = fetch(client, source, shard, &file)?;
+        let download = fetch(client, source, shard, &file, allow_stale)?;
         if download.may_lack_writes {
-            return Err(Failure::NoQuorum(format!(
-                "the node cannot confirm that its copy of {source}/{shard} is up to date; nothing \
-                 was changed"
-            )));
+            eprintln!("warning: {name}/{shard} may lack the newest writes of {source}/{shard}");
         }
         bytes += download.bytes;
         files.push((shard, DatabaseSource::open(&file)?.into_database()?));

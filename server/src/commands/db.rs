@@ -54,6 +54,9 @@ Examples:
         /// Copy the content and settings of this database, which stays in use
         #[arg(long, value_name = "DB", conflicts_with = "from")]
         from_db: Option<String>,
+        /// With --from-db: take the node's copy even if it may lack acknowledged writes
+        #[arg(long, requires = "from_db", conflicts_with = "from")]
+        allow_stale: bool,
         /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
         #[arg(long, value_enum, value_name = "on|off", default_value = "on", ignore_case = true)]
         foreign_keys: Switch,
@@ -165,6 +168,7 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             db_config,
             from,
             from_db,
+            allow_stale,
             foreign_keys,
             placement,
             settings,
@@ -173,7 +177,9 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             let initial = placement.added_to(db_config::read_settings(db_config.as_deref())?);
             let details = match (from, from_db) {
                 (Some(file), _) => create_from(target, name, initial, file)?,
-                (_, Some(source)) => clone::create(&Client::find(target)?, name, initial, source)?,
+                (_, Some(source)) => {
+                    clone::create(&Client::find(target)?, name, initial, source, *allow_stale)?
+                }
                 (None, None) => {
                     let request = CreateRequest { settings: initial, ..CreateRequest::default() };
                     let version = create(&Client::find(target)?, name, &request)?;

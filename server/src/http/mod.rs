@@ -291,7 +291,7 @@ fn router(app: App) -> Router {
         .layer(require(|database| Need::Database(database, UserRole::Writer)));
     let maintenance = Router::new()
         .route("/db/{db}/verify", post(routes::verify::verify))
-        .route("/db/{db}/backup", get(routes::copies::backup))
+        .route("/db/{db}/backup", get(routes::backup::download))
         .route("/db/{db}/usage", get(routes::usage::of_database))
         .route("/db/{db}/snapshot", post(routes::snapshot::snapshot))
         .route("/db/{db}/restore", post(routes::restore::restore))

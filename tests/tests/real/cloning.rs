@@ -5,6 +5,29 @@ use quorate_tests::{
 };
 
 #[test]
+fn clone_of_a_database_without_a_quorum_must_be_allowed_to_be_stale() {
+    let lab = Lab::loopback();
+    let mut nodes = lab.cluster(5);
+    let on = |name, servers: &[&str]| {
+        lab.file(
+            name,
+            &serde_json::json!({ "clusters": { "*": { "servers": servers } } }).to_string(),
+        )
+    };
+    nodes[0].run_ok(&["db", "create", "demo", "--db-config", &on("old", &["n1", "n4", "n5"])]);
+    nodes[0].run_ok(&["sql", "demo", "CREATE TABLE notes AS SELECT 'a note' AS text"]);
+    quorate_tests::await_verified(&nodes[0], "demo");
+    nodes[3].kill();
+    nodes[4].kill();
+    lab.wait_until(&nodes[0], "has recorded the losses", |it| it.with_status("AWAY").len() == 2);
+    let placement = on("new", &["n1", "n2", "n3"]);
+    let clone = ["db", "create", "copy", "--from-db", "demo", "--db-config", &placement];
+    nodes[0].run(&clone).assert(4, &["--allow-stale"]);
+    nodes[0].run(&[&clone[..], &["--allow-stale"]].concat()).assert(0, &["may lack"]);
+    nodes[0].run(&["sql", "copy", "SELECT * FROM notes"]).assert(0, &["a note"]);
+}
+
+#[test]
 fn clone_has_the_shards_settings_and_rows_of_a_database_that_is_being_written() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 2);

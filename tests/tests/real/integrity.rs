@@ -204,7 +204,7 @@ fn an_entry_from_a_wrong_owner_stops_the_shard_and_the_operator_chooses_a_copy()
 
         let files = [0, 1, 2].map(|at| lab.path_string(&format!("{at}.sqlite")));
         for (node, file) in nodes.iter().zip(&files) {
-            node.run_ok(&["backup", "demo/main", file]);
+            node.run_ok(&["backup", "demo/main", file, "--allow-stale"]);
         }
         lab.run_program(0, "sqldiff".as_ref(), &[&files[1], &files[0]]).assert(0, &["money"]);
         let file = &files[chosen];

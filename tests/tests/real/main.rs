@@ -36,6 +36,7 @@ mod driver_urls;
 mod dumps;
 mod examples;
 mod expected_size;
+mod fresh_backups;
 mod full_disks;
 mod full_sync;
 mod gray_failures;

@@ -211,7 +211,9 @@ fn delete_without_quorum_is_not_visible_and_succeeds_later() {
         "the uncommitted delete must not be visible"
     );
     let file = lab.path_string("demo.sqlite");
-    nodes[0].run(&["backup", "demo", &file]).assert(0, &["may lack the newest writes"]);
+    nodes[0]
+        .run(&["backup", "demo", &file, "--allow-stale"])
+        .assert(0, &["may lack the newest writes"]);
     nodes[1].start();
     nodes[2].start();
     eventually("the delete succeeds", SETTLE_TIMEOUT, || {

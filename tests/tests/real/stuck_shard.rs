@@ -56,7 +56,7 @@ fn recover(servers: usize) {
         assert!(code == 4 && has_advice(&output), "{code}: {output}");
     }
 
-    let output = succeed(node, &["backup", "demo", &rescued]);
+    let output = succeed(node, &["backup", "demo", &rescued, "--allow-stale"]);
     assert!(output.contains("as of entry") && output.contains("lacks any writes"), "{output}");
     let output = succeed(node, &["restore", "demo", &rescued, "--yes"]);
     assert!(output.contains("LOST") && output.contains("(2 with writes)"), "{output}");

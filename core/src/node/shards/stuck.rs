@@ -89,13 +89,13 @@ impl StuckShard {
         let copies = Vec::from_iter(copies).join(", ");
         steps.push(match self.copies.len() {
             1 => format!(
-                "To recover, run `quorate backup {name} FILE` on {copies}. The copy may hold \
-                 damaged values; check the file, then run `quorate restore {name} FILE`"
+                "To recover, run `quorate backup {name} FILE --allow-stale` on {copies}. The copy \
+                 may hold damaged values; check the file, then run `quorate restore {name} FILE`"
             ),
             _ => format!(
-                "To recover, run `quorate backup {name} FILE` on each of {copies}. Any copy may \
-                 hold damaged values; `sqldiff FILE1 FILE2` lists the rows that differ. Then run \
-                 `quorate restore {name} FILE` with the right file"
+                "To recover, run `quorate backup {name} FILE --allow-stale` on each of {copies}. \
+                 Any copy may hold damaged values; `sqldiff FILE1 FILE2` lists the rows that \
+                 differ. Then run `quorate restore {name} FILE` with the right file"
             ),
         });
         steps.join(". ")

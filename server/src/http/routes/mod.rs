@@ -2,6 +2,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod admin;
+pub(crate) mod backup;
 pub(crate) mod barrier;
 pub(crate) mod changes;
 pub(crate) mod console;

@@ -1,4 +1,5 @@
-//! Streams another server's copy of a shard, for a backup through a node that has none.
+//! Streams another server's copy of a shard, for a backup through a node whose own is missing or
+//! behind.
 
 use axum::body::{Body, Bytes};
 use futures_util::stream;
@@ -21,7 +22,7 @@ pub(super) struct RemoteCopy {
 }
 
 impl RemoteCopy {
-    /// Asks the servers with a complete copy in turn for a snapshot that includes entry `at_least`.
+    /// Asks the other servers with a copy in turn for a snapshot that includes entry `at_least`.
     ///
     /// # Errors
     /// The answer of each.
@@ -30,8 +31,14 @@ impl RemoteCopy {
         shard: ShardRef<'_>,
         at_least: Index,
     ) -> Result<Self, String> {
-        let online = shard.shard.copies.iter().filter(|(_, status)| **status == CopyStatus::Online);
-        let mut donors = Vec::from_iter(online.map(|(node, _)| *node));
+        let me = app.handle.process().await.map_err(|stopped| stopped.to_string())?.node;
+        // Without a coordinator, the recorded status of even the owner's copy may be outdated. It
+        // matters only if no position is required, because an empty copy would then qualify.
+        let qualifies = |(node, status): &(&NodeId, &CopyStatus)| {
+            **node != me && (**status == CopyStatus::Online || at_least > Index::ZERO)
+        };
+        let copies = shard.shard.copies.iter().filter(qualifies);
+        let mut donors = Vec::from_iter(copies.map(|(node, _)| *node));
         // The owner has the most other work, but is certain to have the entry.
         donors.sort_by_key(|node| shard.preferred_leader() == Some(*node));
         let (log, mut failures) = (shard.shard.log, Vec::new());
@@ -40,7 +47,9 @@ impl RemoteCopy {
             let (app, shape) = (app.clone(), ChunkLayout { bytes: 0, chunk: 0 });
             let mut copy = Self { app, donor, log, transfer, index: at_least, shape };
             match copy.ask(CopyMessage::Request { transfer, at_least }).await {
-                Ok(CopyMessage::Offer { base, shape, .. }) if shape.is_valid() => {
+                Ok(CopyMessage::Offer { base, shape, .. })
+                    if shape.is_valid() && base.index >= at_least =>
+                {
                     (copy.index, copy.shape) = (base.index, shape);
                     return Ok(copy);
                 }
@@ -50,7 +59,7 @@ impl RemoteCopy {
             }
         }
         match failures.is_empty() {
-            true => Err("no server has an online copy".to_owned()),
+            true => Err("no other server has an online copy".to_owned()),
             false => Err(format!("no server could provide a copy ({})", failures.join("; "))),
         }
     }
