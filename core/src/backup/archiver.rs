@@ -58,6 +58,8 @@ struct Requested {
     last: SnapshotTicket,
     /// The commit index at the last request.
     commit: Index,
+    /// The heartbeat round that proves that no successor had acknowledged a write by then.
+    round: Option<u64>,
     /// The last request that the snapshot in flight serves.
     serving: SnapshotTicket,
     /// The last request that has an outcome, and that outcome.
@@ -157,10 +159,10 @@ impl Archiver {
         self.uptime.0 + now.since(self.uptime.1)
     }
 
-    /// Requests a snapshot with at least the entries up to `commit`, even if nothing has changed.
-    pub(crate) fn request_snapshot(&mut self, commit: Index) -> SnapshotTicket {
+    /// Requests a snapshot with every write acknowledged so far, even if nothing has changed.
+    pub(crate) fn request_snapshot(&mut self, raft: &Raft) -> SnapshotTicket {
         self.requested.last.0 += 1;
-        self.requested.commit = commit;
+        (self.requested.commit, self.requested.round) = (raft.commit(), raft.next_round());
         self.requested.last
     }
 
@@ -390,7 +392,9 @@ impl Archiver {
             Chain::NeedsSnapshot(index) => newest.is_none_or(|newest| newest.at.index < index),
             Chain::Open(end) => self.is_snapshot_outdated(now, end, position),
         };
-        let is_requested = self.requested.is_pending() && shard.applied() >= self.requested.commit;
+        let is_requested = self.requested.is_pending()
+            && shard.applied() >= self.requested.commit
+            && self.requested.round.is_some_and(|round| shard.log().is_round_confirmed(round));
         let snapshot_due = snapshot_due || is_requested;
         let is_ready = snapshot_due && shard.is_open() && !shard.copy().is_disputed();
         self.comparison = self.comparison.filter(|_| is_ready);

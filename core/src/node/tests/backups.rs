@@ -778,3 +778,22 @@ fn clock_of_a_rejoined_server_has_one_vote() {
     let time = world.status(0).backup.time.unwrap();
     assert!(time <= TestStore::wall(world.now), "{time:?}");
 }
+
+#[test]
+fn an_owner_that_is_cut_off_serves_no_later_request_for_a_snapshot() {
+    let (mut world, log) = backed_up(3, |_| {});
+    let [old, a, b] = [0, 1, 2].map(|n| (owner(&world, log) + n) % 3);
+    let request = |world: &mut World| {
+        let (database, timeout) = ("demo".to_owned(), SECOND * 8);
+        world.command(old, Command::BackupSnapshot { database, shard: None, timeout })
+    };
+    // The comparison for an earlier request waits for a slow copy, and ends just after the cut.
+    world[b].engine = SECOND * 60;
+    request(&mut world);
+    world.wait(SECOND * 2, |w| w.shard(old, log).copy().is_being_compared());
+    world.run(SECOND * 5 - SECOND / 20);
+    world.partition(&[old], &[a, b]);
+    let id = request(&mut world);
+    world.wait(SECOND * 20, |w| w[old].replies.contains_key(&id));
+    assert_matches!(world[old].replies[&id], CommandReply::Failed(_));
+}

@@ -35,7 +35,7 @@ impl Backups {
         else {
             return Err(RequestError::NotOwner { owner: None }.into());
         };
-        let ticket = archiver.request_snapshot(shard.log().commit());
+        let ticket = archiver.request_snapshot(shard.log());
         self.requests.push(SnapshotRequest { requester, log, term: archiver.term(), ticket });
         self.maintenance.push(log);
         Ok(())
