@@ -267,7 +267,7 @@ impl Host for ShardHost {
                 if infos.any(|info| info.damaged) {
                     self.shards.advance_rounds();
                 }
-                let own = self.inspector(cluster).own_conditions(None);
+                let own = self.inspector(cluster).own_conditions(&[]);
                 self.monitor.update(context!(self, cluster), own);
             }
             Notice::FitnessChanged => self.refresh_all_policies(cluster),

@@ -185,7 +185,7 @@ fn an_entry_from_a_wrong_owner_stops_the_shard_and_the_operator_chooses_a_copy()
                 });
                 let refusal = node.query("demo", AMOUNT).expect_err("no value is served");
                 assert!(refusal.contains("is stuck"), "{refusal}");
-                assert_eq!(node.get("/readyz").expect("a response").0, 503);
+                assert_eq!(node.get("/readyz?db=demo").expect("a response").0, 503);
                 assert_eq!(node.archived_copies().len(), 0);
             }
             if restart {

@@ -242,6 +242,19 @@ causes! {
         => Kind::new(Warning, "backup_off", "BACKUP OFF");
 }
 
+impl Cause {
+    /// Whether the shard is *lost*: it makes no progress until a server returns or an operator acts.
+    pub(super) fn is_shard_loss(&self) -> bool {
+        matches!(
+            self,
+            Self::ShardStuck { .. }
+                | Self::ShardUnserved { .. }
+                | Self::ShardNoQuorum { .. }
+                | Self::ShardEntryLost { .. }
+        )
+    }
+}
+
 /// The voters that a shard lacks for a quorum.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MissingVoters {

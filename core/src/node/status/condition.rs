@@ -57,7 +57,7 @@ pub enum Severity {
 pub enum Blocked {
     /// Inserts into the shard. It still counts as writable.
     Inserts,
-    /// Writes to the shard. For any other subject: the readiness for writes of the server concerned.
+    /// Writes to the shard. For the cluster: changes of its configuration.
     Writes,
     /// Reads of the shard that need its owner.
     LinearizableReads,

@@ -15,8 +15,8 @@ use super::condition::{Condition, Subject};
 use super::inspector::Inspector;
 use crate::configuration::Configuration;
 use crate::ids::{LinkId, LogId, NodeId};
-use crate::node::Output;
 use crate::node::context::{Context, View};
+use crate::node::{Output, State};
 use crate::raft::Raft;
 use crate::time::Time;
 use crate::wire::{self, CONDITIONS_BYTES_MAX, Packet};
@@ -54,6 +54,8 @@ fn timer_key(condition: &Condition) -> Key {
 pub(crate) struct Monitor {
     /// When each began, and when it was last found.
     since: BTreeMap<Key, (Time, Time)>,
+    /// Since when this node has been a member.
+    member_since: Option<Time>,
     /// The shards that had a condition at the last keepalive.
     troubled: BTreeSet<LogId>,
     /// The last shard whose turn is over.
@@ -87,6 +89,7 @@ impl Monitor {
     /// Records the current result of the checks, and sends it to the servers that lack it.
     pub(in crate::node) fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
         let (now, delay) = (cx.now, delay(cx));
+        self.member_since = (cx.state == State::Member).then(|| self.member_since.unwrap_or(now));
         if let Some(config) = cx.cluster_config {
             self.checked = self.in_turn(config).last().unwrap_or(self.checked);
             let names = own.iter().filter_map(|condition| condition.subject.shard());
@@ -158,7 +161,7 @@ fn keep_most_urgent(conditions: &mut Vec<Condition>, bytes_max: usize) {
 impl Inspector<'_> {
     /// See [`Node::conditions`](crate::node::Node::conditions).
     pub(super) fn conditions(&self) -> Vec<Condition> {
-        let mut all = self.own_conditions(None);
+        let mut all = self.own_conditions(&[]);
         all.retain(|condition| self.monitor.is_listed(self, condition));
         // A node that needs a relay cannot tell its own broken link from the loss of a leader. Its
         // requests take the relay, which reports what they find.
@@ -171,6 +174,7 @@ impl Inspector<'_> {
             });
         }
         self.add_peer_conditions(&mut all);
+        self.drop_futile_catch_ups(&mut all);
         // That a copy is catching up adds nothing to a condition that says why.
         let explained = all.iter().filter(|condition| condition.cause != Cause::CopyCatchingUp);
         let explained: BTreeSet<Subject> = explained.map(|c| c.subject.clone()).collect();
@@ -195,11 +199,24 @@ impl Inspector<'_> {
         all
     }
 
+    /// Removes the claims that a copy of a lost shard is catching up, because waiting for it is in vain.
+    pub(super) fn drop_futile_catch_ups(&self, all: &mut Vec<Condition>) {
+        // Right after a start, a shard may only seem lost because some links are still missing.
+        let has_settled = |since| self.is_long(self.now.since(since));
+        if self.monitor.member_since.is_some_and(has_settled) || self.cluster.no_quorum().is_some()
+        {
+            let lost = all.iter().filter(|condition| condition.cause.is_shard_loss());
+            let lost = BTreeSet::from_iter(lost.filter_map(|c| c.subject.shard().cloned()));
+            let is_lost = |c: &Condition| c.subject.shard().is_some_and(|it| lost.contains(it));
+            all.retain(|c| c.cause != Cause::CopyCatchingUp || !is_lost(c));
+        }
+    }
+
     /// The result of this node's checks, including conditions that have only just begun. They
-    /// cover all shards of `database`.
-    pub(in crate::node) fn own_conditions(&self, database: Option<&str>) -> Vec<Condition> {
+    /// cover the `selected` shards even if those are idle.
+    pub(in crate::node) fn own_conditions(&self, selected: &[LogId]) -> Vec<Condition> {
         let mut found = Vec::new();
-        self.check_shards(database, &mut found);
+        self.check_shards(selected, &mut found);
         self.check_servers(&mut found);
         found
     }

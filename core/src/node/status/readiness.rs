@@ -1,8 +1,9 @@
 //! Decides whether a node should receive traffic, from its conditions.
 //!
-//! A node is held back by a problem that another node does not have, such as a copy that is behind.
-//! A shard that is unavailable everywhere counts only if no other shard is available: otherwise one
-//! database would take every node out of service.
+//! A node is held back by a problem that another node does not have: it is starting, draining,
+//! unhealthy or catching up. Otherwise it is ready if it can serve a shard, with or without a
+//! coordinator. A [lost](Cause::is_shard_loss) shard holds no node back, because no other node could
+//! serve it either, and the operator needs the nodes to recover it.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +13,8 @@ use thiserror::Error;
 use super::cause::Cause;
 use super::condition::{Blocked, Condition, ShardName, Subject};
 use super::inspector::Inspector;
-use crate::configuration::Rejection;
-use crate::ids::NodeId;
+use crate::configuration::{Configuration, Rejection};
+use crate::ids::{LogId, NodeId};
 use crate::node::{NoQuorum, State};
 
 /// The kind of traffic that a readiness check asks about.
@@ -90,6 +91,86 @@ impl From<&Cause> for NotReady {
     }
 }
 
+/// What the readiness of a node depends on.
+struct Facts<'a> {
+    /// The node's name.
+    server: &'a str,
+    config: Option<&'a Configuration>,
+    /// The conditions that the node has found, and those of shards that its peers report.
+    conditions: &'a [Condition],
+    has_coordinator: bool,
+    /// Whether the node has restarted and knows as much as its peers, but there is no coordinator to
+    /// accept it back.
+    is_unconfirmed: bool,
+    /// Whether any server is healthy and responds.
+    has_healthy_server: bool,
+}
+
+/// The rule of readiness for `traffic`, in general or for every shard of `database`.
+fn decide(facts: &Facts<'_>, traffic: ReadyFor, database: Option<&str>) -> Result<(), NotReady> {
+    // Only the owner of a shard can show such a node that its copy is current.
+    let traffic = if facts.is_unconfirmed { ReadyFor::Write } else { traffic };
+    let is_selected = |name: &ShardName| database.is_none_or(|it| it == name.database);
+    let conditions = facts.conditions.iter().filter(|c| c.subject.shard().is_none_or(is_selected));
+    let holds_back = |c: &&Condition| {
+        let is_local = c.subject == Subject::Cluster || c.subject.server() == Some(facts.server);
+        let is_excused = match c.cause {
+            // A slow server is better than none.
+            Cause::ServerUnhealthy { .. } => !facts.has_healthy_server,
+            Cause::NotMember { .. } => facts.is_unconfirmed,
+            _ => false,
+        };
+        is_local && c.blocks(Blocked::Readiness) && !is_excused
+    };
+    let (catching_up, of_node): (Vec<_>, Vec<_>) =
+        conditions.clone().filter(holds_back).partition(|c| c.cause == Cause::CopyCatchingUp);
+    if let Some(condition) = of_node.first() {
+        return Err(NotReady::from(&condition.cause));
+    }
+    let config = facts.config.ok_or(NotReady::ConfigurationBehind)?;
+    if database.is_some_and(|name| !config.databases.contains_key(name)) {
+        return Err(NotReady::UnknownDatabase);
+    }
+    if !catching_up.is_empty() {
+        return Err(NotReady::CatchingUp(catching_up.len()));
+    }
+    let blocking = conditions.clone().filter(|c| makes_unavailable(c, traffic, config));
+    let unavailable = count_subjects(blocking.clone());
+    let lost = count_subjects(blocking.filter(|c| c.cause.is_shard_loss()));
+    let total = database.map_or(config.databases.shard_count(), |it| config.shards_of(it).count());
+    let no_quorum = conditions
+        .map(|condition| &condition.cause)
+        .find(|cause| traffic == ReadyFor::Write && matches!(cause, Cause::NoQuorum { .. }));
+    let is_ready = match database {
+        Some(_) => unavailable == 0,
+        None if total == 0 => no_quorum.is_none(),
+        // Without a coordinator, the shards may only seem lost because this node is cut off.
+        None => unavailable < total || lost == total && facts.has_coordinator,
+    };
+    match is_ready {
+        true => Ok(()),
+        false => Err(no_quorum.map_or(NotReady::Unavailable { unavailable, total }, Into::into)),
+    }
+}
+
+/// Whether `condition` keeps a shard from serving `traffic`.
+fn makes_unavailable(condition: &Condition, traffic: ReadyFor, config: &Configuration) -> bool {
+    let Subject::Shard(name) = &condition.subject else { return false };
+    match traffic {
+        ReadyFor::Write => condition.blocks(Blocked::Writes),
+        ReadyFor::Read => {
+            let shard = config.shard(&name.database, &name.shard);
+            condition.blocks(Blocked::Reads)
+                || condition.blocks(Blocked::LinearizableReads)
+                    && shard.is_some_and(|shard| shard.reads_are_linearizable())
+        }
+    }
+}
+
+fn count_subjects<'a>(conditions: impl Iterator<Item = &'a Condition>) -> usize {
+    conditions.map(|condition| &condition.subject).collect::<BTreeSet<_>>().len()
+}
+
 impl Inspector<'_> {
     /// See [`Node::readiness`](crate::node::Node::readiness).
     pub(super) fn readiness(
@@ -97,59 +178,35 @@ impl Inspector<'_> {
         traffic: ReadyFor,
         database: Option<&str>,
     ) -> Result<(), NotReady> {
-        let (mut conditions, me) = (self.own_conditions(database), self.server_name());
-        let is_selected = |name: &str| database.is_none_or(|database| database == name);
-        conditions.retain(|c| c.subject.shard().is_none_or(|name| is_selected(&name.database)));
-        // A slow server is better than none.
-        let is_alternative = |node: &NodeId| {
+        let config = self.cluster_config.map(|config| &**config);
+        let lacks_quorum = self.cluster.no_quorum().is_some();
+        let selected: Vec<LogId> = match (config, database) {
+            (Some(config), Some(name)) => config.shards_of(name).map(|it| it.shard.log).collect(),
+            // This node may be cut off, so an idle shard cannot be presumed to work.
+            (Some(config), None) if lacks_quorum => {
+                config.shards().map(|it| it.shard.log).collect()
+            }
+            _ => Vec::new(),
+        };
+        let mut conditions = self.own_conditions(&selected);
+        let own = conditions.len();
+        self.add_peer_conditions(&mut conditions);
+        // The node knows its own state better than its peers do.
+        conditions.extract_if(own.., |c| !matches!(c.subject, Subject::Shard(_))).count();
+        self.drop_futile_catch_ups(&mut conditions);
+        let is_healthy = |node: &NodeId| {
             self.cluster.impairment(*node).is_none() && self.cluster.is_responsive(*node)
         };
-        if !self.cluster_config.is_some_and(|config| config.servers.keys().any(is_alternative)) {
-            conditions.retain(|c| !matches!(c.cause, Cause::ServerUnhealthy { .. }));
-        }
-        let holds_back = |condition: &&Condition| {
-            let is_local = condition.subject == Subject::Cluster
-                || condition.subject.server() == Some(me.as_str());
-            let blocks_writes = traffic == ReadyFor::Write && condition.blocks(Blocked::Writes);
-            is_local && (blocks_writes || condition.blocks(Blocked::Readiness))
+        let facts = Facts {
+            server: &self.server_name(),
+            config,
+            conditions: &conditions,
+            has_coordinator: self.raft.is_some_and(|raft| raft.leader().is_some()),
+            is_unconfirmed: self.state == State::Returning
+                && lacks_quorum
+                && self.peers_ahead().next().is_none(),
+            has_healthy_server: config.is_some_and(|it| it.servers.keys().any(is_healthy)),
         };
-        let (of_copies, of_node): (Vec<_>, Vec<_>) =
-            conditions.iter().filter(holds_back).partition(|c| c.subject.shard().is_some());
-        if let Some(condition) = of_node.first() {
-            return Err(NotReady::from(&condition.cause));
-        }
-        let config = self.cluster_config.ok_or(NotReady::ConfigurationBehind)?;
-        if database.is_some_and(|name| !config.databases.contains_key(name)) {
-            return Err(NotReady::UnknownDatabase);
-        }
-        if let Some(condition) = of_copies.iter().find(|c| c.cause != Cause::CopyCatchingUp) {
-            return Err(NotReady::from(&condition.cause));
-        }
-        if !of_copies.is_empty() {
-            return Err(NotReady::CatchingUp(of_copies.len()));
-        }
-        self.add_peer_conditions(&mut conditions);
-        let is_unavailable = |condition: &Condition, name: &ShardName| match traffic {
-            ReadyFor::Write => condition.blocks(Blocked::Writes),
-            ReadyFor::Read => {
-                let shard = config.shard(&name.database, &name.shard);
-                condition.blocks(Blocked::Reads)
-                    || condition.blocks(Blocked::LinearizableReads)
-                        && shard.is_some_and(|shard| shard.reads_are_linearizable())
-            }
-        };
-        let unavailable = conditions.iter().filter_map(|condition| match &condition.subject {
-            Subject::Shard(name) if is_selected(&name.database) => {
-                is_unavailable(condition, name).then_some(name)
-            }
-            _ => None,
-        });
-        let unavailable = unavailable.collect::<BTreeSet<_>>().len();
-        let total =
-            database.map_or(config.databases.shard_count(), |it| config.shards_of(it).count());
-        if unavailable > 0 && (unavailable == total || database.is_some()) {
-            return Err(NotReady::Unavailable { unavailable, total });
-        }
-        Ok(())
+        decide(&facts, traffic, database)
     }
 }

@@ -17,19 +17,18 @@ use crate::sql::RequestError;
 use crate::transfer::{CopyReport, CopyState};
 
 impl Inspector<'_> {
-    /// Adds the conditions of the shards that are awake, are watched or belong to `database`.
-    pub(super) fn check_shards(&self, database: Option<&str>, found: &mut Vec<Condition>) {
+    /// Adds the conditions of the shards that are awake, watched or `selected`.
+    pub(super) fn check_shards(&self, selected: &[LogId], found: &mut Vec<Condition>) {
         let Some(config) = self.cluster_config else { return };
         let is_reachable = |node: &NodeId| self.cluster.is_reachable(*node);
         let reachable = config.servers.keys().copied().filter(is_reachable).collect();
-        let selected = database.into_iter().flat_map(|name| config.shards_of(name));
         let mut logs = self.shards.awake_logs();
         // A shard that waits to wake may lack an owner, but the first request would elect one.
         let is_current = |log: &LogId| {
             !self.shards.is_waiting(*log) || self.shards.leader(*log) == Some(self.id())
         };
         logs.extend(self.monitor.watched(config).filter(is_current));
-        logs.extend(selected.map(|shard| shard.shard.log));
+        logs.extend(selected);
         logs.sort_unstable();
         logs.dedup();
         for shard in logs.into_iter().filter_map(|log| config.shard_of(log)) {
@@ -380,7 +379,7 @@ impl ShardCheck<'_> {
             Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => return false,
             Some(_) => {}
         }
-        if self.has_usable_copy(me)
+        if (self.has_usable_copy(me) || self.unrecorded_copies().any(|node| node == me))
             && self.local().is_some_and(|local| local.copy().has_caught_up())
         {
             return false;

@@ -266,7 +266,7 @@ fn writes_behind_a_long_statement_are_reported_but_take_no_node_out_of_service()
 /// The missing voters of a shard without a quorum, as `at` judges by itself.
 #[track_caller]
 fn missing_voters(world: &World, at: usize) -> MissingVoters {
-    let conditions = world.node(at).inspector().own_conditions(None);
+    let conditions = world.node(at).inspector().own_conditions(&[]);
     let voters = conditions.iter().find_map(|condition| match &condition.cause {
         Cause::ShardNoQuorum { voters } => Some(voters.clone()),
         _ => None,

@@ -71,3 +71,69 @@ fn a_cluster_below_its_expected_size_does_not_claim_that_a_database_is_unknown()
     world.converge(SECOND * 10, &[0, 1]);
     assert_matches!(read(&mut world), Reply::Failed(RequestError::UnknownDatabase { .. }));
 }
+
+fn is_ready_for(world: &World, node: usize, database: &str) -> bool {
+    world.node(node).readiness(ReadyFor::Write, Some(database)).is_ok()
+}
+
+/// Five servers, of which the last three hold `demo`.
+fn three_of_five() -> World {
+    let mut world = cluster(5, &Defaults::default());
+    create_demo_with_table(&mut world, 0, &places(&["n2", "n3", "n4"]));
+    world.run(SECOND * 3);
+    world
+}
+
+#[test]
+fn a_node_that_can_write_a_database_is_ready_without_a_coordinator() {
+    let mut world = three_of_five();
+    fill(&mut world, 0, "everywhere", 0..1);
+    (0..3).for_each(|node| world.kill(node));
+    for restarts in [false, true] {
+        if restarts {
+            world.restart(3);
+        }
+        world.run(SECOND * 10);
+        for node in [3, 4] {
+            assert_done(&write(&mut world, node, empty_write()));
+            assert_eq!(world.node(node).readiness(ReadyFor::Write, None), Ok(()));
+            assert!(
+                is_ready_for(&world, node, "demo") && !is_ready_for(&world, node, "everywhere")
+            );
+        }
+    }
+    world.kill(3);
+    world.run(SECOND * 3);
+    assert_matches!(world.node(4).readiness(ReadyFor::Write, None), Err(NotReady::NoQuorum(_)));
+}
+
+/// The changes may have revoked a token.
+#[test]
+fn a_node_that_has_missed_changes_of_the_configuration_stays_unready_without_a_coordinator() {
+    let mut world = three_of_five();
+    world.kill(3);
+    world.wait(SECOND * 20, |w| status_of(w, 4, 3) == Some(ServerStatus::Away));
+    insert_keys(&mut world, 4, 0..5);
+    (0..3).for_each(|node| world.kill(node));
+    world.start(3);
+    world.run(SECOND * 10);
+    assert!(is_ready_for(&world, 4, "demo") && !is_ready_for(&world, 3, "demo"));
+}
+
+#[test]
+fn the_replacement_of_a_lost_disk_does_not_wait_for_a_shard_that_has_lost_its_quorum() {
+    let mut world = cluster(3, &Defaults::default());
+    create_demo_with_table(&mut world, 0, &places(&["n1", "n2"]));
+    world.run(SECOND * 3);
+    let membership = world.shard(1, log(&world, 0, "demo")).log().membership();
+    let wiped = if membership.incoming.tie_breaker == Some(world.id(1)) { 1 } else { 2 };
+    world.kill(wiped);
+    world[wiped].archive_directory(Recovered::fresh(NodeId(77)));
+    world.start(wiped);
+    world.run(SECOND * 30);
+    for node in 0..3 {
+        assert_eq!(world.node(node).readiness(ReadyFor::Write, None), Ok(()));
+        assert!(!is_ready_for(&world, node, "demo"));
+        assert!(!super::space::has_condition(&world, node, "copy_catching_up"));
+    }
+}
