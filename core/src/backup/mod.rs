@@ -149,6 +149,8 @@ pub enum BackupOp {
     PutWatermarks(ClusterId, NodeId, Vec<Watermark>),
     /// List the manifests of a cluster.
     ListManifests(ClusterId),
+    /// Find the clusters besides this one whose newest manifest has a database.
+    ListOtherClusters(ClusterId),
     /// Store a manifest, unless the store has it intact.
     PutManifest(ManifestName, Arc<Manifest>),
     /// If the named manifest is intact, delete the timelines that earlier ones have, and that
@@ -183,6 +185,8 @@ pub enum BackupOutput {
     Audited(Verdict),
     /// The result of [`BackupOp::ListManifests`].
     Manifests(BTreeSet<ManifestName>),
+    /// The result of [`BackupOp::ListOtherClusters`], each with the time of its newest manifest.
+    Clusters(Vec<(WallTime, ClusterId)>),
     /// The result of any other operation.
     Done,
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use object_store::path::Path;
 use quorate_core::backup::{Manifest, ManifestName, Timeline};
-use quorate_core::{ClusterId, ClusterVersion};
+use quorate_core::{ClusterId, ClusterVersion, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::encryption::AGE_MAGIC;
@@ -42,6 +42,23 @@ impl BackupStore {
         self.check_directory().await?;
         let folders = self.folders(&self.path(&[MANIFESTS])).await?;
         Ok(folders.iter().filter_map(|name| ClusterId::parse(name)).collect())
+    }
+
+    /// See [`quorate_core::backup::BackupOp::ListOtherClusters`]. Needs no key.
+    pub(super) async fn other_clusters(
+        &self,
+        own: ClusterId,
+    ) -> Result<Vec<(WallTime, ClusterId)>, BackupError> {
+        let mut found = Vec::new();
+        for cluster in self.clusters().await?.into_iter().filter(|cluster| *cluster != own) {
+            let Some(newest) = self.manifests(cluster).await?.pop_last() else { continue };
+            // An index that is damaged, or that this node may not read, may list databases too.
+            let timelines = self.indexed_timelines(cluster, newest).await.ok().flatten();
+            if timelines.is_none_or(|timelines| !timelines.is_empty()) {
+                found.push((newest.time, cluster));
+            }
+        }
+        Ok(found)
     }
 
     pub(super) async fn manifests(

@@ -175,6 +175,9 @@ impl Shared {
             BackupOp::ListManifests(cluster) => {
                 return store.manifests(cluster).await.map(BackupOutput::Manifests);
             }
+            BackupOp::ListOtherClusters(own) => {
+                return store.other_clusters(own).await.map(BackupOutput::Clusters);
+            }
             BackupOp::PutManifest(name, manifest) => {
                 store.put_manifest(name, &manifest, &self.parse(&recipients)?).await?
             }

@@ -74,6 +74,17 @@ impl BackupStore {
         let (timelines, manifests, targets, unreported, wrong_clock) = Default::default();
         Self { timelines, manifests, targets, unreported, hanging: Vec::new(), wrong_clock, rng }
     }
+
+    /// The clusters besides `own` whose newest manifest has a database, each with its time.
+    pub(super) fn other_clusters(
+        &self,
+        own: ClusterId,
+    ) -> impl Iterator<Item = (WallTime, ClusterId)> {
+        self.manifests.iter().filter_map(move |(cluster, stored)| {
+            stored.newest().filter(|it| *cluster != own && !it.databases.is_empty())?;
+            Some((stored.listed().last()?.time, *cluster))
+        })
+    }
 }
 
 fn key(timeline: &Timeline) -> ShardKey {
@@ -258,6 +269,9 @@ impl World {
             }
             BackupOp::ListManifests(cluster) => {
                 output = BackupOutput::Manifests(manifests.entry(cluster).or_default().listed());
+            }
+            BackupOp::ListOtherClusters(own) => {
+                output = BackupOutput::Clusters(self.store.other_clusters(own).collect());
             }
             BackupOp::PutManifest(name, manifest) => {
                 let ledger = self.checks.config_ledger(manifest.cluster);

@@ -181,6 +181,8 @@ impl World {
             Cause::BackupRecipientsDiffer { is_uploading } => {
                 *is_uploading && self.plan.backup.is_some_and(|plan| plan.keys.is_some())
             }
+            // `misleading_reports` compares it with the store.
+            Cause::BackupOfOtherCluster { .. } => true,
             Cause::UpgradePending { .. } => self.plan.upgrade.is_some() && !self.is_any_finalized(),
             Cause::ClockWrong { is_outvoted: false, .. } if self.has_wall_clock_jumped() => true,
             Cause::ClockWrong { .. } => {

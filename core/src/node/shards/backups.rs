@@ -3,6 +3,7 @@
 
 mod audits;
 mod calls;
+mod predecessor;
 mod recipients;
 mod requests;
 
@@ -10,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use self::audits::Audits;
 use self::calls::{Caller, Calls, Overdue};
+use self::predecessor::PredecessorSearch;
 use self::recipients::RecipientChoice;
 use self::requests::SnapshotRequest;
 use crate::backup::{
@@ -18,7 +20,7 @@ use crate::backup::{
     Stamp, Timeline, UploadStep, WrongClock,
 };
 use crate::configuration::ConfigCommand;
-use crate::ids::{Index, LinkId, LogId, NodeId, Term};
+use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
 use crate::node::{Event, Output};
@@ -69,6 +71,7 @@ pub(crate) struct Backups {
     watermarks: Attempts,
     /// Present while this node is the coordinator.
     manifests: Option<ManifestArchiver>,
+    predecessor: PredecessorSearch,
     errors: u64,
     next_tick: Option<Time>,
     next_report: Time,
@@ -178,6 +181,11 @@ impl Backups {
         self.reports.get(&log)
     }
 
+    /// Another cluster with databases in the backup location, while this one has never had any.
+    pub(crate) fn predecessor(&self, view: &View) -> Option<ClusterId> {
+        self.predecessor.found(view.cluster_config?)
+    }
+
     /// Whether any shard is known to be backed up.
     pub(crate) fn has_reports(&self) -> bool {
         !self.reports.is_empty()
@@ -227,6 +235,11 @@ impl Backups {
             }
             self.find_overdue_calls(cx, settings);
             self.drive_manifests(cx, settings, wall);
+            // A node that is still replaying the configuration log has not seen the databases yet.
+            let config = cx.cluster_config.filter(|_| cx.is_listed_online());
+            if let Some(op) = config.and_then(|config| self.predecessor.next(cx.now, config)) {
+                self.call(cx, Caller::Predecessor, op);
+            }
         }
         if cx.shards.is_empty() {
             self.next_tick = None;
@@ -507,6 +520,9 @@ impl Backups {
                 _ => None,
             });
             return self.answer_audit(cx, link, id, verdict.transpose());
+        }
+        if caller == Caller::Predecessor {
+            return self.predecessor.on_outcome(cx.now, settings, outcome);
         }
         if let Caller::Manifests(term) = caller {
             if let Some(archiver) = self.manifests.as_mut().filter(|it| it.term() == term) {

@@ -214,6 +214,9 @@ causes! {
 
     // Continuous backup.
 
+    /// Cluster: it has never had a database, but its backup location holds those of the `other`.
+    BackupOfOtherCluster { other: ClusterId }
+        => Kind::new(Critical, "backup_of_other_cluster", "EMPTY");
     /// Shard: its backup reports `error`.
     BackupFailing { error: String }
         => Kind::new(Warning, "backup_failing", "BACKUP FAILING").unshared();

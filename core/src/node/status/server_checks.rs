@@ -179,6 +179,9 @@ impl Inspector<'_> {
         if let Some(details) = self.cluster.no_quorum() {
             add(Cause::NoQuorum { details });
         }
+        if let Some(other) = self.backups.predecessor(self) {
+            add(Cause::BackupOfOtherCluster { other });
+        }
         for (other, obstacle) in self.cluster.splits() {
             let (other, obstacle) = (*other, obstacle.clone());
             add(Cause::Split { other, obstacle, seen_by: self.server_name() });

@@ -413,6 +413,20 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!("{subject} is catching up"),
             "Wait for it before you stop another server".to_owned(),
         ),
+        Cause::BackupOfOtherCluster { other } => (
+            format!(
+                "this cluster is new and empty, but its backup location holds the databases of \
+                 cluster {}",
+                other.short()
+            ),
+            format!(
+                "Check that the volume of each data directory is mounted; if not, stop all \
+                 servers, mount the volumes and start again. If the data is lost, run `quorate \
+                 restore-cluster --from LOCATION --cluster {}`. If this cluster is meant to be \
+                 new, give it a --backup-to of its own, or create its first database",
+                other.short()
+            ),
+        ),
         Cause::BackupFailing { error } => (
             format!("the backup of {subject} is failing: {error}"),
             "Check the backup store, and any condition of the owner's copy; writes continue, and \

@@ -109,6 +109,11 @@ impl TestStore {
             BackupOp::ListManifests(_) => {
                 output = BackupOutput::Manifests(self.manifests.keys().copied().collect());
             }
+            BackupOp::ListOtherClusters(own) => {
+                let others = self.manifests.iter().filter(|(_, it)| it.cluster != own);
+                let others = others.map(|(name, manifest)| (name.time, manifest.cluster));
+                output = BackupOutput::Clusters(others.collect());
+            }
             BackupOp::PutManifest(name, manifest) => {
                 self.manifests.insert(name, Manifest::clone(&manifest));
             }
@@ -796,4 +801,19 @@ fn an_owner_that_is_cut_off_serves_no_later_request_for_a_snapshot() {
     let id = request(&mut world);
     world.wait(SECOND * 20, |w| w[old].replies.contains_key(&id));
     assert_matches!(world[old].replies[&id], CommandReply::Failed(_));
+}
+
+#[test]
+fn servers_that_start_without_their_data_report_the_cluster_in_their_backup() {
+    let (mut world, _) = backed_up(3, |_| {});
+    let expected = Cause::BackupOfOtherCluster { other: world.config(0).cluster };
+    for (at, id) in (0..3).zip(70..) {
+        world.kill(at);
+        world[at].archive_directory(Recovered::fresh(NodeId(id)));
+    }
+    start_members(&mut world, &[0, 1, 2], &[0, 1, 2]);
+    let reports = |w: &World, at| w.node(at).conditions().iter().any(|it| it.cause == expected);
+    world.wait(SECOND * 10, |w| (0..3).all(|at| reports(w, at)));
+    world.call(0, SECOND * 3, create("first"));
+    world.wait(SECOND * 3, |w| !(0..3).any(|at| reports(w, at)));
 }

@@ -103,6 +103,28 @@ fn rebuild_by_the_runbook(store: &Store) {
 }
 
 #[test]
+fn empty_cluster_names_the_backup_of_its_predecessor_until_that_is_restored() {
+    let lab = Lab::loopback();
+    let store = Store { lab: &lab, url: lab.path_string("store") };
+    fs::create_dir(&store.url).expect("a directory");
+    let mut old = with_database_on(&lab, vec![store.node("n1")]);
+    insert_all(&old[0], 0..3);
+    await_current(&old[0]);
+    old[0].stop();
+    let mut new = [store.node("m1")];
+    lab.start(&mut new);
+    let conditions = || Ok::<_, String>(new[0].get("/status")?.1["conditions"].to_string());
+    let advice = eventually("the condition is listed", DEADLINE, || {
+        (0, conditions()?).check(0, &["backup_of_other_cluster", "mounted", "restore-cluster"])
+    });
+    let id = advice.split("--cluster ").nth(1).and_then(|rest| rest.split('`').next());
+    let (id, data) = (id.expect("a cluster"), new[0].data_dir());
+    store.run(&["restore-cluster", "--cluster", id, "--yes", "--data", &data]).assert(0, &[]);
+    await_exact_ids(&new, &(0..3).collect());
+    assert!(!conditions().expect("a status").contains("backup_of_other_cluster"));
+}
+
+#[test]
 fn runbook_rebuilds_a_cluster_from_an_encrypted_directory() {
     let lab = Lab::loopback();
     let store = Store { lab: &lab, url: lab.path_string("store") };

@@ -13,6 +13,7 @@ pub(super) enum Caller {
     Maintenance(LogId, Term),
     Watermarks,
     Manifests(Term),
+    Predecessor,
     /// The audit with this ID, of the owner behind the link or of this node.
     Audit(Option<LinkId>, u64),
 }
@@ -61,7 +62,7 @@ impl Calls {
                 }
                 Caller::Watermarks => overdue.affects_all = true,
                 Caller::Manifests(_) => (overdue.affects_all, overdue.manifests) = (true, true),
-                Caller::Maintenance(..) | Caller::Audit(..) => {}
+                Caller::Maintenance(..) | Caller::Audit(..) | Caller::Predecessor => {}
             }
         }
         overdue.affects_all |= uploads >= uploads_max;
