@@ -265,14 +265,16 @@ impl Cluster {
         {
             return None; // The cluster continues without this node, which no longer hears from the leader.
         }
-        let me = self.id();
+        let (me, conflicts) = (self.id(), self.log_conflicts());
+        let name =
+            |node: NodeId| cx.cluster_config.map_or_else(|| node.short(), |c| c.name_of(node));
         let reachable = |node: NodeId| {
             let heard = self.detector.last_heard(node).is_some_and(|at| self.now.since(at) < limit);
+            // The other side of a conflict is heard for a moment whenever it dials again.
+            let heard = heard && conflicts.iter().all(|it| it.server != name(node));
             // A node with a corrupt log cannot vote, so it counts as missing.
             (node == me || heard) && !cx.is_damaged(node)
         };
-        let name =
-            |node: NodeId| cx.cluster_config.map_or_else(|| node.short(), |c| c.name_of(node));
         let voters = raft.membership().voters();
         let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(**v)).copied().collect();
         let tie = raft.membership().incoming.tie_breaker.filter(|tie| missing.contains(tie));
@@ -281,6 +283,8 @@ impl Cluster {
         };
         let tie = tie.filter(|tie| missing.iter().all(|node| enough(*node) == (node == tie)));
         let advice = advice::recovery_advice(cx, self.lifecycle.joining(), &missing).map(Box::new);
+        // In a conflict, each side would name itself. The operator has to choose one first.
+        let advice = advice.filter(|_| conflicts.is_empty());
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
         names.sort();
         Some(NoQuorum {

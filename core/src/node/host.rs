@@ -268,6 +268,8 @@ impl Host for ShardHost {
                     self.shards.advance_rounds();
                 }
                 let own = self.inspector(cluster).own_conditions(&[]);
+                let listed = self.inspector(cluster).listed_conditions(own.clone());
+                self.monitor.log(context!(self, cluster), &listed);
                 self.monitor.update(context!(self, cluster), own);
             }
             Notice::FitnessChanged => self.refresh_all_policies(cluster),

@@ -1,4 +1,7 @@
 //! Writes log lines for the events that the core reports.
+//!
+//! The remedy for a condition is logged only through [`Event::Condition`], so that it is the one that
+//! status gives.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,9 +10,10 @@ use quorate_core::ClusterEvent;
 use quorate_core::configuration::{
     Absorption, Configuration, Impairment, Registration, Rejection, Role, Server, ServerStatus,
 };
+use quorate_core::node::{ConditionReport, Severity};
 use quorate_core::shard::{CopyHash, Verdict};
 use quorate_core::space::{DiskSpace, SpaceLevel};
-use quorate_core::{ConfigVersion, Event, NoQuorum, NodeId, State};
+use quorate_core::{ConfigVersion, Event, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
@@ -51,19 +55,14 @@ impl EventLogger {
             Event::Cluster(ClusterEvent::JoinRefused(rejection)) => {
                 warn!(reason = %rejection, "join request rejected; retrying");
             }
-            Event::Cluster(ClusterEvent::NoQuorum(no_quorum)) => log_no_quorum(no_quorum),
+            Event::Condition { report, count } => log_condition(report, *count),
+            Event::ConditionEnded { code, server } => info!(code, server, "condition ended"),
             Event::DiskLevel { level, space: DiskSpace { free_bytes, .. } } => match level {
                 SpaceLevel::Exhausted => error!(free_bytes, "disk is full; no writes fit"),
                 SpaceLevel::Full => warn!(free_bytes, "disk is nearly full; databases cannot grow"),
                 SpaceLevel::Low => warn!(free_bytes, "disk is short of space; keeping short logs"),
                 SpaceLevel::Ample => info!(free_bytes, "disk has room again"),
             },
-            Event::Cluster(ClusterEvent::QuorumRestored) => info!("quorum restored"),
-            Event::Cluster(ClusterEvent::Split { other, conflict }) => error!(
-                %other, reason = conflict.as_ref().map(ToString::to_string),
-                "SPLIT: another cluster of this group also holds databases, and both keep \
-                 serving; `quorate status` names the next step"
-            ),
             Event::Cluster(ClusterEvent::ImportStarted { into }) => warn!(
                 %into,
                 "merging this single-server cluster into another; writes are paused until its \
@@ -82,12 +81,15 @@ impl EventLogger {
                 peer = self.name(*peer),
                 id = %peer,
                 %reason,
-                "rejected a peer with a restored or cloned data directory; restart it with \
-                 `quorate start --new-identity`"
+                "rejected a peer with a restored or cloned data directory; keep that \
+                 directory, and see the message with which the peer has stopped"
             ),
             Event::Copies(_)
             | Event::Cluster(
                 ClusterEvent::LocalPeers(_)
+                | ClusterEvent::NoQuorum(_)
+                | ClusterEvent::QuorumRestored
+                | ClusterEvent::Split { .. }
                 | ClusterEvent::ConfigurationCurrent(_)
                 | ClusterEvent::Impaired(_),
             ) => {}
@@ -245,18 +247,12 @@ impl EventLogger {
     }
 }
 
-fn log_no_quorum(no_quorum: &NoQuorum) {
-    if no_quorum.missing.is_empty() {
-        debug!(voters = no_quorum.voters, "election in progress");
-        return;
+fn log_condition(report: &ConditionReport, count: usize) {
+    let (code, similar) = (&report.code, (count > 1).then(|| count - 1));
+    match report.severity {
+        Severity::Critical => error!(code, similar, "{report}"),
+        Severity::Warning | Severity::Info => warn!(code, similar, "{report}"),
     }
-    error!(
-        missing = no_quorum.missing.join(", "),
-        voters = no_quorum.voters,
-        tie_breaker = no_quorum.tie_breaker,
-        advice = no_quorum.advice.as_ref().map(ToString::to_string),
-        "NoQuorum: too few voters are reachable; the cluster configuration cannot be changed"
-    );
 }
 
 fn role_and_registration(server: &Server) -> (&'static str, &'static str) {

@@ -206,7 +206,7 @@ impl StatusView {
                 .unwrap_or_default(),
             restoring,
             backup_recipients: status.backup.recipients.iter().cloned().collect(),
-            conditions: status.conditions.iter().map(Condition::report).collect(),
+            conditions: ConditionReport::of_all(&status.conditions),
             no_quorum: status.no_quorum.clone(),
             needed_by: needed_by(status),
             refused: status.refused.clone(),

@@ -189,7 +189,7 @@ fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
     }
     let wiped = format!("{} restarted with an empty data directory", nodes[lost].name);
     let advice = await_status(&nodes[survivor], &wiped);
-    assert!(nodes[survivor].log().contains("quorate recover --unsafe"));
+    nodes[survivor].await_log("quorate recover --unsafe", quorate_tests::SETTLE_TIMEOUT);
     nodes[survivor].stop();
     run_suggested(&lab, &advice, "recover", &[]);
     nodes[survivor].start();

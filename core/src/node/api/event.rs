@@ -4,6 +4,7 @@ use crate::ClusterEvent;
 use crate::backup::Loss;
 use crate::configuration::Ailment;
 use crate::ids::{Index, LogId, NodeId, Term};
+use crate::node::ConditionReport;
 use crate::shard::CopyHash;
 use crate::space::{DiskSpace, SpaceLevel};
 use crate::transfer::CopyReport;
@@ -13,6 +14,20 @@ use crate::transfer::CopyReport;
 pub enum Event {
     /// An event of the lifecycle.
     Cluster(ClusterEvent),
+    /// A condition that needs an operator has begun, or has another next step.
+    Condition {
+        /// The condition, as status shows it.
+        report: Box<ConditionReport>,
+        /// How many conditions have its code and server, for example in other shards.
+        count: usize,
+    },
+    /// The conditions of an earlier [`Event::Condition`] have ended.
+    ConditionEnded {
+        /// Their code.
+        code: &'static str,
+        /// Their server, if they had one.
+        server: Option<String>,
+    },
     /// This node's disk has changed its level.
     DiskLevel {
         /// The new level.

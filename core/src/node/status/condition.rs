@@ -142,7 +142,7 @@ impl Condition {
         self.kind().blocks.contains(&what)
     }
 
-    /// The condition in words.
+    /// The condition in words, taken by itself. See also [`ConditionReport::of_all`].
     #[must_use]
     pub fn report(&self) -> ConditionReport {
         let ConditionKind { code, title, severity, blocks, .. } = self.kind();

@@ -1,8 +1,8 @@
 //! Status, statistics and readiness reported to operators and peers.
 //!
 //! Everything that is wrong is a [`condition::Condition`] in one list, [`super::Node::conditions`].
-//! `quorate status`, readiness, the metrics, the alert rules, the console and the playground all
-//! derive from it, and know no individual cause.
+//! `quorate status`, the log, readiness, the metrics, the alert rules, the console and the playground
+//! all derive from it, and know no individual cause.
 //!
 //! To add a condition:
 //!
@@ -13,6 +13,7 @@
 //!    servers. Whatever makes a shard refuse writes needs a condition whose subject is that shard.
 //! 4. Add its code to the table in `docs/operations/monitoring.md`.
 
+mod advice;
 pub(crate) mod cause;
 pub(crate) mod condition;
 pub(crate) mod departure;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::advice::ConditionLog;
 use super::cause::Cause;
 use super::condition::{Condition, Subject};
 use super::inspector::Inspector;
@@ -66,6 +67,7 @@ pub(crate) struct Monitor {
     sent: BTreeMap<LinkId, bool>,
     /// The last list received on each link. It ends with the link, so it cannot outlive its sender.
     received: BTreeMap<LinkId, Vec<Condition>>,
+    log: ConditionLog,
 }
 
 impl Monitor {
@@ -130,6 +132,11 @@ impl Monitor {
         }
     }
 
+    /// Logs the changes of the conditions that status has `listed`.
+    pub(in crate::node) fn log(&mut self, cx: &mut Context, listed: &[Condition]) {
+        self.log.update(cx.now, delay(cx), listed).into_iter().for_each(|event| cx.emit(event));
+    }
+
     pub(crate) fn on_conditions(&mut self, link: LinkId, conditions: Vec<Condition>) {
         self.received.insert(link, conditions);
     }
@@ -161,7 +168,11 @@ fn keep_most_urgent(conditions: &mut Vec<Condition>, bytes_max: usize) {
 impl Inspector<'_> {
     /// See [`Node::conditions`](crate::node::Node::conditions).
     pub(super) fn conditions(&self) -> Vec<Condition> {
-        let mut all = self.own_conditions(&[]);
+        self.listed_conditions(self.own_conditions(&[]))
+    }
+
+    /// The list for operators, given `all` that this node's checks have found.
+    pub(in crate::node) fn listed_conditions(&self, mut all: Vec<Condition>) -> Vec<Condition> {
         all.retain(|condition| self.monitor.is_listed(self, condition));
         // A node that needs a relay cannot tell its own broken link from the loss of a leader. Its
         // requests take the relay, which reports what they find.

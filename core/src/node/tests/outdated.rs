@@ -252,3 +252,35 @@ fn sides_of_a_split_stay_apart_and_report_it_until_one_is_replaced() {
         assert_unharmed(&mut world, 31);
     }
 }
+
+#[test]
+fn sides_of_a_conflict_without_a_quorum_log_it_once_and_advise_no_recovery() {
+    let (mut world, _, [a, b, c]) = servers(true);
+    world.kill(c);
+    let image = snapshot(&world, b);
+    world.run(SECOND * 8);
+    insert_keys(&mut world, a, 20..25);
+    [a, b].into_iter().for_each(|n| world.kill(n));
+    (world[b].disk, world[b].files) = image;
+    [b, c].into_iter().for_each(|n| world.start(n));
+    world.run(SECOND * 20);
+    [a, c].into_iter().for_each(|n| world[n].events.clear());
+    world.start(a);
+    await_stale(&mut world, b);
+    world.run(SECOND * 30);
+    for n in [a, c] {
+        let conflict = conflicts(&world, n)[0].report();
+        let logged = world[n].events.iter().filter_map(|event| match event {
+            Event::Condition { report, .. } => Some(&**report),
+            _ => None,
+        });
+        let listed = ConditionReport::of_all(&world.node(n).conditions());
+        let expected = listed.iter().filter(|it| it.code == conflict.code);
+        assert_eq!(Vec::from_iter(logged), Vec::from_iter(expected));
+        for report in listed.iter().filter(|it| it.severity != Severity::Info) {
+            assert_eq!(report.next_step, conflict.next_step, "{report}");
+        }
+        let no_quorum = world.status(n).no_quorum.expect("no quorum");
+        assert_eq!((no_quorum.missing.len(), no_quorum.advice), (2, None));
+    }
+}
