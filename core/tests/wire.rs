@@ -160,11 +160,11 @@ fn other_samples() -> Vec<Packet> {
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
         Packet::Copies { cluster, copies: vec![] },
         Packet::SqlReply { id, response: error.into() },
-        Packet::Verify { log, mark, step: VerifyStep::End(Verdict::Majority) },
+        Packet::Verify { log, mark, step: VerifyStep::End(Verdict::Majority, Vec::new()) },
         Packet::Verified {
             log,
             mark,
-            ballot: Ballot { hashed: Err(HashUnavailable::Busy), donor: None },
+            ballot: Ballot { hashed: Err(HashUnavailable::Busy), donor: None, generation: None },
         },
         Packet::Cluster(ClusterPacket::RelayedConfig(Box::new(config()))),
         Packet::Cluster(ClusterPacket::Witnessed { writes: 1, reports: Vec::new() }),

@@ -101,7 +101,7 @@ pub use transactions::TransactionCounters;
 pub(crate) use transactions::{OpenTransaction, SnapshotShares, too_many_snapshots};
 pub(crate) use types::shard_id;
 pub use types::{
-    Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
+    Ballot, ComparisonCause, EqualCopies, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
     SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep,
 };
 pub use writer::{RestoreState, WriteWait};
@@ -810,11 +810,11 @@ impl Shard {
         now: Time,
         generation: Generation,
         base: Snapshot,
-        donor: NodeId,
+        donor: Option<NodeId>,
     ) -> bool {
         self.env.now = now;
         // A restore is already installing its file as the same generation.
-        !self.copy.is_restoring() && self.begin_swap(generation, base, Some(donor))
+        !self.copy.is_restoring() && self.begin_swap(generation, base, donor)
     }
 
     // Restore
@@ -970,9 +970,16 @@ impl Shard {
     }
 
     /// Ends the comparison at `mark` with the leader's verdict on this copy.
-    pub fn on_verdict(&mut self, now: Time, mark: VerifyMark, verdict: Verdict) {
+    pub fn on_verdict(
+        &mut self,
+        now: Time,
+        mark: VerifyMark,
+        verdict: Verdict,
+        equals: EqualCopies,
+    ) {
         self.env.now = now;
-        let Some(is_disputed) = self.with_copy(|copy, cx| copy.on_verdict(cx, mark, verdict))
+        let Some(is_disputed) =
+            self.with_copy(|copy, cx| copy.on_verdict(cx, mark, verdict, equals))
         else {
             return;
         };

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::configuration::ShardRef;
 use crate::engine::{ContentHash, Pace};
-use crate::ids::{Index, NodeId, Term};
+use crate::ids::{Generation, Index, NodeId, Term};
 pub use crate::sql::copy_report::{ComparisonCause, Obstacle, TrustReport};
 use crate::sql::{Outcome, ShardId, UserId};
 
@@ -95,7 +95,12 @@ pub struct Ballot {
     pub hashed: HashResult,
     /// See [`crate::CopyTrust::donor`].
     pub donor: Option<NodeId>,
+    /// The generation that was hashed.
+    pub generation: Option<Generation>,
 }
+
+/// The copies that had the same content in a comparison.
+pub type EqualCopies = Vec<(NodeId, Generation)>;
 
 /// The result of a comparison for one copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -113,7 +118,7 @@ pub enum Verdict {
 }
 
 /// A leader's message to a copy about a comparison.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VerifyStep {
     /// The mark will appear in the log. Gets at most one [`Ballot`] in response.
     Begin {
@@ -122,8 +127,8 @@ pub enum VerifyStep {
         /// How long the leader waits for the ballot, in milliseconds.
         timeout_ms: u32,
     },
-    /// The comparison is over.
-    End(Verdict),
+    /// The comparison is over. The listed copies had the same content as the recipient.
+    End(Verdict, EqualCopies),
 }
 
 /// The log record of an executed session request.

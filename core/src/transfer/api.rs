@@ -113,6 +113,8 @@ pub enum CopyMessage {
         base: Box<Snapshot>,
         /// File size and chunk size.
         shape: ChunkLayout,
+        /// The generation of the donor's copy, unless the file is an upload.
+        source: Option<Generation>,
     },
     /// Donor to receiver: the transfer is refused or aborted.
     Refused {

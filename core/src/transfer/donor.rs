@@ -157,7 +157,10 @@ impl SnapshotDonor {
         match &self.snapshot {
             Some((base, shape)) => {
                 let (base, shape) = (base.clone(), *shape);
-                self.send(receiver.0, CopyMessage::Offer { transfer: receiver.1, base, shape });
+                self.send(
+                    receiver.0,
+                    CopyMessage::Offer { transfer: receiver.1, base, shape, source: self.live },
+                );
             }
             None => self.send(receiver.0, CopyMessage::Preparing { transfer: receiver.1 }),
         }
@@ -223,7 +226,7 @@ impl SnapshotDonor {
         let receivers: Vec<ReceiverId> = self.receivers.keys().copied().collect();
         for (node, transfer) in receivers {
             let base = Box::new(base.clone());
-            self.send(node, CopyMessage::Offer { transfer, base, shape });
+            self.send(node, CopyMessage::Offer { transfer, base, shape, source: self.live });
         }
     }
 

@@ -131,6 +131,7 @@ impl Fetching {
 pub(crate) struct SnapshotReceiver {
     transfer: u64,
     goal: TransferGoal,
+    source: Option<Generation>,
     rate_max: Option<u64>,
     window_max: usize,
     phase: Phase,
@@ -157,6 +158,7 @@ impl SnapshotReceiver {
         Self {
             transfer,
             goal,
+            source: None,
             rate_max: limits.copy_rate_max,
             window_max: limits.transfer_window_max,
             phase: Phase::Requesting,
@@ -170,6 +172,11 @@ impl SnapshotReceiver {
 
     pub(crate) fn donor(&self) -> NodeId {
         self.progress.donor
+    }
+
+    /// The generation of the donor's copy from which the snapshot was taken, once it is offered.
+    pub(crate) fn source(&self) -> Option<Generation> {
+        self.source
     }
 
     /// Whether more data is expected from the donor.
@@ -237,7 +244,8 @@ impl SnapshotReceiver {
             return; // All chunks have arrived, so a late refusal is irrelevant.
         }
         match message {
-            CopyMessage::Offer { transfer, base, shape } if transfer == self.transfer => {
+            CopyMessage::Offer { transfer, base, shape, source } if transfer == self.transfer => {
+                self.source = self.source.or(source);
                 self.on_offer(base, shape);
             }
             CopyMessage::Chunk { transfer, chunk, hash, data } if transfer == self.transfer => {

@@ -37,7 +37,10 @@ The existing copy keeps serving until the new one is complete, and is then moved
 backup/databases in the node's data directory. A healthy copy is never replaced by one that lacks
 its durable entries: with --force, the node looks for a sufficiently up-to-date donor for 30
 seconds, not counting time queued behind other transfers. If there is no such donor or not enough
-disk space, the existing copy is kept and the command fails with the reason.")]
+disk space, the existing copy is kept and the command fails with the reason.
+
+A readable copy is compared before it is replaced, which requires the shard to have an owner. It
+gives way only to an equal copy, or if the majority contradicts it.")]
 pub(crate) struct SyncArgs {
     /// DB or DB/SHARD
     database: String,

@@ -176,7 +176,7 @@ fn an_entry_from_a_wrong_owner_stops_the_shard_and_the_operator_chooses_a_copy()
         nodes[0].execute("demo", write).expect("no check of the owner can notice the damage");
         for restart in [true, false] {
             for node in &nodes {
-                let complete = format!("{} (has every write)", nodes[0].name);
+                let complete = format!("{} (has applied the whole log)", nodes[0].name);
                 let stopped = [1, 2].map(|at| format!("{} (lacks the writes", nodes[at].name));
                 let advice = ["STUCK", "cannot tell", &complete, &stopped[0], &stopped[1]];
                 eventually("the status names every choice", SETTLE_TIMEOUT, || {

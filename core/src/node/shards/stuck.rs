@@ -84,7 +84,7 @@ impl StuckShard {
         let copies =
             self.copies.iter().map(|StuckCopy { server, stopped_after, .. }| match stopped_after {
                 Some(index) => format!("{server} (lacks the writes after entry {index})"),
-                None => format!("{server} (has every write)"),
+                None => format!("{server} (has applied the whole log)"),
             });
         let copies = Vec::from_iter(copies).join(", ");
         steps.push(match self.copies.len() {

@@ -14,7 +14,7 @@ use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
 use crate::node::shards::registry::ShardRegistry;
-use crate::node::sync::resync::ResyncRequests;
+use crate::node::sync::resync::{ResyncRequests, can_be_compared};
 use crate::node::{Event, LocalCopyStatus, Output, SyncMethod};
 use crate::raft::Snapshot;
 use crate::time::Time;
@@ -33,8 +33,8 @@ const REPORT_WAIT: Duration = Duration::from_secs(1);
 const PARTIAL_FILE_GRACE: Duration = Duration::from_secs(10);
 /// The delay between servers discarding copies that they found corrupt at the same time.
 const DISCARD_STAGGER: Duration = Duration::from_secs(1);
-/// How long an operator's full sync waits for the comparison that precedes it to begin.
-const COMPARISON_WAIT: Duration = Duration::from_secs(3);
+/// How long an operator's full sync waits for its comparison to begin.
+const COMPARISON_WAIT: Duration = Duration::from_secs(30);
 const DONOR_BACKOFF: Duration = Duration::from_secs(5);
 /// The backoff for a donor that refused because it is not ready.
 const DONOR_BUSY_BACKOFF: Duration = Duration::from_millis(500);
@@ -43,8 +43,10 @@ const LOCAL_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct InboundTransfer {
     machine: SnapshotReceiver,
-    /// The server from whose file the donor's copy descends, or the donor itself.
-    origin: NodeId,
+    /// The server whose vote the new copy is to share, unless it gets one of its own.
+    origin: Option<NodeId>,
+    /// The call that completes the file, and since when it has waited for a comparison.
+    withheld: Option<(CopyCall, Time)>,
     began: Time,
     last_hold: Option<Time>,
 }
@@ -238,8 +240,7 @@ impl Receiver {
             }
             let replaces = local.generation();
             self.resyncs.request(log, cx.now);
-            let now = cx.now;
-            cx.shards.touch(log).into_iter().for_each(|local| local.request_comparison(now));
+            cx.shards.touch(log);
             return SyncMethod::Full { replaces };
         }
         match applied >= commit {
@@ -289,6 +290,7 @@ impl Receiver {
             }
             self.check_corrupt_copy(cx, reports, shard);
             self.check_empty_copy(cx, reports, shard);
+            self.check_comparison(cx, log);
             self.check_resync_timeout(cx, log);
             let index = self.required_snapshot_index(cx, shard);
             needing.extend(index.map(|_| log));
@@ -364,9 +366,7 @@ impl Receiver {
         match self.incoming.get(&log).map(|receiving| receiving.machine.progress().done > 0) {
             Some(true) => self.resyncs.renew(log, now),
             Some(false) => {}
-            None if self.is_transfer_blocked(cx, log) || self.resync_awaits_comparison(cx, log) => {
-                self.resyncs.renew(log, now)
-            }
+            None if self.is_transfer_blocked(cx, log) => self.resyncs.renew(log, now),
             None => {
                 if let Some(reason) = self.resyncs.expiry_reason(log, now) {
                     self.fail_resync(log, &reason);
@@ -376,16 +376,45 @@ impl Receiver {
         }
     }
 
-    /// Whether an operator's full sync waits for a comparison. It would otherwise replace an intact
-    /// copy by a wrong one that the two intact copies could have outvoted.
-    fn resync_awaits_comparison(&self, cx: &Context, log: LogId) -> bool {
-        let pending = self.resyncs.requested_at(log).zip(cx.shards.shard(log));
-        pending.is_some_and(|(since, local)| {
-            let may_end = local.log().leader().is_some()
-                && (local.copy().is_being_compared() || cx.now.since(since) < COMPARISON_WAIT);
-            let is_compared = local.copy().confirmed_since(since).is_some();
-            may_end && !is_compared && local.is_open() && !self.incoming.contains_key(&log)
-        })
+    /// Completes or ends a transfer that waits for the old copy to be compared; see [`super::resync`].
+    fn check_comparison(&mut self, cx: &mut Context, log: LogId) {
+        let (Some(receiving), Some(local)) = (self.incoming.get_mut(&log), cx.shards.shard(log))
+        else {
+            return;
+        };
+        let Some((_, since)) = receiving.withheld else { return };
+        if !can_be_compared(local) {
+            // An outvoted copy may need a later snapshot. The next transfer reuses the data.
+            return self.stop_transfer(cx, log);
+        }
+        let (donor, trust) = (receiving.machine.donor(), local.trust_report(cx.now));
+        // A wrong donor may have been repaired since it sent the file, so the generation must match.
+        let source = receiving.machine.source();
+        let is_equal =
+            source.map_or(Some(false), |it| local.copy().equalled_since(since, (donor, it)));
+        let (reason, gives_up) = match is_equal {
+            Some(_) if trust.obstacle.is_some() => ("the copies differ without a majority", true),
+            Some(true) => {
+                receiving.origin = trust.donor;
+                let call = receiving.withheld.take().map(|(call, _)| Output::Copy { log, call });
+                return cx.out.extend(call);
+            }
+            Some(false) => (
+                "a comparison did not show that the donor's copy equals this one",
+                self.resyncs.record_mismatch(log),
+            ),
+            None if local.copy().is_being_compared() || cx.now.since(since) < COMPARISON_WAIT => {
+                return;
+            }
+            None => ("this copy must be compared first, for which the shard needs an owner", true),
+        };
+        self.stop_transfer(cx, log);
+        self.donor_backoffs.insert((log, donor), cx.now + DONOR_BACKOFF);
+        self.resyncs.record_donor_error(log, reason);
+        if gives_up {
+            self.fail_resync(log, reason);
+        }
+        emit_transfer_failed(cx, log, Some(donor), reason.to_owned());
     }
 
     /// Fails a pending resync and schedules the deletion of its partly received data.
@@ -412,8 +441,7 @@ impl Receiver {
         let ready = (local.is_open() || local.copy().is_failing())
             && local.trust_report(cx.now).obstacle.is_none();
         let log = shard.shard.log;
-        let forced =
-            self.resyncs.is_pending(log) && ready && !self.resync_awaits_comparison(cx, log);
+        let forced = self.resyncs.is_pending(log) && ready;
         // A healthy copy is never replaced by one that is behind its durable state: this log may be
         // the last to hold the entries in between, and they may have become unreadable unnoticed.
         let forced = forced.then(|| local.min_replacement_index());
@@ -450,8 +478,11 @@ impl Receiver {
         let limits = cx.node_config.shards.unwrap_or_default();
         let goal = TransferGoal::Copy { generation, at_least };
         let machine = SnapshotReceiver::new((transfer, donor), goal, &limits, now);
-        let origin = reports.report(log, donor).and_then(|r| r.trust.donor).unwrap_or(donor);
-        self.incoming.insert(log, InboundTransfer { machine, origin, began: now, last_hold: None });
+        let origin = reports.report(log, donor).and_then(|r| r.trust.donor).or(Some(donor));
+        self.incoming.insert(
+            log,
+            InboundTransfer { machine, origin, withheld: None, began: now, last_hold: None },
+        );
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
         cx.emit(Event::TransferStarted { database, shard, donor, reason });
     }
@@ -543,6 +574,17 @@ impl Receiver {
             let Some(step) = receiving.machine.next_action() else { return };
             match step {
                 ReceiverAction::Send(message) => cx.send_copy_message(log, donor, message),
+                ReceiverAction::Call(call @ CopyCall::Finish { .. })
+                    if self.resyncs.is_pending(log)
+                        && cx.shards.shard(log).is_some_and(can_be_compared) =>
+                {
+                    receiving.withheld = Some((call, now));
+                    cx.shards
+                        .touch(log)
+                        .into_iter()
+                        .for_each(|local| local.request_comparison(now));
+                    self.next = now;
+                }
                 ReceiverAction::Call(call) => cx.out.push_back(Output::Copy { log, call }),
                 ReceiverAction::DonorFailed { reason, refused } => {
                     let backoff = if refused { DONOR_BUSY_BACKOFF } else { DONOR_BACKOFF };

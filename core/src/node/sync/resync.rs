@@ -2,6 +2,10 @@
 //!
 //! The copy keeps serving until it is replaced, so its state does not show the outcome. Success
 //! shows as a new generation, and failures are recorded here.
+//!
+//! Such a copy may be one of the two that can outvote a wrong third, so its vote must not be lost. It
+//! is compared once the new file has arrived, and gives way only if it equals the donor's copy. The
+//! new file then takes over its vote. A comparison before the transfer would not show what was sent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +13,26 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, LogId};
+use crate::shard::Shard;
 use crate::time::Time;
 
 /// A request expires after this long without a donor, counting only time in which this node could
 /// receive. A donor may never catch up with this copy, and a much later resync would surprise the
 /// operator.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A request fails once so many comparisons have not shown its donor's copy to be equal.
+const MISMATCHES_MAX: u32 = 3;
+
+/// Whether a copy is readable and follows the log, so that it can vote in a comparison.
+pub(super) fn can_be_compared(local: &Shard) -> bool {
+    let (copy, raft) = (local.copy(), local.log());
+    raft.membership().contains(raft.node())
+        && local.needs_full_sync().is_none()
+        && !copy.awaits_full_sync()
+        && !copy.is_failing()
+        && copy.damage().is_none()
+}
 
 /// The status of an operator's request for a full resync.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -37,7 +55,7 @@ pub struct LocalCopyStatus {
 
 #[derive(Debug)]
 struct PendingResync {
-    since: Time,
+    mismatches: u32,
     deadline: Time,
     /// The error from the last donor tried.
     last_error: Option<String>,
@@ -54,7 +72,7 @@ impl ResyncRequests {
         self.failed.remove(&log);
         self.pending.insert(
             log,
-            PendingResync { since: now, deadline: now + RESYNC_TIMEOUT, last_error: None },
+            PendingResync { mismatches: 0, deadline: now + RESYNC_TIMEOUT, last_error: None },
         );
     }
 
@@ -62,9 +80,12 @@ impl ResyncRequests {
         self.pending.contains_key(&log)
     }
 
-    /// When the pending request was made.
-    pub(crate) fn requested_at(&self, log: LogId) -> Option<Time> {
-        self.pending.get(&log).map(|resync| resync.since)
+    /// Counts a comparison that did not show the donor's copy to be equal. Returns whether to give up.
+    pub(crate) fn record_mismatch(&mut self, log: LogId) -> bool {
+        self.pending.get_mut(&log).is_some_and(|resync| {
+            resync.mismatches += 1;
+            resync.mismatches >= MISMATCHES_MAX
+        })
     }
 
     /// Forgets the request after it succeeded or its shard was dropped.

@@ -105,7 +105,7 @@ mod tests {
                 }
                 _ => Ok(hash),
             };
-            Ballot { hashed, donor: word[1..].parse().ok().map(NodeId) }
+            Ballot { hashed, donor: word[1..].parse().ok().map(NodeId), generation: None }
         };
         let ballots = (0..).map(NodeId).zip(words.split(' ').map(ballot)).collect();
         tally(&ballots).values().map(|verdict| format!("{verdict:?}")[..1].to_owned()).collect()

@@ -146,7 +146,7 @@ impl Verifications {
                 hashed = Err(HashUnavailable::TimedOut);
             }
             let donor = reports.report(log, node).and_then(|report| report.trust.donor);
-            ballots.insert(node, Ballot { hashed, donor });
+            ballots.insert(node, Ballot { hashed, donor, generation: None });
         }
         let deadline = if waiting.is_empty() { now } else { deadline };
         let request = request.map(|(id, _)| id);
@@ -172,14 +172,15 @@ impl Verifications {
                 self.peer_requests.insert(log, (mark, link));
             }
             (VerifyStep::Begin { .. }, _) => {
-                let ballot = Ballot { hashed: Err(HashUnavailable::Busy), donor: None };
+                let ballot =
+                    Ballot { hashed: Err(HashUnavailable::Busy), donor: None, generation: None };
                 cx.send_packet(link, &Packet::Verified { log, mark, ballot });
             }
-            (VerifyStep::End(verdict), Some(shard)) => {
-                shard.on_verdict(now, mark, verdict);
+            (VerifyStep::End(verdict, equals), Some(shard)) => {
+                shard.on_verdict(now, mark, verdict, equals);
                 self.peer_requests.extract_if(log..=log, |_, (known, _)| *known == mark).count();
             }
-            (VerifyStep::End(_), None) => {}
+            (VerifyStep::End(..), None) => {}
         }
     }
 
@@ -224,7 +225,7 @@ impl Verifications {
             if let Some((&node, &via)) = lost {
                 let donor = running.ballots.get(&node).and_then(|ballot| ballot.donor);
                 let hashed = Err(HashUnavailable::Unreachable);
-                running.record(now, node, via, Ballot { hashed, donor });
+                running.record(now, node, via, Ballot { hashed, donor, generation: None });
             }
         }
     }
@@ -269,14 +270,18 @@ fn announce_verdicts(cx: &mut Context, log: LogId, comparison: Comparison) -> Ve
     let (now, me, Comparison { mark, ballots, .. }) = (cx.now, cx.id(), comparison);
     let verdicts = tally(&ballots);
     let mut copies = Vec::new();
-    for ((node, Ballot { hashed, .. }), verdict) in ballots.into_iter().zip(verdicts.into_values())
-    {
+    for ((&node, Ballot { hashed, .. }), verdict) in ballots.iter().zip(verdicts.into_values()) {
+        let equals = ballots.iter().filter(|(_, other)| hashed.is_ok() && other.hashed == *hashed);
+        let equals = Vec::from_iter(equals.filter_map(|(node, it)| Some((*node, it.generation?))));
         if node == me {
-            cx.shards.touch(log).into_iter().for_each(|shard| shard.on_verdict(now, mark, verdict));
+            if let Some(shard) = cx.shards.touch(log) {
+                shard.on_verdict(now, mark, verdict, equals);
+            }
         } else if let Some(link) = cx.links.usable(node) {
-            cx.send_packet(link, &Packet::Verify { log, mark, step: VerifyStep::End(verdict) });
+            let step = VerifyStep::End(verdict, equals);
+            cx.send_packet(link, &Packet::Verify { log, mark, step });
         }
-        copies.push(CopyHash { node, hashed, verdict });
+        copies.push(CopyHash { node, hashed: hashed.clone(), verdict });
     }
     let (database, shard) = cx.shards.name_of(log);
     cx.emit(Event::CopiesCompared { database, shard, copies: copies.clone() });

@@ -599,7 +599,7 @@ fn fully_received_snapshot_no_longer_needs_its_donor() {
     let mut receiver = SnapshotReceiver::new((1, NodeId(7)), goal, &ShardLimits::default(), now);
     let base = Box::new(Snapshot { index: Index(3), ..Default::default() });
     let shape = ChunkLayout { bytes: 64, chunk: 64 };
-    receiver.on_message(now, CopyMessage::Offer { transfer: 1, base, shape });
+    receiver.on_message(now, CopyMessage::Offer { transfer: 1, base, shape, source: None });
     receiver.on_answer(now, CopyResult::Receiving { transfer: 1, known: vec![[7; 32]] });
     let (hash, data) = ([7; 32], ChunkData::Unchanged);
     receiver.on_message(now, CopyMessage::Chunk { transfer: 1, chunk: 0, hash, data });
@@ -757,7 +757,7 @@ fn slow_local_disk_is_awaited_but_a_silent_donor_is_not() {
     let mut slow = start(second(0));
     let base = Box::new(Snapshot { index: Index(9), ..Default::default() });
     let shape = ChunkLayout { bytes: 100, chunk: 64 };
-    slow.on_message(second(1), CopyMessage::Offer { transfer: 1, base, shape });
+    slow.on_message(second(1), CopyMessage::Offer { transfer: 1, base, shape, source: None });
     while slow.next_action().is_some() {}
     for n in 2..60 {
         slow.tick(second(n));

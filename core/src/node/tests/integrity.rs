@@ -196,9 +196,57 @@ fn a_copy_fetched_from_a_wrong_one_does_not_outvote_the_intact_one() {
 fn a_forced_full_sync_does_not_replace_an_intact_copy_by_a_wrong_one() {
     let (mut world, log, servers) = filled(3);
     damage(&mut world, servers[1], log);
-    let (database, shard) = ("demo".to_owned(), None);
-    world.call(servers[2], SECOND, Command::Sync { database, shard, full: true, force: true });
+    force_sync(&mut world, servers[2]);
     assert_repaired(&mut world, log, &servers[1..]);
+}
+
+fn force_sync(world: &mut World, at: usize) {
+    let (database, shard) = ("demo".to_owned(), None);
+    world.call(at, SECOND, Command::Sync { database, shard, full: true, force: true });
+}
+
+#[test]
+fn a_copy_that_is_resynced_while_the_wrong_one_is_away_keeps_its_vote() {
+    // In the first case, the sync is requested while the shard has no owner.
+    for bad in [0, 1] {
+        let (mut world, log, servers) = filled(3);
+        let (bad, resynced) = (servers[bad], servers[2]);
+        damage(&mut world, bad, log);
+        world.kill(bad);
+        force_sync(&mut world, resynced);
+        world.wait(SECOND * 20, |w| w.generation(resynced, log) == Some(Generation(2)));
+        world.restart(resynced);
+        world.start(bad);
+        world.run(SECOND * 3);
+        compare(&mut world, resynced);
+        assert_repaired(&mut world, log, &[bad, resynced]);
+    }
+}
+
+#[test]
+fn a_donor_that_has_been_repaired_does_not_vouch_for_what_it_sent_before() {
+    let (mut world, log, servers) = filled(3);
+    let (bad, resynced) = (servers[1], servers[2]);
+    damage(&mut world, bad, log);
+    world[resynced].file_latency = SECOND * 3;
+    force_sync(&mut world, resynced);
+    world.run(SECOND * 4);
+    assert!(compare(&mut world, servers[0]).contains(&Verdict::Outvoted));
+    world[resynced].file_latency = STEP;
+    world.wait(SECOND * 30, |w| w.generation(resynced, log) == Some(Generation(2)));
+    assert_repaired(&mut world, log, &[bad, resynced]);
+}
+
+#[test]
+fn a_readable_copy_that_cannot_be_compared_is_kept() {
+    let (mut world, log, servers) = filled(5);
+    servers[..3].iter().for_each(|at| world.kill(*at));
+    damage(&mut world, servers[3], log);
+    force_sync(&mut world, servers[4]);
+    world.run(SECOND * 40);
+    let copy = &world.status(servers[4]).own_copies[&log];
+    assert_eq!(copy.generation, Some(Generation(1)));
+    assert_matches!(copy.order, Some(crate::node::ResyncStatus::Failed(_)));
 }
 
 #[test]

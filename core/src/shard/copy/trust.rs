@@ -4,7 +4,8 @@
 //!   log, so that a later comparison can decide, but it is neither served, donated nor replaced.
 //! * An *outvoted* copy is replaced, but only by one that has applied all of its entries. If the
 //!   others reject one of those, the outvoted file is still there for the operator to choose.
-//! * A fetched copy shares its donor's vote until a comparison confirms it.
+//! * A fetched copy shares its donor's vote until a comparison confirms it, unless it replaces a copy
+//!   that has just been found equal to the donor.
 //!
 //! All three survive a restart, because they are stored with the copy's generation.
 
@@ -12,11 +13,11 @@ use std::time::Duration;
 
 use super::{CopyContext, LocalCopy};
 use crate::engine::{ContentHash, Fault};
-use crate::ids::NodeId;
+use crate::ids::{Generation, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Raft;
 use crate::shard::environment::Environment;
-use crate::shard::types::{ComparisonCause, Obstacle, TrustReport, Verdict};
+use crate::shard::types::{ComparisonCause, EqualCopies, Obstacle, TrustReport, Verdict};
 use crate::sql::RequestError;
 use crate::storage::{CopyTrust, Standing};
 use crate::time::Time;
@@ -41,6 +42,8 @@ pub(super) struct Trust {
     requested: Option<Time>,
     /// When the last comparison began, and whether it confirmed this copy.
     compared: Option<(Time, bool)>,
+    /// The copies that equalled this one in that comparison.
+    equals: EqualCopies,
     /// This owner starts no write, because as many copies have rejected an entry as applied it.
     holds_writes: bool,
 }
@@ -56,6 +59,7 @@ impl Trust {
             next_scrub: now + delay,
             requested: None,
             compared: None,
+            equals: Vec::new(),
             holds_writes: false,
         }
     }
@@ -86,7 +90,7 @@ impl Trust {
         }
     }
 
-    /// Starts over with a new file, which was fetched from `donor` or staged by a restore.
+    /// Starts over with a new file, which shares the vote of `donor` or has its own.
     pub(super) fn on_replacement(&mut self, donor: Option<NodeId>) {
         self.record = CopyTrust { donor, standing: Standing::Sound };
         (self.damage, self.compared) = (None, None);
@@ -168,6 +172,12 @@ impl LocalCopy {
         self.trust.compared.filter(|(began, _)| *began >= since).map(|(_, confirmed)| confirmed)
     }
 
+    /// Whether a comparison that began at `since` or later found this copy equal to `other`.
+    /// `None` if no such comparison has ended.
+    pub(crate) fn equalled_since(&self, since: Time, other: (NodeId, Generation)) -> Option<bool> {
+        self.confirmed_since(since).map(|_| self.trust.equals.contains(&other))
+    }
+
     /// Asks the leader for a comparison that begins at `since` or later.
     pub(in crate::shard) fn request_comparison(&mut self, since: Time) {
         if self.confirmed_since(since).is_none() {
@@ -196,11 +206,12 @@ impl LocalCopy {
         cx: &mut CopyContext,
         since: Time,
         verdict: Option<Verdict>,
+        equals: EqualCopies,
     ) -> bool {
         let trust = &mut self.trust;
         trust.requested = trust.requested.filter(|requested| *requested > since);
         let confirmed = matches!(verdict, Some(Verdict::Majority | Verdict::Confirmed));
-        trust.compared = Some((since, confirmed));
+        (trust.compared, trust.equals) = (Some((since, confirmed)), equals);
         let Some(verdict) = verdict else { return false };
         (trust.scrubbed, trust.next_scrub) =
             (Some(cx.env.now), cx.env.now + cx.env.limits.scrub_interval);

@@ -16,7 +16,7 @@ use crate::engine::{ContentHash, Fault, Pace};
 use crate::raft::Raft;
 use crate::shard::api::EngineCallKind;
 use crate::shard::environment::Environment;
-use crate::shard::types::{Ballot, HashResult, HashUnavailable, Verdict, VerifyMark};
+use crate::shard::types::{Ballot, EqualCopies, HashResult, HashUnavailable, Verdict, VerifyMark};
 use crate::time::Time;
 
 /// The comparison in which this copy takes part.
@@ -139,7 +139,10 @@ impl LocalCopy {
     /// The next answer to a comparison.
     pub(in crate::shard) fn next_ballot(&mut self) -> Option<(VerifyMark, Ballot)> {
         let (mark, hashed) = self.verify.done.pop_front()?;
-        Some((mark, Ballot { hashed, donor: self.trust.record().donor }))
+        Some((
+            mark,
+            Ballot { hashed, donor: self.trust.record().donor, generation: self.generation },
+        ))
     }
 
     /// Whether this copy is taking part in a comparison.
@@ -155,10 +158,11 @@ impl LocalCopy {
         cx: &mut CopyContext,
         mark: VerifyMark,
         verdict: Verdict,
+        equals: EqualCopies,
     ) -> Option<bool> {
         let ended = self.verify.current.take_if(|current| current.mark == mark)?;
         let checked = ended.stage == Stage::Answered { checked: true };
-        Some(self.apply_verdict(cx, ended.since, checked.then_some(verdict)))
+        Some(self.apply_verdict(cx, ended.since, checked.then_some(verdict), equals))
     }
 
     /// Reports that the link on which the verdict for `mark` was to arrive has closed.

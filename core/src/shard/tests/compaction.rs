@@ -345,7 +345,7 @@ fn replacement_behind_the_compacted_log_is_rejected() {
 /// Installs a replacement copy at `base`. Returns whether it was accepted.
 fn install_replacement(world: &mut World, node: NodeId, base: Snapshot) -> bool {
     let generation = world.shard(node).copy().next_generation();
-    world.with(node, |shard, now| shard.install(now, generation, base, A))
+    world.with(node, |shard, now| shard.install(now, generation, base, Some(A)))
 }
 
 #[test]

@@ -257,7 +257,7 @@ fn query_on_an_older_replacement_copy_is_rejected() {
     let query = world.host(owner).calls.pop_front().expect("the query was submitted");
     assert!(matches!(query.kind, EngineCallKind::Query(..)));
     let generation = world.shard(owner).copy().next_generation();
-    assert!(world.with(owner, |shard, now| shard.install(now, generation, base, B)));
+    assert!(world.with(owner, |shard, now| shard.install(now, generation, base, Some(B))));
     world.settle_but(&[owner]);
     let host = world.host(owner);
     assert!(matches!(host.calls[0].kind, EngineCallKind::Open { .. }));
