@@ -32,6 +32,8 @@ counts! {
     Packets = "packets",
     /// A snapshot was stored in the continuous backup.
     BackupSnapshots = "backup-snapshots",
+    /// Logged conditions about another cluster in the backup location.
+    BackupsOfOthersReported = "backups-of-others-reported",
     /// The backup of a dropped shard was deleted.
     BackupTimelinesDeleted = "backup-timelines-deleted",
     /// A segment was stored in the continuous backup.

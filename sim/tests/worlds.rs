@@ -337,6 +337,17 @@ fn budget_allows_the_loss_of_a_minority() {
 }
 
 #[test]
+fn cluster_that_has_lost_every_disk_reports_its_former_backup() {
+    // Any earlier, the operator would create the database again.
+    let wipe = |host| at(14_900, Action::Wipe { host, down: 1_000_000_000 });
+    let backup = Some(BackupPlan::reliable(BackupSettings::default()));
+    let plan = Plan { excess_ppm: 1_000_000, backup, ..scripted(1, (0..3).map(wipe).collect()) };
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean(), "{:?}", report.violation);
+    assert!(report.counts["backups-of-others-reported"] > 0, "{:?}", report.counts);
+}
+
+#[test]
 fn operator_takes_back_rules_that_no_server_can_satisfy() {
     let offline = DatabaseRequest::SetOffline("main", 2, true);
     let mut rules = DatabaseRules::default();

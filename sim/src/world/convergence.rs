@@ -242,6 +242,7 @@ impl World {
                 (Err(problem), Vec::new())
             }
         };
+        pending.extend(state.iter().flat_map(|hash| self.misleading_reports(hash.is_some())));
         pending.extend(self.check_all_answered().err().map(|violation| violation.detail));
         if elapsed.is_multiple_of(FOLLOW_UP_INTERVAL) {
             self.complete_upgrade()?;

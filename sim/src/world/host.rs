@@ -117,6 +117,8 @@ pub(crate) struct Host {
     pub dials: usize,
     /// The number of consecutive timer inputs without time advancing, used to detect busy loops.
     pub spins: u32,
+    /// The codes of the conditions that the process has logged.
+    pub logged_conditions: std::collections::BTreeSet<String>,
 }
 
 impl Host {

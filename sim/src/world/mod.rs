@@ -38,6 +38,7 @@ mod probes;
 mod process;
 mod recovery;
 mod refusals;
+mod reports;
 mod restores;
 mod sessions;
 mod snapshot_reads;

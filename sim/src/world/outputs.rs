@@ -551,6 +551,12 @@ impl World {
                     Event::Cluster(ClusterEvent::Paused { .. }) => {
                         self.counts.add(Count::PausesNoticed)
                     }
+                    Event::Condition { report, .. } => {
+                        if report.code == "backup_of_other_cluster" {
+                            self.counts.add(Count::BackupsOfOthersReported);
+                        }
+                        self.hosts[host].logged_conditions.insert(report.code);
+                    }
                     Event::Cluster(ClusterEvent::NoQuorum(_)) => self.counts.add(Count::NoQuorums),
                     Event::Cluster(ClusterEvent::Split { .. }) => self.counts.add(Count::Splits),
                     _ => {}

@@ -120,6 +120,7 @@ impl World {
         host_state.live_generations.clear();
         host_state.engines.clear();
         host_state.permits = Default::default();
+        host_state.logged_conditions.clear();
         host_state.applications.on_node_start();
         host_state.file_calls.clear();
         host_state.links.clear();

@@ -235,8 +235,8 @@ impl Backups {
             }
             self.find_overdue_calls(cx, settings);
             self.drive_manifests(cx, settings, wall);
-            // A node that is still replaying the configuration log has not seen the databases yet.
-            let config = cx.cluster_config.filter(|_| cx.is_listed_online());
+            // A joining node that replays the configuration log has not seen the databases yet.
+            let config = cx.cluster_config.filter(|_| cx.is_server(cx.id()));
             if let Some(op) = config.and_then(|config| self.predecessor.next(cx.now, config)) {
                 self.call(cx, Caller::Predecessor, op);
             }
