@@ -186,4 +186,10 @@ impl Node {
     pub fn space_level(&self, node: NodeId) -> crate::space::SpaceLevel {
         self.host.shards.space_level(node)
     }
+
+    /// Whether a local shard runs no timers, and does not wait for its turn to wake.
+    #[must_use]
+    pub fn is_shard_dormant(&self, log: LogId) -> bool {
+        !self.host.shards.is_awake(log) && !self.host.shards.is_waiting(log)
+    }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::configuration::QuorumRule;
-use quorate_core::raft::{Body, Membership, Message};
+use quorate_core::raft::{Body, Membership, Message, Raft};
 use quorate_core::sql::Op;
 use quorate_core::{Index, NodeId, Term};
 
@@ -25,6 +25,8 @@ pub(crate) struct Leadership {
     last_sent: BTreeMap<NodeId, u64>,
     /// The highest index that each member has acknowledged in this term.
     acknowledged: BTreeMap<NodeId, Index>,
+    /// An unconfirmed heartbeat round, and a time at which it had not begun.
+    round: Option<(u64, u64)>,
 }
 
 /// Whether a request succeeds only after a quorum has confirmed the owner. Requests in a session do
@@ -43,6 +45,7 @@ impl Leadership {
             since,
             last_sent: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
+            round: None,
         }
     }
 
@@ -53,6 +56,24 @@ impl Leadership {
         } else if self.membership != *membership {
             (self.membership, self.since) = (membership.clone(), now);
         }
+    }
+
+    /// Follows one heartbeat round at a time. Reports `round-confirmed-without-quorum` if the leader
+    /// takes it for confirmed, although no quorum has sent it a packet since the round began.
+    pub(crate) fn check_round(
+        &mut self,
+        raft: &Raft,
+        now: u64,
+        last_received: &BTreeMap<NodeId, u64>,
+    ) -> CheckResult {
+        let confirmed = self.round.take_if(|(round, _)| raft.is_round_confirmed(*round));
+        let next = raft.next_round().map(|next| (next, now));
+        self.round = self.round.filter(|(round, _)| Some(*round) < raft.next_round()).or(next);
+        let Some((round, since)) = confirmed else { return Ok(()) };
+        let is_valid = is_quorum(&self.membership, &|node| self.hears(node, since, last_received));
+        ensure(is_valid, "round-confirmed-without-quorum", || {
+            format!("round {round} began after {since} ns, but {last_received:?}: {self:?}")
+        })
     }
 
     /// Whether the period began before `time`.

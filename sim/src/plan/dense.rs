@@ -7,14 +7,15 @@
 
 use std::time::Duration;
 
+use quorate_core::backup::BackupSettings;
 use quorate_core::configuration::Registration::{Dynamic, Static};
 use quorate_core::configuration::{DatabaseRules, MAIN, PlacementRule};
 use quorate_core::shard::ShardLimits;
 
 use super::schedule::ActionGenerator;
 use super::{
-    Action, AppWorkload, ClientPlan, ClientWorkload, CrashPoint, DatabasePlan, FailoverPlan,
-    FeedPlan, OperatorPlan, Plan, databases,
+    Action, AppWorkload, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabasePlan,
+    FailoverPlan, FeedPlan, OperatorPlan, Plan, databases,
 };
 use crate::network::{MS, address};
 use crate::random::{MILLION, RngStream, SimRng};
@@ -93,7 +94,7 @@ impl Plan {
         databases.clients.iter_mut().for_each(|client| client.every_ms = 150);
         (databases.call_min_us, databases.call_max_us) = rng.pick(&[(20, 200), (500, 50_000)]);
         databases.feed = rng.one_in(2).then(|| FeedPlan::draw(&mut rng, databases.clients.len()));
-        match rng.below(5) {
+        match rng.below(6) {
             0 => databases.restore_every_ms = rng.pick(&[100, 400]),
             1 => {
                 databases.limits.scrub_interval = Duration::from_secs(rng.pick(&[2, 8]));
@@ -115,6 +116,12 @@ impl Plan {
                 let weights = OperatorPlan::KINDS.map(|kind| u32::from(kind == "stop"));
                 plan.workload = OperatorPlan { every_ms: 1_500, weights };
                 plan.defaults.new_node_strategy = rng.pick(&[Static, Dynamic, Dynamic]);
+            }
+            4 => {
+                // Shards without clients sleep, and queue to wake when their owner is lost.
+                databases.databases.resize(5, DatabaseRules::default());
+                (plan.node_limits.woken_shards_max, plan.brief_fault_every_ms) = (1, 400);
+                plan.backup = Some(BackupPlan::reliable(BackupSettings::default()));
             }
             _ => {
                 let mut failover = FailoverPlan::draw(&mut rng, databases, &plan.hosts);

@@ -3,13 +3,16 @@
 //! Time passes between the check of the permit and the query, so that writes, restores and changes
 //! of owner fall in between. The reply is checked like any other.
 
+use std::time::Duration;
+
 use quorate_core::engine::Work;
 use quorate_core::node::DirectRead;
-use quorate_core::sql::Request;
-use quorate_core::{CommandId, Input, Node, Output};
+use quorate_core::sql::{Consistency, Op, Request, Statements};
+use quorate_core::{CommandId, Input, LogId, Node, Output};
 
 use super::fresh_reads::has_linearizable_reads;
 use super::{ProcessId, SimEvent, World};
+use crate::checks::workloads::ShardProgress;
 use crate::counts::Count;
 use crate::outcome::{CheckResult, ensure};
 
@@ -54,6 +57,32 @@ impl World {
         let read = Box::new(PendingDirectRead { id, request, read });
         self.queue.push(at, SimEvent::DirectRead { process, read });
         Ok(())
+    }
+
+    /// Checks the permit that a node has just published, whether or not a client uses it in time.
+    /// Reports `stale-read-permitted` if it admits a default read that may miss an acknowledged write.
+    pub(super) fn check_permit(&self, host: usize, log: LogId) -> CheckResult {
+        let Some(node) = self.node(host) else { return Ok(()) };
+        let listed = node.configuration().and_then(|config| config.shard_of(log));
+        let Some((shard, local)) = listed.zip(node.shard(log)) else { return Ok(()) };
+        let cluster = shard.config.cluster;
+        let ShardProgress { acknowledged, committed } = self.checks.shard_progress(cluster, log);
+        // An owner that has been deposed unawares cannot know the writes of its successor.
+        let term = self.checks.shard(cluster, log).and_then(|it| it.committed_term(committed));
+        if !shard.read_your_writes() || term > Some(local.log().term()) {
+            return Ok(());
+        }
+        let request = Request {
+            database: shard.database_name.to_owned(),
+            shard: Some(shard.name.to_owned()),
+            op: Op::Read(Consistency::AsConfigured),
+            transaction: Statements::new(Vec::new()).into(),
+            timeout: Duration::ZERO,
+        };
+        let Some(read) = self.hosts[host].permits.admit(&request) else { return Ok(()) };
+        ensure(read.at_least() >= acknowledged, "stale-read-permitted", || {
+            format!("host {host} admits {read:?}, but entry {acknowledged} has been acknowledged")
+        })
     }
 
     pub(super) fn complete_direct_read(

@@ -243,6 +243,9 @@ impl World {
             self.checks.record_scrub(&committed);
             self.compared_damage.record_hash((dir, log), &committed);
         }
+        if let EngineCallKind::Hash(..) = kind {
+            self.record_ballot(host, log);
+        }
         let (fault, open) = (self.draw_fault(host, log, kind), self.open_generation(host, log));
         let is_full = matches!(fault, Some(InjectedFault { fault: Fault::Full(_), .. }));
         let answer =

@@ -5,7 +5,7 @@ use quorate_core::raft::{Message, Raft};
 use quorate_core::sql::Reply;
 use quorate_core::wire::ClusterPacket;
 use quorate_core::wire::Packet;
-use quorate_core::{LogId, Node, NodeId};
+use quorate_core::{LogId, Node, NodeId, State};
 
 use super::clients::IssuedRequest;
 use super::outputs::DeferredCheck;
@@ -34,6 +34,31 @@ fn contact_cutoff(host: &Host, plan: &Plan, now: u64) -> u64 {
     if cutoff <= host.resumed_at.max(host.jumped_at) { 0 } else { cutoff }
 }
 
+/// Checks that no shard sleeps through the loss of its leader. A request would wake it, and so hide the
+/// fault from every check that sends one. Reports `silent-sleeper-followed` or `leaderless-shard-sleeps`.
+fn check_followers(host: &Host, node: &Node, cutoff: u64) -> CheckResult {
+    if node.state() != State::Member {
+        return Ok(());
+    }
+    for (log, shard) in node.shards().filter(|(_, shard)| !shard.log().is_leader()) {
+        match shard.log().leader().filter(|_| shard.log().follows_sleeper()) {
+            Some(leader) => {
+                let heard = host.last_received.get(&leader).copied().unwrap_or_default();
+                ensure(heard >= cutoff, "silent-sleeper-followed", || {
+                    format!(
+                        "{:?} follows {leader:?} in {log:?}, last heard at {heard} ns",
+                        node.id()
+                    )
+                })?;
+            }
+            None => ensure(!node.is_shard_dormant(log), "leaderless-shard-sleeps", || {
+                format!("{:?} has no sleeping leader in {log:?}, and runs no timer", node.id())
+            })?,
+        }
+    }
+    Ok(())
+}
+
 impl World {
     /// Updates a host's leaderships after an input, and checks that each still has a quorum.
     pub(super) fn observe_leaderships(&mut self, host: usize) -> CheckResult {
@@ -45,7 +70,9 @@ impl World {
             count += 1;
             let (term, membership) = (raft.term(), raft.membership());
             let new = || Leadership::new(node.id(), term, membership.clone(), self.now);
-            host.leaderships.entry(log).or_insert_with(new).update(term, membership, self.now);
+            let leadership = host.leaderships.entry(log).or_insert_with(new);
+            leadership.update(term, membership, self.now);
+            leadership.check_round(raft, self.now, &host.last_received)?;
         }
         if host.leaderships.len() > count {
             host.leaderships.retain(|known, _| led().any(|(log, _)| log == *known));
@@ -55,6 +82,7 @@ impl World {
             host.config_since = (version, self.now);
         }
         let cutoff = contact_cutoff(host, &self.plan, self.now);
+        check_followers(host, node, cutoff)?;
         let mut leaderships = host.leaderships.values();
         leaderships.try_for_each(|leadership| leadership.check_contact(cutoff, &host.last_received))
     }

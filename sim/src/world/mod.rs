@@ -48,6 +48,7 @@ mod storage;
 mod streams;
 mod triggers;
 mod upgrades;
+mod votes;
 mod wall_clocks;
 mod workload;
 mod workspaces;
@@ -141,6 +142,7 @@ pub(crate) struct World {
     /// Whether a lasting fault has been injected.
     has_lost_or_damaged: bool,
     compared_damage: damage::ComparedDamage,
+    votes: votes::Votes,
     /// Set once the fault-free phase has begun.
     fault_free: Option<FaultFreePhase>,
     queue: Queue<SimEvent>,
@@ -215,6 +217,7 @@ impl World {
             budget_exceeded_by: plan.misconfiguration(),
             has_lost_or_damaged: false,
             compared_damage: damage::ComparedDamage::default(),
+            votes: votes::Votes::default(),
             fault_free: None,
             queue,
             fingerprint,

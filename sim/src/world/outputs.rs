@@ -43,6 +43,8 @@ use crate::view::{Lane, MessageId, TraceEvent};
 /// A check that is deferred until all outputs of the current input have been executed.
 #[derive(Clone, Debug)]
 pub(super) enum DeferredCheck {
+    /// The permit for direct reads of this shard has changed.
+    Permit(LogId),
     ReportedConfig(Arc<Configuration>),
     ResponseVersion(ClusterId, ConfigVersion),
     CommandAck(Box<Command>, ConfigVersion, ConfigVersion),
@@ -131,6 +133,7 @@ impl World {
                 if let Event::TransferStarted { database, shard, .. } = &event {
                     self.check_full_sync(host, database, shard)?;
                 }
+                self.check_votes(host, &event)?;
                 self.on_node_event(host, event);
             }
             Output::SqlProgress { id } if is_failover_request(id) => {
@@ -154,7 +157,12 @@ impl World {
             Output::Permit(PermitUpdate::Local(database, permit)) => {
                 self.hosts[host].applications.set_permit(database, permit)
             }
-            Output::Permit(update) => self.hosts[host].permits.apply(update),
+            Output::Permit(update) => {
+                if let PermitUpdate::Copy(log, Some(_)) = update {
+                    self.defer(DeferredCheck::Permit(log));
+                }
+                self.hosts[host].permits.apply(update);
+            }
             Output::Engine { log, call } if self.plan.databases.is_some() => {
                 self.call_engine(host, log, call)?;
             }
@@ -599,6 +607,7 @@ impl World {
                     let reported = &mut self.hosts[host].reported_config;
                     self.checks.check_configuration(node, reported, &config)?;
                 }
+                DeferredCheck::Permit(log) => self.check_permit(host, log)?,
                 DeferredCheck::Import(log, base) => {
                     let Some(cluster) = cluster else { continue };
                     self.checks.check_import(node, (cluster, log), &base)?;
