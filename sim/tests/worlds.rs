@@ -390,6 +390,22 @@ fn damaged_value_is_readable_until_its_copy_is_outvoted() {
     assert!((0..100).any(is_read_and_outvoted));
 }
 
+#[test]
+fn damaged_value_is_outvoted_although_an_intact_copy_is_resynced_in_its_absence() {
+    for host in 0..3 {
+        let sync = DatabaseRequest::Sync("main", true, true);
+        let script = vec![
+            at(5_000, Action::DamageCopy { host, which: 4, row: Some(0) }),
+            at(5_001, Action::Crash { hosts: 1 << host, power: false, down: 4_000_000_000 }),
+            at(5_002, sync.sent_to((host + 1) % 3, 0)),
+        ];
+        let (report, _) = run_plan(scripted(2, script), Options::default());
+        assert!(report.is_clean() && report.is_healthy, "host {host}: {:?}", report.violation);
+        assert_eq!((report.counts["values-damaged"], report.budget_exceeded_by), (1, None));
+        assert!(report.counts["full-copies"] > 0);
+    }
+}
+
 /// Upgrades three hosts, and tries the new feature at each of them before and after finalizing.
 fn upgrade(plan: UpgradePlan) -> quorate_sim::Report {
     let mut script =

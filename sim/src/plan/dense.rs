@@ -103,6 +103,12 @@ impl Plan {
                     kind => u32::from(matches!(kind, "bad-page" | "rot")),
                 });
                 (databases.fault_every_ms, databases.sync_every_ms) = (1_500, 1_000);
+                if plan.excess_ppm == 0 {
+                    // With short logs, damaged values would exceed the budget and be skipped.
+                    let defaults = ShardLimits::default();
+                    databases.limits.retain_bytes = defaults.retain_bytes;
+                    databases.limits.retain_bytes_max = defaults.retain_bytes_max;
+                }
             }
             2 => {
                 // A shard with fewer copies than the cluster has servers can depend on a damaged one.

@@ -47,7 +47,7 @@ impl ActionGenerator<'_> {
             |it: &&ScheduledAction| matches!(it.action, Action::DamageCopy { row: Some(_), .. });
         for at in Vec::from_iter(self.actions.iter().filter(is_value).map(|it| it.at)) {
             let (host, at) = (self.host(), at + self.rng.below(200 * MS));
-            if self.plan.excess_ppm > 0 && self.rng.one_in(2) && at < self.plan.faults_until {
+            if self.rng.one_in(2) && at < self.plan.faults_until {
                 self.push(at, DatabaseRequest::Sync(MAIN, true, true).sent_to(host, 0));
             }
         }

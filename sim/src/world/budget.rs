@@ -141,30 +141,6 @@ impl World {
             && keeps_future_quorums(self, config, &integrity)
     }
 
-    /// Checks that every damaged value can still be outvoted. A copy that has fallen behind the compacted
-    /// log has no vote, and one that was fetched in the meantime is no more evidence than its donor.
-    pub(super) fn review_damaged_values(&mut self) {
-        let is_outvoted = |log: &LogId| {
-            let holders = self
-                .directories()
-                .filter_map(|it| Some((it, it.written(*log)?, it.live_copy(*log)?)));
-            let base = holders.clone().map(|(_, written, _)| written.base).max();
-            let current = holders.filter(|(_, written, _)| Some(written.last_index()) >= base);
-            let (damaged, intact): (Vec<_>, Vec<_>) =
-                current.partition(|(.., copy)| damage::affects(copy));
-            let origin = |it: &Directory| {
-                it.durable.logs.get(log).and_then(|stored| stored.trust.donor).unwrap_or(it.node)
-            };
-            let origins = BTreeSet::from_iter(intact.iter().map(|(it, ..)| origin(it)));
-            damaged.is_empty() || origins.len() > damaged.len()
-        };
-        if self.has_damaged_values()
-            && !self.directories().flat_map(|it| it.written_shards.keys()).all(is_outvoted)
-        {
-            self.exceed_budget("a damaged value while other copies lag or are fetched");
-        }
-    }
-
     fn integrity(&self, node: NodeId, log: LogId) -> Integrity {
         let own = self.directories().find(|it| it.node == node && it.retired.is_none());
         match own {

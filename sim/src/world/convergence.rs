@@ -198,7 +198,6 @@ impl World {
     pub(super) fn check_convergence(&mut self) -> CheckResult {
         self.schedule_in(CHECK_INTERVAL, SimEvent::CheckConvergence);
         let elapsed = self.fault_free.as_ref().map_or(0, |phase| self.now - phase.since);
-        self.review_damaged_values();
         let observation = self.observe();
         let is_down = |host: &&super::Host| {
             !host.is_up() && !host.is_gone && (host.plan.start_at.is_some() || host.dir.is_some())

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::engine::memory::MemoryEngine;
+use quorate_core::shard::ShardLimits;
 use quorate_core::sql::Reply;
 use quorate_core::{CopyTrust, Generation, LogId, Node, NodeId, Standing};
 
@@ -54,8 +55,9 @@ impl World {
             // An owner would soon compute a write from a row that clients update.
             let may_update = self.plan.excess_ppm > 0 || owner != Some(host);
             let Some((table, key)) = self.select_row((dir, log), row, may_update) else { return };
-            let is_outvoted =
-                self.tolerates(host, Loss::Value(log)) && self.has_confirmed_copies(log);
+            let is_outvoted = self.tolerates(host, Loss::Value(log))
+                && self.has_confirmed_copies(log)
+                && self.can_copies_replay(log);
             if !self.spend("a damaged value", is_outvoted) {
                 return;
             }
@@ -101,6 +103,21 @@ impl World {
     fn has_confirmed_copies(&self, log: LogId) -> bool {
         let directories = self.hosts.iter().filter_map(|host| Some(self.disks.get(host.dir?)));
         directories.filter_map(|it| it.durable.logs.get(&log)).all(|it| it.trust.donor.is_none())
+    }
+
+    /// Whether every copy of a shard can reach a later comparison from the log, whatever outages follow.
+    /// One that cannot has to be fetched, and is then no more evidence than its donor.
+    fn can_copies_replay(&self, log: LogId) -> bool {
+        let Some(plan) = &self.plan.databases else { return false };
+        let directories = self.hosts.iter().filter_map(|host| Some(self.disks.get(host.dir?)));
+        let mut logs = directories.clone().filter_map(|it| it.written(log));
+        let base = logs.clone().map(|written| written.base).max();
+        // A copy that is behind may have missed a restore, whose file is not in the log.
+        let positions = directories.filter_map(|it| Some(it.live_copy(log)?.hash().at.index));
+        plan.limits.retain_bytes >= ShardLimits::default().retain_bytes
+            && plan.disk_bytes.is_none()
+            && logs.all(|written| Some(written.last_index()) >= base)
+            && (plan.restore_every_ms == 0 || BTreeSet::from_iter(positions).len() == 1)
     }
 
     /// Whether any value has been damaged in this run.
