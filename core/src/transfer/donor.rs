@@ -259,6 +259,9 @@ impl SnapshotDonor {
             if self.stalled {
                 return;
             }
+            // The receivers have nothing to fetch yet, so this time must not count as idle.
+            self.last_used = now;
+            self.receivers.values_mut().for_each(|heard| *heard = now);
             if !self.is_upload() {
                 self.actions.push_back(DonorAction::RetainLog(self.after));
             }
