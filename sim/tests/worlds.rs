@@ -399,7 +399,8 @@ fn damaged_value_is_outvoted_although_an_intact_copy_is_resynced_in_its_absence(
             at(5_001, Action::Crash { hosts: 1 << host, power: false, down: 4_000_000_000 }),
             at(5_002, sync.sent_to((host + 1) % 3, 0)),
         ];
-        let (report, _) = run_plan(scripted(2, script), Options::default());
+        let plan = Plan { excess_ppm: 0, ..scripted(2, script) };
+        let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean() && report.is_healthy, "host {host}: {:?}", report.violation);
         assert_eq!((report.counts["values-damaged"], report.budget_exceeded_by), (1, None));
         assert!(report.counts["full-copies"] > 0);

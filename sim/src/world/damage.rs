@@ -17,6 +17,9 @@ use crate::outcome::{CheckResult, ensure};
 use crate::storage::Damage;
 use crate::trace::trace_host;
 
+/// The tables whose rows clients update.
+const UPDATED_TABLES: [&str; 3] = [BANK, REGISTERS, COUNTERS];
+
 /// The copies that had a damaged value during a comparison.
 #[derive(Debug, Default)]
 pub(super) struct ComparedDamage {
@@ -52,10 +55,12 @@ impl World {
             return;
         }
         if let Some(row) = row {
-            // An owner would soon compute a write from a row that clients update.
-            let may_update = self.plan.excess_ppm > 0 || owner != Some(host);
+            // Any copy may become the owner, and compute a write from a row that clients update. The
+            // majority then rejects a committed entry, which only an operator can resolve.
+            let may_update = self.plan.excess_ppm > 0;
             let Some((table, key)) = self.select_row((dir, log), row, may_update) else { return };
-            let is_outvoted = self.tolerates(host, Loss::Value(log))
+            let is_outvoted = !UPDATED_TABLES.contains(&table)
+                && self.tolerates(host, Loss::Value(log))
                 && self.has_confirmed_copies(log)
                 && self.can_copies_replay(log);
             if !self.spend("a damaged value", is_outvoted) {
@@ -91,7 +96,7 @@ impl World {
         may_update: bool,
     ) -> Option<(&'static str, i64)> {
         let copy = self.disks.get(dir).live_copy(log).filter(|copy| !damage::affects(copy))?;
-        let tables = [BANK, REGISTERS, COUNTERS].into_iter().filter(|_| may_update);
+        let tables = UPDATED_TABLES.into_iter().filter(|_| may_update);
         let keys = |table| copy.table(table).into_keys().take(4).map(move |key| (table, key));
         let rows = tables.chain([GENERATED, APPENDS]).flat_map(keys);
         // The linearizability check could not tell why a swap of the other registers failed.
@@ -174,9 +179,6 @@ impl World {
             let members = directory.written(log).and_then(|log| log.membership());
             let members = members.map(|it| it.members()).unwrap_or_default();
             self.compared_damage.confirmed.push(((cluster, log), members.into_iter().collect()));
-        }
-        if is_new {
-            self.exceed_budget("a copy fetched from one with a damaged value");
         }
         Ok(())
     }

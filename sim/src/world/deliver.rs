@@ -324,13 +324,6 @@ impl World {
                 self.counts.add(Count::ShardCommits);
                 if let Some(cluster) = directory.written_log.cluster {
                     self.record_commit_time(cluster, log, state.commit);
-                    if self
-                        .checks
-                        .shard(cluster, log)
-                        .is_some_and(|it| it.content.has_damaged_write)
-                    {
-                        self.exceed_budget("a write computed from a damaged value");
-                    }
                 }
                 self.checks.record_all_caught_up(&self.disks, log);
                 trace_host!(
