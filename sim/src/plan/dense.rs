@@ -103,8 +103,8 @@ impl Plan {
                     kind => u32::from(matches!(kind, "bad-page" | "rot")),
                 });
                 (databases.fault_every_ms, databases.sync_every_ms) = (1_500, 1_000);
-                if plan.excess_ppm == 0 {
-                    // With short logs, damaged values would exceed the budget and be skipped.
+                if rng.one_in(2) {
+                    // With short logs, a damaged value may end in a dispute.
                     let defaults = ShardLimits::default();
                     databases.limits.retain_bytes = defaults.retain_bytes;
                     databases.limits.retain_bytes_max = defaults.retain_bytes_max;

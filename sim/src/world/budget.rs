@@ -1,21 +1,27 @@
 //! The fault budget, which decides what a run must achieve once its faults have ended.
 //!
 //! Crashes, pauses, partitions, and slow or full disks end by themselves, and are always within the
-//! budget. A *lasting* fault destroys or damages what a server has stored. It is within the budget if
-//! the unaffected servers still form a quorum of every log. Stale directories and damage that passes
+//! budget. A *lasting* fault destroys or damages what a server has stored. It is within a log's budget if
+//! the unaffected servers still form a quorum of that log. Stale directories and damage that passes
 //! checksums are detected by the other servers, so no other lasting fault may overlap them.
+//!
+//! That is decided when the fault is injected. Nothing that the cluster does afterwards excuses an outage,
+//! and the loss of one shard excuses no other.
 //!
 //! Most plans skip the faults that would exceed the budget. The others inject some of them.
 
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::{Configuration, ServerStatus};
+use quorate_core::node::ShardName;
 use quorate_core::raft::{Membership, VoterSet};
-use quorate_core::{LogId, NodeId};
+use quorate_core::{LogId, NodeId, Standing};
 
-use super::World;
+use super::follow_up::lift_restriction;
+use super::{Probe, World};
 use crate::checks::copies::masters;
 use crate::checks::damage;
+use crate::checks::quorum::copies_needed;
 use crate::disk::Directory;
 use crate::trace::trace_event;
 use crate::view::{EventKind, Lane, TraceEvent};
@@ -44,19 +50,43 @@ enum Integrity {
     Intact,
 }
 
+/// The outages that the injected faults excuse.
+#[derive(Default, Debug)]
+pub(super) struct Allowance {
+    /// The logs whose budget is exceeded. The configuration log stands for everything.
+    exceeded: BTreeSet<LogId>,
+    /// The shards with a damaged value that the other copies cannot outvote under every schedule. They may
+    /// end with a reported dispute, but with no other problem.
+    disputable: BTreeSet<LogId>,
+}
+
+impl Allowance {
+    pub(super) fn allow_dispute(&mut self, log: LogId) {
+        self.disputable.insert(log);
+    }
+}
+
 impl World {
-    /// Whether to inject `fault`. Notes it if it exceeds the budget.
+    /// Whether to inject `fault`, which may affect the whole cluster. Notes it if it exceeds the budget.
     pub(super) fn spend(&mut self, fault: &'static str, is_within_budget: bool) -> bool {
-        let is_excess = !is_within_budget && self.rng.fault.chance(self.plan.excess_ppm);
-        if is_excess {
-            self.exceed_budget(fault);
-        }
-        is_within_budget || is_excess
+        self.spend_on(fault, (!is_within_budget).then_some(LogId::CONFIGURATION))
+    }
+
+    /// Whether to inject `fault`, which would exceed the budget of these `logs`.
+    pub(super) fn spend_on(
+        &mut self,
+        fault: &'static str,
+        logs: impl IntoIterator<Item = LogId>,
+    ) -> bool {
+        let logs = Vec::from_iter(logs);
+        let is_injected = logs.is_empty() || self.rng.fault.chance(self.plan.excess_ppm);
+        logs.into_iter().filter(|_| is_injected).for_each(|log| self.exceed_budget(log, fault));
+        is_injected
     }
 
     /// Whether to inject `fault`, which inflicts `loss` on `host`.
     pub(super) fn inflict(&mut self, host: usize, loss: Loss, fault: &'static str) -> bool {
-        let is_injected = self.spend(fault, self.tolerates(host, loss));
+        let is_injected = self.spend_on(fault, self.logs_broken_by(host, loss));
         self.has_lost_or_damaged |= is_injected;
         is_injected
     }
@@ -82,16 +112,65 @@ impl World {
                     .any(|it| it.dissolved_into.is_none() && it.last_log == LogId::CONFIGURATION);
         let is_dispensable = (0..self.hosts.len()).filter(remains).any(is_peer)
             && self.plan.apps().iter().all(|app| app.seeds.iter().any(remains))
-            && !is_expected
-            && (is_released || self.tolerates(host, Loss::Server));
-        let is_gone = self.spend("a server that never returns", is_dispensable);
+            && !is_expected;
+        let broken = match is_dispensable {
+            false => vec![LogId::CONFIGURATION],
+            true if is_released => Vec::new(),
+            true => self.logs_broken_by(host, Loss::Server),
+        };
+        let is_gone = self.spend_on("a server that never returns", broken);
         self.hosts[host].is_gone = is_gone;
         self.has_lost_or_damaged |= is_gone;
         is_gone
     }
 
-    /// Notes that the run has exceeded its budget.
-    pub(super) fn exceed_budget(&mut self, cause: &'static str) {
+    /// Accepts the disputes that were [allowed](Allowance::allow_dispute) and have come about.
+    pub(super) fn accept_disputes(&mut self) {
+        for log in self.allowance.disputable.clone() {
+            let is_disputed = |it: &Directory| {
+                it.durable.logs.get(&log).is_some_and(|it| it.trust.standing == Standing::Disputed)
+            };
+            let mut ledgers =
+                self.checks.ledgers().iter().filter_map(|it| self.checks.shard(it.cluster, log));
+            if ledgers.any(|it| it.content.has_damaged_write) || self.directories().any(is_disputed)
+            {
+                self.exceed_budget(log, "a damaged value that could not be outvoted");
+            }
+        }
+    }
+
+    /// In a run beyond its budget: whether this write must succeed all the same. Its shard is within its own
+    /// budget, and no operator has to act for it.
+    pub(super) fn must_succeed(&self, (host, cluster, log): Probe) -> bool {
+        let exceeded = &self.allowance.exceeded;
+        let Some(history) = self.checks.config_ledger(cluster) else { return false };
+        let Some(shard) = history.config().and_then(|it| it.shard_of(log)) else { return false };
+        // A recovered shard has another log.
+        let is_excused = |log: &LogId| {
+            let former = history.last_config_with(*log).and_then(|it| it.shard_of(*log));
+            former.is_none_or(|it| ShardName::from(it) == shard.into())
+        };
+        let works = |node: &NodeId| {
+            shard.config.servers.contains_key(node)
+                && self.integrity(*node, log) == Integrity::Intact
+        };
+        let voters = self.checks.shard(cluster, log).and_then(|it| it.commit_membership.as_ref());
+        let has_write_quorum = |voters: BTreeSet<NodeId>| {
+            voters.iter().filter(|it| works(it)).count()
+                >= copies_needed(shard.write_quorum(), voters.len())
+        };
+        self.plan.misconfiguration().is_none()
+            && !exceeded.iter().any(is_excused)
+            && self.node(host).is_some_and(|node| works(&node.id()))
+            && lift_restriction(shard).is_none()
+            && shard.masters().all(|(node, _)| works(&node) || !shard.is_static_owner(node))
+            && has_write_quorum(shard.masters().map(|(node, _)| node).collect())
+            && voters.is_some_and(|it| has_write_quorum(it.voters()))
+    }
+
+    /// Notes that the run has exceeded the budget of `log`.
+    pub(super) fn exceed_budget(&mut self, log: LogId, cause: &'static str) {
+        self.allowance.exceeded.insert(log);
         if self.budget_exceeded_by.is_none() {
             self.budget_exceeded_by = Some(cause);
             let event = TraceEvent::InLane(Lane::World, EventKind::Process);
@@ -108,7 +187,12 @@ impl World {
 
     /// Whether it is within the budget to inflict `loss` on `host`.
     pub(super) fn tolerates(&self, host: usize, loss: Loss) -> bool {
-        let Some(dir) = self.hosts[host].dir else { return true };
+        self.logs_broken_by(host, loss).is_empty()
+    }
+
+    /// The logs whose budget it would exceed to inflict `loss` on `host`.
+    fn logs_broken_by(&self, host: usize, loss: Loss) -> Vec<LogId> {
+        let Some(dir) = self.hosts[host].dir else { return Vec::new() };
         let directory = self.disks.get(dir);
         // Until clusters have merged, one server may be the only witness or hold the only copy.
         let clusters =
@@ -120,7 +204,7 @@ impl World {
         };
         let config = clusters.first().and_then(|cluster| self.checks.config(*cluster));
         let Some(config) = config.filter(|it| clusters.len() == 1 && !is_importing(it)) else {
-            return false;
+            return vec![LogId::CONFIGURATION];
         };
         let needs_witnesses = match loss {
             Loss::Identity | Loss::Value(_) => self.has_lasting_fault(),
@@ -135,10 +219,14 @@ impl World {
             };
             inflicted.min(self.integrity(node, log))
         };
-        !needs_witnesses
-            && config.dissolved_into.is_none()
-            && self.keeps_quorums(config, &integrity)
-            && keeps_future_quorums(self, config, &integrity)
+        if needs_witnesses || config.dissolved_into.is_some() {
+            return vec![LogId::CONFIGURATION];
+        }
+        let survives = |log| {
+            self.keeps_quorums(config, log, &integrity)
+                && keeps_future_quorums(self, config, log, &integrity)
+        };
+        logs_of(config).filter(|log| !survives(*log)).collect()
     }
 
     fn integrity(&self, node: NodeId, log: LogId) -> Integrity {
@@ -178,23 +266,22 @@ impl World {
     fn keeps_quorums(
         &self,
         config: &Configuration,
+        log: LogId,
         integrity: &dyn Fn(NodeId, LogId) -> Integrity,
     ) -> bool {
-        logs_of(config).all(|log| {
-            let ledger = self.checks.ledger(config.cluster, log);
-            let commit = ledger.map(|ledger| ledger.commit()).unwrap_or_default();
-            let committed = ledger.and_then(|ledger| ledger.commit_membership.as_deref());
-            let initial = config.shard_of(log).and_then(|shard| shard.shard.bootstrap.as_ref());
-            let written = self.directories().filter_map(|directory| directory.written(log));
-            let pending = written.filter(|log| log.last_index() >= commit);
-            let pending = pending.filter_map(|log| Some(&**log.membership()?));
-            let mut all = pending.chain(committed.or(initial.map(|initial| &initial.first)));
-            all.all(|Membership { incoming, outgoing, .. }| {
-                outgoing
-                    .iter()
-                    .chain([incoming])
-                    .all(|voters| is_quorum(voters, |node| integrity(*node, log)))
-            })
+        let ledger = self.checks.ledger(config.cluster, log);
+        let commit = ledger.map(|ledger| ledger.commit()).unwrap_or_default();
+        let committed = ledger.and_then(|ledger| ledger.commit_membership.as_deref());
+        let initial = config.shard_of(log).and_then(|shard| shard.shard.bootstrap.as_ref());
+        let written = self.directories().filter_map(|directory| directory.written(log));
+        let pending = written.filter(|log| log.last_index() >= commit);
+        let pending = pending.filter_map(|log| Some(&**log.membership()?));
+        let mut all = pending.chain(committed.or(initial.map(|initial| &initial.first)));
+        all.all(|Membership { incoming, outgoing, .. }| {
+            outgoing
+                .iter()
+                .chain([incoming])
+                .all(|voters| is_quorum(voters, |node| integrity(*node, log)))
         })
     }
 }
@@ -203,26 +290,24 @@ impl World {
 fn keeps_future_quorums(
     world: &World,
     config: &Configuration,
+    log: LogId,
     integrity: &dyn Fn(NodeId, LogId) -> Integrity,
 ) -> bool {
-    logs_of(config).all(|log| {
-        let wanted =
-            masters(config, log).unwrap_or_else(|| config.masters().map(|it| it.0).collect());
-        let ledger = world.checks.ledger(config.cluster, log);
-        let current = ledger.and_then(|ledger| ledger.commit_membership.as_ref());
-        let votes = |node: &&NodeId| current.is_none_or(|it| it.is_voter(**node));
-        let of = |node: &NodeId| integrity(*node, log);
-        let kept = wanted.iter().filter(votes).map(of).filter(|it| *it != Integrity::Lost);
-        // A new log cannot avoid a server whose loss has not been noticed.
-        let is_online = |node: &NodeId| {
-            config.servers.get(node).is_some_and(|it| it.status == ServerStatus::Online)
-        };
-        let unnoticed = |node: &NodeId| if is_online(node) { of(node) } else { Integrity::Intact };
-        let initial = config.shard_of(log).and_then(|shard| shard.shard.bootstrap.as_ref());
-        let starts =
-            initial.filter(|it| !it.led).is_none_or(|it| is_quorum(&it.first.incoming, unnoticed));
-        starts && outweighs(wanted.iter().map(of), true) && outweighs(kept, true)
-    })
+    let wanted = masters(config, log).unwrap_or_else(|| config.masters().map(|it| it.0).collect());
+    let ledger = world.checks.ledger(config.cluster, log);
+    let current = ledger.and_then(|ledger| ledger.commit_membership.as_ref());
+    let votes = |node: &&NodeId| current.is_none_or(|it| it.is_voter(**node));
+    let of = |node: &NodeId| integrity(*node, log);
+    let kept = wanted.iter().filter(votes).map(of).filter(|it| *it != Integrity::Lost);
+    // A new log cannot avoid a server whose loss has not been noticed.
+    let is_online = |node: &NodeId| {
+        config.servers.get(node).is_some_and(|it| it.status == ServerStatus::Online)
+    };
+    let unnoticed = |node: &NodeId| if is_online(node) { of(node) } else { Integrity::Intact };
+    let initial = config.shard_of(log).and_then(|shard| shard.shard.bootstrap.as_ref());
+    let starts =
+        initial.filter(|it| !it.led).is_none_or(|it| is_quorum(&it.first.incoming, unnoticed));
+    starts && outweighs(wanted.iter().map(of), true) && outweighs(kept, true)
 }
 
 fn is_quorum(voter_set: &VoterSet, integrity: impl Fn(&NodeId) -> Integrity) -> bool {

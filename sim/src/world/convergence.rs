@@ -198,6 +198,9 @@ impl World {
     pub(super) fn check_convergence(&mut self) -> CheckResult {
         self.schedule_in(CHECK_INTERVAL, SimEvent::CheckConvergence);
         let elapsed = self.fault_free.as_ref().map_or(0, |phase| self.now - phase.since);
+        if elapsed >= RECOVERY_PERIOD {
+            self.accept_disputes();
+        }
         let observation = self.observe();
         let is_down = |host: &&super::Host| {
             !host.is_up() && !host.is_gone && (host.plan.start_at.is_some() || host.dir.is_some())
@@ -214,8 +217,10 @@ impl World {
                 if let Err((_, Some(probe))) = &named {
                     self.probes.repeat(probe);
                 }
-                self.run_probes(&probes)?;
-                (named.map(|()| None).map_err(|(problem, _)| problem), Vec::new())
+                let (required, others): (Vec<_>, Vec<_>) =
+                    probes.into_iter().partition(|probe| self.must_succeed(*probe));
+                self.run_probes(&others)?;
+                (named.map(|()| None).map_err(|(problem, _)| problem), self.run_probes(&required)?)
             }
             (None, Ok(health)) => {
                 let pending = [

@@ -55,16 +55,18 @@ impl World {
             return;
         }
         if let Some(row) = row {
-            // Any copy may become the owner, and compute a write from a row that clients update. The
-            // majority then rejects a committed entry, which only an operator can resolve.
-            let may_update = self.plan.excess_ppm > 0;
+            // An owner would soon compute a write from a row that clients update.
+            let may_update = self.plan.excess_ppm > 0 || owner != Some(host);
             let Some((table, key)) = self.select_row((dir, log), row, may_update) else { return };
-            let is_outvoted = !UPDATED_TABLES.contains(&table)
-                && self.tolerates(host, Loss::Value(log))
-                && self.has_confirmed_copies(log)
-                && self.can_copies_replay(log);
-            if !self.spend("a damaged value", is_outvoted) {
+            let is_outvoted =
+                self.tolerates(host, Loss::Value(log)) && self.has_confirmed_copies(log);
+            if !self.spend_on("a damaged value", (!is_outvoted).then_some(log)) {
                 return;
+            }
+            // Any copy may become the owner, and compute a write from such a row. The majority then rejects
+            // a committed entry, which only an operator can resolve.
+            if UPDATED_TABLES.contains(&table) || !self.can_copies_replay(log) {
+                self.allowance.allow_dispute(log);
             }
             let serial = self.counts.get(Count::ValuesDamaged);
             if let Some(copy) = self.disks.get_mut(dir).volume.in_memory((log, generation)) {

@@ -102,10 +102,7 @@ impl World {
                 let until = (self.now + lasts).min(self.plan.faults_until);
                 self.hosts[host].engines_hang_until = until;
             }
-            Action::PoisonEntry { host } => {
-                self.exceed_budget("an entry that no copy can apply");
-                self.poison_entry(host);
-            }
+            Action::PoisonEntry { host } => self.poison_entry(host),
             Action::FatalRequest(fault) => self.fatal.arm(fault),
             Action::CorruptCopy { host, which } => self.corrupt_copy(host, which),
             Action::DamageCopy { host, which, row } => self.damage_copy(host, which, row),

@@ -261,7 +261,7 @@ fn set_online(shard: ShardRef<'_>) -> Option<ConfigCommand> {
 }
 
 /// Brings an offline copy back, or resets the rules that the servers cannot satisfy.
-fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
+pub(super) fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
     if let Some(change) = set_online(shard) {
         return Some(change);
     }

@@ -141,6 +141,7 @@ pub(crate) struct World {
     budget_exceeded_by: Option<&'static str>,
     /// Whether a lasting fault has been injected.
     has_lost_or_damaged: bool,
+    allowance: budget::Allowance,
     compared_damage: damage::ComparedDamage,
     votes: votes::Votes,
     /// Set once the fault-free phase has begun.
@@ -216,6 +217,7 @@ impl World {
             service: plan.liveness.map(|liveness| Service::new(liveness, plan.faults_until)),
             budget_exceeded_by: plan.misconfiguration(),
             has_lost_or_damaged: false,
+            allowance: Default::default(),
             compared_damage: damage::ComparedDamage::default(),
             votes: votes::Votes::default(),
             fault_free: None,

@@ -41,5 +41,8 @@ impl World {
             let after = self.hosts[host].node.as_ref()?.shard(log)?.log().last_index();
             Some(Poison { log, after, entry: None })
         });
+        if let Some(Poison { log, .. }) = self.poison {
+            self.exceed_budget(log, "an entry that no copy can apply");
+        }
     }
 }
