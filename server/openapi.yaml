@@ -403,6 +403,7 @@ paths:
         - $ref: "#/components/parameters/db"
         - $ref: "#/components/parameters/shard"
         - { name: timeout_ms, in: query, description: Counted from the end of the upload., schema: { type: integer }, example: 60000 }
+        - { name: only_if_awaited, in: query, description: Refuse unless a recovery has left the shard waiting for a file., schema: { type: boolean } }
       requestBody: { required: true, content: { application/vnd.sqlite3: {}, application/octet-stream: { schema: { type: string, format: binary } } } }
       responses:
         "200": { $ref: "#/components/responses/Restored" }
@@ -458,27 +459,6 @@ paths:
               properties:
                 offline: { type: boolean }
             example: { offline: false }
-      responses:
-        "200": { $ref: "#/components/responses/Change" }
-        default: { $ref: "#/components/responses/Error" }
-  /db/{db}/recover:
-    post:
-      operationId: recoverShard
-      summary: Continue a shard that has lost its quorum from one of its copies
-      description: Writes that did not reach that copy are lost. It is refused while the shard has a quorum.
-      x-role: admin
-      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
-      requestBody:
-        required: true
-        content:
-          application/json:
-            schema:
-              type: object
-              additionalProperties: false
-              properties:
-                from: { type: [string, "null"], description: The server whose copy is kept. The default has applied most. }
-                stopped: { $ref: "#/components/schemas/Strings", description: Confirms that these servers are stopped. It must name all that are away and have a copy. }
-            example: { stopped: [n2, n3] }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
@@ -652,6 +632,26 @@ paths:
           application/json:
             schema: { $ref: "#/components/schemas/Recipients" }
             example: { recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p] }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/recovery/plan:
+    post:
+      operationId: planRecovery
+      summary: Show what a recovery from a lost quorum would keep and lose
+      description: Compares the logs of all running servers. It needs no quorum and changes nothing.
+      x-role: admin
+      requestBody: { required: true, content: { application/json: { schema: { $ref: "#/components/schemas/RecoveryRequest" }, example: { shards: [] } } } }
+      responses:
+        "200": { description: The plan., content: { application/json: { schema: { $ref: "#/components/schemas/RecoveryPlan" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/recovery:
+    post:
+      operationId: recover
+      summary: Carry out a recovery plan, if it still holds
+      description: Acknowledged writes may be lost. The shards have started when a further plan has none `starting`. One that does not continue from a copy waits for a restore.
+      x-role: admin
+      requestBody: { required: true, content: { application/json: { schema: { $ref: "#/components/schemas/RecoveryRequest" }, example: { approved: 1, stopped: [n2, n3] } } } }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
@@ -1067,6 +1067,48 @@ components:
                     affected: { type: integer }
                     last_insert_rowid: { type: integer, format: int64 }
   schemas:
+    LogEnd: { type: object, required: [index, term], properties: { index: { type: integer }, term: { type: integer } } }
+    SurvivingCopy: { type: object, properties: { server: { type: string }, end: { $ref: "#/components/schemas/LogEnd" }, is_damaged: { type: boolean } } }
+    RecoveryRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        may_replace_cluster: { type: boolean, description: Whether the survivors may become a new cluster. }
+        shards: { $ref: "#/components/schemas/Strings", description: Each is DB or DB/SHARD. The default is all. }
+        backups:
+          type: object
+          description: Where the continuous backup ends, by the `log` of a shard in the plan.
+          propertyNames: { pattern: "^[1-9][0-9]{0,17}$" }
+          additionalProperties: { type: object, additionalProperties: false, required: [cluster, end], properties: { cluster: { type: string }, end: { $ref: "#/components/schemas/LogEnd" } } }
+        stopped: { $ref: "#/components/schemas/Strings", description: Confirms that these servers are stopped. It must name all that are `missing` in the plan. }
+        approved: { type: [integer, "null"], minimum: 0, maximum: 4294967295, description: The `id` of the plan to carry out. }
+    RecoveryPlan:
+      type: object
+      properties:
+        id: { type: integer }
+        cluster:
+          type: [object, "null"]
+          description: The cluster that is replaced, and the servers of the new one.
+          properties: { id: { type: string }, servers: { $ref: "#/components/schemas/Strings" }, configuration_from: { type: string }, configuration_version: { type: integer } }
+        survivors: { $ref: "#/components/schemas/Strings" }
+        missing: { $ref: "#/components/schemas/Strings" }
+        shards:
+          type: array
+          items:
+            type: object
+            properties:
+              database: { type: string }
+              shard: { type: string }
+              cluster: { type: string }
+              log: { type: integer }
+              source: { anyOf: [const: nothing, { type: object, properties: { copy: { $ref: "#/components/schemas/SurvivingCopy" }, backup: { $ref: "#/components/schemas/LogEnd" } } }] }
+              archived: { type: array, items: { $ref: "#/components/schemas/SurvivingCopy" } }
+              missing: { $ref: "#/components/schemas/Strings" }
+        unaffected: { type: integer, description: The number of shards that have a quorum. }
+        starting: { type: integer, description: The number of shards that an earlier recovery is starting. }
+        leaving_zone: { $ref: "#/components/schemas/Strings", description: The databases that stop committing in their zone. }
+        promoted: { $ref: "#/components/schemas/Strings", description: The replicas that become masters. }
+        has_backup: { type: boolean }
     Strings: { type: array, items: { type: string } }
     OptionalString: { type: [string, "null"] }
     Timeout: { type: [integer, "null"], minimum: 0, maximum: 18446744073709551615 }

@@ -63,7 +63,7 @@ pub mod layout;
 pub mod load;
 pub mod node;
 mod packet_kind;
-mod recover;
+pub mod recovery;
 pub mod shard;
 pub mod space;
 pub mod stats;
@@ -88,7 +88,6 @@ pub use node::{
     Command, CommandError, CommandReply, Event, Input, Node, NodeConfig, Output, Status, SyncMethod,
 };
 pub use raft::Limits;
-pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{
     CopyTrust, HardState, Identity, PendingImport, Recovered, RecoveredLog, Standing, StorageOp,
     UnloadedEntries, Window,

@@ -6,7 +6,7 @@ mod target;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
-pub(crate) use self::target::{DATA_DEFAULT, SERVICE_DATA, Target, default_data_dir};
+pub(crate) use self::target::{DATA_DEFAULT, SERVICE_DATA, Target};
 use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;
@@ -114,7 +114,7 @@ pub(crate) enum Command {
     Upgrade(Upgrade),
     /// Resolve a SPLIT: join the other cluster, archiving databases whose names conflict
     Merge(Merge),
-    /// Force one stopped node to become a cluster of its own after permanent quorum loss
+    /// Continue with the remaining servers after the cluster has lost its quorum for good
     Recover(Recover),
     /// Print a shell completion script
     #[command(after_help = "Example:\n  source <(quorate completions bash)")]
@@ -182,7 +182,7 @@ mod tests {
         let mut others = leaves(&Cli::command());
         others.retain(|command| !command.get_groups().any(|group| group.get_id() == "Target"));
         let names = Vec::from_iter(others.iter().map(clap::Command::get_name));
-        assert_eq!(names, ["start", "playground", "recover", "completions"]);
+        assert_eq!(names, ["start", "playground", "completions"]);
     }
 
     #[test]

@@ -6,8 +6,8 @@ use quorate_core::backup::BackupSettings;
 use quorate_core::configuration::{DatabaseRules, PlacementRule, Registration};
 use quorate_sim::plan::{
     Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan,
-    OperatorRequest, Plan, Profile, RestoreSource, ScheduledAction, SwapStep, UpgradePlan,
-    WrongClockPlan,
+    OperatorRequest, PlacementPlan, Plan, Profile, RestoreSource, ScheduledAction, SwapStep,
+    UpgradePlan, WrongClockPlan,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
@@ -369,6 +369,35 @@ fn operator_brings_an_offline_copy_back_when_the_last_online_one_is_gone() {
     let (report, _) = run_plan(plan, Options::default());
     assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
     assert_eq!(report.budget_exceeded_by, None);
+}
+
+#[test]
+fn recovery_keeps_the_writes_that_only_one_of_two_survivors_has() {
+    for behind in [3, 4] {
+        let (from, to, lasts) = (1 << behind, 0b11111 ^ (1 << behind), 5_000_000_000);
+        let cut = Action::Partition {
+            id: 1,
+            from,
+            to,
+            both: true,
+            datagrams: true,
+            streams: true,
+            lasts,
+        };
+        let mut plan = Plan::fault_free(1, 5, 9_000).with_database();
+        plan.script = vec![at(7_000, cut)];
+        plan.placement = Some(PlacementPlan {
+            zones: Vec::new(),
+            copies: [5; 4],
+            replace_after: std::time::Duration::from_secs(60),
+            recovers_shards: false,
+            lost: vec![0, 1, 2],
+            large_disks: 0,
+        });
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "{:?}", report.violation);
+        assert_eq!((report.counts["recoveries"], report.counts["shard-recoveries"]), (1, 1));
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ pub(crate) fn recovery_advice(
     missing: &[NodeId],
 ) -> Option<RecoveryAdvice> {
     let config = cx.latest_config().filter(|_| !missing.is_empty())?;
-    let (membership, peers) = (cx.raft?.membership(), cx.links.peers());
+    let peers = cx.links.peers();
     let mut members = peers.values().filter(|(_, info)| info.cluster == Some(config.cluster));
     if members.any(|(_, info)| info.coordinator.is_some()) {
         return None; // Only this node is cut off; recovering would create a second cluster.
@@ -29,15 +29,10 @@ pub(crate) fn recovery_advice(
     };
     let mut survivors: Vec<NodeId> = config.servers.keys().copied().filter(is_survivor).collect();
     let damaged: Vec<NodeId> = survivors.iter().copied().filter(|n| cx.is_damaged(*n)).collect();
-    // A damaged server is the last resort, because it may have lost what it acknowledged.
+    // A damaged server is the last resort, because it may not know the users.
     if damaged.len() < survivors.len() {
         survivors.retain(|node| !damaged.contains(node));
     }
-    // Only replicated facts are used, so that all survivors name the same server.
-    survivors.sort_by_cached_key(|node| {
-        let copies = config.shards().filter_map(|shard| shard.shard.copies.get(node));
-        Reverse((copies.filter(|copy| copy.is_complete()).count(), membership.is_voter(*node)))
-    });
     let empty_peers = || {
         let empty = peers
             .iter()
@@ -51,7 +46,6 @@ pub(crate) fn recovery_advice(
     let successor =
         peers.values().find(|(_, info)| info.your_cluster == Some(Absorption::Abandoned));
     Some(RecoveryAdvice {
-        cluster: config.cluster.short(),
         survivors: survivors.into_iter().map(|node| config.name_of(node)).collect(),
         wiped: wiped.map(|server| server.name.clone()).collect(),
         damaged: damaged.into_iter().map(|node| config.name_of(node)).collect(),
@@ -76,5 +70,5 @@ pub(crate) fn join_advice(cx: &View, joining: &JoinState) -> Option<RecoveryAdvi
     let (_, _, cluster, _) = *members.first()?;
     members.retain(|(_, _, id, _)| *id == cluster);
     let survivors = members.into_iter().map(|(.., name)| name.clone()).collect();
-    Some(RecoveryAdvice { cluster: cluster.short(), survivors, ..RecoveryAdvice::default() })
+    Some(RecoveryAdvice { survivors, ..RecoveryAdvice::default() })
 }

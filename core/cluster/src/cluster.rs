@@ -515,6 +515,14 @@ impl Cluster {
         Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), self.now)
     }
 
+    /// [Freezes](Raft::set_frozen) or thaws the configuration log.
+    pub fn set_frozen(&mut self, is_frozen: bool) {
+        if let Some(raft) = &mut self.raft {
+            raft.set_frozen(is_frozen);
+            self.schedule.mark_dirty();
+        }
+    }
+
     /// The only place where the state changes.
     pub(crate) fn transition(&mut self, host: &mut dyn Host, transition: Transition) {
         let state = self.state.take(transition);

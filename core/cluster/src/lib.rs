@@ -68,6 +68,7 @@ pub use identity::LocalIdentity;
 pub use lifecycle::has_pending_dissolution;
 pub use lifecycle::state::{State, Transition};
 pub use local_peers::{LocalAccess, LocalPeers};
+pub use peers::admission::is_untrusted;
 pub use peers::links::{Link, Links};
 pub use peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 pub use persist::{LogBatch, PersistQueue};

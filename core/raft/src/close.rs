@@ -1,7 +1,7 @@
-//! The two ways in which a replica stops taking part in a log that others may continue.
+//! The ways in which a replica stops taking part in a log that others may continue.
 
 use super::Raft;
-use crate::ids::Generation;
+use crate::ids::{Generation, Index};
 use crate::storage::{CopyTrust, HardState, RecoveredLog, Standing, StorageOp};
 
 impl Raft {
@@ -35,14 +35,35 @@ impl Raft {
         )
     }
 
-    /// Commits every readable entry without a quorum, and then neither campaigns nor handles messages.
+    /// A frozen replica does not lead, campaign or handle messages, so its log stays as it is. To the
+    /// other replicas that is the same as a partition.
+    pub fn set_frozen(&mut self, is_frozen: bool) {
+        self.is_frozen = is_frozen;
+        if is_frozen {
+            self.reset_role();
+            (self.leader, self.snapshot_needed) = (None, None);
+        }
+    }
+
+    /// See [`Raft::set_frozen`].
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.is_frozen
+    }
+
+    /// The last entry before the first [lost](Raft::first_lost) one.
+    #[must_use]
+    pub fn last_readable(&self) -> Index {
+        self.first_lost().map_or(self.log.last_index(), Index::previous)
+    }
+
+    /// Commits every readable entry without a quorum. The replica must stay frozen from then on.
     ///
     /// This breaks Raft's guarantees, and serves only to recover the content of a log that has been
     /// given up. Of the uncommitted entries, any may have been acknowledged by a lost leader.
     pub fn abandon(&mut self) {
-        self.reset_role();
-        (self.leader, self.snapshot_needed, self.is_abandoned) = (None, None, true);
-        let readable = self.first_lost().map_or(self.log.last_index(), |lost| lost.previous());
+        assert!(self.is_frozen, "other replicas must not learn of forced commits");
+        let readable = self.last_readable();
         self.commit = self.commit.max(readable);
         // After a restart, the other replicas must not learn of these commits.
         self.commit_written = self.commit;

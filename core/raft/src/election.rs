@@ -107,7 +107,7 @@ impl Raft {
         // knowing. A voter removed by an uncommitted entry still campaigns: the others may lack
         // that entry and need its vote, which it would never grant because its log is longer
         // (Ongaro's thesis, section 4.2.2).
-        if self.abstains || self.is_abandoned || self.first_lost().is_some() || !self.may_vote() {
+        if self.abstains || self.is_frozen || self.first_lost().is_some() || !self.may_vote() {
             sometimes!(self.abstains, VoterAbstains);
             // Forget a leader that has been silent for too long, since it may have been deposed.
             let silent = |heard| now.since(heard) >= self.settings.election_min;

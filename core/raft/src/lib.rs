@@ -286,8 +286,8 @@ pub struct Raft {
     is_leader_asleep: bool,
     election_deadline: Time,
     abstains: bool,
-    /// See [`Raft::abandon`].
-    is_abandoned: bool,
+    /// See [`Raft::set_frozen`].
+    is_frozen: bool,
     campaigns: u64,
     /// See [`Raft::set_pace`].
     pace: u32,
@@ -351,7 +351,7 @@ impl Raft {
             is_leader_asleep: false,
             election_deadline: now,
             abstains: damaged,
-            is_abandoned: false,
+            is_frozen: false,
             campaigns: 0,
             pace: 1,
             yielded_in: Term::default(),
@@ -390,7 +390,7 @@ impl Raft {
     /// A node with an empty log ignores vote requests: it does not know whether it is a voter, or
     /// what it may have acknowledged before.
     pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
-        if self.is_abandoned {
+        if self.is_frozen {
             return;
         }
         if self.abstains {
@@ -653,7 +653,7 @@ impl Raft {
 
     fn compact_through(&mut self, index: Index, data: Bytes) {
         // A damaged log keeps all that is left of it, for a recovery.
-        if index <= self.log.snapshot().index || self.abstains || self.is_abandoned {
+        if index <= self.log.snapshot().index || self.abstains || self.is_frozen {
             return;
         }
         assert!(index <= self.commit, "only committed entries are compacted");

@@ -140,7 +140,7 @@ impl Raft {
     /// that. Returns false and changes nothing unless this replica is in that term and has that entry.
     pub fn follow_sleeper(&mut self, now: Time, leader: NodeId, point: SleepPoint) -> bool {
         let is_current = !self.abstains
-            && !self.is_abandoned
+            && !self.is_frozen
             && self.term == point.term
             && self.log.term_at(point.index) == Some(point.term);
         if is_current {

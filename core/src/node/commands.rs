@@ -53,6 +53,7 @@ impl ShardHost {
             Command::CollectStats { timeout, detail } => {
                 self.stats.collect(context!(self, cluster), id, timeout, detail)
             }
+            Command::Recover(request) => self.start_recovery(cluster, id, request)?,
             Command::Cancel { server, id: activity } => {
                 if server == self.id {
                     self.sql.cancel_activity(context!(self, cluster), activity);

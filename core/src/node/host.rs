@@ -12,6 +12,9 @@ use quorate_cluster::{
 
 use super::barrier::{Barriers, barrier_check};
 use super::context::{context, view};
+use super::recovery::freezes::Freezes;
+use super::recovery::invite_survivor;
+use super::recovery::surveys::Surveys;
 use super::shards::backups::Backups;
 use super::shards::direct_reads::PermitPublisher;
 use super::shards::duties::ShardDuties;
@@ -52,6 +55,8 @@ pub(super) struct ShardHost {
     pub(super) shards: ShardRegistry,
     pub(super) pending: PendingLogs,
     pub(super) imports: Imports,
+    pub(super) freezes: Freezes,
+    pub(super) surveys: Surveys,
     pub(super) releases: Releases,
     pub(super) permits: PermitPublisher,
     local_reads: LocalReads,
@@ -83,6 +88,8 @@ impl ShardHost {
             shards,
             pending: PendingLogs::default(),
             imports: Imports::default(),
+            freezes: Freezes::default(),
+            surveys: Surveys::default(),
             releases: Releases::default(),
             permits: PermitPublisher::default(),
             duties: ShardDuties::default(),
@@ -127,7 +134,7 @@ impl ShardHost {
             return;
         }
         // A recovery commits entries without a quorum.
-        let is_excluded = |log| cluster.is_stopped() || self.imports.sources().any(|it| it == log);
+        let is_excluded = |log| cluster.is_stopped() || self.freezes.closed().contains(&log);
         let copies = (view!(self, cluster), &self.shards);
         self.local_reads.update(copies, is_excluded, &mut self.sql, &mut self.permits);
     }
@@ -300,7 +307,10 @@ impl Host for ShardHost {
                 self.copies.reports.send_all(context!(self, cluster), peer);
             }
             // Compare clocks and keys before this node can come to own a shard.
-            Notice::PeerInfo(link) => self.backups.greet(context!(self, cluster), link),
+            Notice::PeerInfo(link) => {
+                self.backups.greet(context!(self, cluster), link);
+                invite_survivor(context!(self, cluster), link);
+            }
             Notice::LinkClosed(link, closed) => {
                 self.fragments.remove(&link);
                 self.verifications.link_down(context!(self, cluster), link);
@@ -356,11 +366,12 @@ impl Host for ShardHost {
 
     fn advance(&mut self, cluster: &mut Cluster) {
         self.collect_outputs(cluster);
+        self.run_recovery(cluster);
         self.run_shards(cluster);
         let cx = context!(self, cluster);
         self.space.drive(cx);
         // A recovery commits entries without a quorum, which neither clients nor the backup may see.
-        for log in self.imports.sources() {
+        for &log in self.freezes.closed() {
             self.backups.finish(cx, log);
             self.sql.on_shard_dropped(cx, log);
         }
@@ -393,6 +404,8 @@ impl Host for ShardHost {
         let deadlines = [
             self.imports.next(view!(self, cluster)),
             self.copies.dropped.next_archive_retry(),
+            self.freezes.next(),
+            self.surveys.next(),
             self.shards.next(),
             self.sql.next(),
             self.local_reads.next(),

@@ -5,6 +5,7 @@ mod barrier;
 mod commands;
 mod context;
 mod host;
+mod recovery;
 mod routing;
 mod shards;
 mod space;

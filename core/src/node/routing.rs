@@ -93,6 +93,7 @@ impl ShardHost {
                 self.on_peer_disk_space(cluster, peer, (space, level), answered)
             }
             Packet::ReclaimSpace { number } => self.space.on_request(peer, number),
+            Packet::Recovery(message) => self.on_recovery_message(cluster, (link, peer), message),
             Packet::Conditions(conditions) => self.monitor.on_conditions(link, conditions),
             Packet::Copy { cluster: theirs, .. }
             | Packet::Copies { cluster: theirs, .. }

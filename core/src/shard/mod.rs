@@ -65,6 +65,7 @@ use crate::raft::{
     Body, ChangeError, Entry, LogRead, Membership, MembershipChange, Message, ProposeError, Raft,
     ReadId, Snapshot, Ticket, UnreadableEntry,
 };
+use crate::recovery::ReplicaReport;
 use crate::space::{Disks, Urgency};
 use crate::sql::{
     Failover, Home, Loss, Op, Position, Reply, RequestError, Response, ShardId, TransactionId,
@@ -1118,15 +1119,31 @@ impl Shard {
             && self.copy.is_durable_through(last)
     }
 
+    /// The state of the log and the copy, for the planner of a recovery.
+    pub(crate) fn recovery_report(&self) -> ReplicaReport {
+        let mut report =
+            ReplicaReport::new(&self.raft, self.copy.survival(&self.raft, self.env.now));
+        report.can_lead &= !self.is_ahead_of_log();
+        report
+    }
+
+    /// Takes the shard out of service for good, because a recovery has closed its log.
+    pub(crate) fn retire(&mut self, now: Time) {
+        self.raft.set_frozen(true);
+        (self.env.sealed, self.env.policy.online) = (true, false);
+        self.observe_log(now);
+    }
+
     /// [Abandons](Raft::abandon) the log, and brings the copy up to its end. Returns whether the copy's
     /// file has all that it can get.
     pub(crate) fn salvage(&mut self, now: Time) -> bool {
         sometimes!(self.raft.commit() < self.raft.last_index(), UncommittedEntriesRecovered);
         self.raft.abandon();
-        (self.env.sealed, self.env.policy.online) = (true, false);
-        self.observe_log(now);
+        // The copy is synced only while it is sealed, and the lifecycle may have lifted that.
+        self.retire(now);
         self.copy.abandon_run_at(self.raft.commit());
-        self.copy.is_durable_through(self.raft.commit()) || self.broken().is_some()
+        let is_ahead = self.is_open() && self.position().index > self.raft.commit();
+        is_ahead || self.copy.is_durable_through(self.raft.commit()) || self.broken().is_some()
     }
 
     /// Whether closing the shard would interrupt a request, or lose what is left of a damaged log.

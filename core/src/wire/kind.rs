@@ -18,7 +18,7 @@ impl PacketKind {
             5 | 6 => Self::Comparisons,
             7 | 8 | 17 => Self::Measures,
             9 | 15 | 18 => Self::Links,
-            10 | 11 | 19 | 20 => Self::Requests,
+            10 | 11 | 19 | 20 | 26 => Self::Requests,
             24 => Self::Heartbeats,
             _ => Self::Unknown,
         }
@@ -70,6 +70,7 @@ impl Packet {
             }
             Self::Barrier { .. }
             | Self::BarrierReached { .. }
+            | Self::Recovery(_)
             | Self::OwnerTask { .. }
             | Self::OwnerOutcome { .. } => PacketKind::Requests,
             Self::Sql { .. }

@@ -233,6 +233,8 @@ pub enum Packet {
     /// Asks a shard's owner to announce commits at once for the lifetime of a local permit, because
     /// applications read the sender's copy. It has no response.
     LocalReaders(LogId),
+    /// A message of a recovery.
+    Recovery(crate::recovery::RecoveryMessage),
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.

@@ -157,6 +157,14 @@ impl DataDir {
         store.close()
     }
 
+    /// Reads the directory without changing it.
+    ///
+    /// # Errors
+    /// As [`read_only`].
+    pub fn read(&self, window: Window) -> Result<OfflineView, StoreError> {
+        read_locked(&self.path, window)
+    }
+
     /// Moves everything except the lock and earlier backups to `backup/clusters/<time>-<id>/`, or
     /// to `clusters/<time>-<id>/` if `backup` is on another file system. Returns that path, or
     /// `None` if there was nothing to move. Nothing is deleted.
@@ -213,6 +221,10 @@ pub fn read_only(dir: &Path, window: Window) -> Result<OfflineView, StoreError> 
     if let Some(lock) = &lock {
         try_lock(dir, lock, File::try_lock_shared)?;
     }
+    read_locked(dir, window)
+}
+
+fn read_locked(dir: &Path, window: Window) -> Result<OfflineView, StoreError> {
     if !has_node(&RealFs, dir)? {
         return Err(StoreError::NoNode { dir: dir.to_owned() });
     }

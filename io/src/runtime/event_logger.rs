@@ -74,8 +74,8 @@ impl EventLogger {
             Event::ShardImported { database, shard } => info!(%database, %shard, "shard imported"),
             Event::ImportFailed { database, shard, reason } => error!(
                 %database, %shard, %reason,
-                "shard import failed; retrying. Do not remove backup/clusters, which holds the \
-                 only copy"
+                "shard import failed; retrying. After a merge, do not remove backup/clusters, which \
+                 holds the only copy"
             ),
             Event::Cluster(ClusterEvent::StalePeer { peer, reason }) => warn!(
                 peer = self.name(*peer),

@@ -279,8 +279,11 @@ impl Runtime {
             engines.shutdown();
             transfers.shutdown();
         });
-        if let StopReason::Dissolved { .. } | StopReason::Rejoining { .. } = reason {
-            // The data directory is about to be archived, so wait until its files are closed.
+        if let StopReason::Dissolved { .. }
+        | StopReason::Rejoining { .. }
+        | StopReason::Recovered { .. } = reason
+        {
+            // The data directory is about to be archived or reopened, so wait until its files are closed.
             let _ = files.await;
         } else if tokio::time::timeout(FILE_SHUTDOWN_TIMEOUT, files).await.is_err() {
             warn!(

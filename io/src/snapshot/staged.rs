@@ -133,7 +133,7 @@ impl Drop for UploadFile {
 
 impl CopyFiles {
     /// The file of an upload.
-    pub(super) fn upload(&self, log: LogId, number: u64) -> PathBuf {
+    pub(crate) fn upload(&self, log: LogId, number: u64) -> PathBuf {
         self.shard(log).join(format!("{UPLOAD}{number}")).join(FILE)
     }
 

@@ -50,18 +50,6 @@ pub(crate) struct CopyRequest {
     pub(crate) offline: bool,
 }
 
-/// The body of `/db/{db}/recover`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct RecoverRequest {
-    /// The server whose copy is kept. Defaults to the one that has applied most.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) from: Option<String>,
-    /// The servers that the operator has confirmed to be stopped.
-    #[serde(default)]
-    pub(crate) stopped: Vec<String>,
-}
-
 /// A database in the responses of `GET /db` and `GET /db/{db}`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DatabaseView {

@@ -12,7 +12,7 @@ use super::db_config::{ConfigArgs, Placement, SettingArgs};
 use super::usage::UsageArgs;
 use super::{clone, commit_change, db_config, print_warnings, warn_if_pending};
 use crate::api::admin::Change;
-use crate::api::databases::{CreateRequest, DatabaseView, RecoverRequest};
+use crate::api::databases::{CreateRequest, DatabaseView};
 use crate::api::settings::SettingsJson;
 use crate::api::sql::{SqlBody, SqlResponse};
 use crate::api_client::{Client, segment};
@@ -100,30 +100,23 @@ Shards that are new in the file are created. Existing shards that the file omits
 the \"*\" entry; only --drop removes a shard. Each server moves a dropped shard's files to
 backup/databases in its data directory and keeps them until another copy needs the disk space.")]
     Config(ConfigArgs),
-    /// Continue shards that have lost their quorum for good, each from one of its copies
+    /// Continue shards that have lost their quorum for good, each from its best copy
     #[command(after_help = "\
-Example:
+Examples:
+  quorate db recover                              show what is kept and lost
+  quorate db recover --unsafe --stopped db2,db3   recover all shards that have no quorum
   quorate db recover shop world/client_usa --unsafe --stopped db2,db3
 
-The rest of the cluster keeps running. Writes that did not reach the surviving copy are lost.
-First make sure that the other servers with a copy are stopped: if they are only cut off, they keep
-acknowledging writes that are then lost. When one of them returns, it archives its copy under
-backup/databases. If the whole cluster has lost its quorum, see `quorate recover --help`.")]
+The rest of the cluster keeps running. Each shard continues from the copy whose log ends last, or
+from the continuous backup if that ends later. Writes that only the missing servers held are lost.
+First make sure that those are stopped: if they are only cut off, they keep acknowledging writes
+that are then lost. All other copies are archived under backup/databases. If the whole cluster has
+lost its quorum, see `quorate recover --help`.")]
     Recover {
-        /// DB or DB/SHARD [default shard: main]
-        #[arg(required = true)]
+        /// DB or DB/SHARD [default: all]
         shards: Vec<String>,
-        /// Accept that acknowledged writes may be lost
-        #[arg(long = "unsafe")]
-        accept_unsafe: bool,
-        /// Confirm that these servers, which have the other copies, are stopped
-        #[arg(long, value_name = "SERVERS", value_delimiter = ',')]
-        stopped: Vec<String>,
-        /// The server whose copy is kept [default: the most recent copy]
-        #[arg(long, value_name = "SERVER")]
-        from: Option<String>,
         #[command(flatten)]
-        target: Target,
+        common: super::recover::RecoveryArgs,
     },
     /// Revoke all signed tokens that have been issued for a database
     #[command(after_help = "\
@@ -214,20 +207,7 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             println!("dropped database {name} (configuration version {version})");
             Ok(())
         }
-        Db::Recover { accept_unsafe: false, .. } => Err(Failure::usage(
-            "recovery can lose acknowledged writes. If the other copies are lost for good, add \
-             --unsafe; see `quorate db recover --help`",
-        )),
-        Db::Recover { shards, stopped, from, target, .. } => {
-            let client = Client::find(target)?;
-            shards.iter().try_for_each(|full_name| {
-                let request = RecoverRequest { from: from.clone(), stopped: stopped.clone() };
-                let path = shard_path(full_name, "recover")?;
-                let version = commit_change(&client, Method::POST, &path, &request)?;
-                println!("recovered {full_name} (configuration version {version})");
-                Ok(())
-            })
-        }
+        Db::Recover { shards, common } => super::recover::run_for_shards(common, shards),
         Db::RevokeTokens { name, target } => {
             let path = format!("/db/{}/signed-tokens", segment(name));
             let version = commit_change(&Client::find(target)?, Method::DELETE, &path, &())?;

@@ -315,13 +315,14 @@ fn router(app: App) -> Router {
         .route("/db/{db}/owner", put(routes::databases::set_owner))
         .route("/db/{db}/copies/{server}", patch(routes::databases::change_copy))
         .route("/db/{db}/signed-tokens", delete(routes::keys::revoke_tokens))
-        .route("/db/{db}/recover", post(routes::recover::recover))
         .route("/db/{db}/sync", post(routes::copies::sync))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
         .route(
             "/admin/backup-recipients",
             get(routes::admin::backup_recipients).put(routes::admin::set_backup_recipients),
         )
+        .route("/admin/recovery", post(routes::recover::recover))
+        .route("/admin/recovery/plan", post(routes::recover::plan))
         .route("/admin/restoration", put(routes::restoration::begin))
         .route("/admin/restoration/finish", post(routes::restoration::finish))
         .layer(DefaultBodyLimit::max(CREDENTIALS_BODY_BYTES_MAX));

@@ -161,6 +161,6 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         Command::Change(ConfigCommand::DropDatabase { name }) => {
             !config.databases.contains_key(name)
         }
-        Command::Change(_) | Command::Stop => true,
+        Command::Change(_) | Command::Recover(_) | Command::Stop => true,
     }
 }

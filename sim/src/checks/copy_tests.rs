@@ -14,7 +14,7 @@ use quorate_core::{
 
 use super::copies::WriteAck;
 use super::workloads::{APPENDS, Operation, RequestRecord, ShardProgress};
-use super::{Checks, Ledger, ShardContent, StagedFiles};
+use super::{Checks, ShardContent, StagedFiles};
 use crate::disk::{Batch, DirId, Directory, Disks, ShadowLog};
 use crate::outcome::assert_violates;
 
@@ -190,23 +190,17 @@ fn detects_reinitialized_log() {
 }
 
 #[test]
-fn recovery_keeps_imported_content_only_if_the_survivor_received_it() {
+fn recovery_owes_imported_content_only_if_the_survivor_received_it() {
     let (mut checks, _) = fixture(&[5], 2);
     let Payload::Membership(membership) = first_entry().payload else { unreachable!() };
     let base = Snapshot { index: Index(1), term: Term(1), membership, data: bytes::Bytes::new() };
     let imported = checks.ledger_mut(CLUSTER, LOG).imported(ClusterId(78), LOG, &base);
-    let carried = |end: (u64, u64)| {
-        let end = (Index(end.0), Term(end.1));
-        let log = ShadowLog::empty(LOG, Some(ClusterId(78)));
-        Ledger::carried_over(&log, Some((&imported, end)), ClusterId(79)).expect("known entries")
-    };
-    let complete = carried((1, 1)).content;
-    assert!(
-        complete.ever_had_key(5)
-            && complete.position() == Position { index: Index(1), term: Term(1) }
-    );
-    let blank = carried((0, 0)).content;
-    assert!(!blank.ever_had_key(5) && blank.position() == Position::default());
+    let mut held = ShadowLog::empty(LOG, Some(ClusterId(78)));
+    assert_eq!(imported.last_write_in(&held).expect("known entries"), Position::default());
+    held.apply(&StorageOp::Snapshot { log: LOG, snapshot: base, reset: true });
+    let owed = imported.last_write_in(&held).expect("known entries");
+    assert_eq!(owed, Position { index: Index(1), term: Term(1) });
+    assert!(imported.leads_to(owed, owed) && !imported.leads_to(owed, Position::default()));
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub(crate) struct WrittenEntry {
 
 /// The full history of one Raft log, as seen by an observer with access to every disk. The ledger
 /// of a configuration log also holds the cluster's configuration history.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Ledger {
     pub cluster: ClusterId,
     /// The log within the cluster.
@@ -91,7 +91,7 @@ fn may_change_owners(command: &ConfigCommand) -> bool {
             | ConfigCommand::AddShard { .. }
             | ConfigCommand::DropShard { .. }
             | ConfigCommand::SetOwner { .. }
-            | ConfigCommand::RecoverShard { .. }
+            | ConfigCommand::RecoverShards { .. }
     )
 }
 
@@ -146,18 +146,13 @@ impl Ledger {
     }
 
     /// Creates the configuration ledger of a cluster produced by an unsafe recovery. Its history
-    /// starts with the survivor's snapshot at index `at` and `term`.
-    pub(crate) fn recovered(
-        config: Configuration,
-        at: Index,
-        term: Term,
-        survivor: Membership,
-    ) -> Self {
+    /// starts with `base`.
+    pub(crate) fn recovered(config: Configuration, base: &Snapshot) -> Self {
         let mut ledger = Self::new(config.cluster, LogId::CONFIGURATION);
-        ledger.base = at;
-        ledger.base_term = term;
+        (ledger.base, ledger.base_term) = (base.index, base.term);
         ledger.base_version = config.version.previous();
-        ledger.commit_membership = Some(Arc::new(survivor));
+        ledger.commit_membership = Some(Arc::new(base.membership.clone()));
+        ledger.note_salvaged(&config);
         ledger.history.push(Arc::new(config.clone()));
         ledger.times.push(0);
         ledger.config = Some(config);
@@ -165,24 +160,31 @@ impl Ledger {
         ledger
     }
 
-    /// Creates the ledger of a shard after an unsafe recovery, starting from the survivor's `log`.
-    /// `abandoned` holds the shard's ledger in the abandoned cluster and the survivor's last entry
-    /// there.
-    /// Fails if the survivor's log cannot be replayed.
-    pub(crate) fn carried_over(
-        log: &ShadowLog,
-        abandoned: Option<(&Self, (Index, Term))>,
-        into: ClusterId,
-    ) -> Result<Self, Violation> {
-        let mut ledger = Self::new(into, log.log);
-        (ledger.base, ledger.base_term) = (log.last_index(), log.last_term());
-        ledger.commit_membership = log.membership().cloned();
-        if let Some((abandoned, (index, term))) = abandoned {
-            ledger.content = abandoned.content_at(index, term)?;
-            ledger.initial_content = ledger.content.clone();
-            ledger.stages = abandoned.stages.clone();
+    fn note_salvaged(&mut self, config: &Configuration) {
+        let origins = config.shards().filter_map(|it| it.shard.unfinished_recovery());
+        self.salvaged.extend(origins.map(|origin| (origin.node, origin.log)));
+    }
+
+    /// The last write in `held` that a leader has committed, and so may have acknowledged. An entry that
+    /// only a later leader has committed does not count: nothing on this disk distinguishes it from one
+    /// that was discarded.
+    pub(crate) fn last_write_in(&self, held: &ShadowLog) -> Result<Position, Violation> {
+        let (last, _) = self.committed_before(held.last_term().next()).unwrap_or_default();
+        let mut committed =
+            (0..=last.0).rev().filter_map(|it| Some((Index(it), self.committed_term(Index(it))?)));
+        let (index, term) =
+            committed.find(|(index, term)| held.covers(*index, *term)).unwrap_or_default();
+        Ok(self.content_at(index, term)?.position())
+    }
+
+    /// Whether the log that ends at `end` contains `entry`.
+    pub(crate) fn leads_to(&self, entry: Position, mut end: Position) -> bool {
+        while end.index > entry.index
+            && let Some(written) = self.entries.get(&(end.index, end.term))
+        {
+            end = Position { index: end.index.previous(), term: written.previous };
         }
-        Ok(ledger)
+        end == entry
     }
 
     /// Creates the ledger of a shard imported from this one. Its log starts after `base`, with this
@@ -423,9 +425,7 @@ impl Ledger {
                     self.record_removal(node, reason)?;
                 }
                 match &command {
-                    ConfigCommand::RecoverShard { log, survivor, .. } => {
-                        self.salvaged.insert((*survivor, *log));
-                    }
+                    ConfigCommand::RecoverShards { .. } => self.note_salvaged(&config),
                     ConfigCommand::Place(_) => self.check_copies_kept(&config)?,
                     _ => {}
                 }

@@ -138,9 +138,20 @@ impl Checks {
         self.shards.values()
     }
 
-    /// Adds the ledger of a shard that was carried over by an unsafe recovery.
-    pub(crate) fn add_shard_ledger(&mut self, ledger: Ledger) {
-        self.shards.insert((ledger.cluster, ledger.log), ledger.on(self.tier));
+    /// Continues the logs of the shards of `from` in its successor, when a survivor enters that. Until
+    /// then, the survivor may have extended those in which it is a quorum by itself.
+    pub(crate) fn carry_over_shards(&mut self, from: ClusterId, into: ClusterId) {
+        let shared = self.config(into).and_then(|it| Some(it.predecessor.as_ref()?.last_log));
+        let progress = |it: &Ledger| (it.commit(), it.entries.len(), it.leaders.len());
+        let ahead = self.shards().filter(|it| {
+            it.cluster == from
+                && Some(it.log) <= shared
+                && self.shard(into, it.log).map(progress) < Some(progress(it))
+        });
+        for mut ledger in Vec::from_iter(ahead.cloned()) {
+            ledger.cluster = into;
+            self.shards.insert((into, ledger.log), ledger);
+        }
     }
 
     /// Records an unsafe recovery, which abandons cluster `from` and starts the one in `ledger`.

@@ -211,12 +211,6 @@ impl Directory {
         }
     }
 
-    /// The last entry of each shard's log, as a restart would find it.
-    pub(crate) fn shard_ends(&self) -> BTreeMap<LogId, (Index, Term)> {
-        let end = |log: &ShadowLog| (log.last_index(), log.last_term());
-        self.durable_shards.iter().map(|(log, shadow)| (*log, end(shadow))).collect()
-    }
-
     /// Corrupts the entry `back` positions before the last, and `more` earlier entries at the same
     /// spacing, wrapping around. With `records`, the log loses everything from the first of them.
     /// Returns false if that has no effect.

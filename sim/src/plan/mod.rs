@@ -37,6 +37,7 @@ pub use hosts::{AddressKnowledge, Credentials, HostPlan};
 pub use knobs::SmallLimits;
 pub use liveness::LivenessPlan;
 pub use merges::MergePlan;
+pub use placement::PlacementPlan;
 pub use profile::Profile;
 pub(crate) use scenario::{Chapter, Scenario};
 pub use schedule::{ScheduledAction, schedule};
@@ -186,7 +187,7 @@ pub struct Plan {
     /// Whether an operator chooses other tie-breakers after each request.
     pub chooses_tie_breakers: bool,
     /// Set if the cluster places the copies.
-    pub placement: Option<placement::PlacementPlan>,
+    pub placement: Option<PlacementPlan>,
     /// The hosts, including late starters and spares.
     pub hosts: Vec<HostPlan>,
     /// The timeouts and intervals of the nodes.
@@ -351,7 +352,7 @@ impl Plan {
             databases.is_some() && SimRng::new(!seed, RngStream::Placement).one_in(3);
         Self {
             seed,
-            placement: has_placement.then(|| placement::PlacementPlan::draw(seed, hosts.len())),
+            placement: has_placement.then(|| PlacementPlan::draw(seed, hosts.len())),
             excess_ppm,
             cancels_work: seed % 4 == 1,
             chooses_tie_breakers: seed % 5 == 3,

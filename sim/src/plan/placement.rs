@@ -20,6 +20,8 @@ pub struct PlacementPlan {
     pub replace_after: Duration,
     /// Whether the operator recovers the shards that have a copy on a server that is away.
     pub recovers_shards: bool,
+    /// The hosts that are lost for good when the other faults end, after which the operator recovers.
+    pub lost: Vec<usize>,
     /// The hosts whose finite disks are several times as large as the others, as a bit mask.
     pub large_disks: u64,
 }
@@ -38,6 +40,10 @@ impl PlacementPlan {
             copies: [(); 4].map(|()| rng.pick(&[1, 2, 2, 3, 3, 3, 4])),
             replace_after: Duration::from_millis(rng.pick(&[0, 1_000, 5_000])),
             recovers_shards: rng.one_in(4),
+            lost: match rng.one_in(5) {
+                true => (0..hosts).filter(|_| rng.one_in(2)).collect(),
+                false => Vec::new(),
+            },
             large_disks: 0,
         }
     }

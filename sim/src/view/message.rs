@@ -129,7 +129,7 @@ impl From<&Packet> for MessageInfo {
                 Self { count: Some(heard.len()), ..Self::of(17) }
             }
             Packet::Cluster(ClusterPacket::Probe { .. } | ClusterPacket::Echo) => Self::of(17),
-            Packet::Cluster(ClusterPacket::Request { .. }) => Self::of(18),
+            Packet::Cluster(ClusterPacket::Request { .. }) | Packet::Recovery(_) => Self::of(18),
             Packet::Cluster(ClusterPacket::Response { .. }) => Self::of(19),
             Packet::Cluster(ClusterPacket::Logs { messages, .. }) => summarize_batch(messages),
             Packet::Sql { log, .. } | Packet::OwnerTask { log, .. } => with_log(21, log),

@@ -53,6 +53,7 @@ impl World {
         self.network.fault_free = true;
         self.network.partitions.heal_all();
         self.network.slow = Default::default();
+        self.inflict_disaster()?;
         let deadline = self.now + self.convergence_timeout();
         self.fault_free = Some(FaultFreePhase { since: self.now, deadline, ..Default::default() });
         self.triggers.clear();
@@ -209,7 +210,7 @@ impl World {
             self.hosts.iter().find(is_down).map(|it| format!("host {} is down", it.plan.index));
         let health = healthy::check(&observation, &|cause| self.is_injected(cause));
         // The acceptable state, or the problem, and the work that is still in progress.
-        let (state, mut pending) = match (down, health) {
+        let (state, mut pending) = match (down.or_else(|| self.unfinished_recovery()), health) {
             (Some(problem), _) => (Err(problem), Vec::new()),
             (None, _) if self.budget_exceeded_by.is_some() && elapsed >= RECOVERY_PERIOD => {
                 let probes = outages::probes(&observation);

@@ -106,7 +106,7 @@ pub(crate) enum SimEvent {
     Resume(ProcessId),
     /// All faults end and the fault-free phase begins.
     EndFaults,
-    /// An operator may run an unsafe recovery on clusters that have permanently lost their quorum.
+    /// The operator takes the next step in recovering what has permanently lost its quorum.
     UnsafeRecovery,
     /// The periodic convergence check runs.
     CheckConvergence,

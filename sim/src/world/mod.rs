@@ -134,6 +134,7 @@ pub(crate) struct World {
     fatal: fatal_requests::FatalRequests,
     /// The probe writes of the fault-free phase.
     probes: Probes,
+    recoveries: recovery::Recoveries,
     refusals: refusals::Refusals,
     /// Set in a liveness run.
     service: Option<Service>,
@@ -213,6 +214,7 @@ impl World {
             poison: None,
             fatal: fatal_requests::FatalRequests::default(),
             probes: Probes::default(),
+            recoveries: recovery::Recoveries::default(),
             refusals: refusals::Refusals::default(),
             service: plan.liveness.map(|liveness| Service::new(liveness, plan.faults_until)),
             budget_exceeded_by: plan.misconfiguration(),
@@ -386,7 +388,7 @@ impl World {
             SimEvent::Resume(process) => self.resume(process)?,
             SimEvent::EndFaults => self.end_faults()?,
             SimEvent::CheckConvergence => self.check_convergence()?,
-            SimEvent::UnsafeRecovery => self.recover_lost_clusters()?,
+            SimEvent::UnsafeRecovery => self.advance_recovery()?,
         }
         Ok(())
     }

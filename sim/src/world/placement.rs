@@ -1,7 +1,10 @@
 //! The operator's requests about placement, and the checks of released and recovered copies.
 
+use std::collections::BTreeSet;
+
 use quorate_core::configuration::{
-    ConfigCommand, Configuration, DatabaseRules, PlacementRule, Settings, ShardRef,
+    ConfigCommand, Configuration, DatabaseRules, ImportOrigin, PlacementRule, RecoveredContent,
+    ServerStatus, Settings, ShardRecovery, ShardRef,
 };
 use quorate_core::raft::Snapshot;
 use quorate_core::{Command, Index, LogId, Term};
@@ -59,15 +62,18 @@ impl World {
     /// well have a quorum, and the others may return, which must not disturb the new log.
     fn recovery_of(&self, shard: ShardRef<'_>) -> Option<ConfigCommand> {
         let (log, config) = (shard.shard.log, shard.config);
-        let stopped = config.absent_holders(log);
-        self.plan.placement.as_ref().filter(|it| it.recovers_shards && !stopped.is_empty())?;
+        let holders = shard.servers().filter(|(_, server)| server.status == ServerStatus::Away);
+        let absent = BTreeSet::from_iter(holders.map(|(node, _)| node));
+        self.plan.placement.as_ref().filter(|it| it.recovers_shards && !absent.is_empty())?;
         let usable = self.running().filter_map(|(_, node)| {
             let local = node.shard(log).filter(|_| node.cluster() == Some(config.cluster))?;
             (local.is_open() && local.blocked_reason().is_none() && local.applied() > Index(0))
                 .then(|| (local.applied(), node.id()))
         });
-        let (_, survivor) = usable.max()?;
-        Some(ConfigCommand::RecoverShard { log, survivor, stopped })
+        let (_, node) = usable.filter(|(_, node)| !absent.contains(node)).max()?;
+        let recovered = Some(RecoveredContent::Copy(Index::ZERO));
+        let origin = ImportOrigin { cluster: config.cluster, node, log, recovered };
+        Some(ConfigCommand::RecoverShards { shards: vec![ShardRecovery { log, origin }], absent })
     }
 
     /// Whether a recovery has given up `log`, and continues from the copy in `dir`.
@@ -105,6 +111,7 @@ impl World {
         ensure(!is_whole || last <= Some(at.index), "recovery-lacks-entries", || {
             format!("host {host} recovers {:?} at {at:?}, but has entry {last:?}", origin.log)
         })?;
+        self.check_writes_kept((origin.cluster, origin.log), at)?;
         self.counts.add(Count::ShardRecoveries);
         self.checks.start_recovered_shard((cluster, log), (origin.log, at), base)
     }

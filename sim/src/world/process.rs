@@ -357,6 +357,10 @@ impl World {
                 self.hosts[host].merge_targets = addresses;
                 self.start_in(host, 1, 50);
             }
+            StopReason::Recovered { snapshot } => {
+                self.enter_successor(host, dir, &snapshot)?;
+                self.start_in(host, 1, 500);
+            }
             StopReason::NewerRelease => self.on_release_refused(host)?,
             StopReason::StorageFailed(_) => {}
         }

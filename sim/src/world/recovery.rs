@@ -1,120 +1,256 @@
-//! Simulates `quorate recover --unsafe`: an operator abandons a cluster that has permanently lost
-//! its quorum and starts a new one from a survivor.
+//! Loses several servers for good, and simulates the operator who then runs `quorate recover --unsafe`.
+//!
+//! What a recovery must keep is derived from the disks and the ledgers, not from the nodes' reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::raft::Membership;
+use quorate_core::configuration::{Configuration, CopyStatus};
+use quorate_core::raft::Snapshot;
+use quorate_core::recovery::{RecoveryPlan, RecoveryRequest, ShardPlan, Source, enter_successor};
 use quorate_core::sql::Position;
-use quorate_core::{
-    ClusterId, Generation, Index, LogId, Recovery, StorageOp, Term, recover_unsafe,
-};
+use quorate_core::{ClusterId, Command, CommandReply, Index, LogId, StorageOp, Window};
 
 use super::{SimEvent, World};
 use crate::checks::Ledger;
 use crate::counts::Count;
 use crate::disk::{DirId, Directory};
-use crate::liveness::electability::can_elect;
 use crate::network::MS;
-use crate::outcome::CheckResult;
+use crate::outcome::{CheckResult, Violation, ensure};
+use crate::storage::Ending;
 use crate::trace::trace_host;
 
+const DISASTER: &str = "the loss of several servers at once";
+
+/// The operator gives up after this many steps, which are 300 ms apart.
+const STEPS_MAX: u32 = 40;
+
+/// The operator's progress.
+#[derive(Default, Debug)]
+pub(super) struct Recoveries {
+    steps: u32,
+    is_active: bool,
+    /// The command whose reply is awaited.
+    asked: Option<usize>,
+    /// For each log in an approved plan, the last acknowledged write that a survivor held.
+    owed: BTreeMap<(ClusterId, LogId), Position>,
+    /// The hosts that the disaster has taken.
+    lost: Vec<usize>,
+    /// The recovered shards.
+    shards: BTreeSet<(String, String)>,
+}
+
 impl World {
-    /// Recovers each cluster that has permanently lost its quorum, with a probability of one half.
-    pub(super) fn recover_lost_clusters(&mut self) -> CheckResult {
-        if self.budget_exceeded_by.is_none() {
+    /// Loses the hosts that the plan names, while their last writes are still unevenly replicated.
+    pub(super) fn inflict_disaster(&mut self) -> CheckResult {
+        let mut lost = self.plan.placement.as_ref().map(|it| it.lost.clone()).unwrap_or_default();
+        lost.retain(|host| self.hosts.get(*host).is_some_and(|it| it.dir.is_some() && !it.is_gone));
+        if self.running().all(|(host, _)| lost.contains(&host)) {
             return Ok(());
         }
-        let clusters: Vec<ClusterId> = self.checks.ledgers().iter().map(|l| l.cluster).collect();
-        for cluster in clusters {
-            let members = self.members(cluster);
-            let directories = members.iter().map(|(_, dir)| self.disks.get(*dir));
-            let logs: Vec<_> =
-                directories.filter(|d| !d.abstains()).map(|d| (d.node, &d.written_log)).collect();
-            if can_elect(&logs) || self.checks.is_abandoned(cluster) || self.rng.fault.one_in(2) {
-                continue;
-            }
-            // Choose the survivor with the most up-to-date readable log, as `quorate recover`
-            // advises.
-            let is_readable = |(_, dir): &(usize, DirId)| !self.disks.get(*dir).has_corrupt_logs();
-            let last_entry = |dir: &DirId| {
-                let log = &self.disks.get(*dir).durable_log;
-                (log.last_term(), log.last_index())
-            };
-            if let Some((host, dir)) =
-                members.into_iter().filter(is_readable).max_by_key(|(_, dir)| last_entry(dir))
-            {
-                self.recover(host, dir, cluster)?;
-            }
+        for host in &lost {
+            self.exceed_budget(DISASTER);
+            self.kill(*host, true, None)?;
+            self.hosts[*host].is_gone = true;
         }
+        self.recoveries.lost = lost;
         Ok(())
     }
 
-    /// The hosts that may still take part in a cluster, up or down.
-    fn members(&self, cluster: ClusterId) -> Vec<(usize, DirId)> {
-        let hosts = self.hosts.iter().enumerate().filter(|(_, host)| !host.is_gone);
-        let with_dir = hosts.filter_map(|(index, host)| host.dir.map(|dir| (index, dir)));
-        let takes_part =
-            |dir: &Directory| dir.retired.is_none() && dir.written_log.cluster == Some(cluster);
-        with_dir.filter(|(_, dir)| takes_part(self.disks.get(*dir))).collect()
-    }
-
-    fn recover(&mut self, host: usize, dir: DirId, from: ClusterId) -> CheckResult {
-        self.kill(host, false, None)?;
-        let into = ClusterId(self.rng.node.bits128());
-        let state = &self.disks.get(dir).durable;
-        if state.identity.cluster != Some(from) {
+    /// Takes the operator's next step: asks some node for a plan, or approves the one that it has made.
+    /// Half of the runs that exceed the budget in another way are left as they are.
+    pub(super) fn advance_recovery(&mut self) -> CheckResult {
+        self.recoveries.steps += 1;
+        if self.recoveries.steps == 1 {
+            self.recoveries.is_active = self.budget_exceeded_by.is_some()
+                && (!self.recoveries.lost.is_empty() || self.rng.fault.one_in(2));
+        }
+        self.recoveries.is_active &= self.recoveries.steps <= STEPS_MAX;
+        if !self.recoveries.is_active {
             return Ok(());
         }
-        let boot = self.hosts[host].boot;
-        let restart_at = self.now + self.rng.fault.between(1, 1_000) * MS;
-        self.queue.push(restart_at, SimEvent::Start { host, boot });
-        let live = state.logs.iter().filter_map(|(log, state)| Some((*log, state.live_copy()?)));
-        let live: Vec<(LogId, Generation)> = live.collect();
-        let volume = &self.disks.get(dir).volume;
-        let position_of = |copy: (LogId, Generation)| {
-            Some((copy.0, volume.position(copy).filter(|_| volume.is_intact(copy))?))
-        };
-        let copies: BTreeMap<LogId, Position> = live.into_iter().filter_map(position_of).collect();
-        let Ok(Recovery { ops, configuration, .. }) = recover_unsafe(state, &copies, into) else {
-            return Ok(());
-        };
-        trace_host!(
-            self,
-            host,
-            Process,
-            "host {host} runs an unsafe recovery: {from:?} is replaced by {into:?}"
-        );
-        self.trace.narrate(self.now, |narrator| narrator.on_unsafe_recovery(host));
-        self.counts.add(Count::Recoveries);
-        let mut state = state.clone();
-        let ends: BTreeMap<LogId, (Index, Term)> = self.disks.get(dir).shard_ends();
-        ops.iter().for_each(|op| state.apply(op));
-        let base = ops.iter().find_map(|op| match op {
-            StorageOp::Snapshot { log: LogId::CONFIGURATION, snapshot, .. } => {
-                Some((snapshot.index, snapshot.term))
-            }
-            _ => None,
+        self.schedule_in(300 * MS, SimEvent::UnsafeRecovery);
+        let asked = self.recoveries.asked.map(|index| self.issued[index].clone());
+        let is_running = |host: usize| self.hosts[host].is_up();
+        let asked = asked.filter(|it| {
+            is_running(it.process.host) && self.process_of(it.process.host) == it.process
         });
-        if let Some((index, term)) = base {
-            let survivor = Membership::single_voter(state.identity.node, configuration.version);
-            self.checks
-                .record_recovery(from, Ledger::recovered(configuration, index, term, survivor));
+        match asked.map(|it| (it.process.host, it.reply)) {
+            Some((_, None)) => Ok(()),
+            Some((host, Some(CommandReply::RecoveryPlan(plan))))
+                if self.is_approvable(host, &plan) =>
+            {
+                self.approve(host, &plan)
+            }
+            _ => match Vec::from_iter(self.running().map(|(host, _)| host)).as_slice() {
+                [] => Ok(()),
+                hosts => {
+                    let host = self.rng.fault.pick(hosts);
+                    self.ask_for_recovery(host, RecoveryRequest::default())
+                }
+            },
         }
-        let mut volume = self.disks.get(dir).volume.clone();
+    }
+
+    fn ask_for_recovery(&mut self, host: usize, request: RecoveryRequest) -> CheckResult {
+        self.recoveries.asked = Some(self.issued.len());
+        let request = RecoveryRequest { may_replace_cluster: true, ..request };
+        self.issue_command(host, Command::Recover(request))
+    }
+
+    /// The hosts that may still take part in the cluster of `host`, up or down.
+    fn survivors(&self, host: usize) -> Vec<(usize, &Directory)> {
+        let cluster = self.node(host).and_then(quorate_core::Node::cluster);
+        let hosts = self.hosts.iter().enumerate().filter(|(_, host)| !host.is_gone);
+        let all = hosts.filter_map(|(index, host)| Some((index, self.disks.get(host.dir?))));
+        all.filter(|(_, dir)| dir.retired.is_none() && dir.written_log.cluster == cluster).collect()
+    }
+
+    /// Whether the plan would achieve something, and the operator can truthfully confirm it.
+    fn is_approvable(&self, host: usize, plan: &RecoveryPlan) -> bool {
+        let is_useful = |it: &ShardPlan| {
+            it.source != Source::Nothing
+                || !self.recoveries.shards.contains(&(it.database.clone(), it.shard.clone()))
+        };
+        let is_present = |(other, _): &(usize, &Directory)| {
+            let name = self
+                .node(*other)
+                .map(|it| it.status(self.hosts[*other].clock.local(self.now)).name);
+            name.is_some_and(|name| plan.survivors.contains(&name))
+        };
+        let cluster = self.node(host).and_then(quorate_core::Node::cluster);
+        (plan.cluster.is_some() || plan.shards.iter().any(is_useful))
+            && cluster.is_some_and(|it| !self.checks.is_abandoned(it))
+            && self.survivors(host).iter().all(is_present)
+    }
+
+    fn approve(&mut self, host: usize, plan: &RecoveryPlan) -> CheckResult {
+        for shard in &plan.shards {
+            let key = (ClusterId::parse(&shard.cluster).expect("a cluster id"), shard.log);
+            let mut owed = Position::default();
+            for (survivor, directory) in self.survivors(host) {
+                owed = owed.max(self.last_write_held(survivor, directory, key)?);
+            }
+            self.recoveries.owed.insert(key, owed);
+            self.recoveries.shards.insert((shard.database.clone(), shard.shard.clone()));
+            if shard.source == Source::Nothing {
+                self.check_writes_kept(key, Position::default())?;
+            }
+        }
+        let (approved, stopped) = (Some(plan.id), plan.missing.clone());
+        self.ask_for_recovery(host, RecoveryRequest { approved, stopped, ..Default::default() })
+    }
+
+    /// The last acknowledged write that a survivor holds with a sound file and log.
+    fn last_write_held(
+        &self,
+        host: usize,
+        directory: &Directory,
+        (cluster, log): (ClusterId, LogId),
+    ) -> Result<Position, Violation> {
+        let live = directory.durable.logs.get(&log).and_then(|it| it.live_copy());
+        let local = self.node(host).and_then(|node| node.shard(log));
+        let is_sound = !directory.has_corrupt_logs()
+            && live.is_some_and(|live| directory.volume.is_intact((log, live)))
+            && local.is_none_or(|it| it.broken().is_none() && !it.copy().is_disputed());
+        match self.checks.shard(cluster, log).zip(directory.durable_log_of(log)) {
+            Some((ledger, held)) if is_sound => ledger.last_write_in(held),
+            _ => Ok(Position::default()),
+        }
+    }
+
+    /// Reports `recovery-loses-surviving-write` unless the history that ends at `kept` has every
+    /// acknowledged write of a log that a survivor held.
+    pub(super) fn check_writes_kept(&self, key: (ClusterId, LogId), kept: Position) -> CheckResult {
+        let owed = self.recoveries.owed.get(&key).filter(|it| it.index > Index::ZERO);
+        let Some((owed, ledger)) = owed.zip(self.checks.shard(key.0, key.1)) else { return Ok(()) };
+        ensure(ledger.leads_to(*owed, kept), "recovery-loses-surviving-write", || {
+            format!("{key:?} continues from {kept:?}, but a survivor held {owed:?}")
+        })
+    }
+
+    /// Acts as the driver of a node that has stopped to enter the successor of its cluster.
+    pub(super) fn enter_successor(
+        &mut self,
+        host: usize,
+        dir: DirId,
+        snapshot: &Snapshot,
+    ) -> CheckResult {
+        let config: Option<Configuration> = quorate_codec::decode(&snapshot.data).ok().flatten();
+        let config = config.expect("the node has decoded it");
+        let from = config.predecessor.as_ref().expect("a successor").cluster;
+        let (into, is_first) = (config.cluster, self.checks.config(config.cluster).is_none());
+        if !is_first && self.rng.fault.one_in(4) {
+            return Ok(()); // The process is killed before the write.
+        }
+        let stored = self.recover_state(dir, Window::UNLIMITED)?;
+        self.end_storage((host, dir), 0, Ending::Exit);
+        let old = self.disks.get(dir);
+        let copies = stored.logs.iter().filter_map(|(log, state)| {
+            let copy = (*log, state.live_copy()?);
+            Some((*log, old.volume.position(copy).filter(|_| old.volume.is_intact(copy))?))
+        });
+        let ops = enter_successor(&stored, &copies.collect(), snapshot).map_err(|error| {
+            Violation::new("successor-refused", format!("host {host}: {error}"))
+        })?;
+        let (mut state, mut volume) = (old.durable.clone(), old.volume.clone());
+        ops.iter().for_each(|op| state.apply(op));
         volume.log_store().map_or(Ok(()), |store| store.append(&ops))?;
-        self.disks.get_mut(dir).retire();
-        let directory = Directory::on(volume, state);
-        for (log, shadow) in &directory.durable_shards {
-            // The survivor's copy may be ahead of its log, in which case the copy determines the
-            // content.
-            let end = ends.get(log).copied().unwrap_or_default();
-            let copy = copies.get(log).filter(|copy| copy.index > end.0);
-            let end = copy.map_or(end, |copy| (copy.index, copy.term));
-            let abandoned = self.checks.shard(from, *log);
-            let ledger = Ledger::carried_over(shadow, abandoned.map(|g| (g, end)), into)?;
-            self.checks.add_shard_ledger(ledger);
+        let mut directory = Directory::on(volume, state);
+        if !ops.contains(&StorageOp::AcceptLoss) {
+            directory.set_corruption(old.corruption());
         }
+        trace_host!(self, host, Process, "host {host} leaves {from:?} for its successor {into:?}");
+        if is_first {
+            ensure(!self.checks.is_abandoned(from), "recovered-twice", || format!("{from:?}"))?;
+            self.trace.narrate(self.now, |narrator| narrator.on_unsafe_recovery(host));
+            self.counts.add(Count::Recoveries);
+            self.checks.record_recovery(from, Ledger::recovered(config, snapshot));
+        }
+        self.checks.carry_over_shards(from, into);
+        self.disks.get_mut(dir).retire();
         self.hosts[host].dir = Some(self.disks.add(directory));
+        // One of the abandoned servers comes back after all, and must not disturb the successor.
+        if is_first
+            && let Some(returning) = self.recoveries.lost.pop()
+            && self.rng.fault.one_in(2)
+        {
+            self.hosts[returning].is_gone = false;
+            self.schedule_start(returning, 3_000 * MS);
+        }
         Ok(())
+    }
+
+    /// What a recovery has yet to do. If nothing but the disaster has exceeded the budget, that includes
+    /// giving each recovered shard its voters back.
+    pub(super) fn unfinished_recovery(&self) -> Option<String> {
+        if self.recoveries.is_active {
+            return Some("the operator is recovering".to_owned());
+        }
+        let ledgers =
+            self.checks.ledgers().iter().filter(|it| !self.checks.is_abandoned(it.cluster));
+        let configs = ledgers.filter_map(Ledger::config).filter(|it| it.dissolved_into.is_none());
+        let mut shards = configs.flat_map(|config| {
+            self.recoveries
+                .shards
+                .iter()
+                .filter_map(|(database, shard)| config.shard(database, shard))
+        });
+        let lacking = shards.find(|it| {
+            let ledger = self.checks.shard(it.config.cluster, it.shard.log);
+            let members = ledger
+                .filter(|it| it.base() > Index::ZERO)
+                .and_then(|it| it.commit_membership.as_ref());
+            let is_expected = |id| {
+                it.database.settings.auto_deploy
+                    && it.shard.copies[&id] != CopyStatus::Offline
+                    && self.running().any(|(_, node)| node.id() == id)
+            };
+            members.is_some_and(|members| {
+                it.masters().next().is_none()
+                    || it.masters().any(|(id, _)| is_expected(id) && !members.is_voter(id))
+            })
+        });
+        let lacking = lacking.filter(|_| self.budget_exceeded_by == Some(DISASTER))?;
+        Some(format!("{:?} lacks voters after its recovery", lacking.shard.log))
     }
 }

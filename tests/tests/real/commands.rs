@@ -54,21 +54,21 @@ fn server_commands_change_role_and_registration_and_remove_servers() {
 }
 
 #[test]
-fn recover_requires_a_stopped_node_and_confirmation_and_restores_quorum() {
+fn recover_requires_a_lost_quorum_and_confirmation_and_restores_quorum() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     let before = lab.start(&mut nodes);
-    let (code, output) = nodes[0].run(&["recover", "--unsafe"]);
-    assert_eq!(code, 7, "recover must refuse a running node: {output}");
-    nodes.iter_mut().for_each(Node::kill);
+    nodes[0].run(&["recover", "--unsafe"]).assert(1, &["nothing to recover"]);
+    nodes[1..].iter_mut().for_each(Node::kill);
     nodes[0].run(&["recover"]).assert(2, &["--unsafe"]);
     let output = nodes[0].run(&["recover", "--unsafe"]).assert(2, &[]);
     let cluster = before.cluster.as_deref().and_then(|c| c.get(..8)).expect("a cluster");
-    for part in ["n1", "n2", "n3", "last index", "--confirm", cluster] {
+    for part in ["cluster of n1", "--stopped n2,n3", "--confirm", cluster] {
         assert!(output.contains(part), "{part} is missing in\n{output}");
     }
-    nodes[0].run_ok(&["recover", "--unsafe", "--confirm", cluster]);
-    nodes[0].start();
+    nodes[0].run(&["recover", "--unsafe", "--confirm", cluster]).assert(2, &[]);
+    nodes[0].run(&["recover", "--unsafe", "--stopped", "n2,n3"]).assert(2, &[]);
+    nodes[0].run_ok(&["recover", "--unsafe", "--stopped", "n2,n3", "--confirm", cluster]);
     let after = lab.await_cluster(&nodes[..1]);
     assert_ne!(after.cluster, before.cluster);
     assert_eq!(after.server("n1").map(|s| &s.id), before.server("n1").map(|s| &s.id));

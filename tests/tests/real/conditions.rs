@@ -146,19 +146,10 @@ fn the_advice_for_a_shard_that_can_never_elect_an_owner_restores_it() {
     for node in &nodes {
         await_condition(node, "shard_no_quorum", "cannot elect one by itself");
     }
-    let advice = nodes[0].run(&["status", "--db"]).assert(0, &["from the copy on n1"]);
+    let advice = nodes[0].run(&["status", "--db"]).assert(0, &["from the best remaining copy"]);
     assert!(!advice.contains("election") && !advice.contains("server remove"), "{advice}");
 
-    // The new servers may have been admitted before they have a link to n1.
-    let recovery = eventually("n1 reaches the new servers", SETTLE_TIMEOUT, || {
-        let (code, output) = nodes[0].run(&suggested(&advice, "db recover"));
-        if output.contains("only just become unreachable") {
-            Err(output)
-        } else {
-            Ok((code, output))
-        }
-    });
-    recovery.assert(0, &[]);
+    nodes[0].run(&suggested(&advice, "db recover")).assert(0, &["the copy on n1"]);
     execute(&nodes[4], "d", "UPDATE t SET id = 2 WHERE id = 1");
     await_rows(&nodes, "d", "SELECT id FROM t", &json!([[2]]), SETTLE_TIMEOUT);
     await_healthy(&nodes);

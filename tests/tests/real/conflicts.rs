@@ -185,14 +185,14 @@ fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
 
     // Every node names the survivor, including the empty one and the one with outdated data.
     for node in &nodes {
-        await_status(node, &format!("` on {} only", nodes[survivor].name));
+        await_status(node, &format!("--unsafe` on {}.", nodes[survivor].name));
     }
     let wiped = format!("{} restarted with an empty data directory", nodes[lost].name);
-    let advice = await_status(&nodes[survivor], &wiped);
+    await_status(&nodes[survivor], &wiped);
     nodes[survivor].await_log("quorate recover --unsafe", quorate_tests::SETTLE_TIMEOUT);
-    nodes[survivor].stop();
-    run_suggested(&lab, &advice, "recover", &[]);
-    nodes[survivor].start();
+    nodes[2].kill();
+    crate::recovery::recover_as_advised(&nodes[survivor], &["recover", "--unsafe"]);
+    nodes[2].start();
     lab.await_cluster(&nodes[..2]);
 
     let advice = await_status(&nodes[2], "already been recovered");

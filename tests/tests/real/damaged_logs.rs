@@ -79,28 +79,18 @@ fn assert_serves_all_rows(lab: &Lab, nodes: &[Node]) {
     await_verified(&nodes[0], "demo");
 }
 
-/// Waits until the status of `adviser` names a recovery command for the server `name`, and returns
-/// the command's arguments, without the data directory.
-fn advised_recovery(adviser: &Node, name: &str) -> Vec<String> {
+/// Waits until the status of `adviser` says to run the recovery on the server `name`.
+fn await_advice(adviser: &Node, name: &str) {
     eventually("the status names the recovery", SETTLE_TIMEOUT, || {
         let (_, output) = adviser.run(&["status"]);
         let text = output.split_whitespace().collect::<Vec<_>>().join(" ");
-        let mut advice = text.split("`quorate ").filter_map(|rest| rest.split_once('`'));
-        let place = format!(" on {name} only");
-        let found = advice.find(|(command, rest)| {
-            command.starts_with("recover --unsafe") && rest.starts_with(&place)
-        });
-        let mut words: Vec<String> = found.ok_or(&output)?.0.split(' ').map(Into::into).collect();
-        let data = words.iter().position(|word| word == "--data").ok_or(&output)?;
-        words.drain(data..data + 2);
-        Ok(words)
-    })
+        text.contains(&format!("`quorate recover --unsafe` on {name}.")).then_some(()).ok_or(output)
+    });
 }
 
-fn recover(node: &mut Node, command: &[String]) {
-    assert!(matches!(node.stop(), 0 | 8), "{}", node.log());
-    node.run_ok(&command.iter().map(String::as_str).collect::<Vec<_>>());
-    node.start();
+fn recover(node: &Node) {
+    await_advice(node, &node.name);
+    crate::recovery::recover_as_advised(node, &["recover", "--unsafe"]);
 }
 
 #[test]
@@ -207,8 +197,7 @@ fn two_damaged_servers_wait_for_the_advised_recovery() {
         zero_blocks(node, "mark-3", 2);
     }
     nodes[..2].iter_mut().for_each(Node::start);
-    let advice: Vec<_> = nodes.iter().map(|node| advised_recovery(node, "n3")).collect();
-    assert!(advice.iter().all(|command| *command == advice[0]), "{advice:?}");
+    nodes.iter().for_each(|node| await_advice(node, "n3"));
     assert_eq!(nodes.iter().map(node_id).collect::<Vec<_>>(), before);
     // A damaged server cannot know which databases exist.
     let pipeline = nodes[0].post("/db/other/v2/pipeline", &serde_json::json!({ "requests": [] }));
@@ -217,7 +206,7 @@ fn two_damaged_servers_wait_for_the_advised_recovery() {
         assert!(code == 503 && body.to_string().contains("log is damaged"), "{code} {body}");
     }
     assert_eq!(nodes[2].get("/db/other").expect("a response").0, 404);
-    recover(&mut nodes[2], &advice[0]);
+    recover(&nodes[2]);
     assert_serves_all_rows(&lab, &nodes);
 }
 
@@ -230,8 +219,7 @@ fn single_server_that_lost_records_is_recovered_as_advised() {
     nodes[0].kill();
     zero_blocks(&nodes[0], "mark-3", 2);
     nodes[0].start();
-    let command = advised_recovery(&nodes[0], "n1");
-    recover(&mut nodes[0], &command);
+    recover(&nodes[0]);
     assert_serves_all_rows(&lab, &nodes);
 }
 
@@ -257,8 +245,7 @@ fn recovery_keeps_log_entries_after_lost_records() {
     let mut nodes = with_copy_behind_the_log(&lab);
     zero_blocks(&nodes[0], "mark-1", 2);
     nodes[0].start();
-    let command = advised_recovery(&nodes[0], "n1");
-    recover(&mut nodes[0], &command);
+    recover(&nodes[0]);
     assert_serves_all_rows(&lab, &nodes);
 }
 

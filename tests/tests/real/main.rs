@@ -75,6 +75,7 @@ mod proxy;
 mod query_plans;
 mod readiness;
 mod readme;
+mod recovery;
 mod rejoin;
 mod replication;
 mod restore;

@@ -227,7 +227,7 @@ fn shard_without_a_quorum_is_recovered_only_on_request_while_the_cluster_runs() 
     let (running, lost) = nodes.split_at_mut(3);
     let stopped = format!("{},{}", lost[0].name, lost[1].name);
     let recover = ["db", "recover", "p", "--unsafe", "--stopped", &stopped];
-    running[0].run(&recover).assert(1, &["not known to have lost its quorum"]);
+    running[0].run(&recover).assert(1, &["nothing to recover"]);
     // The comparison waits until every copy has the row.
     running[0].run_ok(&["verify", "p"]);
     lost.iter_mut().for_each(Node::kill);
@@ -242,7 +242,7 @@ fn shard_without_a_quorum_is_recovered_only_on_request_while_the_cluster_runs() 
     assert!(holders.keys().all(|it| placed.remove(it).is_some()), "a copy has been dropped");
     assert!(placed.values().all(|status| status != "ONLINE"), "{placed:?}");
     running[0].run(&recover[..3]).assert(2, &["--unsafe"]);
-    running[0].run(&recover[..4]).assert(1, &["--stopped"]);
+    running[0].run(&recover[..4]).assert(2, &["--stopped"]);
     running[0].run(&recover).assert(0, &["recovered p", &running[2].name]);
     eventually("it is rebuilt", SETTLE_TIMEOUT, || match copies(&running[0], "p") {
         copies if copies.values().filter(|status| *status == "ONLINE").count() == 3 => Ok(()),

@@ -175,6 +175,13 @@ pub enum StopReason {
         /// The addresses of the servers to join.
         addresses: Vec<SocketAddr>,
     },
+    /// `recover --unsafe` has replaced the cluster by one in which this node is a server. The adapter
+    /// must move the data directory into that cluster, and start the node again with the same id.
+    #[error("the cluster has been recovered under a new id")]
+    Recovered {
+        /// The start of the new configuration log.
+        snapshot: Box<crate::raft::Snapshot>,
+    },
     /// An operator removed the server. If restarted, it requests to join again.
     #[error("an operator removed this server from the cluster")]
     Removed,

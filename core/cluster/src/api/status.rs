@@ -53,9 +53,7 @@ pub struct Counters {
 /// How to restore service if the missing voters cannot return.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoveryAdvice {
-    /// The short id of the cluster, which `quorate recover` takes as confirmation.
-    pub cluster: String,
-    /// The reachable servers that hold the cluster's data, the best one to recover first.
+    /// The reachable servers that hold the cluster's data, on any of which to recover it.
     pub survivors: Vec<String>,
     /// Missing voters whose name or address now belongs to a node without data.
     pub wiped: Vec<String>,
@@ -80,7 +78,7 @@ impl RecoveryAdvice {
 
 impl core::fmt::Display for RecoveryAdvice {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        let Self { cluster, survivors, wiped, damaged, recovered_as, .. } = self;
+        let Self { survivors, wiped, damaged, recovered_as, .. } = self;
         if let Some(into) = recovered_as {
             return write!(
                 f,
@@ -104,20 +102,11 @@ impl core::fmt::Display for RecoveryAdvice {
                 wiped.join(", ")
             )
         };
-        let node = survivors.first().map_or("the server with the newest data", String::as_str);
-        let comparison = match survivors.len() {
-            0 | 1 => String::new(),
-            _ => format!(
-                ". First stop {} and run it on each without --confirm: if another's logs end later, \
-                 recover that server instead",
-                survivors.join(", ")
-            ),
-        };
+        let node = survivors.first().map_or("a server that has its data", String::as_str);
         write!(
             f,
-            "{condition}, stop {node}, run `quorate recover --unsafe --data DIR --confirm \
-             {cluster}` on {node} only, and start it again; writes that only the missing servers \
-             held are lost{comparison}"
+            "{condition}, leave all remaining servers running and run `quorate recover --unsafe` on \
+             {node}. It shows what would be kept and lost, and changes nothing until you confirm that"
         )
     }
 }

@@ -1,6 +1,6 @@
 //! The cluster configuration: the replicated state that lists servers, databases and users.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -141,11 +141,26 @@ pub struct Configuration {
     pub restoration: Option<Restoration>,
     /// The cluster from whose backup this one was last rebuilt.
     pub restored_from: Option<ClusterId>,
+    /// The cluster that this one has replaced by `recover --unsafe`.
+    pub predecessor: Option<Predecessor>,
     /// The keys to which the continuous backup is encrypted.
     pub backup_recipients: BackupRecipients,
     /// The web pages that may use the HTTP API. Empty before [`ClusterVersion::ALLOWED_ORIGINS`].
     #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
     pub allowed_origins: AllowedOrigins,
+}
+
+/// The point at which `recover --unsafe` has replaced a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// The replaced cluster.
+    pub cluster: ClusterId,
+    /// The last version that means the same in both clusters.
+    pub version: ConfigVersion,
+    /// The last log id that means the same in both clusters.
+    pub last_log: LogId,
+    /// The survivors that had lost records. They may vote again, because all their logs were closed.
+    pub damaged: BTreeSet<NodeId>,
 }
 
 /// The cluster that the members of a dissolved cluster join.
@@ -175,8 +190,7 @@ impl Configuration {
         let zone = self.by_name(server).and_then(|(_, server)| server.zone.as_ref());
         let all = self.databases.values().flat_map(|database| &database.settings.data_centers);
         let listing = all.filter(|(_, names)| names.iter().any(|name| name == server));
-        let centers: std::collections::BTreeSet<&String> =
-            listing.map(|(center, _)| center).chain(zone).collect();
+        let centers: BTreeSet<&String> = listing.map(|(center, _)| center).chain(zone).collect();
         centers.into_iter().cloned().collect()
     }
 

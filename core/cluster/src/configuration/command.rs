@@ -268,12 +268,12 @@ pub enum ConfigCommand {
         /// The addresses of that cluster's servers.
         addresses: Vec<SocketAddr>,
     },
-    /// `recover --unsafe`: one surviving server continues alone under a new cluster id.
+    /// `recover --unsafe`: the surviving servers continue under a new cluster id.
     Recover {
         /// The new cluster id.
         cluster: ClusterId,
-        /// The surviving server.
-        survivor: NodeId,
+        /// The surviving servers. All others are removed.
+        survivors: BTreeSet<NodeId>,
     },
     /// Adds, changes or drops a user.
     User {
@@ -340,16 +340,12 @@ pub enum ConfigCommand {
         /// The configuration version that the report is based on.
         observed_version: ConfigVersion,
     },
-    /// Continues a shard that has lost its quorum from one copy, under a new log id. Writes that did
-    /// not reach that copy are lost.
-    RecoverShard {
-        /// The shard's current log.
-        log: LogId,
-        /// The server whose copy is kept.
-        survivor: NodeId,
-        /// The servers that the operator has confirmed to be stopped. They must include all
-        /// [`Configuration::absent_holders`].
-        stopped: BTreeSet<NodeId>,
+    /// Continues shards that have lost their quorum, each under a new log id.
+    RecoverShards {
+        /// The shards, and what they continue from.
+        shards: Vec<super::ShardRecovery>,
+        /// The servers that are not running.
+        absent: BTreeSet<NodeId>,
     },
     /// Raises the cluster version, if every server supports the new one.
     Finalize(ClusterVersion),
@@ -378,7 +374,7 @@ impl ConfigCommand {
                 | Self::SetOwner { .. }
                 | Self::SetOffline { .. }
                 | Self::Finalize(_)
-                | Self::RecoverShard { .. }
+                | Self::RecoverShards { .. }
                 | Self::User { .. }
                 | Self::Signing(_)
                 | Self::SetTieBreakers(_)
@@ -397,7 +393,7 @@ impl ConfigCommand {
             | Self::DropDatabase { .. }
             | Self::AddShard { .. }
             | Self::DropShard { .. }
-            | Self::RecoverShard { .. }
+            | Self::RecoverShards { .. }
             | Self::User { .. }
             | Self::Restoration(_, RestorationStep::Finish(_))
             | Self::Signing(SigningChange::AddKey { .. } | SigningChange::DropKey { .. }) => true,

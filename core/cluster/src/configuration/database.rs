@@ -274,6 +274,8 @@ pub struct ImportOrigin {
     pub node: NodeId,
     /// The shard's log in the source cluster.
     pub log: LogId,
+    /// The content, if this is a recovery.
+    pub recovered: Option<super::RecoveredContent>,
 }
 
 /// The bootstrap state of a shard's log.

@@ -122,6 +122,7 @@ fn initial_config(
         tie_breakers: Vec::new(),
         restoration: None,
         restored_from: None,
+        predecessor: None,
         backup_recipients: Default::default(),
         allowed_origins: Default::default(),
     }
@@ -161,8 +162,8 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         ConfigCommand::MovesEnded { logs, observed_version } => {
             Ok(databases::end_moves(config, logs, *observed_version))
         }
-        ConfigCommand::RecoverShard { log, survivor, stopped } => {
-            shard_recovery::recover(config, *log, *survivor, stopped)
+        ConfigCommand::RecoverShards { shards, absent } => {
+            shard_recovery::recover(config, shards, absent)
         }
         ConfigCommand::Absorb { cluster } => merge::absorb(config, *cluster),
         ConfigCommand::WithdrawAbsorb { cluster } => match config.absorbed.get(cluster) {
@@ -189,7 +190,9 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
             archiving::dissolve(config, *into, addresses, databases, archived)
         }
         ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),
-        ConfigCommand::Recover { cluster, survivor } => merge::recover(config, *cluster, *survivor),
+        ConfigCommand::Recover { cluster, survivors } => {
+            merge::recover(config, *cluster, survivors)
+        }
         ConfigCommand::User { name, change } => users::transition(config, name, change),
         ConfigCommand::Signing(change) => users::change_signing(config, change),
         ConfigCommand::SetTieBreakers(names) => servers::set_tie_breakers(config, names),

@@ -349,7 +349,7 @@ fn create_imported_databases(
             let Some(shard) = created.shards.get_mut(shard).map(Arc::make_mut) else { continue };
             shard.start_from(
                 node,
-                ImportOrigin { cluster, node: reservation.importer, log: *log },
+                ImportOrigin { cluster, node: reservation.importer, log: *log, recovered: None },
                 version,
             );
         }
@@ -408,4 +408,5 @@ pub(super) fn ensure_placement(
 pub(super) fn is_pending_importer(shard: &Shard, node: NodeId) -> bool {
     let bootstrap = shard.bootstrap.as_ref();
     bootstrap.is_some_and(|f| f.origin.is_some() && f.pending_voters.contains(&node))
+        && !shard.awaits_content()
 }

@@ -1,10 +1,10 @@
-//! Applies the commands that merge clusters and recover a cluster from one survivor.
+//! Applies the commands that merge clusters and recover a cluster from its survivors.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::cluster::{Absorption, Configuration, Dissolved};
 use super::command::{Applied, server_mut};
-use super::database::{PlacementEntry, ShardBootstrap};
 use super::placement;
 use super::rejection::Rejection;
 use super::server::{Role, ServerStatus};
@@ -85,15 +85,19 @@ pub(super) fn mark_dissolved(
 pub(super) fn recover(
     config: &mut Configuration,
     cluster: ClusterId,
-    survivor: NodeId,
+    survivors: &BTreeSet<NodeId>,
 ) -> Result<Applied, Rejection> {
-    let server = server_mut(config, survivor)?;
-    server.status = ServerStatus::Online;
-    server.role = Role::Master;
-    server.replaces.clear();
-    config.servers.retain(|id, _| *id == survivor);
-    config.owner_slots = vec![survivor];
-    bootstrap_with_survivor(config, survivor);
+    let first = *survivors.first().ok_or(Rejection::InvalidBootstrapState)?;
+    survivors.iter().try_for_each(|node| server_mut(config, *node).map(drop))?;
+    config.servers.retain(|node, _| survivors.contains(node));
+    for server in config.servers.values_mut() {
+        (server.status, server.is_leaving) = (ServerStatus::Online, false);
+        server.replaces.clear();
+    }
+    if config.masters().next().is_none() {
+        server_mut(config, first)?.role = Role::Master;
+    }
+    config.owner_slots.retain(|node| survivors.contains(node));
     placement::reconcile(config);
     // Keep only the records with a reservation, because their sources may have dissolved already.
     // Record the old cluster as abandoned, so that its servers without databases can follow.
@@ -103,32 +107,13 @@ pub(super) fn recover(
     Ok(Applied::Changed)
 }
 
-/// Makes the survivor the only initial voter of each log that it has yet to initialize, and ends
-/// the bootstrap of all others.
-fn bootstrap_with_survivor(config: &mut Configuration, survivor: NodeId) {
-    let version = config.version.next();
-    placement::change_shards(config, |shard| {
-        let bootstrap = shard.bootstrap.as_ref()?;
-        let alone =
-            bootstrap.pending_voters.contains(&survivor) && shard.copies.contains_key(&survivor);
-        let bootstrap = alone.then(|| ShardBootstrap {
-            origin: bootstrap.origin,
-            ..ShardBootstrap::new([survivor].into(), survivor, version)
-        });
-        Some(super::Shard { bootstrap, ..shard.clone() })
-    });
-}
-
-/// Places a shard on the survivor of a recovery if it has no copy on any remaining server.
-pub fn take_over(config: &mut Option<Configuration>, log: LogId, survivor: NodeId) {
-    let Some(config) = config else { return };
-    let name = config.name_of(survivor);
-    placement::change_shards(config, |shard| {
-        (shard.log == log && shard.copies.is_empty()).then(|| {
-            let mut placements = vec![PlacementEntry::Named(name.clone())];
-            placements.extend(shard.placements.iter().cloned());
-            super::Shard { placements, ..shard.clone() }
-        })
-    });
-    placement::reconcile(config);
+/// Also places a shard on `holders`, before a recovery removes all of its present servers.
+pub fn take_over(config: &mut Configuration, log: LogId, holders: &BTreeSet<NodeId>) {
+    let Some(old) = config.shard_of(log) else { return };
+    let ((name, shard_name), mut database) = (old.names(), old.database.clone());
+    let mut shard = old.shard.clone();
+    holders.iter().for_each(|node| placement::insert(&mut shard.placements, *node));
+    database.shards.insert(shard_name, shard.into());
+    let database = placement::reconcile_database(config, database);
+    config.databases.insert(&name, database);
 }

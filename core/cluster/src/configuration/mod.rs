@@ -42,7 +42,7 @@ mod validation;
 mod votes;
 
 pub use access::{Caller, Rights};
-pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
+pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved, Predecessor};
 pub use command::{Applied, ConfigCommand, CopyUpdate, OperatorChange, RemoveReason};
 pub use database::{
     CopyStatus, Database, ExecutionMode, FeedSettings, IGNORED_SHARD_NAMES, ImportOrigin, MAIN,
@@ -64,6 +64,7 @@ pub use reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 pub use restoration::{Credentials, Restoration, RestorationStep};
 pub use rules::{DatabaseRules, ShardRules};
 pub use server::{Addresses, Ailment, Impairment, Registration, Role, Server, ServerStatus};
+pub use shard_recovery::{RecoveredContent, ShardRecovery};
 pub use signing::{PublicKey, SignedTokens, SigningChange};
 pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};
 pub use users::check_user_name;

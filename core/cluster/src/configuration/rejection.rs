@@ -713,32 +713,6 @@ pub enum Rejection {
         /// The new zone.
         zone: String,
     },
-    /// A shard was to be recovered from a server that may not vote.
-    #[error(
-        "{server} is a replica, so {database}/{shard} cannot continue there; run `quorate server \
-         set-role {server} master` first"
-    )]
-    SurvivorIsReplica {
-        /// The server.
-        server: String,
-        /// The database.
-        database: String,
-        /// The shard.
-        shard: String,
-    },
-    /// The recovery of a shard was not confirmed for all copies that are away.
-    #[error(
-        "{database}/{shard} has copies on {0}, which may still be serving behind a partition; make \
-         sure that they are stopped, and confirm that with --stopped {0}", .servers.join(",")
-    )]
-    CopiesNotStopped {
-        /// The database.
-        database: String,
-        /// The shard.
-        shard: String,
-        /// The servers that are away and have a copy.
-        servers: Vec<String>,
-    },
     /// Two changes to the settings of a database have overlapped.
     #[error(
         "another request has changed the settings of '{name}' meanwhile; check them and try again"

@@ -1,69 +1,137 @@
-//! Recovers one shard that has lost its quorum, from one of its copies.
+//! Applies the recovery of shards that have lost their quorum.
 //!
-//! The shard gets a new log, which starts from the survivor's content as an imported one does. The old
-//! log counts as dropped, so a server that returns archives its copy, and none of its messages can
-//! reach the new log. If the old voters still had a quorum, they would keep acknowledging writes until
-//! they learned of the recovery. Only an operator can rule that out.
+//! Each shard gets a new log, which starts from the survivor's content as an imported one does. The old
+//! log counts as dropped, so none of its messages can reach the new one. Its copies are archived only
+//! when the new log has started: until then the survivor may fail, and the next best copy is needed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::cluster::Configuration;
 use super::command::Applied;
-use super::database::{ImportOrigin, PlacementEntry, Shard};
-use super::placement;
+use super::database::{CopyStatus, ImportOrigin, PlacementEntry, Settings, Shard};
 use super::rejection::Rejection;
 use super::server::Role;
-use crate::ids::{LogId, NodeId};
+use super::{placement, servers};
+use crate::ids::{Index, LogId, NodeId};
 
-impl Configuration {
-    /// The servers that are away and have a copy of `log`. An operator must confirm that they are
-    /// stopped before the shard is recovered.
+/// What the new log of a recovered shard starts from.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum RecoveredContent {
+    /// The survivor's copy of the former log, which must reach at least this entry.
+    Copy(Index),
+    /// Nothing yet. No server opens the new log until an operator has uploaded a file, so the shard
+    /// acknowledges no write that the file would replace.
+    Awaited,
+    /// The file with this number that was uploaded to the survivor.
+    Upload(u64),
+}
+
+/// The recovery of one shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardRecovery {
+    /// The shard's current log.
+    pub log: LogId,
+    /// The history that is continued, the server that starts the new log, and its content.
+    pub origin: ImportOrigin,
+}
+
+impl Shard {
+    /// The origin of a recovery whose new log has not started yet.
     #[must_use]
-    pub fn absent_holders(&self, log: LogId) -> BTreeSet<NodeId> {
-        let holders = self.shard_of(log).into_iter().flat_map(|it| it.shard.copies.keys());
-        holders.copied().filter(|node| !placement::is_online(self, *node)).collect()
+    pub fn unfinished_recovery(&self) -> Option<ImportOrigin> {
+        self.bootstrap.as_ref()?.origin.filter(|origin| origin.recovered.is_some())
+    }
+
+    /// Whether a recovery has left the shard without content, until a file is restored into it.
+    #[must_use]
+    pub fn awaits_content(&self) -> bool {
+        self.unfinished_recovery().is_some_and(|it| it.recovered == Some(RecoveredContent::Awaited))
     }
 }
 
-/// Applies [`ConfigCommand::RecoverShard`](super::ConfigCommand::RecoverShard).
+/// Applies [`ConfigCommand::RecoverShards`](super::ConfigCommand::RecoverShards), entirely or not at all.
 pub(super) fn recover(
     config: &mut Configuration,
-    log: LogId,
-    survivor: NodeId,
-    stopped: &BTreeSet<NodeId>,
+    shards: &[ShardRecovery],
+    absent: &BTreeSet<NodeId>,
 ) -> Result<Applied, Rejection> {
-    let old = config.shard_of(log).ok_or(Rejection::UnknownLog { log })?;
-    let ((name, shard_name), server) = (old.names(), config.name_of(survivor));
-    let Some(entry) =
-        config.servers.get(&survivor).filter(|_| placement::is_online(config, survivor))
-    else {
-        return Err(Rejection::ServerAway { server });
-    };
-    if old.database.configured_role(entry) == Role::Replica {
-        return Err(Rejection::SurvivorIsReplica { server, database: name, shard: shard_name });
+    let mut next = config.clone();
+    for recovery in shards {
+        let log = restart(&mut next, *recovery, absent)?;
+        if recovery.origin.recovered != Some(RecoveredContent::Awaited) {
+            provide_voters(&mut next, log, recovery.origin.node, absent)?;
+        }
     }
-    let absent = config.absent_holders(log);
-    if !absent.is_subset(stopped) {
-        let servers = absent.into_iter().map(|node| config.name_of(node)).collect();
-        return Err(Rejection::CopiesNotStopped { database: name, shard: shard_name, servers });
+    *config = next;
+    Ok(Applied::Changed)
+}
+
+/// Makes a shard start again from `origin`, and returns its new log.
+fn restart(
+    config: &mut Configuration,
+    ShardRecovery { log, origin }: ShardRecovery,
+    absent: &BTreeSet<NodeId>,
+) -> Result<LogId, Rejection> {
+    let is_upload = matches!(origin.recovered, Some(RecoveredContent::Upload(_)));
+    let old = config.shard_of(log).filter(|old| !is_upload || old.shard.awaits_content());
+    let old = old.ok_or(Rejection::UnknownLog { log })?;
+    if !config.servers.contains_key(&origin.node) {
+        return Err(Rejection::UnknownServer { server: origin.node.short() });
     }
-    let mut database = old.database.clone();
-    if database.role_of(entry) == Role::Replica {
-        // The zone that had the votes is lost.
-        (database.settings.commits_in_zone, database.settings.zone) = (false, None);
+    // The upload is stored under the id of the waiting log, which no server has opened.
+    let log = if is_upload { log } else { config.last_log.next() };
+    let mut shard = Shard { log, outgoing: BTreeSet::new(), ..old.shard.clone() };
+    shard.start_from(origin.node, origin, config.version.next());
+    if shard.awaits_content() {
+        shard.placements.clone_from(&old.shard.placements);
     }
-    let mut shard = Shard { log: config.last_log.next(), ..old.shard.clone() };
     if old.wanted_copies().is_some() {
         // Their copies are of no use now, so there is nothing to wait for.
-        let is_absent = |place: &PlacementEntry| matches!(place, PlacementEntry::Joined(node) if absent.contains(node));
-        shard.placements.retain(|place| !is_absent(place));
+        shard
+            .placements
+            .retain(|it| !matches!(it, PlacementEntry::Joined(id) if absent.contains(id)));
     }
-    let origin = ImportOrigin { cluster: config.cluster, node: survivor, log };
-    shard.start_from(survivor, origin, config.version.next());
-    config.last_log = shard.log;
+    if !old.database.settings.auto_deploy {
+        // Nothing else would request the copies that were deployed before.
+        let deployed = old.shard.copies.iter().filter(|(node, status)| {
+            !absent.contains(node)
+                && !matches!(status, CopyStatus::NotAvailable | CopyStatus::Offline)
+        });
+        shard.copies.extend(deployed.map(|(node, _)| (*node, CopyStatus::Synchronizing)));
+    }
+    let ((name, shard_name), mut database) = (old.names(), old.database.clone());
+    config.last_log = config.last_log.max(log);
     database.shards.insert(shard_name, Arc::new(shard));
     let database = placement::reconcile_database(config, database);
     config.databases.insert(&name, database);
-    Ok(Applied::Changed)
+    Ok(log)
+}
+
+/// Lifts the settings that would leave a recovered shard with `survivor` as its only voter for good.
+fn provide_voters(
+    config: &mut Configuration,
+    log: LogId,
+    survivor: NodeId,
+    absent: &BTreeSet<NodeId>,
+) -> Result<(), Rejection> {
+    let has_master = |config: &Configuration| {
+        config.shard_of(log).is_some_and(|it| it.masters().any(|(id, _)| !absent.contains(&id)))
+    };
+    let shard = config.shard_of(log).ok_or(Rejection::UnknownLog { log })?;
+    let present = config.servers.iter().filter(|(node, _)| !absent.contains(node));
+    let masters = present.filter(|(_, it)| shard.database.role_of(it) == Role::Master).count();
+    if shard.database.settings.commits_in_zone
+        && (masters < Settings::ZONE_VOTERS_MIN || !has_master(config))
+    {
+        let (name, mut database) = (shard.database_name.to_owned(), shard.database.clone());
+        (database.settings.commits_in_zone, database.settings.zone) = (false, None);
+        config.databases.insert(&name, database);
+    }
+    if !has_master(config) {
+        servers::set_role(config, survivor, Role::Master)?;
+    }
+    Ok(())
 }

@@ -134,6 +134,8 @@ pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<
     let is_damaged = cx.raft.as_ref().is_some_and(|raft| raft.abstains());
     let committed = match info.your_cluster {
         Some(Absorption::Done) if !is_live_with_databases(cx) => true,
+        // A survivor keeps its identity and its copies, and is about to be sent the new configuration.
+        Some(Absorption::Abandoned) if info.you_are_member => return None,
         Some(Absorption::Abandoned)
             if (is_damaged || !may_hold_databases(view!(cx))) && !may_be_absorbing(cx, into) =>
         {

@@ -10,7 +10,8 @@ use crate::ids::LinkId;
 use crate::wire::CoordinatorRequest;
 
 /// Whether `link` leads to a node that must be kept out of this cluster.
-pub(crate) fn is_untrusted(cx: &View, link: LinkId) -> bool {
+#[must_use]
+pub fn is_untrusted(cx: &View, link: LinkId) -> bool {
     let (Some(config), Some(link)) = (cx.cluster_config, cx.links.all.get(&link)) else {
         return false;
     };

@@ -214,6 +214,8 @@ pub enum Command {
         /// The cluster that remains.
         into: ClusterId,
     },
+    /// Plan a recovery, or begin to carry an approved plan out.
+    Recover(crate::recovery::RecoveryRequest),
     /// Propose a change to the cluster configuration.
     Change(ConfigCommand),
 }

@@ -11,6 +11,7 @@ use crate::configuration::Rejection;
 use crate::ids::{CommandId, ConfigVersion, Generation, LinkId, LogId, NodeId, PersistId};
 use crate::node::{Event, PermitUpdate};
 use crate::raft::LogRead;
+use crate::recovery::{RecoveryError, RecoveryPlan};
 use crate::shard::{CopyHash, EngineCall, RequestId};
 use crate::sql::{Position, RequestError, Response, SpoolRequest, UserId};
 use crate::stats::{NodeStats, StatsUnavailable};
@@ -87,6 +88,14 @@ pub enum CommandReply {
         /// The reachable servers that were not ready at the timeout; empty on success.
         pending: Vec<NodeId>,
     },
+    /// The result of a [`Command::Recover`](super::Command::Recover) without an approval.
+    RecoveryPlan(Box<RecoveryPlan>),
+    /// [`Command::Recover`](super::Command::Recover) has sent a new cluster to the survivors. It exists
+    /// once one of them has stored it.
+    Replacing {
+        /// The first version of its configuration.
+        version: ConfigVersion,
+    },
     /// The command failed.
     Failed(CommandError),
 }
@@ -106,6 +115,9 @@ pub enum CommandError {
     /// Nothing changed: the restore file did not reach enough copies.
     #[error("restore file could not be staged on enough servers; no changes were made: {0}")]
     NotStaged(String),
+    /// Nothing changed: a recovery was refused.
+    #[error(transparent)]
+    Recovery(#[from] RecoveryError),
     /// A requested snapshot is not in the backup.
     #[error(transparent)]
     BackupSnapshot(#[from] SnapshotFailure),

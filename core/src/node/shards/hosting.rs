@@ -1,7 +1,7 @@
 //! Opens and closes the local shard copies as the configuration changes, drives their Raft logs, and
 //! runs the tasks of a shard's leader.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
 
 use quorate_cluster::{Cluster, has_pending_dissolution};
@@ -37,6 +37,7 @@ impl ShardHost {
         let Some(config) = &cluster.configuration().cloned() else { return };
         let before = before.filter(|before| has_same_servers(before, config));
         let changes = before.map(|before| config.databases.changes_since(&before.databases));
+        let last_open = self.shards.last_log();
         match &changes {
             Some(changes) => {
                 self.open_shards(cluster, || {
@@ -48,7 +49,10 @@ impl ShardHost {
         let has_drops = changes.is_none_or(|changes| {
             changes.iter().any(|change| change.dropped_logs().next().is_some())
         });
-        if has_drops || !self.pending.recovered().is_empty() {
+        let has_unlisted = !self.pending.recovered().is_empty()
+            || !self.freezes.closed().is_empty()
+            || last_open > before.map(|before| before.last_log);
+        if has_drops || has_unlisted {
             self.close_dropped_shards(cluster, config);
         }
         self.pending.drop_unexpected_messages(config.last_log);
@@ -61,8 +65,10 @@ impl ShardHost {
         for log in [self.imports.cancel(was_dropped), self.releases.forget(was_dropped)].concat() {
             self.drop_log(cluster, log);
         }
-        let is_obsolete =
-            |log: &LogId| was_dropped(log) && self.imports.sources().all(|it| it != *log);
+        let needed = BTreeSet::from_iter(
+            config.shards().filter_map(|shard| Some(shard.shard.unfinished_recovery()?.log)),
+        );
+        let is_obsolete = |log: &LogId| was_dropped(log) && !needed.contains(log);
         for log in Vec::from_iter(self.shards.logs().filter(is_obsolete)) {
             self.forget_shard(cluster, log);
         }
@@ -110,6 +116,12 @@ impl ShardHost {
         may_initialize: bool,
     ) {
         let (me, log) = (self.id, shard.shard.log);
+        if let Some(origin) = shard.shard.unfinished_recovery() {
+            self.retire_former_log(cluster, shard, origin.log);
+        }
+        if shard.shard.awaits_content() {
+            return;
+        }
         // The log of a listed shard is never deleted, so storage shows whether it was initialized
         // before.
         let first = shard.shard.first_entry(me);
@@ -145,12 +157,6 @@ impl ShardHost {
                     && recovered.as_ref().is_none_or(is_uninitialized) =>
             {
                 self.imports.add(view!(self, cluster), log, first, origin);
-                if origin.node == me
-                    && let Some(source) = self.pending.take_recovered(origin.log)
-                {
-                    self.shards.set_name(origin.log, shard.database_name, shard.name);
-                    self.open_shard(cluster, origin.log, source);
-                }
             }
             (Some(recovered), _) => self.open_shard(cluster, log, recovered),
             (None, _) if !may_initialize => {}
@@ -162,8 +168,34 @@ impl ShardHost {
         }
     }
 
+    /// Keeps the local copy of a `log` that the recovery of `shard` has closed, but out of service.
+    fn retire_former_log(&mut self, cluster: &mut Cluster, shard: ShardRef<'_>, log: LogId) {
+        if let Some(stored) = self.pending.take_recovered(log) {
+            self.open_shard(cluster, log, stored);
+        }
+        if self.shards.shard(log).is_some() && self.freezes.close(log) {
+            self.shards.set_name(log, shard.database_name, shard.name);
+            self.copies.receiver.stop_transfer(context!(self, cluster), log);
+            self.shards.touch(log).into_iter().for_each(|local| local.retire(self.now));
+        }
+    }
+
+    /// Opens the stored copies that the applied configuration does not mention yet, so that a recovery
+    /// can compare them. Without a quorum, this node may never apply the entries that created them.
+    pub(crate) fn open_unlisted_shards(&mut self, cluster: &mut Cluster) {
+        let stored = self.pending.recovered().iter();
+        let held =
+            stored.filter(|(_, it)| it.damaged || !(it.is_released() || is_uninitialized(it)));
+        for log in Vec::from_iter(held.map(|(log, _)| *log)) {
+            if let Some(stored) = self.pending.take_recovered(log) {
+                self.open_shard(cluster, log, stored);
+            }
+        }
+    }
+
     /// Closes the copy of a dropped shard. Its log id is never reused.
     fn forget_shard(&mut self, cluster: &mut Cluster, log: LogId) {
+        self.freezes.forget(log);
         self.close_shard(cluster, log);
         self.drop_log(cluster, log);
     }
@@ -201,10 +233,6 @@ impl ShardHost {
             return self.open_shards(cluster, || config.shard_of(log).into_iter());
         }
         let Some((recovered, early)) = self.pending.finish_initializing(log) else { return };
-        if let Some(source) = self.imports.finish(log).filter(|it| self.shards.shard(*it).is_some())
-        {
-            self.forget_shard(cluster, source);
-        }
         if let Some(shard) = config.shard_of(log) {
             self.open_shard(cluster, log, recovered);
             self.refresh_policy(cluster, shard);
@@ -262,7 +290,8 @@ impl ShardHost {
     fn open_shard(&mut self, cluster: &mut Cluster, log: LogId, recovered: RecoveredLog) {
         let Some(limits) = self.node_config.shards else { return };
         let copy = recovered.copy_record();
-        let raft = cluster.new_raft(log, recovered);
+        let mut raft = cluster.new_raft(log, recovered);
+        raft.set_frozen(self.freezes.contains(log));
         let mut shard = Shard::new_idle(
             raft,
             (copy, view!(self, cluster).copy_identity(log)),

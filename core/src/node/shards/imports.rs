@@ -1,16 +1,17 @@
 //! Starts the logs that begin with existing content: those of the shards that this node brings from its
-//! former cluster, and of a shard that is recovered from this node's copy.
+//! former cluster, and of a shard that is recovered on this node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::pending::PendingLogs;
-use crate::configuration::ImportOrigin;
-use crate::engine;
+use crate::configuration::{ImportOrigin, RecoveredContent};
+use crate::engine::Fault;
 use crate::ids::{Generation, Index, LogId};
 use crate::node::context::{Context, View};
 use crate::node::{Event, Output, State};
 use crate::raft::{Entry, Payload, Snapshot};
+use crate::recovery::SurvivingCopy;
 use crate::shard::CopyIdentity;
 use crate::sql::Position;
 use crate::storage::{HardState, RecoveredLog, StorageOp};
@@ -28,8 +29,6 @@ const IMPORTED_GENERATION: Generation = Generation(1);
 #[derive(Default, Debug)]
 pub(crate) struct Imports {
     pending: BTreeMap<LogId, Import>,
-    /// For each recovered shard, its former log. That stays open until the new one is durable.
-    sources: BTreeMap<LogId, LogId>,
 }
 
 #[derive(Debug)]
@@ -40,23 +39,53 @@ struct Import {
     ordered_at: Index,
     /// When to start the file import; `None` while it is in flight.
     due: Option<Time>,
+    /// Why the last attempt has failed.
+    failure: Option<String>,
+}
+
+impl Import {
+    fn fail(&mut self, cx: &mut Context, log: LogId, reason: String) {
+        (self.due, self.failure) = (Some(cx.now + IMPORT_BACKOFF), Some(reason.clone()));
+        let (database, shard) = cx.shards.name_of(log);
+        cx.emit(Event::ImportFailed { database, shard, reason });
+    }
+
+    /// Applies the rest of the former log to its copy, and returns the copy's generation once that is
+    /// done. Fails if it ends before the `promised` entry, because another copy may then be better.
+    fn salvage(&self, cx: &mut Context, promised: Index) -> Result<Option<Generation>, String> {
+        // After a restart, the former log must not rejoin its peers with the forced commits.
+        let (now, is_durable) = (cx.now, cx.persist.commit() >= self.ordered_at);
+        let local = cx.shards.touch(self.origin.log).ok_or("the copy no longer exists")?;
+        let is_complete = is_durable && local.salvage(now);
+        match local.recovery_report().copy {
+            SurvivingCopy::Reaches { end, .. } if end.index >= promised && is_complete => {
+                Ok(local.generation())
+            }
+            _ if let Some(fault) = local.write_fault() => Err(fault.to_string()),
+            SurvivingCopy::Opening | SurvivingCopy::Reaches { .. } if !is_complete => Ok(None),
+            _ => {
+                let cause = local.blocked_reason().unwrap_or("its log ends earlier".to_owned());
+                Err(format!("the copy does not reach entry {promised}: {cause}"))
+            }
+        }
+    }
 }
 
 impl Imports {
     pub(super) fn add(&mut self, cx: &View, log: LogId, first_entry: Entry, origin: ImportOrigin) {
         let ordered_at = cx.raft.map(|raft| raft.applied()).unwrap_or_default();
-        self.pending.insert(log, Import { first_entry, origin, ordered_at, due: Some(cx.now) });
-        self.sources.extend((origin.node == cx.id()).then_some((log, origin.log)));
+        let import = Import { first_entry, origin, ordered_at, due: Some(cx.now), failure: None };
+        self.pending.insert(log, import);
     }
 
-    /// The logs whose local copies a recovery needs.
-    pub(crate) fn sources(&self) -> impl Iterator<Item = LogId> {
-        self.sources.values().copied()
+    /// Why the recovery that starts `log` has failed so far.
+    pub(crate) fn failure(&self, log: LogId) -> Option<&String> {
+        self.pending.get(&log).filter(|it| it.origin.recovered.is_some())?.failure.as_ref()
     }
 
-    /// Notes that `log` is durable. Returns the former log, if it was recovered from one.
-    pub(super) fn finish(&mut self, log: LogId) -> Option<LogId> {
-        self.sources.remove(&log)
+    /// The logs that have a [failure](Self::failure).
+    pub(crate) fn failed(&self) -> impl Iterator<Item = LogId> {
+        self.pending.keys().copied().filter(|log| self.failure(*log).is_some())
     }
 
     pub(super) fn contains(&self, log: LogId) -> bool {
@@ -65,7 +94,6 @@ impl Imports {
 
     /// Gives up the imports of the logs that match `filter`, and returns those logs.
     pub(super) fn cancel(&mut self, filter: impl Fn(&LogId) -> bool) -> Vec<LogId> {
-        self.sources.retain(|log, _| !filter(log));
         self.pending.extract_if(.., |log, _| filter(log)).map(|(log, _)| log).collect()
     }
 
@@ -85,13 +113,13 @@ impl Imports {
             self.pending.iter_mut().filter(|(_, i)| i.due.is_some_and(|d| d <= now))
         {
             let mut live = None;
-            if let Some(source) = self.sources.get(log) {
-                // After a restart, the former log must not rejoin its peers with the forced commits.
-                let is_durable = cx.persist.commit() >= import.ordered_at;
-                let local = cx.shards.touch(*source).filter(|_| is_durable);
-                live = local.and_then(|it| it.salvage(now).then(|| it.generation())?);
+            if let Some(RecoveredContent::Copy(promised)) = import.origin.recovered {
+                match import.salvage(cx, promised) {
+                    Ok(None) => import.due = Some(now + SALVAGE_INTERVAL),
+                    Ok(generation) => live = generation,
+                    Err(reason) => import.fail(cx, *log, reason),
+                }
                 if live.is_none() {
-                    import.due = Some(now + SALVAGE_INTERVAL);
                     continue;
                 }
             }
@@ -119,15 +147,19 @@ impl Imports {
         cx: &mut Context,
         pending: &mut PendingLogs,
         log: LogId,
-        result: Result<(), engine::Fault>,
+        result: Result<(), Fault>,
     ) {
         let (database, shard) = cx.shards.name_of(log);
         let Some(import) = self.pending.get_mut(&log) else { return };
         if let Err(fault) = result {
-            import.due = Some(cx.view.now + IMPORT_BACKOFF);
-            let reason = fault.to_string();
-            cx.emit(Event::ImportFailed { database, shard, reason });
-            return;
+            if let Some(RecoveredContent::Copy(_)) = import.origin.recovered
+                && let Fault::Corrupt(reason) | Fault::Missing(reason) = &fault
+                && let Some(source) = cx.shards.touch(import.origin.log)
+            {
+                // Otherwise the next plan would choose this copy again.
+                source.mark_untrusted(Fault::Corrupt(reason.clone()));
+            }
+            return import.fail(cx, log, fault.to_string());
         }
         let Some(Import { first_entry, .. }) = self.pending.remove(&log) else { return };
         init_log_from_import(cx, pending, log, first_entry);

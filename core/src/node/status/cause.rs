@@ -155,6 +155,12 @@ causes! {
     /// Shard: it is being created or imported, and has no complete copy yet.
     ShardStarting
         => Kind::new(Info, "shard_starting", "UNSERVED").blocking(&[Writes, Reads]).unshared();
+    /// Shard: a recovery has closed its log, and it waits for a file to be restored.
+    ShardAwaitsRestore
+        => Kind::new(Critical, "shard_awaits_restore", "UNSERVED").blocking(&[Writes, Reads]).unshared();
+    /// Shard: `server` cannot start the new log that a recovery has given it.
+    RecoveryFailed { server: String, reason: String }
+        => Kind::new(Critical, "recovery_failed", "UNSERVED").blocking(&[Writes, Reads]);
     /// Shard: it is sealed, because its database is moving to another cluster.
     ShardMoving
         => Kind::new(Warning, "shard_moving", "WRITES").blocking(&[Writes]);
@@ -271,7 +277,7 @@ pub struct MissingVoters {
     pub departed: usize,
     /// Whether the return of the unreachable servers would restore the quorum.
     pub may_return: bool,
-    /// The server whose copy to recover if they do not return. `None` if this node cannot tell, or if
-    /// the advice for the whole cluster applies.
-    pub recovery: Option<String>,
+    /// Whether to advise the shard's recovery if they do not return. False if this node cannot tell, or
+    /// if the advice for the whole cluster applies.
+    pub is_recoverable: bool,
 }

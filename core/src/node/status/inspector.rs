@@ -8,6 +8,7 @@ use super::monitor::Monitor;
 use crate::ids::LogId;
 use crate::node::context::View;
 use crate::node::shards::backups::Backups;
+use crate::node::shards::imports::Imports;
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::shards::stuck::{StuckShard, stuck_shard};
 use crate::node::sync::Copies;
@@ -19,6 +20,7 @@ pub(in crate::node) struct Inspector<'a> {
     pub(super) replicas: &'a dyn Replicas,
     pub(super) backups: &'a Backups,
     pub(super) copies: &'a Copies,
+    pub(super) imports: &'a Imports,
     pub(super) monitor: &'a Monitor,
     pub(super) shards: &'a ShardRegistry,
 }

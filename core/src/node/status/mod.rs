@@ -106,6 +106,7 @@ impl ShardHost {
             replicas: self,
             backups: &self.backups,
             copies: &self.copies,
+            imports: &self.imports,
             monitor: &self.monitor,
             shards: &self.shards,
         }

@@ -80,7 +80,11 @@ impl ShardCheck<'_> {
         let shard = self.shard;
         let mut add =
             |cause| found.push(Condition { subject: Subject::Shard(shard.into()), cause });
-        if let Some(details) = self.node.stuck_shard(shard.shard.log) {
+        if shard.shard.awaits_content() {
+            add(Cause::ShardAwaitsRestore);
+        } else if let Some(reason) = self.node.imports.failure(shard.shard.log).cloned() {
+            add(Cause::RecoveryFailed { server: self.node.server_name(), reason });
+        } else if let Some(details) = self.node.stuck_shard(shard.shard.log) {
             add(Cause::ShardStuck { details });
         } else if has_outgoing_owner(self.node, self.node.shards, shard)
             || former_copy(self.node, self.node.shards, self.node.copies, shard).is_some()
@@ -256,20 +260,14 @@ impl ShardCheck<'_> {
         };
         let is_unreachable = |voter: &NodeId| is_server(voter) && !self.reachable.contains(voter);
         let missing = || voters.iter().copied().filter(|voter| !can_vote(*voter));
-        // Recovery is a last resort, and is advised only by a node that is not itself cut off.
-        let has_coordinator = self.has_coordinator();
-        let survivor = self.reachable.iter().filter(|_| has_coordinator).filter_map(|server| {
-            let applied = self.report(*server)?.applied;
-            Some((voters.contains(server) && can_vote(*server), applied, *server))
-        });
-        let (config, survivor) = (self.shard.config, survivor.max());
         MissingVoters {
             total: voters.len(),
             unreachable: self.names(missing().filter(is_unreachable)),
             damaged: self.names(missing().filter(|voter| self.reachable.contains(voter))),
             departed: missing().filter(|voter| !is_server(voter)).count(),
             may_return: is_quorum(&|voter| can_vote(voter) || is_unreachable(&voter)),
-            recovery: survivor.map(|(.., node)| config.name_of(node)),
+            // Recovery is a last resort, and is advised only by a node that is not itself cut off.
+            is_recoverable: self.has_coordinator(),
         }
     }
 
@@ -298,8 +296,8 @@ impl ShardCheck<'_> {
         let voters = voters.unwrap_or_else(|| self.expected_voters().collect());
         let voters = self.missing_voters(&voters, &can_vote, |is_up| self.has_quorum(is_up));
         // The estimate is no basis for a recovery while the missing servers may still return.
-        let recovery = voters.recovery.filter(|_| !voters.may_return);
-        Some(Cause::ShardNoQuorum { voters: MissingVoters { recovery, ..voters } })
+        let is_recoverable = voters.is_recoverable && !voters.may_return;
+        Some(Cause::ShardNoQuorum { voters: MissingVoters { is_recoverable, ..voters } })
     }
 
     /// Why the leader `local` refuses writes, if it does.

@@ -215,7 +215,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::ShardStuck { details } => (details.problem(), details.choices()),
         Cause::ShardUnserved { servers } => (
             format!("{subject}: all servers with a copy are down: {}", servers.join(", ")),
-            format!("Start {}", servers.join(", ")),
+            format!("Start {}. If their data is permanently lost, see `quorate db recover --help`", servers.join(", ")),
         ),
         Cause::ShardNoQuorum { voters } => {
             (unwritable(missing_voters(voters)), quorum_recovery(subject, voters))
@@ -225,8 +225,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             match unreachable.is_empty() {
                 false => format!("Start {}, which may have one", unreachable.join(", ")),
                 true => "Correct the faults that are listed for its copies. If no copy is left, \
-                         drop and re-add the shard with `quorate db config`, then `quorate \
-                         restore` a backup"
+                         `quorate restore` a backup, after `quorate db recover` if the shard has \
+                         no quorum"
                     .to_owned(),
             },
         ),
@@ -297,6 +297,21 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!(
                 "If `quorate ps` shows a long statement, wait for it or end it with `quorate cancel \
                  ID`; otherwise check the disk of {owner}"
+            ),
+        ),
+        Cause::ShardAwaitsRestore => (
+            format!("{subject} has had no content since its recovery"),
+            format!(
+                "If it has a continuous backup or a copy has returned, run `quorate db recover \
+                 {subject} --unsafe`. Otherwise run `quorate restore {subject} FILE`, or drop the \
+                 database"
+            ),
+        ),
+        Cause::RecoveryFailed { server, reason } => (
+            format!("{server} cannot complete the recovery of {subject}: {reason}"),
+            format!(
+                "If its disk is full or failing, correct that. Otherwise run `quorate db recover \
+                 {subject} --unsafe` again; the other copies have been kept"
             ),
         ),
         Cause::ShardStarting => (
@@ -545,10 +560,10 @@ fn missing_voters(voters: &MissingVoters) -> String {
 
 fn quorum_recovery(subject: &Subject, voters: &MissingVoters) -> String {
     let start = format!("Start {}, or repair the network", voters.unreachable.join(", "));
-    let recover = |server: &String| {
-        format!("run `quorate db recover {subject} --unsafe` to continue from the copy on {server}")
-    };
-    match (voters.may_return, voters.recovery.as_ref().map(recover)) {
+    let recover = format!(
+        "run `quorate db recover {subject} --unsafe` to continue from the best remaining copy"
+    );
+    match (voters.may_return, voters.is_recoverable.then_some(recover)) {
         (true, None) => start,
         (true, Some(recover)) => format!("{start}. If their data is permanently lost, {recover}"),
         (false, Some(recover)) => format!("It cannot elect one by itself: {recover}"),

@@ -164,7 +164,7 @@ fn removing_a_server_is_advised_only_while_that_is_possible() {
 }
 
 #[test]
-fn a_shard_whose_voters_were_replaced_names_the_server_to_recover() {
+fn a_shard_whose_voters_were_replaced_names_the_recovery() {
     let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
     for at in [1, 2] {
         world.kill(at);
@@ -175,7 +175,8 @@ fn a_shard_whose_voters_were_replaced_names_the_server_to_recover() {
     world.run(SECOND * 15);
     for at in 0..5 {
         let report = await_condition(&mut world, at, "shard_no_quorum");
-        let advice = "`quorate db recover demo/main --unsafe` to continue from the copy on n0";
+        let advice =
+            "`quorate db recover demo/main --unsafe` to continue from the best remaining copy";
         assert!(report.next_step.contains(advice), "n{at}: {report}");
     }
 }

@@ -96,10 +96,10 @@ fn a_server_that_meets_the_cluster_after_startup_keeps_its_data() {
 fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
     for recovered in [false, true] {
         let mut world = conflicting_clusters(2, 2);
-        if !recovered {
-            world.command(JOINER, remove("n3"));
-            world.run(SECOND * 3);
-        }
+        // Only a server without the tie-breaker needs a recovery.
+        let yield_tie = Command::Change(ConfigCommand::SetTieBreakers(vec!["n3".to_owned()]));
+        world.command(JOINER, if recovered { yield_tie } else { remove("n3") });
+        world.run(SECOND * 3);
         world.kill(3);
         world.kill(JOINER);
         if recovered {

@@ -462,7 +462,7 @@ fn stopped_cluster() -> (World, LogId) {
 
 #[test]
 fn recovered_survivor_owns_its_shards_with_all_its_data() {
-    let (mut world, log) = stopped_cluster();
+    let (mut world, _) = stopped_cluster();
     recover(&mut world, 2);
     world.start(2);
     world.run(SECOND * 2);
@@ -470,6 +470,7 @@ fn recovered_survivor_owns_its_shards_with_all_its_data() {
     let reply = write(&mut world, 2, insert(20));
     assert_done(&reply);
     assert_eq!(read(&mut world, 2, Consistency::Local).len(), 21);
+    let log = log(&world, 2, "demo");
     let stored = world.shard(2, log).log();
     assert_eq!(stored.membership().voters(), [world.id(2)].into());
     // A new server gets all data from the survivor.
@@ -484,24 +485,14 @@ fn recovered_survivor_owns_its_shards_with_all_its_data() {
 fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
     let (mut world, log) = stopped_cluster();
     let machine = &mut world[2];
-    let at = Engine::position(machine.engine(log));
     let copy = machine.disk.logs[&log].copy;
-    let old_term = machine.disk.logs[&log].hard_state.term;
     machine.disk.logs.insert(log, RecoveredLog { copy, ..Default::default() });
-    let copies = [(log, at)].into();
-    let recovery = crate::recover_unsafe(&machine.disk, &copies, ClusterId(42))
-        .expect("the recovery succeeds");
-    assert!(recovery.last.contains(&(log, at.index, at.term)));
-    recovery.ops.iter().for_each(|op| machine.disk.apply(op));
+    recover(&mut world, 2);
     world.start(2);
     world.run(SECOND * 2);
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
     let reply = write(&mut world, 2, insert(20));
     assert_done(&reply);
-    // The term jumps far ahead, so no new entry shares an index and term with one on the lost
-    // servers.
-    let Reply::Done { at, .. } = reply else { unreachable!() };
-    assert!(at.term.0 > old_term.0 + 1_000_000, "{at:?}");
 }
 
 /// A frame of the log is corrupt, and no other server has the database.
@@ -509,13 +500,10 @@ fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
 fn survivor_with_a_corrupt_log_is_recovered_from_its_copy() {
     let (mut world, log) = stopped_cluster();
     let machine = &mut world[2];
-    let at = Engine::position(machine.engine(log));
     let stored = machine.disk.logs.get_mut(&log).unwrap();
     stored.entries.truncate(stored.entries.len() / 2);
     stored.damaged = true;
-    let recovery =
-        crate::recover_unsafe(&machine.disk, &[(log, at)].into(), ClusterId(42)).unwrap();
-    recovery.ops.iter().for_each(|op| machine.disk.apply(op));
+    recover(&mut world, 2);
     world.start(2);
     world.run(SECOND * 2);
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
@@ -528,7 +516,6 @@ fn survivor_keeps_a_shard_that_was_moving_to_lost_servers() {
     assert_done(&write(&mut world, 0, insert(1)));
     let next = world.launch("next", Defaults::default());
     world.converge(SECOND * 5, &[0, 1, 2, next]);
-    let log = log(&world, 0, "demo");
     world.kill(next);
     let places = places(&["next"]);
     configure(&mut world, 0, places);
@@ -536,6 +523,7 @@ fn survivor_keeps_a_shard_that_was_moving_to_lost_servers() {
     (0..3).for_each(|n| world.kill(n));
     recover(&mut world, 0);
     world.start(0);
+    let log = log(&world, 0, "demo");
     world.wait(SECOND * 10, |w| w.node(0).shard(log).is_some_and(|stored| stored.is_owner()));
     assert_done(&write(&mut world, 0, insert(2)));
     assert_eq!(read(&mut world, 0, Consistency::Linearizable).len(), 2);

@@ -507,10 +507,14 @@ pub(super) fn any_has_stopped(world: &World, numbers: &[usize]) -> bool {
         .any(|n| world[*n].events.contains(&Event::Cluster(ClusterEvent::State(State::Left))))
 }
 
+/// Makes a stopped machine a cluster of its own while it is cut off from all others, and stops it again.
 pub(super) fn recover(world: &mut World, number: usize) {
-    let recovery =
-        crate::recover_unsafe(&world[number].disk, &Default::default(), ClusterId(42)).unwrap();
-    recovery.ops.iter().for_each(|op| world[number].disk.apply(op));
+    let cut = world.cut.clone();
+    (0..world.machines.len()).for_each(|other| world.cut(number, other));
+    world.start(number);
+    super::recovery::begin_recovery(world, number);
+    assert_matches!(world[number].stopped, Some(StopReason::Recovered { .. }));
+    world.cut = cut;
 }
 
 pub(super) fn create_database(

@@ -104,26 +104,6 @@ fn old_members_with_databases_stay_separate_from_a_recovered_cluster() {
 }
 
 #[test]
-fn interrupted_recovery_commits_nothing_and_can_be_repeated() {
-    for kept in 0..3 {
-        let mut world = cluster(3, &Defaults::default());
-        (0..3).for_each(|n| world.kill(n));
-        let recovery =
-            crate::recover_unsafe(&world[2].disk, &Default::default(), ClusterId(42)).unwrap();
-        recovery.ops.iter().take(kept).for_each(|op| world[2].disk.apply(op));
-        world.start(2);
-        world.run(SECOND * 3);
-        let raft = world.config_log(2);
-        let is_leader = raft.is_established_leader();
-        assert!(!is_leader || world.node(2).cluster() == Some(ClusterId(42)), "{kept}");
-        world.kill(2);
-        recover(&mut world, 2);
-        world.start(2);
-        assert!(world.until(SECOND * 3, |w| w.has_converged(&[2])), "{kept}: {world:?}");
-    }
-}
-
-#[test]
 fn server_unaware_of_its_admission_does_not_count_for_expect() {
     let mut world = World::new();
     for number in 0..5 {

@@ -46,6 +46,7 @@ mod ownership;
 mod placement;
 mod progress;
 mod readiness;
+mod recovery;
 mod rejoin;
 mod restore;
 mod resume;

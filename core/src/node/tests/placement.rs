@@ -1,7 +1,7 @@
 //! Copies that the cluster places: rebuilding, moving and deleting them, and recovering one shard.
 
 use super::*;
-use crate::configuration::{ConfigCommand, PlacementRule, ServerStatus};
+use crate::configuration::{PlacementRule, ServerStatus};
 use crate::node::Blocked;
 use crate::sql::TransactionMode;
 
@@ -136,14 +136,12 @@ fn recovering() -> (World, LogId, usize, [usize; 2]) {
     let owner = owner(&world, log);
     holders.retain(|at| *at != owner);
     let (survivor, lost) = (holders[0], [owner, holders[1]]);
-    let stopped = lost.map(|at| world.id(at)).into();
     world.kill(holders[1]);
     assert_done(&write(&mut world, owner, insert(10)));
     world.kill(owner);
     world.run(SECOND * 10);
     assert_eq!(keys(&world, survivor, log), rows(0..10));
-    let command = ConfigCommand::RecoverShard { log, survivor: world.id(survivor), stopped };
-    assert_matches!(change(&mut world, survivor, command), CommandReply::Done { .. });
+    super::recovery::begin_recovery(&mut world, survivor);
     (world, log, survivor, lost)
 }
 
@@ -171,9 +169,7 @@ fn write_that_only_the_recovery_commits_is_not_acknowledged() {
     world.kill(holders[0]);
     let pending = world.sql(others[0], "demo", Op::Write, insert(10));
     world.run(STEP * 5);
-    let (survivor, stopped) = (world.id(owner), [world.id(holders[1])].into());
-    let command = ConfigCommand::RecoverShard { log, survivor, stopped };
-    assert_matches!(change(&mut world, owner, command), CommandReply::Done { .. });
+    super::recovery::begin_recovery(&mut world, owner);
     assert_matches!(await_reply(&mut world, others[0], pending), Reply::Failed(_));
 }
 

@@ -273,6 +273,17 @@ impl Machine {
         self.archived.insert(old.identity.node, (old, files));
     }
 
+    /// Rewrites the disk if the node has stopped because its cluster was recovered.
+    fn enter_successor(&mut self) {
+        let Some(StopReason::Recovered { snapshot }) = &self.stopped else { return };
+        let copies = self.disk.logs.iter().filter_map(|(log, stored)| {
+            let copy = self.files.get(log)?.generations.get(&stored.live_copy()?)?;
+            Some((*log, crate::engine::Engine::position(copy)))
+        });
+        let ops = crate::recovery::enter_successor(&self.disk, &copies.collect(), snapshot);
+        ops.expect("the plan knew all logs").iter().for_each(|op| self.disk.apply(op));
+    }
+
     fn import(
         &mut self,
         log: LogId,
@@ -760,6 +771,7 @@ impl World {
                 let own = self.links.iter().filter(|(_, (a, b))| *a == number || *b == number);
                 self.flushed.extend(own);
                 self.kill(number);
+                self.machines[number].enter_successor();
             }
         }
     }

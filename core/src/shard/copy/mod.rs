@@ -14,6 +14,7 @@ mod recovery;
 mod restore;
 mod runs;
 mod stall_detector;
+mod survival;
 mod sync;
 mod trust;
 mod verify;

@@ -89,7 +89,7 @@ impl LocalCopy {
             self.restore.min_replacement_index = index;
             let reason = format!(
                 "the copy is ahead of the log, which ends at entry {last}; the data directory may \
-                 have been copied while in use. See `quorate recover --help` to continue from the \
+                 have been copied while in use. Run `quorate db recover` to continue from the \
                  copies"
             );
             self.mark_broken(cx, Fault::Conflict { at: position, reason });

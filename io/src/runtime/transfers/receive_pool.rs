@@ -12,6 +12,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
+use quorate_core::configuration::RecoveredContent;
 use quorate_core::engine::Fault;
 use quorate_core::shard::StageId;
 use quorate_core::transfer::{CopyCall, CopyResult};
@@ -292,6 +293,9 @@ impl Receiver {
                 let result = match live {
                     Some(live) => {
                         files.adopt(&files.copy(origin.log, *live), Index::ZERO, to, start)
+                    }
+                    None if let Some(RecoveredContent::Upload(number)) = origin.recovered => {
+                        files.adopt(&files.upload(log, number), Index::ZERO, to, start)
                     }
                     None => files.import(&self.previous_node, to, *origin, start),
                 };

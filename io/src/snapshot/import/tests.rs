@@ -66,7 +66,7 @@ fn previous_node(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeI
 }
 
 fn origin(node: NodeId) -> ImportOrigin {
-    ImportOrigin { cluster: ClusterId(7), node, log: OLD }
+    ImportOrigin { cluster: ClusterId(7), node, log: OLD, recovered: None }
 }
 
 fn import(files: &CopyFiles, origin: ImportOrigin) -> Result<(), Fault> {

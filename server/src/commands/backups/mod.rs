@@ -79,6 +79,10 @@ pub(crate) struct StoreArgs {
 }
 
 impl StoreArgs {
+    pub(super) fn has_location(&self) -> bool {
+        self.from.is_some()
+    }
+
     /// Opens the backup. Only without `--from` does it need the node.
     pub(super) fn open(&self, target: &Target) -> Result<BackupReader, Failure> {
         let location = self.from.clone().map_or_else(|| location_at(target), Ok)?;

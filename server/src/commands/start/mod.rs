@@ -3,12 +3,13 @@
 mod advertise;
 mod args;
 mod backup;
-pub(crate) mod directory;
+mod directory;
 mod discovery;
 mod local_reads;
 mod loopback;
 mod ports;
 mod setup;
+mod successor;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -176,7 +177,7 @@ struct Listeners<'a> {
 }
 
 /// Runs the node. If its cluster dissolves into another, or its log is damaged, moves its data aside
-/// and continues as a new node.
+/// and continues as a new node. If its cluster is recovered, restarts it in the new one.
 async fn run_identities(
     mut config: StartupConfig,
     mut dir: DataDir,
@@ -248,6 +249,10 @@ async fn run_identities(
         }
         let RunOutcome { reason, name, dir: released } = runtime.run(&mut inbox).await;
         dir = released;
+        if let StopReason::Recovered { snapshot } = &reason {
+            successor::enter(&dir, snapshot)?;
+            continue;
+        }
         if let StopReason::Rejoining { addresses } = reason {
             replace_damaged_node(&dir, id, &name)?;
             config.prepare_rejoin(name, addresses);
@@ -401,9 +406,9 @@ fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
              servers run"
         ))),
         // Unreachable in practice: the run loop handles these.
-        StopReason::Dissolved { .. } | StopReason::Rejoining { .. } => {
-            Err(Failure::Refused(reason.to_string()))
-        }
+        StopReason::Dissolved { .. }
+        | StopReason::Rejoining { .. }
+        | StopReason::Recovered { .. } => Err(Failure::Refused(reason.to_string())),
     }
 }
 

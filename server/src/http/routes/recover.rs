@@ -1,111 +1,119 @@
-//! `POST /db/{db}/recover`: continues a shard that has lost its quorum from one of its copies.
+//! `/admin/recovery`: plans and carries out the recovery from a lost quorum.
 
-use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
-use axum::Extension;
-use axum::extract::{Path, Query, State};
+use axum::extract::State;
 use axum::response::Response;
-use quorate_core::configuration::{ConfigCommand, MAIN, Rejection, Role, ShardRef};
-use quorate_core::node::{Cause, Condition, Subject};
-use quorate_core::transfer::CopyState;
+use axum::{Extension, Json};
+use quorate_core::configuration::{
+    ConfigCommand, ImportOrigin, RecoveredContent, Rejection, ServerStatus, ShardRecovery,
+};
+use quorate_core::node::{Cause, Subject};
+use quorate_core::recovery::{RecoveryPlan, RecoveryRequest};
 use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, NodeId, Status};
+use quorate_core::{ClusterError, Command, CommandError, CommandReply};
 use serde_json::json;
 
 use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
-use super::sql::ShardParam;
-use crate::api::databases::RecoverRequest;
+use crate::api::admin::Change;
 use crate::auth::Principal;
 use crate::http::body::JsonBody;
 use crate::http::{ApiError, App};
 
+/// How long a request is repeated while servers connect or open their copies.
+const PATIENCE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) async fn plan(
+    State(app): State<App>,
+    JsonBody(request): JsonBody<RecoveryRequest>,
+) -> Result<Json<Box<RecoveryPlan>>, ApiError> {
+    match ask(&app, RecoveryRequest { approved: None, ..request }).await? {
+        CommandReply::RecoveryPlan(plan) => Ok(Json(plan)),
+        _ => Err(ClusterError::OutcomeUnknown.into()),
+    }
+}
+
 pub(crate) async fn recover(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
-    Path(database): Path<String>,
-    Query(params): Query<ShardParam>,
-    JsonBody(request): JsonBody<RecoverRequest>,
+    JsonBody(request): JsonBody<RecoveryRequest>,
 ) -> Changed {
-    let name = params.shard.as_deref().unwrap_or(MAIN);
-    let detail = json!({ "name": database, "shard": name, "change": request });
-    app.auth.audit.action(&principal, "recovery of a shard requested", detail);
-    let status = app.status().await?;
-    let config = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
-    let refused = |error: String| Response::from(ApiError::conflict(error));
-    let Some(shard) = config.shard(&database, name) else {
-        let (database, shard) = (database.clone(), name.to_owned());
-        return Err(ApiError::from(Rejection::UnknownShard { database, shard }).into());
+    let RecoveryRequest { shards, stopped, may_replace_cluster, .. } = &request;
+    let detail = json!({ "shards": shards, "stopped": stopped, "cluster": may_replace_cluster });
+    app.auth.audit.action(&principal, "recovery requested", detail);
+    let cluster = || app.handle.configuration().map(|config| config.cluster);
+    let before = cluster();
+    let (CommandReply::Done { version } | CommandReply::Replacing { version }) =
+        ask(&app, request).await?
+    else {
+        let problem = "\"approved\" must be the id of a plan; nothing was changed";
+        return Err(ApiError::conflict(problem).into());
     };
-    if !status.conditions.iter().any(|condition| is_quorum_loss(condition, shard)) {
-        return Err(refused(format!(
-            "{database}/{name} is not known to have lost its quorum, so nothing was changed; \
-             `quorate status --db {database}` shows its state"
-        )));
+    // The caller's next plan must not be made from the configuration before this one.
+    let (began, applied) = (Instant::now(), || app.handle.configuration().map(|it| it.version));
+    while cluster() == before && applied() < Some(version) && began.elapsed() < PATIENCE {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let survivor = survivor(&status, shard, request.from.as_deref()).map_err(refused)?;
-    let (log, server) = (shard.shard.log, config.name_of(survivor));
-    // A server that has just failed is not recorded as away yet, and the command would not need it.
-    let holders =
-        shard.shard.copies.keys().filter(|node| !config.absent_holders(log).contains(node));
-    if let Some(silent) =
-        holders.map(|node| config.name_of(*node)).find(|it| is_silent(&status, it))
-    {
-        return Err(refused(format!(
-            "{silent} has only just become unreachable; try again in a few seconds"
-        )));
-    }
-    let stopped = request.stopped.iter().filter_map(|name| Some(config.by_name(name)?.0));
-    let command =
-        ConfigCommand::RecoverShard { log, survivor, stopped: BTreeSet::from_iter(stopped) };
-    let scope = BarrierScope::Database(database.clone());
-    let response = barrier::commit(&app, Command::Change(command), scope).await?;
-    let mut warnings = vec![format!(
-        "{database}/{name} continues from the copy on {server}; writes that did not reach it are lost"
-    )];
-    if shard.database.role_of(&config.servers[&survivor]) == Role::Replica {
-        warnings.push(format!(
-            "{database} no longer has a zone, and commits with a majority of all its masters"
-        ));
-    }
-    Ok(response.with_warnings(warnings))
+    Ok(Change { version: version.0, ..Change::default() })
 }
 
-fn is_quorum_loss(condition: &Condition, shard: ShardRef<'_>) -> bool {
-    matches!(condition.cause, Cause::ShardNoQuorum { .. } | Cause::ShardEntryLost { .. })
-        && condition.subject == Subject::Shard(shard.into())
-}
-
-fn is_silent(status: &Status, server: &str) -> bool {
-    status.conditions.iter().any(|condition| {
-        matches!(condition.cause, Cause::ServerUnreachable { .. })
-            && condition.subject.server().is_some_and(|name| name == server)
-    })
-}
-
-/// The server `from`, or else the one whose copy has applied most. Its copy must be usable.
-fn survivor(status: &Status, shard: ShardRef<'_>, from: Option<&str>) -> Result<NodeId, String> {
-    let config = shard.config;
-    let absent = config.absent_holders(shard.shard.log);
-    let usable = status.copies.iter().filter(|(log, node, report)| {
-        *log == shard.shard.log
-            && report.state == CopyState::Healthy
-            && report.applied.0 > 0
-            && config.servers.contains_key(node)
-            && !absent.contains(node)
-    });
-    let usable = Vec::from_iter(usable.map(|(_, node, report)| (report.applied, *node)));
-    let is_master =
-        |node: &NodeId| shard.database.configured_role(&config.servers[node]) == Role::Master;
-    let named = usable.iter().filter(|(_, node)| from.is_none_or(|it| config.name_of(*node) == it));
-    let best = named.max_by_key(|(applied, node)| (*applied, is_master(node)));
-    best.map(|(_, node)| *node).ok_or_else(|| {
-        let names = Vec::from_iter(usable.iter().map(|(_, node)| config.name_of(*node)));
-        match from.filter(|_| !names.is_empty()) {
-            Some(from) => format!("{from} has no usable copy; choose one of {}", names.join(", ")),
-            None => "no running server has a usable copy; start one, or drop the database and \
-                     restore a backup"
-                .to_owned(),
+async fn ask(app: &App, request: RecoveryRequest) -> Result<CommandReply, ApiError> {
+    let began = Instant::now();
+    loop {
+        match app.handle.command(Command::Recover(request.clone())).await {
+            Ok(CommandReply::Failed(CommandError::Recovery(error))) => {
+                if !error.is_transient() || began.elapsed() >= PATIENCE {
+                    return Err(ApiError::conflict(format!("{error}. Nothing was changed")));
+                }
+            }
+            Ok(CommandReply::Failed(error)) => return Err(error.into()),
+            Ok(reply) => return Ok(reply),
+            Err(_) => return Err(ClusterError::OutcomeUnknown.into()),
         }
-    })
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The recovery of a shard, if that waits for a file.
+pub(super) fn awaited(app: &App, database: &str, shard: &str) -> Option<ShardRecovery> {
+    let config = app.handle.configuration()?;
+    let shard = config.shard(database, shard).filter(|it| it.shard.awaits_content())?.shard;
+    Some(ShardRecovery { log: shard.log, origin: shard.unfinished_recovery()? })
+}
+
+/// Starts the log of an [`awaited`] shard from an upload, which must exist until this returns. Returns
+/// the servers on which the shard is not usable yet.
+pub(super) async fn start_from_upload(
+    app: &App,
+    ShardRecovery { log, origin }: ShardRecovery,
+    upload: u64,
+) -> Result<Vec<String>, Response> {
+    let status = app.status().await?;
+    let config = status.configuration.ok_or_else(not_in_cluster)?;
+    let recovered = Some(RecoveredContent::Upload(upload));
+    let origin = ImportOrigin { node: status.node, recovered, ..origin };
+    let away = config.servers.iter().filter(|(_, it)| it.status == ServerStatus::Away);
+    let absent = away.map(|(node, _)| *node).collect();
+    let command =
+        ConfigCommand::RecoverShards { shards: vec![ShardRecovery { log, origin }], absent };
+    let version = barrier::run(app, Command::Change(command)).await?;
+    loop {
+        let status = app.status().await?;
+        let shard = status.configuration.as_ref().and_then(|config| config.shard_of(log));
+        let shard = shard.ok_or_else(|| ApiError::from(Rejection::UnknownLog { log }))?;
+        if shard.shard.unfinished_recovery().is_none() {
+            let scope = BarrierScope::Database(shard.database_name.to_owned());
+            return Ok(barrier::wait(app, version, scope).await);
+        }
+        for condition in &status.conditions {
+            if let Cause::RecoveryFailed { reason, .. } = &condition.cause
+                && condition.subject == Subject::Shard(shard.into())
+            {
+                return Err(ApiError::conflict(format!("{reason}; see `quorate status`")).into());
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }

@@ -20,9 +20,9 @@ use quorate_io::sqlite::AdoptError;
 use serde::Deserialize;
 use tracing::{info, warn};
 
-use super::barrier;
 use super::copies::snapshot_result;
 use super::sql::{command_error_response, shard_error_response};
+use super::{barrier, recover};
 use crate::api::maintenance::RestoreResponse;
 use crate::http::{App, error_response};
 
@@ -37,6 +37,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub(crate) struct RestoreParams {
     shard: Option<String>,
     timeout_ms: Option<u64>,
+    /// Refuses to replace any content, in case another recovery has supplied some meanwhile.
+    #[serde(default)]
+    only_if_awaited: bool,
 }
 
 pub(crate) async fn restore(
@@ -57,11 +60,17 @@ pub(super) async fn restore_with_warnings(
     warnings: Vec<String>,
 ) -> Response {
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
+    let awaited = recover::awaited(&app, &database, &shard);
+    if params.only_if_awaited && awaited.is_none() {
+        return rejected(StatusCode::CONFLICT, "the shard is not waiting for a file");
+    }
     let file = match snapshot_result(app.handle.upload(&database, &shard).await) {
         Ok(file) => file,
         Err(error) => return error.into(),
     };
-    let file = file.with_foreign_keys(enforces_foreign_keys(&app, &database, &shard).await);
+    let file = file.with_foreign_keys(
+        awaited.is_some() || enforces_foreign_keys(&app, &database, &shard).await,
+    );
     let file = match receive_upload(file, body).await {
         Ok(file) => file,
         Err(refusal) => return refusal,
@@ -69,6 +78,17 @@ pub(super) async fn restore_with_warnings(
     let (bytes, number) = (file.bytes(), file.number());
     info!(database, shard, bytes, "restore started");
     let timeout = params.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
+    if let Some(recovery) = awaited {
+        let start = recover::start_from_upload(&app, recovery, number);
+        let pending = match tokio::time::timeout(timeout, start).await {
+            Ok(Ok(pending)) => pending,
+            Ok(Err(refusal)) => return refusal,
+            Err(_) => return shard_error_response(&app, &RequestError::OutcomeUnknown),
+        };
+        let response =
+            RestoreResponse { shard, lsn: 1, bytes, recovered_from: None, pending, warnings };
+        return Json(response).into_response();
+    }
     let command = Command::Restore {
         database: database.clone(),
         shard: Some(shard.clone()),

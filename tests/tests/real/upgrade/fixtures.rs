@@ -201,9 +201,6 @@ fn directory_of_an_earlier_build_is_refused_and_not_changed() {
     let lab = unpack_earlier_build();
     let mut node = lab.node(1);
     super::assert_refused(&mut node, EARLIER_BUILD);
-    let before = hashes(&node.data);
-    node.run(&["recover", "--unsafe"]).assert(7, &[EARLIER_BUILD]);
-    assert_eq!(hashes(&node.data), before);
 }
 
 #[test]

@@ -105,19 +105,17 @@ fn initialized_log_is_never_bootstrapped_again() {
 }
 
 #[test]
-fn recovery_makes_the_survivor_sole_voter_of_its_uninitialized_logs() {
+fn recovery_of_the_cluster_changes_no_first_membership() {
     let shards = rules(&[("both", "a b"), ("held", "a b"), ("other", "a c")]);
     let config = after(&cluster(&["a", "b", "c"]), &create(&shards));
     let config = after(&config, &log_initialized(&config, "held", &[2]));
-    let command = ConfigCommand::Recover { cluster: ClusterId(7), survivor: node(2) };
+    let command = ConfigCommand::Recover { cluster: ClusterId(7), survivors: [node(2)].into() };
     let recovered = after(&config, &command);
     let both = shard(&recovered, "both").shard.bootstrap.clone().unwrap();
-    assert_eq!((both.first.incoming.voters, both.pending_voters), (nodes(&[2]), nodes(&[2])));
-    assert_eq!((both.first.version, both.led), (recovered.version, false));
+    assert_eq!(Some(both), shard(&config, "both").shard.bootstrap);
     let held = shard(&recovered, "held").shard;
-    assert_eq!(held.bootstrap, None, "the survivor already holds the log");
+    assert_eq!(held.first_entry(node(2)), None, "the survivor already holds the log");
     let other = shard(&recovered, "other").shard;
-    assert_eq!(other.bootstrap, None, "a server without the shard never bootstraps it");
     assert_eq!(other.copies.len(), 0);
     assert_eq!(recovered.owner_slots, [node(2)]);
     assert_eq!((logs(&config), config.last_log), (logs(&recovered), recovered.last_log));

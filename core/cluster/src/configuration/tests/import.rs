@@ -324,7 +324,7 @@ fn server_without_every_shard_cannot_import() {
     assert_eq!(placed(&config, "s1"), "n2");
     let config = after(&config, &away(2));
     // The last copy cannot be removed, so use a recovery to get a single server without that shard.
-    let recovered = ConfigCommand::Recover { cluster: ClusterId(3), survivor: node(1) };
+    let recovered = ConfigCommand::Recover { cluster: ClusterId(3), survivors: [node(1)].into() };
     let config = after(&config, &recovered);
     assert_eq!(config.servers.len(), 1);
     assert!(!shard(&config, "s1").shard.copies.contains_key(&node(1)));

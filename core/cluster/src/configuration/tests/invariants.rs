@@ -142,7 +142,7 @@ pub(super) fn any_action() -> impl Strategy<Value = Action> {
             .prop_map(|(log, nodes)| Action::LogInitialized(log, nodes)),
         4 => (0_u8..4, any_user_action()).prop_map(|(user, action)| Action::User(user, action)),
         1 => number.prop_map(|n| {
-            Action::Plain(ConfigCommand::Recover { cluster: ClusterId(n), survivor: node(n) })
+            Action::Plain(ConfigCommand::Recover { cluster: ClusterId(n), survivors: [node(n)].into() })
         }).prop_filter("recoveries must be rare because they reset the cluster", |action| {
             matches!(action, Action::Plain(ConfigCommand::Recover { cluster, .. }) if cluster.0 == 1)
         }),
@@ -285,7 +285,7 @@ fn check_bootstrap(bootstrap: &ShardBootstrap) {
 }
 
 /// Checks the invariants between two consecutive versions.
-fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
+fn check_step(before: &Configuration, after: &Configuration) {
     assert!(after.last_log >= before.last_log);
     let old: BTreeMap<LogId, (DatabaseId, &str, &Shard)> =
         before.shards().map(|s| (s.shard.log, (s.database.id, s.name, s.shard))).collect();
@@ -306,7 +306,7 @@ fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
             continue;
         };
         assert_eq!((*database, *name), (view.database.id, view.name));
-        if let Some(next) = shard.bootstrap.as_ref().filter(|_| !recovered) {
+        if let Some(next) = shard.bootstrap.as_ref() {
             let prev =
                 prev.bootstrap.as_ref().expect("an existing shard must not be bootstrapped again");
             assert_eq!(next.first, prev.first, "constant");
@@ -345,7 +345,7 @@ proptest! {
             }
             check(after);
             check_rules_round_trip(after);
-            check_step(&before, after, matches!(command, ConfigCommand::Recover { .. }));
+            check_step(&before, after);
             for shard in after.shards() {
                 let is = (shard.database.id, shard.name.to_owned());
                 let first = log_owners.entry(shard.shard.log).or_insert_with(|| is.clone());

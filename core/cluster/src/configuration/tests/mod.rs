@@ -219,3 +219,14 @@ fn placed(config: &Configuration, name: &str) -> String {
 fn logs(config: &Configuration) -> Vec<LogId> {
     config.shards().map(|shard| shard.shard.log).collect()
 }
+
+/// Recovers the newest shard from its copy on `node`.
+fn recover_last_shard(
+    config: &Configuration,
+    node: NodeId,
+    absent: BTreeSet<NodeId>,
+) -> ConfigCommand {
+    let (log, recovered) = (config.last_log, Some(RecoveredContent::Copy(crate::ids::Index(1))));
+    let origin = ImportOrigin { cluster: config.cluster, node, log, recovered };
+    ConfigCommand::RecoverShards { shards: vec![ShardRecovery { log, origin }], absent }
+}

@@ -296,14 +296,11 @@ fn impossible_copies_and_zones_are_refused_with_what_would_work() {
 }
 
 #[test]
-fn recovery_needs_every_absent_copy_confirmed_and_leaves_a_lost_zone() {
+fn recovery_drops_absent_copies_and_leaves_a_lost_zone() {
     let config = after(&zoned("aaab"), &create(&local(Some(4))));
     let config = (1..4).fold(config, |config, number| after(&config, &away(number)));
     let log = config.last_log;
-    let recover =
-        |stopped| ConfigCommand::RecoverShard { log, survivor: node(4), stopped: nodes(stopped) };
-    assert!(refused(&config, &recover(&[1, 2])).to_string().ends_with("--stopped n1,n2,n3"));
-    let config = after(&config, &recover(&[1, 2, 3]));
+    let config = after(&config, &recover_last_shard(&config, node(4), nodes(&[1, 2, 3])));
     assert!(config.is_dropped(log));
     assert_eq!(
         (placed(&config, MAIN).as_str(), shard(&config, MAIN).masters().count()),

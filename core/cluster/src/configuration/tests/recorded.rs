@@ -66,11 +66,7 @@ fn rare_command(config: &Configuration, kind: u8, number: u8) -> ConfigCommand {
         },
         8 => ConfigCommand::Operator { node: server, name: None, change: OperatorChange::Leave },
         9 => ConfigCommand::SetTieBreakers(vec![format!("n{number}")]),
-        10 => ConfigCommand::RecoverShard {
-            log: config.last_log,
-            survivor: server,
-            stopped: (1..8).map(node).collect(),
-        },
+        10 => recover_last_shard(config, server, [].into()),
         11 => ConfigCommand::Absorb { cluster: other },
         12 => {
             let databases = after(&cluster(&["guest"]), &create(&DatabaseRules::default()))

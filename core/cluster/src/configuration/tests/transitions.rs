@@ -198,7 +198,7 @@ fn recorded_incarnation_only_increases() {
 #[test]
 fn recovery_keeps_one_server_and_records_the_old_cluster() {
     let config = bootstrapped(3, Defaults::default());
-    let command = ConfigCommand::Recover { cluster: ClusterId(2), survivor: node(2) };
+    let command = ConfigCommand::Recover { cluster: ClusterId(2), survivors: [node(2)].into() };
     let recovered = after(&config, &command);
     assert_eq!(recovered.cluster, ClusterId(2));
     assert_eq!(recovered.servers.keys().copied().collect::<Vec<_>>(), [node(2)]);

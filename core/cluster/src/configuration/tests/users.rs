@@ -223,8 +223,8 @@ fn no_hash_is_ever_printed() {
 #[test]
 fn users_survive_recovery_and_serialization() {
     let config = after(&three_users(), &add_token("bob", "ci", 1));
-    let (cluster, survivor) = (ClusterId(9), NodeId(1));
-    let recovered = after(&config, &ConfigCommand::Recover { cluster, survivor });
+    let (cluster, survivors) = (ClusterId(9), [NodeId(1)].into());
+    let recovered = after(&config, &ConfigCommand::Recover { cluster, survivors });
     assert_eq!(recovered.users, config.users);
     let bytes = quorate_codec::encode(&config);
     assert_eq!(quorate_codec::decode::<Configuration>(&bytes).unwrap(), config);

@@ -88,6 +88,10 @@ impl ShardRegistry {
         *closed
     }
 
+    pub(super) fn last_log(&self) -> Option<LogId> {
+        self.all.keys().next_back().copied()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.all.len()
     }
