@@ -135,6 +135,10 @@ fn check_commit_survives_elections(ledger: &Ledger, disks: &Disks) -> CheckResul
         // A node does not vote in a shard until it has initialized the log.
         return Ok(());
     }
+    if !is_shard && commit == ledger.base() {
+        // A survivor enters a recovered cluster in the same write that stores this entry.
+        return Ok(());
+    }
     let Some(membership) = &ledger.commit_membership else { return Ok(()) };
     let lacks = |id: NodeId| {
         disks.current_of(id).is_some_and(|directory| {
