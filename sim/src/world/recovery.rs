@@ -48,7 +48,7 @@ impl World {
             return Ok(());
         }
         for host in &lost {
-            self.exceed_budget(DISASTER);
+            self.exceed_budget(LogId::CONFIGURATION, DISASTER);
             self.kill(*host, true, None)?;
             self.hosts[*host].is_gone = true;
         }

@@ -52,10 +52,11 @@ fn rare_command(config: &Configuration, kind: u8, number: u8) -> ConfigCommand {
             ConfigCommand::CreateDatabase { name: format!("placed{number}"), id, rules }
         }
         4 | 5 => {
-            let receptive = config.servers.keys().copied().collect();
+            let receptive = config.servers.keys().map(|node| (*node, u64::MAX)).collect();
             ConfigCommand::Place(plan_placement(
                 config,
-                &Prospects { lost: [server].into(), receptive },
+                &Prospects { lost: [server].into(), receptive, ..Prospects::default() },
+                &|_| 0,
                 2,
             ))
         }

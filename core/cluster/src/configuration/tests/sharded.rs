@@ -69,7 +69,7 @@ fn shard_has_no_owner_while_its_only_server_is_away() {
     let wiped = after(&down, &join(9, "europe"));
     let europe = shard(&wiped, "client_europe");
     assert_eq!(europe.shard.copies[&node(9)], CopyStatus::NotAvailable);
-    assert_eq!(europe.shard.first_entry(node(9), crate::ids::ConfigVersion::ZERO), None);
+    assert_eq!(europe.shard.first_entry(node(9)), None);
 }
 
 #[test]
