@@ -121,7 +121,7 @@ impl World {
                 let merge = Command::Merge { into: main.cluster };
                 return Some((
                     other,
-                    other.shards().find_map(set_online).map_or(merge, Command::Change),
+                    other.shards().find_map(lift_restriction).map_or(merge, Command::Change),
                 ));
             }
         }
