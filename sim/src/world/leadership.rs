@@ -34,6 +34,28 @@ fn contact_cutoff(host: &Host, plan: &Plan, now: u64) -> u64 {
     if cutoff <= host.resumed_at.max(host.jumped_at) { 0 } else { cutoff }
 }
 
+/// Reports `moved-copy-sleeps` if a copy that has lost its placement runs no timers. It would not ask for
+/// its release, and so would keep its disk space.
+fn check_moved_copies(node: &Node) -> CheckResult {
+    let config = node
+        .configuration()
+        .filter(|it| node.state() == State::Member && it.servers.contains_key(&node.id()));
+    let dormant = node.shards().filter(|(log, _)| node.is_shard_dormant(*log));
+    dormant.filter_map(|(log, _)| Some(config?.shard_of(log)?.shard)).try_for_each(|shard| {
+        ensure(
+            shard.copies.contains_key(&node.id()) || shard.bootstrap.is_some(),
+            "moved-copy-sleeps",
+            || {
+                format!(
+                    "{:?} is not placed on {:?}, which does not ask to give it up",
+                    shard.log,
+                    node.id()
+                )
+            },
+        )
+    })
+}
+
 /// Checks that no shard sleeps through the loss of its leader. A request would wake it, and so hide the
 /// fault from every check that sends one. Reports `silent-sleeper-followed` or `leaderless-shard-sleeps`.
 fn check_followers(host: &Host, node: &Node, cutoff: u64) -> CheckResult {
@@ -83,6 +105,7 @@ impl World {
         }
         let cutoff = contact_cutoff(host, &self.plan, self.now);
         check_followers(host, node, cutoff)?;
+        check_moved_copies(node)?;
         let mut leaderships = host.leaderships.values();
         leaderships.try_for_each(|leadership| leadership.check_contact(cutoff, &host.last_received))
     }
