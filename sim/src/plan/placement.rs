@@ -24,6 +24,8 @@ pub struct PlacementPlan {
     pub lost: Vec<usize>,
     /// The hosts whose finite disks are several times as large as the others, as a bit mask.
     pub large_disks: u64,
+    /// Whether servers are lost for good, zones fail and disks stay full.
+    pub has_faults: bool,
 }
 
 impl PlacementPlan {
@@ -45,6 +47,7 @@ impl PlacementPlan {
                 false => Vec::new(),
             },
             large_disks: 0,
+            has_faults: true,
         }
     }
 }
@@ -54,7 +57,9 @@ impl ActionGenerator<'_> {
     /// zone, and a server on which no copy can arrive.
     pub(super) fn placement_faults(&mut self) {
         let plan = self.plan;
-        let Some(placement) = plan.placement.as_ref().filter(|_| plan.script.is_empty()) else {
+        let Some(placement) =
+            plan.placement.as_ref().filter(|it| it.has_faults && plan.script.is_empty())
+        else {
             return;
         };
         for _ in 0..self.rng.below(3) {

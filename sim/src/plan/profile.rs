@@ -117,6 +117,9 @@ impl Profile {
         plan.log_corruption_every_ms = only_in(Self::Disk, plan.log_corruption_every_ms, 10_000);
         plan.misplace_every_ms = only_in(Self::Disk, plan.misplace_every_ms, 10_000);
         plan.snapshot_every_ms = only_in(Self::Disk, plan.snapshot_every_ms, 5_000);
+        if let Some(placement) = &mut plan.placement {
+            placement.has_faults = is(&[Self::Churn, Self::Disk]);
+        }
         if !is(&[Self::Churn]) {
             plan.trigger_every_ms = 0;
             plan.merges.request_every_ms = 0;
