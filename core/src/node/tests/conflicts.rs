@@ -350,6 +350,7 @@ fn an_operator_merges_from_a_server_that_the_cluster_has_given_no_copy() {
     world.run(SECOND * 3);
     assert!(matches!(request_merge(&mut world, merging, 0), CommandReply::Done { .. }));
     assert_eq!(archived_rows(&mut world, merging), rows(10..13));
+    await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
     world.wait(SECOND * 10, |w| online_keys(w, merging, "solo", "main") == Some(rows(20..22)));
 }
 

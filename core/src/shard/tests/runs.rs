@@ -130,6 +130,7 @@ fn copy_is_salvaged_with_all_or_none_of_a_run_wherever_its_log_ends() {
         (0..rounds).for_each(|_| round(&mut world));
         let survivor = if is_owner { owner } else { world.other_than(owner) };
         world.isolate(survivor);
+        world.with(survivor, Shard::retire);
         let is_salvaged = (0..50).any(|_| {
             world.run(20);
             world.with(survivor, Shard::salvage)

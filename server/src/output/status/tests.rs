@@ -125,7 +125,11 @@ fn many_similar_conditions_are_summarized_and_hide_no_other() {
     let conditions = unserved.chain([syncing]).map(|condition| condition.report()).collect();
     let warnings = vec!["PASSWORD: the default".to_owned()];
     let lines = all_problems(&StatusView { conditions, warnings, ..view() });
-    assert_eq!(lines[0], "UNSERVED: d0/main: all servers with a copy are down: db3. Start db3.");
+    assert_eq!(
+        lines[0],
+        "UNSERVED: d0/main: all servers with a copy are down: db3. Start db3. If their data is \
+         permanently lost, see `quorate db recover --help`."
+    );
     assert_eq!(
         lines[SIMILAR_SHOWN..],
         [

@@ -89,7 +89,7 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     assert!(refusal.to_string().contains("drop databases or shards"), "{refusal}");
     // Fill it almost to the limit, then apply every change that grows it without a size check.
     let mut number = 1000;
-    while apply(&mut state, &database(number, 2, "a +")).is_ok() {
+    while apply(&mut state, &database(number, 1, "a +")).is_ok() {
         number += 1;
     }
     let mut config = state.unwrap();

@@ -68,15 +68,18 @@ fn settled(config: &Configuration, lost: &[u128]) -> (Configuration, usize) {
             return (config, added);
         }
         added += steps.iter().filter(|step| step.kind == StepKind::Add).count();
-        config = after(&config, &ConfigCommand::Place(steps));
-        let arrivals =
-            config.shards().flat_map(|it| it.arrivals().map(move |node| (it.shard.log, node)));
-        let (status, observed_version) = (CopyStatus::Online, config.version);
-        let updates =
-            arrivals.map(|(log, node)| CopyUpdate { log, node, status, observed_version });
-        config = after(&config, &ConfigCommand::SetCopies(updates.collect()));
+        config = arrived(&after(&config, &ConfigCommand::Place(steps)));
     }
     panic!("the copies keep moving");
+}
+
+/// Completes the copies on all servers that are online.
+fn arrived(config: &Configuration) -> Configuration {
+    let arrivals =
+        config.shards().flat_map(|it| it.arrivals().map(move |node| (it.shard.log, node)));
+    let (status, observed_version) = (CopyStatus::Online, config.version);
+    let updates = arrivals.map(|(log, node)| CopyUpdate { log, node, status, observed_version });
+    after(config, &ConfigCommand::SetCopies(updates.collect()))
 }
 
 fn loads(config: &Configuration) -> Vec<usize> {
@@ -219,7 +222,7 @@ fn brief_outage_during_a_move_does_not_cost_a_zone() {
 
 #[test]
 fn database_that_commits_in_a_zone_has_three_voters_wherever_its_other_copies_are() {
-    let config = filled(&zoned("aaaaa"), 1, &local(Some(5)));
+    let config = arrived(&filled(&zoned("aaaaa"), 1, &local(Some(5))));
     let (spread, _) = settled(&grown(&config, "bb"), &[]);
     assert_eq!(zones(&spread), ["aaabb".into()].into());
     for config in [config, spread] {
