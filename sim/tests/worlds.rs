@@ -387,6 +387,7 @@ fn recovery_keeps_the_writes_that_only_one_of_two_survivors_has() {
         let mut plan = Plan::fault_free(1, 5, 9_000).with_database();
         plan.script = vec![at(7_000, cut)];
         plan.placement = Some(PlacementPlan {
+            has_faults: false,
             zones: Vec::new(),
             copies: [5; 4],
             replace_after: std::time::Duration::from_secs(60),
