@@ -209,8 +209,9 @@ impl World {
         let down =
             self.hosts.iter().find(is_down).map(|it| format!("host {} is down", it.plan.index));
         let health = healthy::check(&observation, &|cause| self.is_injected(cause));
+        let recovery = self.unfinished_recovery().filter(|_| health.is_err());
         // The acceptable state, or the problem, and the work that is still in progress.
-        let (state, mut pending) = match (down.or_else(|| self.unfinished_recovery()), health) {
+        let (state, mut pending) = match (down.or(recovery), health) {
             (Some(problem), _) => (Err(problem), Vec::new()),
             (None, _) if self.budget_exceeded_by.is_some() && elapsed >= RECOVERY_PERIOD => {
                 let probes = outages::probes(&observation);
