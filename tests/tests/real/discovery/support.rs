@@ -128,7 +128,11 @@ pub(super) fn assert_failures(cases: &[(Node, &str)], secrets: &[&str]) {
         let (_, status) = node.run(&["status"]);
         assert!(status.contains("DISCOVERY") && status.contains(message), "{status}");
         let log = node.log();
-        assert_eq!(log.matches(message).count(), 1, "{}: {message}", node.name);
+        // The failure is logged at once, and its condition once it has lasted. Neither is repeated.
+        let lines = log.lines().filter(|line| line.contains(message));
+        let (conditions, failures): (Vec<_>, Vec<_>) =
+            lines.partition(|line| line.contains("DISCOVERY"));
+        assert!(failures.len() == 1 && conditions.len() <= 1, "{}: {message}: {log}", node.name);
         for secret in secrets {
             // Only a prefix, because a hex dump would wrap the rest.
             let secret = &secret[..8];
