@@ -73,7 +73,7 @@ fn settled(config: &Configuration, lost: &[u128]) -> (Configuration, usize) {
     panic!("the copies keep moving");
 }
 
-/// Completes the copies on all servers that are online.
+/// Completes one arriving copy of each shard. Its change makes the updates of the others stale.
 fn arrived(config: &Configuration) -> Configuration {
     let arrivals =
         config.shards().flat_map(|it| it.arrivals().map(move |node| (it.shard.log, node)));
@@ -222,7 +222,7 @@ fn brief_outage_during_a_move_does_not_cost_a_zone() {
 
 #[test]
 fn database_that_commits_in_a_zone_has_three_voters_wherever_its_other_copies_are() {
-    let config = arrived(&filled(&zoned("aaaaa"), 1, &local(Some(5))));
+    let config = arrived(&arrived(&filled(&zoned("aaaaa"), 1, &local(Some(5)))));
     let (spread, _) = settled(&grown(&config, "bb"), &[]);
     assert_eq!(zones(&spread), ["aaabb".into()].into());
     for config in [config, spread] {
