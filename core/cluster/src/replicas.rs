@@ -31,7 +31,7 @@ pub struct Replica<'a> {
     pub is_donor: bool,
 }
 
-/// What a server has reported about a copy that is not complete yet.
+/// The reported progress of an incomplete copy.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct ArrivalProgress {
     /// The last applied entry.

@@ -324,7 +324,7 @@ impl Host for ShardHost {
                 self.copies.receiver.link_lost(context!(self, cluster), peer);
                 self.restores.link_lost(peer);
                 if !cluster.view().is_server(peer) {
-                    // A removed server goes on reporting for as long as it votes.
+                    // A removed server continues to report for as long as it votes.
                     self.copies.retain_servers(|node| *node != peer);
                 }
             }

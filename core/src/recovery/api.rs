@@ -85,7 +85,7 @@ pub struct ShardPlan {
     pub cluster: String,
     /// The log of that history.
     pub log: LogId,
-    /// What the shard continues from.
+    /// The source of its content.
     pub source: Source,
     /// The copies that are archived, best first.
     pub archived: Vec<CopyPlan>,
@@ -93,7 +93,7 @@ pub struct ShardPlan {
     pub missing: BTreeSet<String>,
 }
 
-/// What a shard continues from.
+/// The source of the content of a recovered shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {

@@ -274,7 +274,7 @@ struct Addition {
     urgency: Urgency,
 }
 
-/// What each receptive server can still take.
+/// The remaining capacity of each receptive server.
 struct Targets(BTreeMap<NodeId, Capacity>);
 
 struct Capacity {

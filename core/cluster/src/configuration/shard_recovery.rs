@@ -17,7 +17,7 @@ use super::server::Role;
 use super::{placement, servers};
 use crate::ids::{Index, LogId, NodeId};
 
-/// What the new log of a recovered shard starts from.
+/// The initial content of the new log of a recovered shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum RecoveredContent {
     /// The survivor's copy of the former log, which must reach at least this entry.

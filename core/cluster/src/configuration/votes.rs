@@ -15,7 +15,7 @@ use super::ownership::ShardRef;
 use super::server::{Role, Server};
 use crate::ids::NodeId;
 
-/// What a set of voters withstands.
+/// The failures that a set of voters survives.
 ///
 /// A failure is survived if a strict majority of the voters is left with complete copies. The
 /// tie-breaker does not count: it can elect an owner, but not complete a majority for a write. A joint

@@ -32,7 +32,7 @@ pub(crate) struct Placing {
     last_pass: Time,
     /// The inputs of the last pass, if it found nothing to do or to wait for.
     settled: Option<Inputs>,
-    /// Whether the last pass found no step to take, and no copy on its way.
+    /// Whether the last pass found no step to take, and no arriving copy.
     is_at_rest: bool,
     arrivals: Arrivals,
 }

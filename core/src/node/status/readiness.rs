@@ -91,7 +91,7 @@ impl From<&Cause> for NotReady {
     }
 }
 
-/// What the readiness of a node depends on.
+/// The inputs of the readiness rule.
 struct Facts<'a> {
     /// The node's name.
     server: &'a str,

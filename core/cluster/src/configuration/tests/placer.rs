@@ -186,7 +186,7 @@ fn server_gets_only_the_copies_that_it_has_room_for() {
     assert_eq!(next_steps(&config, &with_room(36), 4), []);
     let config = after(&config, &ConfigCommand::Place(next_steps(&config, &with_room(100), 4)));
     assert_eq!(loads(&config)[3], 2);
-    assert_eq!(next_steps(&config, &with_room(100), 4), [], "those on their way count too");
+    assert_eq!(next_steps(&config, &with_room(100), 4), [], "arriving copies count too");
 }
 
 #[test]
