@@ -1,4 +1,4 @@
-//! What an operator asks of a recovery, and what it answers. The HTTP API uses these types as they are.
+//! The request for a recovery, its plan and its errors. The HTTP API uses these types as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ pub struct BackupEnd {
     pub end: Position,
 }
 
-/// What a recovery would do.
+/// The changes that a recovery would make.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoveryPlan {
     /// A checksum of what the plan keeps and gives up.
@@ -124,7 +124,7 @@ pub enum RecoveryError {
         "this node has no usable cluster configuration; run the command on a server that has its data"
     )]
     NoConfiguration,
-    /// What is left of the configuration does not describe the shards.
+    /// The surviving configuration does not describe the shards.
     #[error(
         "the configuration log is corrupt, and lacks shards that exist; start the other servers. If \
          there are none, start a new node with an empty directory and use `quorate restore` to load \

@@ -1,4 +1,4 @@
-//! What the survivors tell the node that plans a recovery, and the messages between them.
+//! The survivors' reports to the node that plans a recovery, and the messages between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,7 @@ pub struct ReplicaReport {
     pub membership: Membership,
     /// Whether it would campaign, and could continue the log if it won.
     pub can_lead: bool,
-    /// What its copy can supply.
+    /// The content that its copy can supply.
     pub copy: SurvivingCopy,
 }
 
@@ -56,7 +56,7 @@ impl ReplicaReport {
     }
 }
 
-/// What a file and the log that follows it can supply.
+/// The content that a file and the log that follows it can supply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SurvivingCopy {
     /// That is not known until the file is open.

@@ -13,7 +13,7 @@ const LEASE: Duration = Duration::from_secs(30);
 
 #[derive(Default, Debug)]
 pub(crate) struct Freezes {
-    /// What each planning node has asked for, and until when.
+    /// The request of each planning node, and its expiry.
     leases: BTreeMap<NodeId, (Freeze, Time)>,
     /// The local logs that a recovery has closed for good. They are kept until the new ones have started.
     closed: BTreeSet<LogId>,

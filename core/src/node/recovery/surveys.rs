@@ -22,7 +22,7 @@ pub(super) type Reports = Result<BTreeMap<NodeId, Survivor>, RecoveryError>;
 pub(super) struct Purpose {
     pub id: CommandId,
     pub request: RecoveryRequest,
-    /// What the survivors freeze before they report.
+    /// The logs that the survivors freeze before they report.
     pub freeze: Option<Freeze>,
 }
 

@@ -46,7 +46,7 @@ fn follows_from_conflict(cause: &Cause) -> bool {
         )
 }
 
-/// What one line of the log is about: a code, and the server if the subject has one. Shards share a
+/// The topic of one line of the log: a code, and the server if the subject has one. Shards share a
 /// line, because thousands can fail at once.
 type Topic = (&'static str, Option<String>);
 
