@@ -16,7 +16,7 @@ impl Checks {
     /// - `acknowledged-lost`: an acknowledged configuration version is missing.
     pub(crate) fn sweep(&self, disks: &Disks) -> CheckResult {
         for ledger in self.ledgers() {
-            check_commit_survives_elections(ledger, disks)?;
+            check_commit_survives_elections(ledger, disks, self.is_abandoned(ledger.cluster))?;
             self.check_no_dissolve_cycle(ledger)?;
         }
         for ledger in self.shards() {
@@ -25,7 +25,7 @@ impl Checks {
                 // Its database was dropped.
                 continue;
             }
-            check_commit_survives_elections(ledger, disks)?;
+            check_commit_survives_elections(ledger, disks, self.is_abandoned(ledger.cluster))?;
         }
         for (_, directory) in disks.iter().filter(|(_, d)| d.retired.is_none()) {
             self.check_directory(directory)?;
@@ -126,8 +126,13 @@ fn check_committed_prefix(node: NodeId, log: &ShadowLog, ledger: &Ledger) -> Che
 }
 
 /// Checks that the voters that lack the last committed entry do not form a quorum. Retired
-/// directories and nodes with a corrupt log are excluded, because they never vote again.
-fn check_commit_survives_elections(ledger: &Ledger, disks: &Disks) -> CheckResult {
+/// directories and nodes with a corrupt log are excluded, because they never vote again. Nor does a node
+/// that has left a cluster which `is_abandoned` for its recovered successor.
+fn check_commit_survives_elections(
+    ledger: &Ledger,
+    disks: &Disks,
+    is_abandoned: bool,
+) -> CheckResult {
     let commit = ledger.commit();
     let Some(term) = ledger.committed_term(commit) else { return Ok(()) };
     let is_shard = ledger.log != LogId::CONFIGURATION;
@@ -144,7 +149,10 @@ fn check_commit_survives_elections(ledger: &Ledger, disks: &Disks) -> CheckResul
         disks.current_of(id).is_some_and(|directory| {
             let durable = directory.durable_log_of(ledger.log);
             // The log with this id may belong to another cluster.
-            let member = !is_shard || directory.durable_log.cluster == Some(ledger.cluster);
+            let member = match directory.durable_log.cluster {
+                Some(cluster) if is_abandoned => cluster == ledger.cluster,
+                cluster => !is_shard || cluster == Some(ledger.cluster),
+            };
             let votes = !directory.abstains();
             member && votes && !durable.is_some_and(|log| log.covers(commit, term))
         })
