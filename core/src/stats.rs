@@ -98,6 +98,8 @@ pub struct OwnedShard {
     pub log: LogId,
     /// The owner's term.
     pub term: Term,
+    /// The number of voters, which can be lower than the configuration asks for.
+    pub voters: usize,
     /// Seconds since the owner's copy was last scrubbed, unless it has not been since its node
     /// started.
     pub scrubbed_seconds: Option<u64>,

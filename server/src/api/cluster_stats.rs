@@ -85,7 +85,7 @@ pub(crate) struct QuorumView {
     pub(crate) rule: String,
     /// Number of copies that the rule requires.
     pub(crate) copies: usize,
-    /// Number of masters of the shard.
+    /// Number of voters, as the owner reports it. Without an owner, the number of masters.
     pub(crate) of: usize,
 }
 
@@ -301,15 +301,15 @@ impl<'a> ClusterStatsBuilder<'a> {
     fn shard(&self, shard: ShardRef<'_>, views: &[&CopyStatusView]) -> ShardRow {
         let owner = self.owners.get(&shard.shard.log);
         let (writes, why) = self.writes(shard);
-        let masters = shard.masters().count();
+        let voters = owner.map_or_else(|| shard.masters().count(), |(owned, _)| owned.voters);
         let quorum = |rule: QuorumRule| QuorumView {
             rule: match rule {
                 QuorumRule::Majority => "majority".to_owned(),
                 QuorumRule::All => "all".to_owned(),
                 QuorumRule::Count(count) => count.to_string(),
             },
-            copies: rule.copies(masters),
-            of: masters,
+            copies: rule.copies(voters),
+            of: voters,
         };
         let mut copies: Vec<CopyCell> = (shard.shard.copies.iter())
             .map(|(node, status)| self.copy(shard, *node, *status, views))

@@ -182,7 +182,8 @@ impl Inspector<'_> {
         let mut owned = Vec::new();
         for (log, shard) in self.shards.iter().filter(|(_, shard)| shard.log().is_leader()) {
             let scrubbed_seconds = shard.copy().last_scrub().map(|at| now.since(at).as_secs());
-            owned.push(OwnedShard { log, term: shard.log().term(), scrubbed_seconds });
+            let voters = shard.log().membership().incoming.voters.len();
+            owned.push(OwnedShard { log, term: shard.log().term(), voters, scrubbed_seconds });
             for (node, latency) in shard.log().followers(now) {
                 let total = followers.entry(node).or_default();
                 *total = total.combine(latency);

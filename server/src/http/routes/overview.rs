@@ -97,5 +97,5 @@ fn failures_survived(view: &StatusView, shard: ShardRef<'_>, row: &ShardRow) -> 
         is_complete && view.gathered.unanswered.iter().all(|silent| silent.server != server.name)
     });
     let needed = row.write_quorum.copies.max(row.write_quorum.of / 2 + 1);
-    Some(healthy.count().saturating_sub(needed))
+    Some(healthy.count().min(row.write_quorum.of).saturating_sub(needed))
 }
