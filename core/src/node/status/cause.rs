@@ -65,7 +65,8 @@ causes! {
     JoinWithoutQuorum { advice: RecoveryAdvice }
         => Kind::new(Critical, "join_without_quorum", "NoQuorum").unshared();
     /// Cluster: the `other` cluster of the group, seen by the server `seen_by`, cannot be merged.
-    Split { other: ClusterId, obstacle: Option<Rejection>, seen_by: String }
+    /// It `is_predecessor` if this cluster was recovered from it.
+    Split { other: ClusterId, is_predecessor: bool, obstacle: Option<Rejection>, seen_by: String }
         => Kind::new(Critical, "split", "SPLIT");
     /// Server: the cluster rejects its request to join.
     JoinRefused { reason: Rejection }

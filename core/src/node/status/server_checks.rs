@@ -7,7 +7,7 @@ use super::cause::Cause;
 use super::condition::{Condition, ShardName, Subject};
 use super::inspector::Inspector;
 use crate::backup::WrongClock;
-use crate::configuration::{Configuration, Impairment, ServerStatus};
+use crate::configuration::{Absorption, Configuration, Impairment, ServerStatus};
 use crate::ids::{LogId, NodeId};
 use crate::node::shards::backups::Backups;
 use crate::node::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState, State};
@@ -184,7 +184,9 @@ impl Inspector<'_> {
         }
         for (other, obstacle) in self.cluster.splits() {
             let (other, obstacle) = (*other, obstacle.clone());
-            add(Cause::Split { other, obstacle, seen_by: self.server_name() });
+            let absorption = self.cluster_config.and_then(|config| config.absorbed.get(&other));
+            let is_predecessor = absorption == Some(&Absorption::Abandoned);
+            add(Cause::Split { other, is_predecessor, obstacle, seen_by: self.server_name() });
         }
         if let Some((missing @ 1.., expected)) = self.expected_servers() {
             add(Cause::ServersExpected { missing, expected });

@@ -60,7 +60,13 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!("cluster {} has the same group name. Both keep serving", other.short()),
             format!("They cannot merge yet: {why}"),
         ),
-        Cause::Split { other, obstacle, seen_by } => {
+        Cause::Split { other, is_predecessor: true, .. } => (
+            format!("servers of cluster {}, from which this one was recovered, are running", other.short()),
+            "Keep clients away from them. Save what only they hold with `quorate backup --allow-stale`, \
+             then run `quorate status` on each for the command that moves it to this cluster"
+                .to_owned(),
+        ),
+        Cause::Split { other, obstacle, seen_by, .. } => {
             let other = other.short();
             let why = obstacle.as_ref().map(ToString::to_string);
             let why = why.as_deref().unwrap_or("both have several servers and hold databases");
@@ -523,7 +529,7 @@ pub(super) fn run_on<'a>(subject: &'a Subject, cause: &'a Cause) -> Option<&'a s
     match cause {
         Cause::NoQuorum { details } => details.advice.as_ref()?.run_on(),
         Cause::JoinWithoutQuorum { advice } => advice.run_on(),
-        Cause::Split { seen_by, .. } => Some(seen_by),
+        Cause::Split { seen_by, is_predecessor: false, .. } => Some(seen_by),
         _ => subject.server(),
     }
 }
@@ -593,7 +599,12 @@ mod tests {
     #[test]
     fn clusters_of_different_versions_are_not_advised_to_merge() {
         let next_step = |obstacle| {
-            let split = Cause::Split { other: ClusterId(1), obstacle, seen_by: "n1".into() };
+            let split = Cause::Split {
+                other: ClusterId(1),
+                is_predecessor: false,
+                obstacle,
+                seen_by: "n1".into(),
+            };
             describe(&Subject::Cluster, &split).1
         };
         assert!(next_step(None).contains("`quorate merge"));

@@ -163,6 +163,12 @@ fn every_database_that_any_survivor_holds_comes_back() {
     world.start(0);
     settle(&mut world);
     assert_eq!(world.node(0).cluster(), former);
+    let advises_merge = |at: usize| {
+        let conditions = world.node(at).conditions();
+        let split = conditions.iter().find(|it| it.kind().code == "split").unwrap();
+        split.report().next_step.contains("quorate merge")
+    };
+    assert_eq!([0, 3].map(advises_merge), [true, false]);
     let refusal = CommandReply::Failed(RecoveryError::AlreadyRecovered.into());
     assert_eq!(ask(&mut world, 0, whole_cluster()), refusal);
     for (name, voters) in [("left", &[3][..]), ("right", &[4]), ("both", &[3, 4])] {
