@@ -541,7 +541,8 @@ fn restore_redundancy(awaited: &[String], zone: Option<&str>) -> String {
     match awaited {
         [] => format!("Start {another}, or ask for fewer with `quorate db config`"),
         _ => format!(
-            "Make sure that {} can run and catch up. If a server is lost, start {another}",
+            "Make sure that {} can run and catch up. If a server is lost, start {another}, and \
+             replace the lost one with `quorate db config` if the server list names it",
             awaited.join(", ")
         ),
     }
