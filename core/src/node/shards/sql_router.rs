@@ -281,11 +281,11 @@ impl SqlRouter {
         if let Some(reply) = closed_transaction_reply(cx.shards, log, op).filter(|_| !forwarded) {
             return self.finish(cx, id, reply.into());
         }
-        // A new read or write on a stuck shard would otherwise time out.
+        // A new read or write would otherwise time out.
         if !op.is_essential()
-            && let Some(stuck) = stuck::stuck_shard(cx, cx.shards, cx.copies, log)
+            && let Some(reason) = needs_restore(cx, log)
         {
-            return self.fail(cx, id, RequestError::Unavailable(stuck.to_string()));
+            return self.fail(cx, id, RequestError::Unavailable(reason));
         }
         // Leave time for a fallback in case the copy does not reach the required position.
         let deadline = match fallback(pending) {
@@ -1008,6 +1008,18 @@ fn extended_read_deadline(cx: &Context, id: RequestId, pending: &PendingSql) -> 
         None => false,
     };
     (pending.op.is_read_only() && runs && cx.now < until).then_some(until)
+}
+
+/// The reason why a shard can serve nothing until an operator gives it content, if that is so.
+fn needs_restore(cx: &SqlContext, log: LogId) -> Option<String> {
+    // This runs for every request, and a shard with a local copy has content.
+    match cx.shards.shard(log).is_none().then(|| cx.listed_shard(log)).flatten() {
+        Some(shard) if shard.shard.awaits_content() => Some(format!(
+            "{}/{} has had no content since its recovery; see `quorate status`",
+            shard.database_name, shard.name
+        )),
+        _ => stuck::stuck_shard(cx, cx.shards, cx.copies, log).map(|stuck| stuck.to_string()),
+    }
 }
 
 #[cfg(test)]

@@ -158,6 +158,8 @@ fn every_database_that_any_survivor_holds_comes_back() {
     assert_eq!(Vec::from_iter(lost), [("left", false), ("none", true), ("right", false)]);
     assert_eq!((plan.unaffected, log(&world, 3, "both")), (1, kept));
     assert!(world.node(4).conditions().iter().any(|it| it.kind().code == "shard_awaits_restore"));
+    let refused = insert_into(&mut world, 4, "none", 1);
+    assert_matches!(refused.error(), Some(RequestError::Unavailable(_)));
 
     // An abandoned server takes no part, and cannot make a second successor.
     world.start(0);

@@ -46,7 +46,7 @@ fn every_server_reports_its_owned_shards_and_follower_latency() {
         };
         let owner = stats(0);
         let term = world.shard(0, log).log().term();
-        assert_eq!(owner.owned, [OwnedShard { log, term, scrubbed_seconds: None }]);
+        assert_eq!(owner.owned, [OwnedShard { log, term, voters: 3, scrubbed_seconds: None }]);
         for (follower, (node, latency)) in [1, 2].into_iter().zip(&owner.followers) {
             assert_eq!(*node, world.id(follower));
             // Each direction takes one millisecond, and the disk one more.
