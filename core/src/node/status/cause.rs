@@ -278,7 +278,7 @@ pub struct MissingVoters {
     pub departed: usize,
     /// Whether the return of the unreachable servers would restore the quorum.
     pub may_return: bool,
-    /// Whether to advise the shard's recovery if they do not return. False if this node cannot tell, or
-    /// if the advice for the whole cluster applies.
+    /// Whether to advise the shard's recovery if they do not return. False if the advice for the whole
+    /// cluster applies.
     pub is_recoverable: bool,
 }

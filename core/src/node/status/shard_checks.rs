@@ -295,9 +295,7 @@ impl ShardCheck<'_> {
         let voters = self.initial_membership().map(Membership::voters);
         let voters = voters.unwrap_or_else(|| self.expected_voters().collect());
         let voters = self.missing_voters(&voters, &can_vote, |is_up| self.has_quorum(is_up));
-        // The estimate is no basis for a recovery while the missing servers may still return.
-        let is_recoverable = voters.is_recoverable && !voters.may_return;
-        Some(Cause::ShardNoQuorum { voters: MissingVoters { is_recoverable, ..voters } })
+        Some(Cause::ShardNoQuorum { voters })
     }
 
     /// Why the leader `local` refuses writes, if it does.
