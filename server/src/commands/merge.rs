@@ -129,9 +129,11 @@ fn pending_step(before: &StatusView, current: &StatusView, into: &str) -> Option
     {
         return Some(format!("{} has not joined the other cluster", current.name));
     }
-    // Without a quorum, only the node that received the request moves.
-    let peers = before.servers.iter().filter(|_| before.no_quorum.is_none());
-    let mut peers = peers.filter(|server| server.status == ServerHealth::Online);
+    // Without a quorum, only the node that received the request moves, and nothing is imported.
+    if before.no_quorum.is_some() {
+        return None;
+    }
+    let mut peers = before.servers.iter().filter(|server| server.status == ServerHealth::Online);
     if let Some(peer) = peers.find(|peer| !has_joined(&peer.name)) {
         return Some(format!("{} has not joined the other cluster", peer.name));
     }
