@@ -78,6 +78,12 @@ pub(super) fn outcome(plan: &RecoveryPlan) -> String {
              --new-identity"
                 .to_owned(),
         );
+    } else if !plan.missing.is_empty() {
+        lines.push(
+            "if a missing server returns, keep clients away from it until `quorate status` here shows \
+             it as ONLINE"
+                .to_owned(),
+        );
     }
     lines.join("\n") + "\n`quorate status` lists the databases that still lack copies or voters\n"
 }
