@@ -402,6 +402,29 @@ fn recovery_keeps_the_writes_that_only_one_of_two_survivors_has() {
 }
 
 #[test]
+fn copies_of_a_server_that_stays_lost_are_replaced() {
+    let replaced = |host| {
+        let mut plan = Plan::fault_free(1, 4, 9_000).with_database();
+        plan.script = vec![at(7_000, Action::Lose { host })];
+        plan.placement = Some(PlacementPlan {
+            has_faults: false,
+            zones: Vec::new(),
+            copies: [3; 4],
+            replace_after: std::time::Duration::from_secs(1),
+            recovers_shards: false,
+            lost: Vec::new(),
+            large_disks: 0,
+        });
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "{:?}", report.violation);
+        assert_eq!(report.counts["servers-lost"], 1);
+        report.marks["lost-copy-replaced"] > 0
+    };
+    // Only one of the four servers has no copy.
+    assert!([1, 2].into_iter().any(replaced));
+}
+
+#[test]
 fn damaged_value_is_readable_until_its_copy_is_outvoted() {
     let is_read_and_outvoted = |attempt: usize| {
         // Damages one of the first rows on the owner.

@@ -79,5 +79,11 @@ impl ActionGenerator<'_> {
             let (at, host) = (self.rng.below(plan.faults_until) / 2, self.host());
             self.push(at, Action::FillDisk { host, lasts: plan.faults_until - at });
         }
+        // The budget refuses most early losses, while the cluster is forming and its copies are arriving.
+        for _ in 0..self.rng.below(4) {
+            let before_end = 1 + self.rng.below(plan.faults_until / 10);
+            let host = self.host();
+            self.push(plan.faults_until.saturating_sub(before_end), Action::Lose { host });
+        }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use quorate_core::configuration::MAIN;
+use quorate_core::configuration::{MAIN, Registration};
 use quorate_core::shard::ShardLimits;
 use serde::{Deserialize, Serialize};
 
@@ -91,6 +91,10 @@ impl Profile {
                     && space.one_in(3)
                 {
                     (databases.disk_bytes, placement.large_disks) = (Some(48_000), space.bits());
+                }
+                // A dynamic server that is lost is removed before its copies are due for replacement.
+                if space.one_in(2) {
+                    plan.defaults.new_node_strategy = Registration::Static;
                 }
                 return plan;
             }
