@@ -257,7 +257,7 @@ fn acknowledged_entry_that_exists_nowhere_is_given_up_only_by_the_operator() {
     nodes[0].start();
     eventually("the status names the recovery", SETTLE_TIMEOUT, || {
         let (_, output) = nodes[0].run(&["status"]);
-        output.contains("`quorate db recover demo/main --unsafe`").then_some(()).ok_or(output)
+        output.contains("`quorate db recover demo/main`").then_some(()).ok_or(output)
     });
     nodes[0].run_ok(&["db", "recover", "demo/main", "--unsafe"]);
     await_insert(&nodes[0], 8, SETTLE_TIMEOUT);

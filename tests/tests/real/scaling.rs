@@ -235,7 +235,7 @@ fn shard_without_a_quorum_is_recovered_only_on_request_while_the_cluster_runs() 
     lab.wait_until(&running[0], "shows both as away", |view| view.with_status("AWAY").len() == 2);
     eventually("the status names the way out", SETTLE_TIMEOUT, || {
         let (_, status) = running[0].run(&["status"]);
-        if status.contains("quorate db recover p/main --unsafe") { Ok(()) } else { Err(status) }
+        if status.contains("quorate db recover p/main`") { Ok(()) } else { Err(status) }
     });
     // A further copy is requested if one server is seen to fail before the other. It stays empty.
     let mut placed = copies(&running[0], "p");

@@ -153,7 +153,7 @@ causes! {
     /// Shard: writes are pending at its `owner`, because of something that has lasted for `seconds`.
     WritesWaiting { owner: String, behind: WriteWait, seconds: u64 }
         => Kind::new(Warning, "writes_waiting", "WAITING");
-    /// Shard: it is being created or imported, and has no complete copy yet.
+    /// Shard: it is being created, imported or recovered, and has no complete copy yet.
     ShardStarting
         => Kind::new(Info, "shard_starting", "UNSERVED").blocking(&[Writes, Reads]).unshared();
     /// Shard: a recovery has closed its log, and it waits for a file to be restored.

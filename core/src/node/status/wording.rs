@@ -308,20 +308,20 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::ShardAwaitsRestore => (
             format!("{subject} has had no content since its recovery"),
             format!(
-                "If it has a continuous backup or a copy has returned, run `quorate db recover \
-                 {subject} --unsafe`. Otherwise run `quorate restore {subject} FILE`, or drop the \
-                 database"
+                "If it has a continuous backup, run `quorate db recover {subject}`. Otherwise look for a \
+                 copy.sqlite under shards/ and backup/ on its former servers, and run `quorate restore \
+                 {subject} FILE`; or drop the database"
             ),
         ),
         Cause::RecoveryFailed { server, reason } => (
             format!("{server} cannot complete the recovery of {subject}: {reason}"),
             format!(
                 "If its disk is full or failing, correct that. Otherwise run `quorate db recover \
-                 {subject} --unsafe` again; the other copies have been kept"
+                 {subject}` again; the other copies have been kept"
             ),
         ),
         Cause::ShardStarting => (
-            format!("{subject} is being created or imported"),
+            format!("{subject} is being created, imported or recovered"),
             "If this persists, start the servers that it is placed on, and check their logs".into(),
         ),
         Cause::ShardMoving => (
@@ -567,9 +567,8 @@ fn missing_voters(voters: &MissingVoters) -> String {
 
 fn quorum_recovery(subject: &Subject, voters: &MissingVoters) -> String {
     let start = format!("Start {}, or repair the network", voters.unreachable.join(", "));
-    let recover = format!(
-        "run `quorate db recover {subject} --unsafe` to continue from the best remaining copy"
-    );
+    let recover =
+        format!("run `quorate db recover {subject}` to continue from the best remaining copy");
     match (voters.may_return, voters.is_recoverable.then_some(recover)) {
         (true, None) => start,
         (true, Some(recover)) => format!("{start}. If their data is permanently lost, {recover}"),

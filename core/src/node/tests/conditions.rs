@@ -175,8 +175,7 @@ fn a_shard_whose_voters_were_replaced_names_the_recovery() {
     world.run(SECOND * 15);
     for at in 0..5 {
         let report = await_condition(&mut world, at, "shard_no_quorum");
-        let advice =
-            "`quorate db recover demo/main --unsafe` to continue from the best remaining copy";
+        let advice = "`quorate db recover demo/main` to continue from the best remaining copy";
         assert!(report.next_step.contains(advice), "n{at}: {report}");
     }
 }
