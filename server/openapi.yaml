@@ -1103,6 +1103,7 @@ components:
               log: { type: integer }
               source: { anyOf: [const: nothing, { type: object, properties: { copy: { $ref: "#/components/schemas/SurvivingCopy" }, backup: { $ref: "#/components/schemas/LogEnd" } } }] }
               archived: { type: array, items: { $ref: "#/components/schemas/SurvivingCopy" } }
+              unusable: { $ref: "#/components/schemas/Strings", description: "The survivors whose logs end later than the source, but whose files cannot be used." }
               missing: { $ref: "#/components/schemas/Strings" }
         unaffected: { type: integer, description: The number of shards that have a quorum. }
         starting: { type: integer, description: The number of shards that an earlier recovery is starting. }

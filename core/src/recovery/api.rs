@@ -89,6 +89,9 @@ pub struct ShardPlan {
     pub source: Source,
     /// The copies that are archived, best first.
     pub archived: Vec<CopyPlan>,
+    /// The survivors whose logs end later than the source, but whose files cannot be used. An operator may
+    /// still salvage rows from such a file.
+    pub unusable: BTreeSet<String>,
     /// The missing servers that may hold later writes.
     pub missing: BTreeSet<String>,
 }

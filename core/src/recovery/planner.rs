@@ -269,6 +269,13 @@ impl<'a> Planner<'a> {
                 (node, RecoveredContent::Copy(best.end.index), Source::Copy(best))
             }
         };
+        let kept = match &source {
+            Source::Copy(CopyPlan { end, .. }) | Source::Backup(end) => *end,
+            Source::Nothing => Position::ZERO,
+        };
+        let unusable = self.replicas(log).filter(|(_, replica)| {
+            replica.copy == SurvivingCopy::Unusable && recency(replica.last) > recency(kept)
+        });
         let plan = ShardPlan {
             database: shard.database_name.to_owned(),
             shard: shard.name.to_owned(),
@@ -276,6 +283,7 @@ impl<'a> Planner<'a> {
             log,
             source,
             archived: copies.into_iter().map(|(_, copy)| copy).collect(),
+            unusable: unusable.map(|(node, _)| self.survivors[&node].name.clone()).collect(),
             missing: self.missing(shard.config, self.members(shard, log)),
         };
         Ok((plan, ImportOrigin { cluster, node, log, recovered: Some(content) }))

@@ -264,6 +264,7 @@ fn copy_without_a_file_loses_although_its_log_ends_last() {
     world.start_without_files(3);
     world.run(SECOND * 5);
     assert_eq!(source(&plan(&mut world, 5)), "n4");
+    assert_eq!(Vec::from_iter(&plan(&mut world, 5).shards[0].unusable), ["n3"]);
     // It competes again once it has been refilled from the other survivor.
     world.run(SECOND * 20);
     assert_eq!(source(&plan(&mut world, 5)), "n3");

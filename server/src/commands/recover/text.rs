@@ -59,6 +59,14 @@ fn describe_shard(shard: &ShardPlan, lines: &mut Vec<String>) {
         true => format!("  {loss}"),
         false => format!("  {loss}, on {}", list(&shard.missing)),
     });
+    if !shard.unusable.is_empty() {
+        lines.push(format!(
+            "  skips     a LATER copy on {}, whose file is damaged or missing. To salvage rows from it, \
+             first save shards/{} there",
+            list(&shard.unusable),
+            shard.log.0
+        ));
+    }
     lines.extend(shard.archived.iter().map(|it| format!("  archives  {}", copy(it))));
 }
 
