@@ -96,6 +96,9 @@ fn recover(
     let stopped = args.stopped.iter().cloned().collect();
     let approval = RecoveryRequest { approved: Some(plan.id), stopped, ..request.clone() };
     let _: Change = client.post("/admin/recovery", &approval)?;
+    eprintln!(
+        "the recovery has begun; waiting for its shards to start. `quorate status` shows any obstacle"
+    );
     await_start(&client, &RecoveryRequest { may_replace_cluster: false, ..request }, &plan)?;
     for file in files {
         warn_if_pending(&file.restore(&client)?.pending);
