@@ -283,7 +283,7 @@ impl SqlRouter {
         }
         // A new read or write would otherwise time out.
         if !op.is_essential()
-            && let Some(reason) = needs_restore(cx, log)
+            && let Some(reason) = lasting_refusal(cx, log)
         {
             return self.fail(cx, id, RequestError::Unavailable(reason));
         }
@@ -1010,16 +1010,21 @@ fn extended_read_deadline(cx: &Context, id: RequestId, pending: &PendingSql) -> 
     (pending.op.is_read_only() && runs && cx.now < until).then_some(until)
 }
 
-/// The reason why a shard can serve nothing until an operator gives it content, if that is so.
-fn needs_restore(cx: &SqlContext, log: LogId) -> Option<String> {
-    // This runs for every request, and a shard with a local copy has content.
-    match cx.shards.shard(log).is_none().then(|| cx.listed_shard(log)).flatten() {
-        Some(shard) if shard.shard.awaits_content() => Some(format!(
-            "{}/{} has had no content since its recovery; see `quorate status`",
-            shard.database_name, shard.name
-        )),
-        _ => stuck::stuck_shard(cx, cx.shards, cx.copies, log).map(|stuck| stuck.to_string()),
+/// The reason why waiting will not get a request for `log` served, if that is so.
+fn lasting_refusal(cx: &SqlContext, log: LogId) -> Option<String> {
+    // This runs for every request, and a log with a local copy needs no search of the configuration.
+    if cx.shards.shard(log).is_none() {
+        if cx.is_dropped(log) {
+            return Some("its database was dropped or recovered".to_owned());
+        }
+        if let Some(shard) = cx.listed_shard(log).filter(|it| it.shard.awaits_content()) {
+            return Some(format!(
+                "{}/{} has had no content since its recovery; see `quorate status`",
+                shard.database_name, shard.name
+            ));
+        }
     }
+    stuck::stuck_shard(cx, cx.shards, cx.copies, log).map(|stuck| stuck.to_string())
 }
 
 #[cfg(test)]

@@ -113,6 +113,15 @@ fn write_that_is_only_in_one_survivors_log_is_kept() {
 }
 
 #[test]
+fn write_at_a_returning_server_does_not_wait_for_the_former_log() {
+    let (mut world, _) = with_unequal_survivors(7, 3);
+    run_recovery(&mut world, 3);
+    world.start(1);
+    assert_matches!(write(&mut world, 1, insert(4)).error(), Some(RequestError::Unavailable(_)));
+    assert_done(&write(&mut world, 1, insert(4)));
+}
+
+#[test]
 fn later_term_wins_over_a_longer_log() {
     let (mut world, log) = placed(7, &Defaults::default(), &["n0", "n1", "n2", "n3", "n4"]);
     world.partition(&[0], &[1, 2, 3, 4, 5, 6]);
