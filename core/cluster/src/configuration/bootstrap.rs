@@ -26,10 +26,11 @@
 
 use std::collections::BTreeSet;
 
-use super::cluster::Configuration;
+use super::cluster::{AutoRemove, Configuration};
 use super::command::Applied;
 use super::database::{CopyStatus, ImportOrigin, PlacementEntry, Shard, ShardBootstrap};
 use super::ownership::ShardRef;
+use super::server::{Registration, Server, ServerStatus};
 use super::{placement, placer};
 use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Quorum, VoterSet};
@@ -92,7 +93,14 @@ impl ShardRef<'_> {
         }
         let placed = ShardRef { shard: &shard, ..self };
         // Like any other shard, it waits for a master that is away rather than lower its write quorum.
-        let voters_min = first.incoming.voters.len().min(placed.masters().count());
+        // It must not wait for the removal of a dynamic one, because that waits for this shard's quorum.
+        let stays = |server: &Server| {
+            server.status == ServerStatus::Online
+                || server.registration == Registration::Static
+                || self.config.defaults.auto_remove == AutoRemove::Never
+        };
+        let staying = placed.masters().filter(|(_, server)| stays(server));
+        let voters_min = first.incoming.voters.len().min(staying.count());
         let restarted = placed.started_empty()?;
         (restarted.bootstrap.as_ref()?.pending_voters.len() >= voters_min).then_some(restarted)
     }

@@ -281,7 +281,15 @@ impl Configuration {
                 let alone = |shard: &ShardRef<'_>| {
                     shard.shard.copies.contains_key(node) && shard.holders().all(|id| id == *node)
                 };
-                self.shards().find(alone).map_or(Ok(()), |shard| Err(last_copy(shard, *node)))
+                // A shard that awaits its start has no data, and any other first voter can start it again.
+                let can_restart = |shard: &ShardRef<'_>| {
+                    let mut others = shard.masters().filter(|(id, _)| id != node);
+                    shard.awaits_start()
+                        && others.any(|(id, _)| shard.shard.first_entry(id).is_some())
+                };
+                self.shards()
+                    .find(|it| alone(it) && !can_restart(it))
+                    .map_or(Ok(()), |shard| Err(last_copy(shard, *node)))
             }
             ConfigCommand::SetOffline { log, node, offline: true } => {
                 let shard = self.shard_of(*log).filter(|shard| shard.is_last_online_master(*node));

@@ -185,6 +185,38 @@ fn new_shard_starts_again_if_its_tie_breaker_had_just_lost_its_disk() {
 }
 
 #[test]
+fn shard_that_has_not_started_does_not_prevent_the_removal_of_its_lost_voter() {
+    let mut world = zoned("aaaaa", 5);
+    let at = coordinator(&world, 0);
+    let [lost, other] = [1, 2].map(|offset| (at + offset) % 5);
+    let names = [lost, other].map(|at| format!("n{at}"));
+    world.kill(lost);
+    let rules = DatabaseRules { settings: places(&[&names[0], &names[1]]), ..Default::default() };
+    change(&mut world, at, create_demo(rules));
+    world.kill(other);
+    world.run(SECOND * 10);
+    world.start(other);
+    world.run(SECOND * 5);
+    let remove = Command::RemoveServer { server: names[0].clone() };
+    assert_matches!(world.call(at, SECOND * 5, remove), CommandReply::Done { .. });
+    world.run(SECOND * 5);
+    assert_done(&write(&mut world, at, sql(TABLE, &[])));
+}
+
+#[test]
+fn new_shard_starts_again_without_a_dynamic_voter_that_had_just_failed() {
+    let mut world = cluster(3, &dynamic());
+    let at = coordinator(&world, 0);
+    let lost = (at + 1) % 3;
+    let names = [lost, at].map(|at| format!("n{at}"));
+    world.kill(lost);
+    let rules = DatabaseRules { settings: places(&[&names[0], &names[1]]), ..Default::default() };
+    change(&mut world, at, create_demo(rules));
+    world.run(SECOND * 15);
+    assert_done(&write(&mut world, at, sql(TABLE, &[])));
+}
+
+#[test]
 fn new_shard_accepts_no_write_until_its_start_is_recorded() {
     let mut world = zoned("aaa", 3);
     let at = (coordinator(&world, 0) + 1) % 3;

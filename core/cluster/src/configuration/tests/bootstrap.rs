@@ -80,7 +80,8 @@ fn shard_that_may_have_accepted_a_write_never_starts_again() {
 
 #[test]
 fn shard_does_not_start_again_on_fewer_voters_than_it_should_have() {
-    let config = after(&with_new_shard(&["a", "b"]), &away(1));
+    let static_servers = cluster_of(&["a", "b"], Defaults::default());
+    let config = after(&after(&static_servers, &create(&rules(&[("notes", "a b")]))), &away(1));
     assert_unchanged(&config, &restart(&config));
 }
 

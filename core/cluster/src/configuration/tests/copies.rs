@@ -126,6 +126,7 @@ fn operator_cannot_remove_the_only_copy_with_data() {
         matches!(config.check_last_copy(command), Err(Rejection::LastCopy { .. }))
     };
     let config = caught_up(&demo(), "main");
+    let config = after(&config, &log_initialized(&config, "main", &[1]));
     let config = after(&config, &offline(&config, 1, true));
     assert!(!is_rejected(&config, &remove(1)), "two other servers have a copy");
     // Both other copies fail.
