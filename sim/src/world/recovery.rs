@@ -29,6 +29,8 @@ const STEPS_MAX: u32 = 40;
 pub(super) struct Recoveries {
     steps: u32,
     is_active: bool,
+    /// Otherwise the operator only repeats the recoveries that are reported to have failed.
+    recovers_all: bool,
     /// The command whose reply is awaited.
     asked: Option<usize>,
     /// For each log in an approved plan, the last acknowledged write that a survivor held.
@@ -61,8 +63,10 @@ impl World {
     pub(super) fn advance_recovery(&mut self) -> CheckResult {
         self.recoveries.steps += 1;
         if self.recoveries.steps == 1 {
-            self.recoveries.is_active = self.budget_exceeded_by.is_some()
+            self.recoveries.recovers_all = self.budget_exceeded_by.is_some()
                 && (!self.recoveries.lost.is_empty() || self.rng.fault.one_in(2));
+            self.recoveries.is_active = self.recoveries.recovers_all
+                || self.plan.placement.as_ref().is_some_and(|it| it.recovers_shards);
         }
         self.recoveries.is_active &= self.recoveries.steps <= STEPS_MAX;
         if !self.recoveries.is_active {
@@ -92,8 +96,18 @@ impl World {
     }
 
     fn ask_for_recovery(&mut self, host: usize, request: RecoveryRequest) -> CheckResult {
+        let mut request =
+            RecoveryRequest { may_replace_cluster: self.recoveries.recovers_all, ..request };
+        if !self.recoveries.recovers_all {
+            let conditions = self.running().flat_map(|(_, node)| node.conditions().to_vec());
+            let failed = conditions.filter(|it| it.kind().code == "recovery_failed");
+            request.shards = failed.map(|it| it.subject.to_string()).collect();
+            if request.shards.is_empty() {
+                self.recoveries.asked = None;
+                return Ok(());
+            }
+        }
         self.recoveries.asked = Some(self.issued.len());
-        let request = RecoveryRequest { may_replace_cluster: true, ..request };
         self.issue_command(host, Command::Recover(request))
     }
 
