@@ -101,6 +101,27 @@ fn leaving_server_keeps_its_vote_if_its_successor_fails_at_the_last_moment() {
 }
 
 #[test]
+fn only_copy_moves_elsewhere_if_its_successor_is_lost_at_the_last_moment() {
+    let mut world = zoned("aaaaa", 5);
+    let log = filled(&mut world, &copies(1));
+    let old = (0..5).find(|at| world.leads(*at, log)).unwrap();
+    begin_leave(&mut world, old);
+    let successor = |w: &World| {
+        (0..5)
+            .find(|at| *at != old && status_on(w, old, log, w.id(*at)) == Some(CopyStatus::Online))
+    };
+    world.wait(SECOND * 5, |w| successor(w).is_some());
+    let (lost, old_id) = (successor(&world).unwrap(), world.id(old));
+    // The coordinator still hears both, and drops the old copy. The vote cannot follow.
+    world.cut(old, lost);
+    let at = (0..5).find(|at| ![old, lost].contains(at)).unwrap();
+    world.wait(SECOND * 5, |w| status_on(w, at, log, old_id).is_none());
+    world.kill(lost);
+    world.wait(SECOND * 30, |w| !w.config(at).servers.contains_key(&old_id));
+    assert_done(&write(&mut world, at, insert(10)));
+}
+
+#[test]
 fn only_voter_finishes_its_transaction_before_its_vote_moves() {
     let mut world = zoned("aaa", 3);
     let log = filled(&mut world, &places(&["n0"]));
