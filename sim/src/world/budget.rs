@@ -124,6 +124,19 @@ impl World {
         is_gone
     }
 
+    /// Damage to a log takes effect when `host` next starts. A shard that is configured with too few copies to
+    /// survive that may have been placed there since the injection, when no one could know of the damage.
+    pub(super) fn charge_latent_damage(&mut self, host: usize) {
+        let Some(directory) = self.hosts[host].dir.map(|dir| self.disks.get(dir)) else { return };
+        let config = directory.written_log.cluster.and_then(|cluster| self.checks.config(cluster));
+        let fragile = config.into_iter().flat_map(Configuration::shards).filter(|shard| {
+            shard.wanted_voters() < 3 && shard.shard.copies.contains_key(&directory.node)
+        });
+        for log in Vec::from_iter(fragile.map(|shard| shard.shard.log)) {
+            self.exceed_budget(log, "a corrupt log");
+        }
+    }
+
     /// Accepts the disputes that were [allowed](Allowance::allow_dispute) and have come about.
     pub(super) fn accept_disputes(&mut self) {
         for log in self.allowance.disputable.clone() {

@@ -82,6 +82,9 @@ impl World {
         if self.schedule.iter().any(needs_backup) {
             self.disks.get_mut(dir).back_up();
         }
+        if self.disks.get(dir).is_losing_records() {
+            self.charge_latent_damage(host);
+        }
         let seed = self.rng.node.seed();
         let config = self.node_config(host);
         let mut recovered = self.recover_state(dir, config.limits.window)?;
