@@ -74,8 +74,8 @@ fn stats() -> NodeStats {
     };
     NodeStats {
         owned: vec![
-            OwnedShard { log: LogId(1), term: Term(9), scrubbed_seconds: None },
-            OwnedShard { log: LogId(2), term: Term(9), scrubbed_seconds: Some(5) },
+            OwnedShard { log: LogId(1), term: Term(9), voters: 3, scrubbed_seconds: None },
+            OwnedShard { log: LogId(2), term: Term(9), voters: 3, scrubbed_seconds: Some(5) },
         ],
         followers: vec![(NodeId(7), latency)],
         traffic: vec![(NodeId(7), traffic)],
