@@ -77,9 +77,13 @@ pub(super) fn tally(ballots: &BTreeMap<NodeId, Ballot>) -> BTreeMap<NodeId, Verd
             (None, _) if groups.is_empty() => Verdict::Unconfirmed,
             (None, _) => Verdict::Outvoted,
             (Some(group), Some(winner)) if group.choice != winner.choice => Verdict::Outvoted,
+            // Descendants of one file do not confirm each other while a copy is missing. It may be the only
+            // intact one, and they would then outvote it.
+            (Some(group), _) if group.lineages.len() == 1 && group.copies < voters => {
+                Verdict::Unconfirmed
+            }
             (Some(group), Some(_)) if group.copies > 1 => Verdict::Majority,
-            (Some(group), _) if group.lineages.len() > 1 || voters == 1 => Verdict::Confirmed,
-            (Some(_), _) => Verdict::Unconfirmed,
+            (Some(_), _) => Verdict::Confirmed,
         }
     };
     ballots.iter().map(|(node, ballot)| (*node, verdict(ballot))).collect()
@@ -130,6 +134,11 @@ mod tests {
             ("a a b b ?", "DDDDU"),
             ("a a a b b", "MMMOO"),
         ]);
+    }
+
+    #[test]
+    fn descendants_of_one_file_are_confirmed_only_all_together() {
+        assert_verdicts(&[("a2 a2 ?", "UUU"), ("a a0 ?0", "UUU"), ("a2 a2 a", "MMM")]);
     }
 
     #[test]
