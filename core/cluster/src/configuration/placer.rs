@@ -179,10 +179,22 @@ impl Configuration {
 
 impl ShardRef<'_> {
     /// The number of copies that the cluster maintains, unless the shard is placed by its list alone.
+    ///
+    /// A database that commits in a zone needs its voters there, however many servers its list names
+    /// elsewhere.
     #[must_use]
     pub fn wanted_copies(self) -> Option<usize> {
-        let copies = self.database.settings.copies?;
-        self.shard.placements.contains(&PlacementEntry::NewNode).then_some(usize::from(copies))
+        let settings = &self.database.settings;
+        let mut copies = usize::from(settings.copies?);
+        if settings.commits_in_zone {
+            let elsewhere = self.servers().filter(|(node, server)| {
+                self.accepts(server)
+                    && !settings.is_at_home(server)
+                    && movable(self).all(|it| it != *node)
+            });
+            copies = copies.max(Settings::ZONE_VOTERS_MIN + elsewhere.count());
+        }
+        self.shard.placements.contains(&PlacementEntry::NewNode).then_some(copies)
     }
 
     /// The online servers on which one of the [`Self::wanted_copies`] is not complete yet.

@@ -240,7 +240,7 @@ impl ShardBuilder<'_> {
 /// Checks that the cluster has enough servers for the shard's number of copies.
 pub(super) fn check_copies(shard: ShardRef<'_>) -> Result<(), Rejection> {
     let masters = shard.config.servers.values().filter(|server| shard.accepts(server)).count();
-    match shard.wanted_copies() {
+    match shard.wanted_copies().and(shard.database.settings.copies).map(usize::from) {
         Some(copies) if copies > masters => {
             Err(Rejection::TooManyCopies { database: shard.names().0, copies, masters })
         }
@@ -256,7 +256,8 @@ pub(super) fn check_zone(shard: ShardRef<'_>) -> Result<(), Rejection> {
         false => usize::from(settings.zone.is_some()),
     };
     let database = shard.database_name.to_owned();
-    if let Some(copies) = shard.wanted_copies().filter(|copies| *copies < needed) {
+    let configured = shard.wanted_copies().and(settings.copies).map(usize::from);
+    if let Some(copies) = configured.filter(|copies| *copies < needed) {
         return Err(Rejection::TooFewCopiesForZone { database, copies, needed });
     }
     let mut zones: BTreeMap<String, usize> = BTreeMap::new();

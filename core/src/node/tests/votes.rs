@@ -122,6 +122,16 @@ fn only_copy_moves_elsewhere_if_its_successor_is_lost_at_the_last_moment() {
 }
 
 #[test]
+fn servers_that_are_named_outside_the_zone_do_not_take_the_places_of_its_voters() {
+    let mut world = zoned("aaab", 4);
+    let mut settings = Settings { zone: Some("a".into()), commits_in_zone: true, ..copies(3) };
+    settings.placements.extend(places(&["n3"]).placements);
+    let log = filled(&mut world, &settings);
+    let at_home = BTreeSet::from([0, 1, 2].map(|at| world.id(at)));
+    world.wait(SECOND * 15, |w| voters(w, 3, log) == at_home);
+}
+
+#[test]
 fn only_voter_finishes_its_transaction_before_its_vote_moves() {
     let mut world = zoned("aaa", 3);
     let log = filled(&mut world, &places(&["n0"]));
