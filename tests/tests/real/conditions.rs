@@ -149,7 +149,10 @@ fn the_advice_for_a_shard_that_can_never_elect_an_owner_restores_it() {
     let advice = nodes[0].run(&["status", "--db"]).assert(0, &["from the best remaining copy"]);
     assert!(!advice.contains("election") && !advice.contains("server remove"), "{advice}");
 
-    nodes[0].run(&suggested(&advice, "db recover")).assert(0, &["the copy on n1"]);
+    let mut command = suggested(&advice, "db recover");
+    nodes[0].run(&command).assert(2, &["the copy on n1", "again with: --unsafe"]);
+    command.push("--unsafe");
+    nodes[0].run(&command).assert(0, &["recovered d/main"]);
     execute(&nodes[4], "d", "UPDATE t SET id = 2 WHERE id = 1");
     await_rows(&nodes, "d", "SELECT id FROM t", &json!([[2]]), SETTLE_TIMEOUT);
     await_healthy(&nodes);
