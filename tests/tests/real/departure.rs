@@ -51,14 +51,20 @@ fn killed_static_server_is_away_and_remains_a_voter() {
 fn dynamic_cluster_shrinks_to_one_server_and_keeps_its_quorum() {
     let lab = Lab::loopback();
     let mut nodes = start_dynamic_cluster(&lab, 3);
+    // A server loses its vote a few log entries after its removal.
+    let await_voters = |nodes: &[Node], count| {
+        eventually("the killed server is no voter", SETTLE_TIMEOUT, || {
+            let view = lab.await_cluster(nodes);
+            let voters = view.quorum.voters;
+            if voters == count { Ok(view) } else { Err(format!("{voters} voters")) }
+        })
+    };
     take_node(&mut nodes, "n3").kill();
-    let view = lab.await_cluster(&nodes);
-    assert_eq!(view.quorum.voters, 2, "the killed server must no longer be a voter");
+    let view = await_voters(&nodes, 2);
     let tie_breaker = view.tie_breaker().expect("two voters have a tie-breaker").to_owned();
     let other = if tie_breaker == "n1" { "n2" } else { "n1" };
     take_node(&mut nodes, other).kill();
-    let view = lab.await_cluster(&nodes);
-    assert_eq!((view.quorum.voters, view.quorum.needed), (1, 1));
+    assert_eq!(await_voters(&nodes, 1).quorum.needed, 1);
     let (code, output) = nodes[0].run(&["server", "set-static", &tie_breaker]);
     assert_eq!(code, 0, "the last server must still commit changes: {output}");
 }
