@@ -161,7 +161,7 @@ fn check_log(
     Ok(*leader)
 }
 
-/// Returns the voters.
+/// Returns the masters.
 fn check_shard(
     observation: &Observation<'_>,
     servers: &[RunningServer<'_>],
@@ -173,17 +173,23 @@ fn check_shard(
         return Err(format!("{log:?} ({}/{}) has not started", shard.database_name, shard.name));
     };
     super::placement::misplacement(shard).map_or(Ok(()), Err)?;
-    let members = shard.servers().map(|(id, _)| id).collect();
+    let members = BTreeSet::from_iter(shard.servers().map(|(id, _)| id));
     let eligible = masters(config, log).unwrap_or_default();
     let masters = BTreeSet::from_iter(shard.masters().map(|(id, _)| id));
     require!(
         masters.is_subset(&eligible) && masters.len() == wanted_voters(shard).min(eligible.len()),
         "{log:?} is placed on the masters {eligible:?}, but {masters:?} are to vote"
     );
-    check_log(ledger, config, servers, (&members, &masters), health)?;
+    let mut voters = masters.clone();
+    if super::placement::awaits_server_in_zone(shard) {
+        let committed = ledger.commit_membership.iter().flat_map(|it| &it.incoming.voters);
+        voters.extend(committed.filter(|id| config.servers.contains_key(id)));
+    }
+    check_log(ledger, config, servers, (&(&members | &voters), &voters), health)?;
     for server @ RunningServer { host, directory, .. } in servers {
         health.probes.push((*host, config.cluster, log));
-        if !members.contains(&server.id()) {
+        let is_placed = members.contains(&server.id());
+        if !is_placed && !voters.contains(&server.id()) {
             let files = directory.volume.generations(log);
             require!(
                 // A node leaves files alone if damage has erased its records of them.
@@ -196,7 +202,7 @@ fn check_shard(
         let standing = directory.durable.logs.get(&log).map(|it| it.trust.standing);
         let state = (status, standing, directory.has_intact_copy(log));
         require!(
-            state == (Some(&CopyStatus::Online), Some(Standing::Sound), Some(true)),
+            state == (is_placed.then_some(&CopyStatus::Online), Some(Standing::Sound), Some(true)),
             "the copy of {log:?} on host {host} has the status, standing and integrity {state:?}"
         );
         let (actual, expected) = (directory.live_copy(log), &ledger.content.last);

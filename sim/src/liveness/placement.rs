@@ -3,16 +3,28 @@
 use quorate_core::NodeId;
 use quorate_core::configuration::{PlacementEntry, Role, Server, ServerStatus, ShardRef};
 
+/// Whether the shard's move into the zone in which it commits has to wait for a further server there.
+///
+/// A voter gives way only to another voter. If the zone loses a server during the move, and has fewer than
+/// three left, a former voter must stay. The cluster then has to report `too_few_voters`.
+pub(super) fn awaits_server_in_zone(shard: ShardRef<'_>) -> bool {
+    let settings = &shard.database.settings;
+    let servers = shard.config.servers.values();
+    let at_home = servers.filter(|it| is_eligible(shard, it) && settings.is_at_home(it));
+    settings.commits_in_zone && at_home.count() < 3
+}
+
+fn is_eligible(shard: ShardRef<'_>, server: &Server) -> bool {
+    server.status == ServerStatus::Online
+        && !server.is_leaving
+        && shard.database.configured_role(server) == Role::Master
+}
+
 /// Describes what the cluster should still change about a shard that has a number of copies.
 pub(super) fn misplacement(shard: ShardRef<'_>) -> Option<String> {
     let (config, settings, log) = (shard.config, &shard.database.settings, shard.shard.log);
     let wanted = shard.wanted_copies()?;
-    let is_eligible = |server: &Server| {
-        server.status == ServerStatus::Online
-            && !server.is_leaving
-            && shard.database.configured_role(server) == Role::Master
-    };
-    let eligible = config.servers.iter().filter(|(_, server)| is_eligible(server));
+    let eligible = config.servers.iter().filter(|(_, server)| is_eligible(shard, server));
     let (holders, others): (Vec<_>, Vec<_>) =
         eligible.partition(|(node, _)| shard.shard.copies.contains_key(node));
     let is_movable = |node: NodeId| shard.shard.placements.contains(&PlacementEntry::Joined(node));
@@ -34,7 +46,10 @@ pub(super) fn misplacement(shard: ShardRef<'_>) -> Option<String> {
     {
         return Some(format!("{log:?} keeps its copy on the lost server {}", server.name));
     }
-    if shard.shard.is_moving && shard.shard.copies.values().all(|status| status.is_complete()) {
+    if shard.shard.is_moving
+        && !awaits_server_in_zone(shard)
+        && shard.shard.copies.values().all(|status| status.is_complete())
+    {
         return Some(format!("the move of {log:?} has not been reported as ended"));
     }
     let load =
