@@ -70,6 +70,26 @@ fn voters_of_a_zone_do_not_give_way_to_copies_that_cannot_vote() {
 }
 
 #[test]
+fn move_into_a_zone_that_loses_a_server_waits_for_another() {
+    let mut world = zoned("pppprrrr", 7);
+    let at_home = |zone: &str| Settings { zone: Some(zone.into()), ..copies(3) };
+    let log = filled(&mut world, &at_home("r"));
+    let has_copy = |at: &usize| status_on(&world, 0, log, world.id(*at)).is_some();
+    let holder = (4..7).find(has_copy).unwrap();
+    let lost = (4..7).rfind(|at| !has_copy(at)).unwrap();
+    world.kill(lost);
+    world.run(SECOND * 2);
+    configure(&mut world, 0, Settings { commits_in_zone: true, ..at_home("r") });
+    world.run(SECOND * 20);
+    assert_eq!(voters(&world, holder, log).len(), 3);
+    assert!(has_condition(&world, 0, "too_few_voters"));
+    assert_done(&write(&mut world, 0, insert(10)));
+    join(&mut world, 7);
+    let wanted = (4..8).filter(|at| *at != lost).map(|at| world.id(at)).collect();
+    world.wait(SECOND * 15, |w| voters(w, holder, log) == wanted);
+}
+
+#[test]
 fn shard_survives_the_loss_of_a_zone_at_every_moment_of_a_move() {
     let mut world = zoned("abca", 3);
     let log = filled(&mut world, &copies(3));
@@ -200,17 +220,23 @@ fn server_that_has_just_failed_does_not_become_the_tie_breaker() {
     assert_done(&write(&mut world, owner, insert(10)));
 }
 
-#[test]
-fn new_shard_starts_again_if_its_tie_breaker_had_just_lost_its_disk() {
-    reaches!(ShardRestarted);
-    let mut world = zoned("aaa", 3);
-    let at = coordinator(&world, 0);
+/// Creates a database on the coordinator and on a server that has just been killed, and returns the two.
+fn create_with_lost_voter(world: &mut World) -> (usize, usize) {
+    let at = coordinator(world, 0);
     let lost = (at + 1) % 3;
     let names = [lost, at].map(|at| format!("n{at}"));
     world.kill(lost);
     let rules = DatabaseRules { settings: places(&[&names[0], &names[1]]), ..Default::default() };
-    change(&mut world, at, create_demo(rules));
-    world.launch(&names[0], Defaults::default());
+    change(world, at, create_demo(rules));
+    (at, lost)
+}
+
+#[test]
+fn new_shard_starts_again_if_its_tie_breaker_had_just_lost_its_disk() {
+    reaches!(ShardRestarted);
+    let mut world = zoned("aaa", 3);
+    let (at, lost) = create_with_lost_voter(&mut world);
+    world.launch(&format!("n{lost}"), Defaults::default());
     world.run(SECOND * 15);
     assert_done(&write(&mut world, at, sql(TABLE, &[])));
 }
@@ -237,12 +263,7 @@ fn shard_that_has_not_started_does_not_prevent_the_removal_of_its_lost_voter() {
 #[test]
 fn new_shard_starts_again_without_a_dynamic_voter_that_had_just_failed() {
     let mut world = cluster(3, &dynamic());
-    let at = coordinator(&world, 0);
-    let lost = (at + 1) % 3;
-    let names = [lost, at].map(|at| format!("n{at}"));
-    world.kill(lost);
-    let rules = DatabaseRules { settings: places(&[&names[0], &names[1]]), ..Default::default() };
-    change(&mut world, at, create_demo(rules));
+    let (at, _) = create_with_lost_voter(&mut world);
     world.run(SECOND * 15);
     assert_done(&write(&mut world, at, sql(TABLE, &[])));
 }
