@@ -320,6 +320,8 @@ pub fn check_converged(nodes: &[&Node]) -> Result<View, String> {
             && view.with_status("ONLINE") == expected
             && view.servers.len() == expected.len()
             && view.servers.iter().all(|s| s.voter || s.role == "replica")
+            // A removed server leaves the list before it loses its vote.
+            && view.servers.iter().filter(|s| s.voter).count() == view.quorum.voters as usize
             && view.no_quorum.is_none()
             && !view.quorum.joint
             && view.coordinator.is_some()
