@@ -90,6 +90,20 @@ fn move_into_a_zone_that_loses_a_server_waits_for_another() {
 }
 
 #[test]
+fn former_voters_serve_all_servers_while_their_successors_are_down() {
+    let mut world = zoned("pppprrr", 7);
+    let listed = places(&["n0", "n1", "n2", "n4", "n5", "n6"]);
+    let in_zone =
+        |zone: &str| Settings { commits_in_zone: true, zone: Some(zone.into()), ..listed.clone() };
+    filled(&mut world, &in_zone("p"));
+    (4..7).for_each(|at| world.kill(at));
+    world.run(SECOND * 2);
+    configure(&mut world, 0, in_zone("r"));
+    world.run(SECOND * 10);
+    assert_done(&write(&mut world, 3, insert(10)));
+}
+
+#[test]
 fn shard_survives_the_loss_of_a_zone_at_every_moment_of_a_move() {
     let mut world = zoned("abca", 3);
     let log = filled(&mut world, &copies(3));

@@ -2,6 +2,7 @@
 
 use super::{PendingSql, SqlLocation, SqlRequester, is_online};
 use crate::configuration::Ailment;
+use crate::configuration::Role;
 use crate::ids::{LinkId, NodeId};
 use crate::node::context::Context;
 use crate::sql::Consistency;
@@ -59,14 +60,16 @@ impl PendingSql {
         }
         let owner = self.owner_hint.or(cx.shards.leader(self.log)).filter(|node| *node != cx.id());
         // A master with an unusable copy may still be the leader, and can report the problem.
-        // A shard has none while it moves to another zone.
-        let has_masters = shard.masters().next().is_some();
-        let others = || shard.servers().filter(move |_| !has_masters);
-        let masters = || shard.masters().chain(others()).map(|(node, _)| node);
+        let masters = || shard.masters().map(|(node, _)| node);
+        // A copy keeps its vote until a master has taken it over, so the others may have a quorum without any.
+        let others =
+            shard.servers().filter(|(_, it)| shard.database.configured_role(it) == Role::Master);
         // An owner that this node does not hear is probably one that only a relay reaches.
         let guess = || {
             let relayed = masters().find_map(|node| Route::relayed(cx, node));
-            let mut nodes = Vec::from_iter(shard.candidates().into_iter().chain(masters()));
+            let mut nodes = Vec::from_iter(
+                shard.candidates().into_iter().chain(masters()).chain(others.map(|(node, _)| node)),
+            );
             nodes.sort_by_key(|node| self.wrong_guesses.iter().position(|it| it == node));
             relayed.or_else(|| Route::first_of(cx, nodes.into_iter()))
         };
