@@ -56,7 +56,12 @@ const PATCHES: &[(&str, &str)] = &[
     // Test: `authorizer_is_asked_about_every_table_of_a_query`.
     (
         "if( pItem->colUsed==0 && pItem->zName!=0 ){",
-        "if( pItem->colUsed && pItem->zName ) sqlite3AuthCheck(pParse, SQLITE_READ, pItem->zName, \"\", 0); ",
+        "if( pItem->colUsed && pItem->zName ){
+           QuorateApplication *pApp = quorateApp;
+           quorateApp = 0; /* An application's authorizer gets only SQLite's calls. */
+           sqlite3AuthCheck(pParse, SQLITE_READ, pItem->zName, \"\", 0);
+           quorateApp = pApp;
+         }",
     ),
     // The C library chooses its math functions by the processor, and their last bits differ. The
     // definitions also reach FTS5's `bm25`. `sqrt`, `fmod` and rounding have only one valid result.
@@ -364,6 +369,90 @@ const PATCHES: &[(&str, &str)] = &[
         "sqlite3OsFileControlHint(
            sqlite3PagerFile(sqlite3BtreePager(db->aDb[0].pBt)), QUORATE_RANDOM_ROWID, &v);
         ",
+    ),
+    // An application's functions, which belong to the statement that uses them.
+    // Test: `function_takes_precedence_for_its_own_client_only`.
+    ("SubProgram *pProgram;   /* Linked list of all sub", "FuncDef *pQuorateFunctions; "),
+    ("/************** End of vdbeInt.h ", include_str!("src/application.h")),
+    (
+        "if( pBest && (pBest->xSFunc || createFlag) ){",
+        "if( !createFlag ) pBest = quorateFindFunction(db, zName, nArg, pBest); ",
+    ),
+    (
+        "if( p->zSql ) sqlite3DbNNFreeNN(db, p->zSql);",
+        "{
+           FuncDef *pDef, *pNextDef;
+           for(pDef=p->pQuorateFunctions; pDef; pDef=pNextDef){
+             pNextDef = pDef->pNext;
+             sqlite3DbNNFreeNN(db, pDef);
+           }
+         }",
+    ),
+    // Test: `aggregate_gets_each_complete_group`.
+    (
+        "rc = sqlite3VdbeMemFinalize(pMem, pOp->p4.pFunc);",
+        "quorateIsFinalWanted = 1;
+         rc = sqlite3VdbeMemFinalize(pMem, pOp->p4.pFunc);
+         quorateIsFinalWanted = 0;
+         if( 0 ) ",
+    ),
+    // They cannot enter the schema, and an index of the server's function does not hold their results.
+    // Test: `function_never_meets_an_index_a_generated_column_or_a_check`.
+    (
+        "is_agg = pDef->xFinalize!=0;",
+        "if( (pNC->ncFlags & NC_SelfRef) && !quorateIsOwn(pDef) ){
+           quorateUses(pParse->db, QUORATE_SCHEMA_FUNCTION, zId);
+         }",
+    ),
+    (
+        "if( pA->op==TK_FUNCTION || pA->op==TK_AGG_FUNCTION ){",
+        "if( pA->op==TK_FUNCTION && ((pA->op2|pB->op2) & NC_SelfRef)
+          && quorateIsReplaced(pA->u.zToken) ) return 2;",
+    ),
+    (
+        "if( pParse->nested ) return;\n  if( pParse->nErr ){",
+        "if( quorateIsCompiling(db) && quorateApp->isRefused && !pParse->nested ){
+           sqlite3ErrorMsg(pParse, \"refused\");
+         }",
+    ),
+    // Test: `collation_or_module_of_the_application_is_refused_by_name`.
+    ("pColl = findCollSeqEntry(db, zName, create);", "quorateUses(db, QUORATE_COLLATION, zName); "),
+    (
+        "if( sqlite3GetVTable(db, pTab) ){\n    return SQLITE_OK;",
+        "quorateUses(db, QUORATE_MODULE, pTab->u.vtab.azArg[0]); ",
+    ),
+    // A placeholder must not roll the transaction back. In a NOT NULL column it only skips its row, or each
+    // row would need a pass of its own.
+    // Test: `placeholder_ends_neither_the_transaction_nor_the_pass`.
+    (
+        "closeAllCursors(p);\n  checkActiveVdbeCnt(db);",
+        "if( p->errorAction==OE_Rollback && quorateApp && quorateApp->hasPlaceholders ){
+           p->errorAction = OE_Abort;
+         }",
+    ),
+    (
+        "sqlite3VdbeAddOp3(v, OP_HaltIfNull, SQLITE_CONSTRAINT_NOTNULL,",
+        "if( sqlite3ParseToplevel(pParse)->pVdbe->pQuorateFunctions ){
+           sqlite3VdbeAddOp2(v, OP_IsNull, iReg, ignoreDest);
+           sqlite3VdbeChangeP5(v, QUORATE_IF_PLACEHOLDERS);
+         }",
+    ),
+    (
+        "pIn1 = &aMem[pOp->p1];\n  VdbeBranchTaken( (pIn1->flags & MEM_Null)!=0, 2);",
+        "if( pOp->p5==QUORATE_IF_PLACEHOLDERS && !(quorateApp && quorateApp->hasPlaceholders) ) break;",
+    ),
+    // Test: `statement_needs_only_the_actions_that_were_authorized`.
+    (
+        "rc = db->xAuth(db->pAuthArg, SQLITE_READ,",
+        "if( quorateIsCompiling(db) ){
+           quorateApp->xAction(SQLITE_READ, zTab, zCol, zDb, pParse->zAuthContext);
+         }",
+    ),
+    (
+        "rc = db->xAuth(db->pAuthArg,code,",
+        "if( quorateIsCompiling(db) ){
+           quorateApp->xAction(code, zArg1, zArg2, zArg3, pParse->zAuthContext);
+         }",
     ),
 ];
 

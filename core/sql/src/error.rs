@@ -4,6 +4,7 @@ use quorate_raft::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::application::MissingCalls;
 use super::ids::Position;
 use super::suspects::ServerProcess;
 
@@ -51,6 +52,8 @@ pub struct SqlError {
     pub statement: usize,
     /// The start of the SQL text that could not be compiled, if SQLite has located the error.
     pub near: Option<Box<str>>,
+    /// Set if the statement has only lacked results of the [application's](crate::application) functions.
+    pub missing: Option<Box<MissingCalls>>,
 }
 
 impl SqlError {
@@ -61,7 +64,14 @@ impl SqlError {
 
     /// An error of the first statement of a request.
     pub fn new(kind: SqlErrorKind, code: i32, message: impl Into<String>) -> Self {
-        Self { kind, code, message: message.into(), statement: 0, near: None }
+        Self { kind, code, message: message.into(), statement: 0, near: None, missing: None }
+    }
+
+    /// The error for a pass that needs the results of these calls.
+    #[must_use]
+    pub fn unanswered(calls: MissingCalls) -> Self {
+        let message = "the statement needs results of the program's functions";
+        Self { missing: Some(Box::new(calls)), ..Self::new(SqlErrorKind::Unsupported, 0, message) }
     }
 
     /// The error for a transaction whose step with the index `step` would now have another result.

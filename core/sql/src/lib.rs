@@ -8,6 +8,7 @@
 //! a cluster only by its [`Layout`](client::Layout).
 #![forbid(unsafe_code)]
 
+pub mod application;
 pub mod client;
 pub mod connection;
 pub mod copy_report;
@@ -43,4 +44,4 @@ pub use response::{Outcome, Reply, Response};
 pub use spool::handle::{SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
 pub use state::{ConnectionState, StateChange};
 pub use suspects::{ServerProcess, Suspects};
-pub use value::{Column, Description, Rows, Statement, Statements, Value};
+pub use value::{Column, ColumnOrigin, Description, Rows, Statement, Statements, Value};

@@ -13,3 +13,8 @@ pub const PROGRESS_GRACE: Duration = Duration::from_secs(10);
 pub const STATEMENT_TIME_MS: u64 = 10_000;
 /// How long a shard keeps an unused session by default.
 pub const SESSION_TIME_TO_LIVE: Duration = Duration::from_secs(600);
+
+/// The [run-time limits](https://www.sqlite.org/c3ref/c_limit_attached.html) of the connection that runs a
+/// client's writes, by SQLite's numbers.
+pub const SQLITE_LIMITS: [i32; 12] =
+    [1_000_000_000, 1_000_000_000, 2000, 1000, 500, 250_000_000, 1000, 0, 2048, 32_766, 1000, 0];

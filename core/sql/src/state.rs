@@ -4,8 +4,12 @@
 //! servers. A client that acts as one connection therefore keeps the [`ConnectionState`] itself,
 //! sends it with each request and gets a [`StateChange`] back.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+
+use crate::application::Application;
 
 /// The state that SQLite keeps per connection and that statements can observe.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -22,6 +26,8 @@ pub struct ConnectionState {
     pub foreign_keys: Option<bool>,
     /// The committed temporary objects and their rows, encoded by the engine. Empty if none exist.
     pub temp: Bytes,
+    /// The functions and options of the client's application, if it has any.
+    pub application: Option<Arc<Application>>,
 }
 
 /// What a request has done to the [`ConnectionState`] that it was sent with, even if it failed.

@@ -9,6 +9,7 @@ use super::classify::StatementKind;
 use super::state::ConnectionState;
 use super::suspects::Suspects;
 use crate::SpooledRows;
+use crate::application::{Action, Callbacks};
 
 /// A SQL parameter or column value.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -51,6 +52,8 @@ pub struct Statement {
     pub named: Vec<(String, Value)>,
     /// Compile the statement without running it, and return its columns and [`Description`].
     pub describe: bool,
+    /// The results of the application's functions and authorizer, if there are any.
+    pub callbacks: Option<Arc<Callbacks>>,
 }
 
 impl Statement {
@@ -83,7 +86,8 @@ impl Statement {
     pub fn bytes(&self) -> usize {
         let named = self.named.iter().map(|(name, value)| name.len() + value.bytes());
         let args = self.args.iter().map(Value::bytes);
-        size_of::<Self>() + self.sql.len() + args.chain(named).sum::<usize>()
+        let callbacks = self.callbacks.as_ref().map_or(0, |it| it.bytes());
+        size_of::<Self>() + self.sql.len() + callbacks + args.chain(named).sum::<usize>()
     }
 }
 
@@ -169,8 +173,11 @@ impl Statements {
     /// Approximate memory size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let temp = self.state.as_ref().map_or(0, |state| state.temp.len());
-        temp + self.statements.iter().map(Statement::bytes).sum::<usize>()
+        let state = self
+            .state
+            .as_ref()
+            .map_or(0, |it| it.temp.len() + it.application.as_ref().map_or(0, |it| it.bytes()));
+        state + self.statements.iter().map(Statement::bytes).sum::<usize>()
     }
 }
 
@@ -192,7 +199,14 @@ pub struct Description {
     pub is_explain: bool,
     /// Whether running it would change the database.
     pub writes: bool,
+    /// The origin of each result column; `None` for an expression.
+    pub origins: Vec<Option<ColumnOrigin>>,
+    /// The calls of the application's authorizer, if it [has one](Callbacks::authorized).
+    pub actions: Vec<Action>,
 }
+
+/// The names of the database, the table and the column from which a result column comes.
+pub type ColumnOrigin = [String; 3];
 
 /// The result of one statement.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]

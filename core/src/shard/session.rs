@@ -374,7 +374,9 @@ fn encode_truncated(outcome: &Outcome) -> Bytes {
     match outcome.error() {
         None => Bytes::new(),
         Some(error) => {
-            encode(&Err(SqlError { message: String::new(), near: None, ..error.clone() }).into())
+            // Without its calls, a pass that lacks answers is simply sent again.
+            let missing = error.missing.as_ref().map(|_| Box::default());
+            encode(&Err(SqlError { message: String::new(), near: None, missing, ..*error }).into())
         }
     }
 }

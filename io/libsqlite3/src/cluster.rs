@@ -127,7 +127,6 @@ impl Database {
                     () = tick.notified() => None,
                 }
             });
-            // Outside the runtime, because the application's handler may use another connection.
             if output.is_some() || should_stop() {
                 return output;
             }

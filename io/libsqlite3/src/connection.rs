@@ -1,33 +1,52 @@
 //! Describes and runs the statements of one connection.
 
+use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{mem, vec};
 
 use futures_util::FutureExt as _;
 use quorate_client::spool::RowAssembler;
-use quorate_sql::connection::Connection;
+use quorate_sql::application::{Callbacks, Feature};
+use quorate_sql::connection::{Connection, ConnectionError};
 use quorate_sql::lexer::{Token, lexemes};
-use quorate_sql::{BeginMode, Rows, Statement, StatementKind, Value};
+use quorate_sql::{BeginMode, Description, Rows, Statement, StatementKind, Value};
 
+use crate::authorization::control_action;
 use crate::cluster::Database;
 use crate::error::{Error, Result, code};
+use crate::ffi::system::StmtPtr;
+use crate::functions::Additions;
 use crate::lock;
 use crate::pointer_file::PointerFile;
-use crate::shape::Shape;
+use crate::shape::{Label, Shape};
+use crate::special::{Settings, Special};
 use crate::text::Text;
-use crate::transport::{BusyPolicy, Link};
+use crate::transport::Link;
+
+/// The outcome of sending a statement once.
+pub(crate) type Attempt = std::result::Result<Rows, ConnectionError>;
 
 /// A prepared statement.
 pub(crate) struct Prepared {
     pub(crate) sql: Text,
     pub(crate) shape: Arc<Shape>,
+    /// The shapes that it has had since its columns last changed. The program may still hold their texts.
+    former: Vec<Arc<Shape>>,
     kind: StatementKind,
+    special: Option<Special>,
     /// Whether `shape` comes from the cache, so that a change of the schema may have outdated it.
     is_unconfirmed: bool,
+    /// The same for the origins of its columns, which a result does not confirm.
+    has_unconfirmed_origins: bool,
 }
 
 impl Prepared {
+    /// The text that is sent to the server.
+    pub(crate) fn remote_sql(&self) -> &str {
+        self.special.as_ref().map_or(self.sql.as_str(), Special::query)
+    }
+
     /// See `sqlite3_stmt_readonly`.
     pub(crate) fn is_read_only(&self) -> bool {
         !self.shape.description.writes
@@ -51,6 +70,10 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
+    pub(crate) fn collect(mut self, link: &Link) -> Result<Vec<Vec<Value>>> {
+        std::iter::from_fn(|| self.next(link).transpose()).collect()
+    }
+
     pub(crate) fn next(&mut self, link: &Link) -> Result<Option<Vec<Value>>> {
         match &mut self.spooled {
             None => Ok(self.inline.next()),
@@ -72,13 +95,38 @@ impl Drop for Cursor {
     }
 }
 
+/// A statement that has paused for the progress handler. It runs on a copy of the connection, which replaces
+/// the original when it ends.
+struct InFlight {
+    owner: StmtPtr,
+    stop: Arc<AtomicBool>,
+    future: Pin<Box<dyn Future<Output = Completion> + Send>>,
+}
+
+type Completion = (Connection, Link, Attempt);
+
+/// The most that the open transaction has done.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Access {
+    Nothing,
+    Read,
+    Write,
+    /// Other connections do not see its schema.
+    SchemaChange,
+}
+
 /// A connection to a database of a cluster. Dropping it rolls its transaction back.
 pub(crate) struct RemoteConnection {
     pub(crate) file: PointerFile,
     pub(crate) link: Link,
     pub(crate) sql: Connection,
-    /// Whether the open transaction has changed the schema, which other connections do not see.
-    has_private_schema: bool,
+    pub(crate) settings: Settings,
+    additions: Additions,
+    /// Whether `sql` has yet to be told of a change in `additions`.
+    has_new_additions: bool,
+    access: Access,
+    writes: u64,
+    in_flight: Option<InFlight>,
 }
 
 impl RemoteConnection {
@@ -86,127 +134,319 @@ impl RemoteConnection {
         let link = Link::new(Database::open(file.read()?)?, file.is_read_only);
         let mut sql = Connection::default();
         sql.set_sees_autocommit(true);
-        Ok(Self { file, link, sql, has_private_schema: false })
+        // As on a file, whatever the database's default for libSQL's drivers.
+        sql.set_foreign_keys(false);
+        let (settings, additions, has_new_additions, writes, in_flight) = Default::default();
+        Ok(Self {
+            file,
+            link,
+            sql,
+            settings,
+            additions,
+            has_new_additions,
+            access: Access::Nothing,
+            writes,
+            in_flight,
+        })
     }
 
-    pub(crate) fn prepare(&mut self, sql: &str) -> Result<Prepared> {
+    pub(crate) fn additions(&self) -> &Additions {
+        &self.additions
+    }
+
+    pub(crate) fn additions_mut(&mut self) -> &mut Additions {
+        self.has_new_additions = true;
+        &mut self.additions
+    }
+
+    /// A number that grows whenever this connection may have changed data, or undone a change.
+    pub(crate) fn writes(&self) -> u64 {
+        self.writes
+    }
+
+    pub(crate) fn has_uncommitted_writes(&self) -> bool {
+        self.access >= Access::Write
+    }
+
+    /// See `sqlite3_txn_state`.
+    pub(crate) fn transaction_state(&self) -> i32 {
+        self.access.min(Access::Write) as i32
+    }
+
+    /// Whether the last error has left the transaction, or the lack of one, as it was.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.sql.in_transaction() || self.sql.is_autocommit()
+    }
+
+    pub(crate) fn is_in_flight(&self, statement: StmtPtr) -> bool {
+        self.in_flight.as_ref().is_some_and(|it| it.owner == statement)
+    }
+
+    /// Gets ready for a request.
+    fn settle(&mut self) -> Result<()> {
+        self.interrupt(None);
+        let target = &self.link.database()?.target;
+        if self.has_new_additions {
+            self.sql
+                .set_application(self.additions.application(&target.prefer_server)?.map(Arc::new));
+            self.has_new_additions = false;
+        }
+        Ok(())
+    }
+
+    /// Interrupts the request of `statement`, or of any, whose progress handler has not returned.
+    pub(crate) fn interrupt(&mut self, statement: Option<StmtPtr>) {
+        if let Some(owner) = self.in_flight.as_ref().map(|it| statement.unwrap_or(it.owner)) {
+            while let Ok(None) = self.resume(owner, true) {}
+        }
+    }
+
+    pub(crate) fn prepare(&mut self, sql: &str, needs_actions: bool) -> Result<Prepared> {
+        self.settle()?;
+        let special = Special::parse(sql, &self.settings)?;
         let cached = lock(&self.link.database()?.shapes).get(sql);
-        let cached = cached.filter(|_| self.shares_schema());
+        let cached = cached.filter(|shape| {
+            self.shares_schema()
+                && shape.application == self.sql.state().application
+                && (shape.has_actions || !needs_actions)
+        });
         let is_unconfirmed = cached.is_some();
-        let shape = cached.map_or_else(|| self.describe(sql), Ok)?;
-        Ok(Prepared { sql: Text::new(sql), shape, kind: StatementKind::of(sql), is_unconfirmed })
+        let shape =
+            cached.map_or_else(|| self.describe(sql, special.as_ref(), needs_actions), Ok)?;
+        let (sql, kind) = (Text::new(sql), StatementKind::of(sql));
+        Ok(Prepared {
+            sql,
+            shape,
+            former: Vec::new(),
+            kind,
+            special,
+            is_unconfirmed,
+            has_unconfirmed_origins: is_unconfirmed,
+        })
     }
 
     fn shares_schema(&self) -> bool {
-        !self.has_private_schema && self.sql.state().temp.is_empty()
+        self.access < Access::SchemaChange && self.sql.state().temp.is_empty()
     }
 
-    fn describe(&mut self, sql: &str) -> Result<Arc<Shape>> {
+    fn describe(
+        &mut self,
+        sql: &str,
+        special: Option<&Special>,
+        needs_actions: bool,
+    ) -> Result<Arc<Shape>> {
+        self.settle()?;
         self.file.check_not_emptied()?;
-        let database = Arc::clone(self.link.database()?);
-        let rows = finish(self.sql.describe(&mut self.link, sql.to_owned()))?;
-        let shape = Shape::new(*rows.description.unwrap_or_default(), rows.columns);
+        let callbacks = needs_actions
+            .then(|| Arc::new(Callbacks { answers: None, authorized: Some(Vec::new()) }));
+        let request =
+            Statement { callbacks, ..Statement::new(special.map_or(sql, Special::query)) };
+        let Rows { description, mut columns, .. } =
+            finish(self.sql.describe(&mut self.link, request))?;
+        let mut description = *description.unwrap_or_default();
+        description.actions.extend(control_action(sql));
+        special.map(|it| it.describe(sql, &mut description, &mut columns)).transpose()?;
+        let shape =
+            Shape::new(description, columns, self.sql.state().application.clone(), needs_actions);
         if self.shares_schema() {
-            lock(&database.shapes).insert(sql, &shape);
+            lock(&self.link.database()?.shapes).insert(sql, &shape);
         }
         Ok(shape)
     }
 
-    /// Brings the columns up to date for an application that reads them before the first row. Only a
+    pub(crate) fn describe_again(
+        &mut self,
+        statement: &mut Prepared,
+        needs_actions: bool,
+    ) -> Result<()> {
+        let shape =
+            self.describe(statement.sql.as_str(), statement.special.as_ref(), needs_actions)?;
+        statement.former.push(mem::replace(&mut statement.shape, shape));
+        (statement.is_unconfirmed, statement.has_unconfirmed_origins) = (false, false);
+        Ok(())
+    }
+
+    /// Brings the columns up to date for an application that reads their `label` before the first row. Only a
     /// wildcard lets another process's migration change their number or order.
-    pub(crate) fn confirm_columns(&mut self, statement: &mut Prepared) {
-        if mem::take(&mut statement.is_unconfirmed)
-            && has_wildcard(statement.sql.as_str())
+    pub(crate) fn confirm_columns(&mut self, statement: &mut Prepared, label: Label) {
+        let is_stale = match label >= Label::Database {
+            true => mem::take(&mut statement.has_unconfirmed_origins),
+            false => {
+                mem::take(&mut statement.is_unconfirmed) && has_wildcard(statement.sql.as_str())
+            }
+        };
+        if is_stale && self.in_flight.is_none() {
             // Running the statement will report the error.
-            && let Ok(shape) = self.describe(statement.sql.as_str())
-        {
-            statement.shape = shape;
+            let _ = self.describe_again(statement, statement.shape.has_actions);
         }
     }
 
-    /// Runs a statement to its end.
-    pub(crate) fn run(&mut self, statement: &mut Prepared, args: Vec<Value>) -> Result<Cursor> {
-        let database = Arc::clone(self.link.database()?);
-        let request = Statement::with(statement.sql.as_str(), args);
-        let result = finish(self.sql.execute(&mut self.link, request)).map_err(Error::from);
-        self.has_private_schema |= statement.kind == StatementKind::Ddl;
+    /// Sends a statement. If it `pauses` for the progress handler of that handle, returns `None` while it is
+    /// in flight; see [`Self::resume`].
+    pub(crate) fn start(
+        &mut self,
+        request: Statement,
+        last_insert_rowid: i64,
+        pauses: Option<StmtPtr>,
+    ) -> Result<Option<Attempt>> {
+        self.settle()?;
+        self.sql.set_last_insert_rowid(last_insert_rowid);
+        let Some(owner) = pauses else {
+            return Ok(Some(finish(self.sql.execute(&mut self.link, request))));
+        };
+        let (mut sql, mut link, stop) = (self.sql.clone(), self.link.clone(), Arc::default());
+        link.pause = Some(Arc::clone(&stop));
+        let future = Box::pin(async move {
+            let attempt = sql.execute(&mut link, request).await;
+            (sql, link, attempt)
+        });
+        self.in_flight = Some(InFlight { owner, stop, future });
+        self.resume(owner, false)
+    }
+
+    /// Waits a little longer for the request of `owner`, or interrupts it.
+    pub(crate) fn resume(&mut self, owner: StmtPtr, should_stop: bool) -> Result<Option<Attempt>> {
+        let Some(running) = self.in_flight.as_mut().filter(|it| it.owner == owner) else {
+            let message = "outcome unknown: another statement has run during the progress handler of this one";
+            return Err(Error::new(code::IOERR, message));
+        };
+        running.stop.store(should_stop, Ordering::Relaxed);
+        let Some((sql, mut link, attempt)) = running.future.as_mut().now_or_never() else {
+            return Ok(None);
+        };
+        (link.pause, link.busy) = (None, self.link.busy);
+        (self.sql, self.link, self.in_flight) = (sql, link, None);
+        Ok(Some(attempt))
+    }
+
+    /// Takes the final outcome of a statement.
+    pub(crate) fn conclude(
+        &mut self,
+        statement: &mut Prepared,
+        attempt: Attempt,
+    ) -> Result<Cursor> {
+        let result = attempt.map_err(Error::from);
+        if let Some(special) = &statement.special {
+            let rows = special.run(statement.sql.as_str(), self, result?)?;
+            return Ok(Cursor { inline: rows.into_iter(), spooled: None });
+        }
+        let is_locked_out = result.as_ref().is_err_and(|error| error.code == code::BUSY);
+        self.record(statement.kind, !statement.is_read_only() && !is_locked_out);
         let is_outdated = match &result {
             Ok(rows) => rows.columns != statement.shape.columns,
             Err(error) => error.code == code::ERROR,
         };
-        if self.sql.is_autocommit() && mem::take(&mut self.has_private_schema)
-            || is_outdated
-                && !statement.kind.is_stateful()
-                && !statement.kind.controls_transaction()
-        {
-            lock(&database.shapes).clear();
+        if is_outdated && !statement.kind.is_stateful() && !statement.kind.controls_transaction() {
+            self.forget_shapes();
         }
-        let Rows { columns, mut rows, spooled, .. } = result?;
+        let mut rows = result?;
         statement.is_unconfirmed = false;
         if is_outdated {
-            statement.shape = Shape::new(statement.shape.description.clone(), columns);
+            let Shape { description, application, has_actions, .. } = &*statement.shape;
+            let description = Description { origins: Vec::new(), ..description.clone() };
+            statement.shape = Shape::new(
+                description,
+                mem::take(&mut rows.columns),
+                application.clone(),
+                *has_actions,
+            );
+            statement.has_unconfirmed_origins = true;
+            statement.former.clear();
         }
-        if statement.kind == StatementKind::Pragma
-            && let Some(Value::Integer(reply)) = rows.iter_mut().flatten().next()
+        Ok(self.cursor(rows))
+    }
+
+    /// Counts a statement that one of the program's functions has failed, as SQLite would.
+    pub(crate) fn count_failure(&mut self, statement: &Prepared) {
+        if !statement.is_read_only() && statement.kind != StatementKind::Ddl {
+            self.sql.set_changes(0, self.sql.state().total_changes);
+        }
+    }
+
+    /// Notes the effect of a statement on the open transaction.
+    fn record(&mut self, kind: StatementKind, writes: bool) {
+        let is_control = kind.controls_transaction() || kind == StatementKind::Savepoint;
+        self.writes += u64::from(writes || is_control && self.has_uncommitted_writes());
+        self.access = self.access.max(match kind {
+            StatementKind::Ddl => Access::SchemaChange,
+            _ if writes => Access::Write,
+            _ if is_control => Access::Nothing,
+            _ => Access::Read,
+        });
+        if self.sql.is_autocommit()
+            && mem::replace(&mut self.access, Access::Nothing) == Access::SchemaChange
         {
-            self.apply_busy_timeout(statement.sql.as_str(), reply);
+            self.forget_shapes();
         }
+    }
+
+    fn forget_shapes(&mut self) {
+        self.link.database().into_iter().for_each(|database| lock(&database.shapes).clear());
+    }
+
+    /// The rows of a result that has just arrived.
+    pub(crate) fn cursor(&self, Rows { rows, spooled, .. }: Rows) -> Cursor {
+        let database = self.link.last_database();
         let spooled = spooled.and_then(|rows| {
             let start = async { RowAssembler::new(&database.client.lease(rows.id), *rows) };
-            Some((Arc::clone(&database), database.wait_for(start, || false)?))
+            Some((Arc::clone(database), database.wait_for(start, || false)?))
         });
-        Ok(Cursor { inline: rows.into_iter(), spooled })
+        Cursor { inline: rows.into_iter(), spooled }
     }
 
-    /// Carries out `PRAGMA busy_timeout`, whose value the server only echoes.
-    fn apply_busy_timeout(&mut self, pragma: &str, reply: &mut i64) {
-        let words = lexemes(pragma);
-        let is_assignment = |token| matches!(token, Token::Other('=' | '('));
-        let name_end = words.iter().position(|it| is_assignment(it.token));
-        if !words[..name_end.unwrap_or(words.len())].iter().any(|it| it.token.is("busy_timeout")) {
-            return;
-        }
-        if name_end.is_some() {
-            self.set_busy_timeout(i32::try_from(*reply).unwrap_or(0));
-        }
-        *reply = match self.link.busy {
-            BusyPolicy::Timeout(timeout) => i64::try_from(timeout.as_millis()).unwrap_or(0),
-            BusyPolicy::Wait | BusyPolicy::Handler(_) => 0,
-        };
+    /// Runs a statement of the library's own. It calls no callback, and leaves the counters as they are.
+    pub(crate) fn query(&mut self, sql: &str, args: Vec<Value>) -> Result<Cursor> {
+        self.settle()?;
+        let (before, kind) = (self.sql.state().report(), StatementKind::of(sql));
+        let attempt = finish(self.sql.execute(&mut self.link, Statement::with(sql, args)));
+        self.sql.set_changes(before.changes, before.total_changes);
+        self.record(kind, kind.writes());
+        Ok(self.cursor(attempt?))
     }
 
-    pub(crate) fn set_busy_timeout(&mut self, milliseconds: i32) {
-        let milliseconds = u64::try_from(milliseconds).unwrap_or(0);
-        self.link.busy = BusyPolicy::Timeout(Duration::from_millis(milliseconds));
+    /// Like [`Self::query`], and fetches all rows.
+    pub(crate) fn rows(&mut self, sql: &str, args: Vec<Value>) -> Result<Vec<Vec<Value>>> {
+        self.query(sql, args)?.collect(&self.link)
+    }
+
+    pub(crate) fn roll_back(&mut self) {
+        self.interrupt(None);
+        finish(self.sql.roll_back(&mut self.link));
+        self.access = Access::Nothing;
     }
 
     /// Changes or reads an option of `sqlite3_db_config`, and returns its value. See
     /// <https://www.sqlite.org/c3ref/c_dbconfig_defensive.html>.
     pub(crate) fn configure(&mut self, option: i32, wanted: Option<bool>) -> Result<bool> {
-        let unsupported = || Error::unsupported(&format!("option {option} of sqlite3_db_config"));
-        let fixed =
-            |value: bool| if wanted == Some(!value) { Err(unsupported()) } else { Ok(value) };
-        let pragma = match option {
-            1002 => "foreign_keys",
-            1012 => "legacy_alter_table",
-            1017 => "trusted_schema",
-            1019 => "reverse_unordered_selects",
-            // Triggers, defensive mode, double-quoted strings, views and comments.
-            1003 | 1010 | 1013..=1015 | 1022 => return fixed(true),
-            _ => return fixed(false),
+        let value = match option {
+            1002 => self.switch("foreign_keys", wanted)?,
+            1012 => self.switch("legacy_alter_table", wanted)?,
+            1017 => self.switch("trusted_schema", wanted)?,
+            1019 => self.switch("reverse_unordered_selects", wanted)?,
+            1003 => self.additions_mut().configure(Feature::Triggers, wanted),
+            1013 => self.additions_mut().configure(Feature::QuotedStringsInDml, wanted),
+            1014 => self.additions_mut().configure(Feature::QuotedStringsInDdl, wanted),
+            1015 => self.additions_mut().configure(Feature::Views, wanted),
+            // Of the others, only defensive mode and comments are on.
+            _ => matches!(option, 1010 | 1022),
         };
-        let mut run = |sql: String| {
-            let mut statement = self.prepare(&sql)?;
-            self.run(&mut statement, Vec::new())?.next(&self.link)
-        };
-        wanted.map(|on| run(format!("PRAGMA {pragma} = {on}"))).transpose()?;
-        Ok(run(format!("PRAGMA {pragma}"))? == Some(vec![Value::Integer(1)]))
+        match wanted == Some(!value) {
+            true => Err(Error::unsupported(&format!(
+                "this change of option {option} of sqlite3_db_config"
+            ))),
+            false => Ok(value),
+        }
+    }
+
+    fn switch(&mut self, pragma: &str, wanted: Option<bool>) -> Result<bool> {
+        wanted.map(|on| self.query(&format!("PRAGMA {pragma} = {on}"), Vec::new())).transpose()?;
+        Ok(self.rows(&format!("PRAGMA {pragma}"), Vec::new())? == [[Value::Integer(1)]])
     }
 }
 
 impl Drop for RemoteConnection {
     fn drop(&mut self) {
-        finish(self.sql.roll_back(&mut self.link));
+        self.roll_back();
     }
 }
 

@@ -15,6 +15,7 @@ pub(crate) mod code {
     pub(crate) const IOERR: i32 = 10;
     pub(crate) const NOTFOUND: i32 = 12;
     pub(crate) const CANTOPEN: i32 = 14;
+    pub(crate) const SCHEMA: i32 = 17;
     pub(crate) const TOOBIG: i32 = 18;
     pub(crate) const MISUSE: i32 = 21;
     pub(crate) const AUTH: i32 = 23;
@@ -44,6 +45,10 @@ impl Error {
 
     pub(crate) fn interrupted() -> Self {
         Self::new(code::INTERRUPT, "interrupted")
+    }
+
+    pub(crate) fn in_doubt() -> Self {
+        Self::new(code::MISUSE, "a callback of an earlier call has not returned")
     }
 
     pub(crate) fn unsupported(feature: &str) -> Self {

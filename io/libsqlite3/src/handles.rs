@@ -9,20 +9,31 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use quorate_sql::Value;
 use quorate_sql::lexer::{Token, Tokens};
+use quorate_sql::limits::SQLITE_LIMITS;
 
+use crate::authorization::Authorization;
 use crate::connection::{Cursor, Prepared, RemoteConnection};
 use crate::error::{Error, Result, code};
-use crate::ffi::system::{Db, FileName, OUTCOME, Stmt, StmtPtr};
-use crate::shape::Shape;
+use crate::execution::{Context, Execution};
+use crate::ffi::callbacks::{Callback, Step, event};
+use crate::ffi::system::{
+    Db, FileName, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OUTCOME, Stmt, StmtPtr,
+};
+use crate::hooks::Hooks;
+use crate::shape::{Label, Shape};
 use crate::text;
 
 /// A remote connection with its statements.
 pub(crate) struct Handles {
     pub(crate) db: Db,
     pub(crate) remote: RemoteConnection,
+    pub(crate) hooks: Hooks,
+    /// The values of `sqlite3_limit`.
+    pub(crate) limits: [i32; SQLITE_LIMITS.len()],
     pub(crate) file_name: FileName,
     /// Whether `sqlite3_close_v2` waits for the statements to be finalized.
     pub(crate) is_closing: bool,
@@ -35,12 +46,27 @@ struct Statement {
     row: Option<Stmt>,
     /// Present while the statement is on a row.
     cursor: Option<Cursor>,
+    /// Present while it has paused for a callback.
+    execution: Option<Execution>,
+    authorization: Authorization,
+    /// The time of its first step, if it is being profiled.
+    started: Option<Instant>,
+    /// The addresses that the callback of `sqlite3_exec` gets.
+    exec_row: Vec<usize>,
 }
 
 impl Handles {
     pub(crate) fn new(db: Db, remote: RemoteConnection) -> Self {
         let file_name = FileName::new(&remote.file.path);
-        Self { db, remote, file_name, is_closing: false, statements: BTreeMap::new() }
+        Self {
+            db,
+            remote,
+            hooks: Hooks::default(),
+            limits: SQLITE_LIMITS,
+            file_name,
+            is_closing: false,
+            statements: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn has_statements(&self) -> bool {
@@ -51,7 +77,7 @@ impl Handles {
     fn check_interrupt(&self) -> Result<()> {
         let flag = &self.remote.link.interrupt;
         if flag.load(Ordering::Relaxed) {
-            if self.statements.values().any(|it| it.cursor.is_some()) {
+            if self.statements.values().any(|it| it.cursor.is_some() || it.execution.is_some()) {
                 return Err(Error::interrupted());
             }
             flag.store(false, Ordering::Relaxed);
@@ -66,38 +92,84 @@ impl Handles {
             return Ok(None);
         }
         self.check_interrupt()?;
-        let prepared = self.remote.prepare(sql)?;
+        if sql.len() > self.limits[LIMIT_SQL_LENGTH].unsigned_abs() as usize {
+            return Err(Error::new(code::TOOBIG, "string or blob too big"));
+        }
+        let prepared = self.remote.prepare(sql, self.hooks.authorizer.is_some())?;
         let names = prepared.shape.description.parameters.iter();
+        if names.len() > self.limits[LIMIT_VARIABLE_NUMBER].unsigned_abs() as usize {
+            return Err(Error::new(code::ERROR, "too many SQL variables"));
+        }
         let rows =
             String::from_iter(names.flat_map(|it| ["(", it.as_deref().unwrap_or("?"), "),"]));
         let stand_in = self.db.prepare(&format!("VALUES {rows}(NULL),({OUTCOME}())"))?;
         let id = stand_in.as_ptr();
-        self.statements.insert(id, Statement { prepared, stand_in, row: None, cursor: None });
+        let (row, cursor, execution, authorization, started, exec_row) = Default::default();
+        self.statements.insert(
+            id,
+            Statement {
+                prepared,
+                stand_in,
+                row,
+                cursor,
+                execution,
+                authorization,
+                started,
+                exec_row,
+            },
+        );
         Ok(Some(id))
     }
 
-    /// See `sqlite3_step`.
-    pub(crate) fn step(&mut self, id: StmtPtr) -> Option<i32> {
-        let may_run = self.check_interrupt();
-        let statement = self.statements.get_mut(&id)?;
-        let has_row = may_run.and_then(|()| statement.advance(&self.db, &mut self.remote));
-        if has_row == Ok(true) {
-            return Some(code::ROW);
-        }
-        statement.discard_rows();
-        Some(statement.stand_in.finish(has_row.map(drop)))
+    /// Has the authorizer check a new statement, and returns the result code. A refused one is finalized.
+    pub(crate) fn authorize(&mut self, id: StmtPtr, reply: Option<i32>) -> Option<Step<i32>> {
+        let Statement { authorization, prepared, .. } = self.statements.get_mut(&id)?;
+        Some(match authorization.advance((&mut self.remote, &self.hooks), prepared, reply) {
+            Ok(callback) => callback.map_or(Step::Done(code::OK), Step::Call),
+            Err(error) => {
+                self.statements.remove(&id);
+                Step::Done(self.db.report(Err(error)))
+            }
+        })
     }
 
-    /// See `sqlite3_reset`.
-    pub(crate) fn reset(&mut self, id: StmtPtr) -> Option<i32> {
+    /// See `sqlite3_step`. Ends with the result code, and the event to trace.
+    pub(crate) fn step(
+        &mut self,
+        id: StmtPtr,
+        reply: Option<i32>,
+    ) -> Option<Step<(i32, Option<Callback>)>> {
+        // A request that is in flight notices an interrupt itself, and knows what has become of it.
+        let may_run = if self.remote.is_in_flight(id) { Ok(()) } else { self.check_interrupt() };
         let statement = self.statements.get_mut(&id)?;
-        statement.discard_rows();
-        Some(statement.stand_in.reset())
+        let outcome = match may_run
+            .and_then(|()| statement.advance(&self.db, &mut self.remote, &self.hooks, reply))
+        {
+            Ok(Step::Call(callback)) => return Some(Step::Call(callback)),
+            Ok(Step::Done(true)) => {
+                return Some(Step::Done((code::ROW, self.hooks.trace(event::ROW, id.address()))));
+            }
+            outcome => outcome.map(drop),
+        };
+        let event = statement.stop(&mut self.remote, &self.hooks);
+        Some(Step::Done((statement.stand_in.finish(outcome), event)))
     }
 
-    /// Forgets a statement, and returns its stand-in for finalizing.
-    pub(crate) fn remove(&mut self, id: StmtPtr) -> Option<Stmt> {
-        self.statements.remove(&id).map(|it| it.stand_in)
+    /// Ends a statement's run before its stand-in is reset or finalized. Returns the event to trace.
+    pub(crate) fn stop(&mut self, id: StmtPtr) -> Option<Callback> {
+        self.statements.get_mut(&id)?.stop(&mut self.remote, &self.hooks)
+    }
+
+    /// Forgets a statement. The caller finalizes its stand-in, which calls the destructors of bound values.
+    pub(crate) fn release(&mut self, id: StmtPtr) -> Option<()> {
+        self.statements.remove(&id).map(|it| std::mem::forget(it.stand_in))
+    }
+
+    /// Keeps the addresses of a row's texts until the statement's next row, and returns their place.
+    pub(crate) fn keep_exec_row(&mut self, id: StmtPtr, row: Vec<usize>) -> Option<*mut usize> {
+        let kept = &mut self.statements.get_mut(&id)?.exec_row;
+        *kept = row;
+        Some(kept.as_mut_ptr())
     }
 
     pub(crate) fn prepared(&self, id: StmtPtr) -> Option<&Prepared> {
@@ -105,9 +177,9 @@ impl Handles {
     }
 
     /// The statement's current columns.
-    pub(crate) fn shape(&mut self, id: StmtPtr) -> Option<&Shape> {
+    pub(crate) fn shape(&mut self, id: StmtPtr, label: Label) -> Option<&Shape> {
         let prepared = &mut self.statements.get_mut(&id)?.prepared;
-        self.remote.confirm_columns(prepared);
+        self.remote.confirm_columns(prepared, label);
         Some(&prepared.shape)
     }
 
@@ -134,31 +206,57 @@ impl Handles {
 
 impl Statement {
     /// Runs the statement unless it has run, and moves to its next row. Returns whether there is one.
-    fn advance(&mut self, db: &Db, remote: &mut RemoteConnection) -> Result<bool> {
+    fn advance(
+        &mut self,
+        db: &Db,
+        remote: &mut RemoteConnection,
+        hooks: &Hooks,
+        reply: Option<i32>,
+    ) -> Result<Step<bool>> {
+        if self.execution.is_some() != reply.is_some() {
+            return Err(Error::in_doubt());
+        }
         let cursor = match &mut self.cursor {
             Some(cursor) => cursor,
             None => {
-                let count = self.prepared.shape.description.parameters.len();
-                let values = (0..=count).map(|_| self.stand_in.next_value());
-                let mut args = values.collect::<Result<Vec<Value>>>()?;
-                args.pop();
-                remote.sql.set_last_insert_rowid(db.last_insert_rowid());
-                let cursor = remote.run(&mut self.prepared, args);
-                db.set_last_insert_rowid(remote.sql.state().last_insert_rowid);
-                self.cursor.insert(cursor?)
+                let mut execution = self.execution.take().map_or_else(|| self.begin(hooks), Ok)?;
+                let Self { prepared, authorization, stand_in, .. } = self;
+                let mut cx =
+                    Context { id: stand_in.as_ptr(), db, remote, hooks, prepared, authorization };
+                match execution.advance(&mut cx, reply)? {
+                    Step::Done(cursor) => self.cursor.insert(cursor),
+                    Step::Call(callback) => {
+                        self.execution = Some(execution);
+                        return Ok(Step::Call(callback));
+                    }
+                }
             }
         };
-        let Some(values) = cursor.next(&remote.link)? else { return Ok(false) };
+        let Some(values) = cursor.next(&remote.link)? else { return Ok(Step::Done(false)) };
         let row = match self.row.take().filter(|row| row.width() == values.len()) {
             Some(row) => row,
             None => db.prepare(&format!("SELECT {}", vec!["?"; values.len()].join(",")))?,
         };
-        self.row.insert(row).restart_with(&values).map(|()| true)
+        self.row.insert(row).restart_with(&values).map(|()| Step::Done(true))
     }
 
-    fn discard_rows(&mut self) {
+    fn begin(&mut self, hooks: &Hooks) -> Result<Execution> {
+        self.started = hooks.is_profiling().then(Instant::now);
+        let count = self.prepared.shape.description.parameters.len();
+        let values = (0..=count).map(|_| self.stand_in.next_value());
+        let mut args = values.collect::<Result<Vec<Value>>>()?;
+        args.pop();
+        Ok(Execution::new(args))
+    }
+
+    fn stop(&mut self, remote: &mut RemoteConnection, hooks: &Hooks) -> Option<Callback> {
+        let id = self.stand_in.as_ptr();
+        if self.execution.take().is_some() {
+            remote.interrupt(Some(id));
+        }
         if let (Some(_), Some(row)) = (self.cursor.take(), &self.row) {
             row.reset();
         }
+        hooks.trace_end(id, &self.prepared.sql, self.started.take()?.elapsed())
     }
 }

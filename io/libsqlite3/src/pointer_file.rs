@@ -32,6 +32,9 @@ pub(crate) struct Target {
     pub(crate) options: Options,
     /// The directory in which a node on this machine offers its copy.
     pub(crate) local_reads: Option<PathBuf>,
+    /// The functions, collations and modules for which the server's version wins over the program's, in
+    /// lower case. `*` stands for all.
+    pub(crate) prefer_server: Vec<String>,
 }
 
 impl PointerFile {
@@ -82,7 +85,7 @@ impl PointerFile {
             return Err(format!("the file is too large; {EXPECTED}"));
         }
         let text = fs::read_to_string(&self.path).map_err(unreadable)?;
-        let (mut url, mut name, mut token_file, mut local_reads) = (None, None, None, None);
+        let [mut url, mut name, mut token_file, mut local_reads, mut prefer_server] = [None; 5];
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             let setting = line.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
             let (slot, value) = match setting {
@@ -91,10 +94,12 @@ impl PointerFile {
                 Some(("database", value)) => (&mut name, value),
                 Some(("token-file", value)) => (&mut token_file, value),
                 Some(("local-reads", value)) => (&mut local_reads, value),
+                Some(("prefer-server", value)) => (&mut prefer_server, value),
                 // The line may hold a token, so it is not quoted.
                 _ => {
                     return Err(format!(
-                        "line {number} must set `url`, `database`, `token-file` or `local-reads`"
+                        "line {number} must set `url`, `database`, `token-file`, `local-reads` or \
+                         `prefer-server`"
                     ));
                 }
             };
@@ -124,7 +129,9 @@ impl PointerFile {
         let local_reads = local_reads
             .filter(|_| shard.as_deref().is_none_or(|name| name == "main"))
             .map(|root| self.path.with_file_name(root).join(&database));
-        Ok(Target { database, shard, options, local_reads })
+        let names = prefer_server.into_iter().flat_map(|list| list.split(','));
+        let prefer_server = names.map(|name| name.trim().to_ascii_lowercase()).collect();
+        Ok(Target { database, shard, options, local_reads, prefer_server })
     }
 }
 

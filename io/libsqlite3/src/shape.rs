@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_sql::application::Application;
 use quorate_sql::{Column, Description};
 
 use crate::text::Text;
@@ -12,20 +13,45 @@ use crate::text::Text;
 /// The approximate size in bytes at which the cache is emptied.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 /// The approximate size of an entry, a column or a parameter, apart from the SQL text.
-const ITEM_BYTES: usize = 128;
+const ITEM_BYTES: usize = 256;
 
 /// The parameters and result columns of a statement.
 pub(crate) struct Shape {
     pub(crate) description: Description,
     pub(crate) columns: Vec<Column>,
-    /// The name and the declared type of each column.
-    pub(crate) labels: Vec<(Text, Option<Text>)>,
+    /// The texts about each column, by [`Label`].
+    pub(crate) labels: Vec<[Option<Text>; 5]>,
+    /// The additions with which it was compiled.
+    pub(crate) application: Option<Arc<Application>>,
+    /// Whether it was described for an authorizer.
+    pub(crate) has_actions: bool,
+}
+
+/// A text about a result column. The last three are its origin.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Label {
+    Name,
+    DeclaredType,
+    Database,
+    Table,
+    Column,
 }
 
 impl Shape {
-    pub(crate) fn new(description: Description, columns: Vec<Column>) -> Arc<Self> {
-        let label = |it: &Column| (Text::new(&it.name), it.decltype.as_deref().map(Text::new));
-        Arc::new(Self { description, labels: columns.iter().map(label).collect(), columns })
+    pub(crate) fn new(
+        description: Description,
+        columns: Vec<Column>,
+        application: Option<Arc<Application>>,
+        has_actions: bool,
+    ) -> Arc<Self> {
+        let label = |(at, column): (usize, &Column)| {
+            let origin = description.origins.get(at).and_then(Option::as_ref);
+            let [database, table, name] = [0, 1, 2].map(|part| origin.map(|it| &it[part]));
+            [Some(&column.name), column.decltype.as_ref(), database, table, name]
+                .map(|it| it.map(|it| Text::new(it)))
+        };
+        let labels = columns.iter().enumerate().map(label).collect();
+        Arc::new(Self { description, columns, labels, application, has_actions })
     }
 }
 
@@ -43,7 +69,8 @@ impl ShapeCache {
 
     pub(crate) fn insert(&mut self, sql: &str, shape: &Arc<Shape>) {
         if self.shapes.insert(sql.into(), Arc::clone(shape)).is_none() {
-            let items = 1 + shape.columns.len() + shape.description.parameters.len();
+            let Description { parameters, actions, .. } = &shape.description;
+            let items = 1 + shape.columns.len() + parameters.len() + actions.len();
             self.bytes += sql.len() + items * ITEM_BYTES;
         }
         if self.bytes > CACHE_BYTES_MAX {

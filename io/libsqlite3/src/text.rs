@@ -31,6 +31,11 @@ impl Text {
     }
 }
 
+/// `name` as an SQL identifier.
+pub(crate) fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
 /// The first statement of a script. `prefix` returns up to so many of its first bytes: reading all of
 /// them for each statement would take quadratic time.
 pub(crate) fn first_statement<'a>(prefix: impl Fn(usize) -> &'a [u8]) -> Result<&'a str> {

@@ -1,31 +1,50 @@
 //! Sends the requests of one connection, and blocks until each is answered.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use quorate_client::ReadConsistency;
 use quorate_sql::connection::Transport;
 use quorate_sql::spool::INLINE_BYTES;
 use quorate_sql::{
-    Consistency, Loss, Observation, Op, RequestError, Response, SqlError, SqlErrorKind, Statements,
-    TransactionKey, TransactionMode,
+    Consistency, Loss, Observation, Op, RequestError, Response, SqlError, SqlErrorKind, Statement,
+    Statements, TransactionKey, TransactionMode,
 };
 
 use crate::cluster::Database;
 use crate::error::{READONLY_MESSAGE, Result, code};
+use crate::ffi::callbacks::{BusyHandler, Hook};
 
 /// A connection's behavior while another holds the write lock.
+#[derive(Clone, Copy)]
 pub(crate) enum BusyPolicy {
     /// It waits until the request times out.
     Wait,
     /// See `sqlite3_busy_timeout`.
     Timeout(Duration),
-    /// Gets the number of its earlier calls, and returns whether to try again.
-    Handler(Box<dyn Fn(i32) -> bool + Send>),
+    /// See `sqlite3_busy_handler`.
+    Handler(Hook<BusyHandler>),
+}
+
+impl BusyPolicy {
+    pub(crate) fn timeout(milliseconds: i64) -> Self {
+        Self::Timeout(Duration::from_millis(milliseconds.try_into().unwrap_or(0)))
+    }
+
+    /// The value of `PRAGMA busy_timeout`.
+    pub(crate) fn milliseconds(self) -> i64 {
+        match self {
+            Self::Timeout(timeout) => timeout.as_millis().try_into().unwrap_or(0),
+            Self::Wait | Self::Handler(_) => 0,
+        }
+    }
 }
 
 /// A connection's way to its database.
+#[derive(Clone)]
 pub(crate) struct Link {
     database: Arc<Database>,
     is_read_only: bool,
@@ -34,14 +53,25 @@ pub(crate) struct Link {
     /// Set by `sqlite3_interrupt`, on any thread.
     pub(crate) interrupt: Arc<AtomicBool>,
     pub(crate) busy: BusyPolicy,
-    /// Called while a request runs. Returns whether to interrupt it.
-    pub(crate) progress: Option<Box<dyn Fn() -> bool + Send>>,
+    /// How long the next request waits for the lock if there is a busy handler.
+    pub(crate) handler_wait: Duration,
+    /// If present, a request's future is pending now and then, so that the progress handler can be called.
+    /// Setting the flag interrupts the request.
+    pub(crate) pause: Option<Arc<AtomicBool>>,
 }
 
 impl Link {
     pub(crate) fn new(database: Arc<Database>, is_read_only: bool) -> Self {
-        let (interrupt, busy, progress) = (Arc::default(), BusyPolicy::Wait, None);
-        Self { database, is_read_only, has_inherited_transaction: false, interrupt, busy, progress }
+        let (interrupt, handler_wait, pause) = Default::default();
+        Self {
+            database,
+            is_read_only,
+            has_inherited_transaction: false,
+            interrupt,
+            busy: BusyPolicy::Wait,
+            handler_wait,
+            pause,
+        }
     }
 
     /// The calling process's client of the database.
@@ -53,8 +83,14 @@ impl Link {
         Ok(&self.database)
     }
 
+    /// The client that has carried the last request.
+    pub(crate) fn last_database(&self) -> &Arc<Database> {
+        &self.database
+    }
+
     pub(crate) fn should_stop(&self) -> bool {
-        self.interrupt.load(Ordering::Relaxed) || self.progress.as_ref().is_some_and(|stop| stop())
+        self.interrupt.load(Ordering::Relaxed)
+            || self.pause.as_ref().is_some_and(|it| it.load(Ordering::Relaxed))
     }
 
     /// Why `op` must not be sent, if it must not.
@@ -73,13 +109,27 @@ impl Link {
         }
     }
 
-    fn send_once(&self, op: &Op, statements: Statements) -> Response {
+    async fn send_once(&self, op: &Op, statements: Statements) -> Response {
         let Database { client, target, .. } = &*self.database;
         // Time spent waiting for the lock must not be missing for a failover.
         let lock_wait = statements.busy_timeout.unwrap_or_default();
         let client = client.timeout(target.options.timeout + lock_wait);
-        let should_stop = || !matches!(op, Op::Commit(..) | Op::Rollback(_)) && self.should_stop();
-        let response = self.database.wait_for(client.send(op.clone(), statements), should_stop);
+        let may_stop = !matches!(op, Op::Commit(..) | Op::Rollback(_));
+        let mut sent = pin!(client.send(op.clone(), statements));
+        let mut has_waited = false;
+        let response = std::future::poll_fn(|_| {
+            loop {
+                if std::mem::replace(&mut has_waited, true) && self.should_stop() {
+                    return Poll::Ready(None);
+                }
+                match self.database.wait_for(&mut sent, || may_stop) {
+                    None if self.pause.is_some() => return Poll::Pending,
+                    None => {}
+                    response => return Poll::Ready(response),
+                }
+            }
+        })
+        .await;
         response.unwrap_or_else(|| {
             let interrupted = SqlError::new(SqlErrorKind::Timeout, code::INTERRUPT, "interrupted");
             Response::from(match op {
@@ -110,38 +160,31 @@ impl Transport for Link {
             _ if op.is_read_only() || matches!(op, Op::Commit(..) | Op::Rollback(_)) => None,
             BusyPolicy::Wait => None,
             BusyPolicy::Timeout(timeout) => Some(timeout),
-            BusyPolicy::Handler(_) => Some(Duration::ZERO),
+            BusyPolicy::Handler(_) => Some(self.handler_wait),
         };
+        // A local read uses this machine's clock, instead of the time that all passes must share.
+        let has_answers =
+            |it: &Statement| it.callbacks.as_ref().is_some_and(|it| it.answers.is_some());
         if let (Some(local), Op::Read(level)) = (&self.database.local, &op)
+            && !statements.statements().iter().any(has_answers)
             && let Some(response) = local.read(*level, &statements)
         {
             return response;
         }
-        let mut calls = 0;
-        loop {
-            let mut response = self.send_once(&op, statements.clone());
-            // Only the shared client has seen the dropped database, and it has now forgotten that.
-            if op.consistency() == Some(Consistency::AsConfigured)
-                && let Some(RequestError::StaleToken { .. }) = response.reply.error()
-            {
-                response = self.send_once(&op, statements.clone());
-            }
-            let is_locked = response.reply.error() == Some(&RequestError::Busy)
-                && !matches!(op, Op::Commit(..));
-            if !(is_locked && matches!(&self.busy, BusyPolicy::Handler(retry) if retry(calls))) {
-                if let Some(local) = &self.database.local
-                    && let Some(seen) = Observation::of(&op, &response)
-                {
-                    local.observe(seen);
-                }
-                return response;
-            }
-            calls += 1;
-            // The client has abandoned the key of a failed `BEGIN`.
-            if let Op::Begin(key, _) = &mut op {
-                *key = self.transaction_key();
-            }
+        // Boxed, because the futures of a connection would otherwise each hold and copy this large one.
+        let mut response = Box::pin(self.send_once(&op, statements.clone())).await;
+        // Only the shared client has seen the dropped database, and it has now forgotten that.
+        if op.consistency() == Some(Consistency::AsConfigured)
+            && let Some(RequestError::StaleToken { .. }) = response.reply.error()
+        {
+            response = Box::pin(self.send_once(&op, statements)).await;
         }
+        if let Some(local) = &self.database.local
+            && let Some(seen) = Observation::of(&op, &response)
+        {
+            local.observe(seen);
+        }
+        response
     }
 
     fn transaction_key(&mut self) -> TransactionKey {

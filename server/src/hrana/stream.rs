@@ -232,7 +232,7 @@ impl<'r> StreamExecutor<'r> {
         let args = stmt.args.unwrap_or_default().into_iter().map(|value| value.0).collect();
         let named = stmt.named_args.unwrap_or_default();
         let named = named.into_iter().map(|arg| (arg.name, arg.value.0)).collect();
-        Ok(Statement { sql, args, named, describe: false })
+        Ok(Statement { sql, args, named, ..Statement::default() })
     }
 
     /// Executes one request of a pipeline.
@@ -299,8 +299,10 @@ impl<'r> StreamExecutor<'r> {
         self.check_response_size()?;
         // A driver may prepare text with several statements. It runs only the first.
         let sql = lexer::statements(self.sql(source)?).first().map(|first| (*first).to_owned());
-        let described =
-            self.connection.describe(&mut self.transport, sql.ok_or_else(no_statement)?).await;
+        let described = self
+            .connection
+            .describe(&mut self.transport, Statement::new(sql.ok_or_else(no_statement)?))
+            .await;
         let Rows { columns, description, .. } = described.map_err(|error| self.error(&error))?;
         let description = description.unwrap_or_default();
         let cols =

@@ -18,12 +18,15 @@ mod savepoints;
 mod tests;
 mod transaction;
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 pub use self::batch::BatchError;
 pub use self::error::ConnectionError;
 use self::savepoints::Savepoints;
 use self::transaction::TransactionState;
+use crate::application::Application;
 use crate::{
     Column, ConnectionState, Consistency, ConsistencyToken, Op, Reply, RequestError, Response,
     Rows, SavepointCommand, SqlErrorKind, Statement, StatementKind, Statements, TransactionKey,
@@ -78,6 +81,16 @@ impl Connection {
     /// Sets the value of `last_insert_rowid()`.
     pub fn set_last_insert_rowid(&mut self, rowid: i64) {
         self.state.last_insert_rowid = rowid;
+    }
+
+    /// Sets the values of `changes()` and `total_changes()`.
+    pub fn set_changes(&mut self, changes: i64, total: i64) {
+        (self.state.changes, self.state.total_changes) = (changes, total);
+    }
+
+    /// Sets the functions and options with which later statements are compiled.
+    pub fn set_application(&mut self, application: Option<Arc<Application>>) {
+        self.state.application = application;
     }
 
     /// Whether `sql` would commit the current transaction.
@@ -150,13 +163,13 @@ impl Connection {
     pub async fn describe(
         &mut self,
         transport: &mut impl Transport,
-        sql: String,
+        statement: Statement,
     ) -> Result<Rows, ConnectionError> {
-        let kind = StatementKind::of(&sql);
+        let kind = StatementKind::of(&statement.sql);
         if kind.controls_transaction() || kind == StatementKind::Savepoint {
             return Ok(Rows { description: Some(Box::default()), ..Rows::default() });
         }
-        let statements = vec![Statement::described(sql)];
+        let statements = vec![Statement { describe: true, ..statement }];
         if self.is_writing() {
             return self.execute_all(transport, statements).await.map(first);
         }
@@ -265,7 +278,10 @@ impl Connection {
         }
         let Response { reply, state, shard, .. } = transport.send(op, request).await;
         self.failed_with_changes = state.as_ref().is_some_and(|state| state.failed_with_changes);
-        if let Some(change) = &state {
+        // The counters of a pass that was undone must not reach the next one.
+        let is_void =
+            matches!(reply.error(), Some(RequestError::Sql(error)) if error.missing.is_some());
+        if let Some(change) = state.as_ref().filter(|_| !is_void) {
             self.state.apply(change);
             if let TransactionState::Open(open) = &mut self.transaction {
                 open.violates_foreign_key = change.deferred_violation;

@@ -172,7 +172,7 @@ fn steps_count_only_if_they_ran() {
     for error in [RequestError::Busy, RequestError::TimedOut, RequestError::TooLarge { max: 1 }] {
         it.respond(error.clone()).fails(INSERT, error, &[Op::Step(ID, 2)]);
     }
-    poll(it.connection.describe(&mut it.script, INSERT.to_owned())).unwrap().unwrap();
+    poll(it.connection.describe(&mut it.script, Statement::new(INSERT))).unwrap().unwrap();
     it.ok("COMMIT", &[Op::Commit(ID, 3, None, false)]);
     it.ok("BEGIN IMMEDIATE", &[begin(2, TransactionMode::Immediate)]);
     it.ok(INSERT, &[Op::Step(ID, 0)]);

@@ -19,6 +19,7 @@ use crate::wire::BarrierScope;
 
 /// An event that the adapter passes to [`crate::Node::handle`].
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub enum Input {
     /// The timer, the network or storage.
     Cluster(ClusterInput),

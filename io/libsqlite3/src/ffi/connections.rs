@@ -3,20 +3,22 @@
 use std::ffi::{CStr, c_char, c_int};
 use std::sync::atomic::{AtomicPtr, Ordering};
 
+use quorate_sql::limits::SQLITE_LIMITS;
+
 use super::Opaque;
-use super::process::{interrupt_flag, register, unregister, with_db};
+use super::callbacks::event;
+use super::process::{interrupt_flag, is_remote, register, unregister, with_db};
 use super::statements::utf16;
-use super::system::{Db, DbPtr, OPEN_READONLY, resolve};
-use super::unsupported::warn_once;
+use super::system::{
+    Db, DbPtr, LIMIT_LENGTH, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OPEN_READONLY, resolve,
+};
 use crate::connection::RemoteConnection;
 use crate::error::code;
 use crate::handles::Handles;
 use crate::pointer_file::PointerFile;
-use crate::transport::BusyPolicy;
 
-type BusyHandler = Option<unsafe extern "C" fn(usize, c_int) -> c_int>;
-type ProgressHandler = Option<unsafe extern "C" fn(usize) -> c_int>;
-
+/// The option of `sqlite3_db_config` that renames the main database.
+const MAIN_NAME_OPTION: c_int = 1000;
 /// The first option of `sqlite3_db_config` that takes a flag and a pointer to its new value.
 const FIRST_FLAG_OPTION: c_int = 1002;
 
@@ -44,6 +46,20 @@ fn open(name: &[u8], out: &mut DbPtr, flags: c_int) -> Option<c_int> {
     })
 }
 
+/// Returns `None` for an ordinary connection.
+///
+/// # Safety
+/// `db` must be null or open.
+unsafe fn trace_close(db: DbPtr) -> Option<()> {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        if let Some(callback) = with_db(db, |it| it.hooks.trace(event::CLOSE, db.address()))? {
+            callback.invoke();
+        }
+    }
+    Some(())
+}
+
 #[expect(clippy::cast_possible_truncation, reason = "SQLite truncates its counters too")]
 fn truncate(count: i64) -> c_int {
     count as c_int
@@ -60,12 +76,14 @@ replace! {
         open(utf16(name, -1)?.as_bytes(), out.as_mut()?, 0)
     }
     fn sqlite3_close(db: DbPtr) -> c_int {
+        trace_close(db)?;
         if !with_db(db, |it| it.has_statements())? {
             unregister(db);
         }
         None
     }
     fn sqlite3_close_v2(db: DbPtr) -> c_int {
+        trace_close(db)?;
         let must_wait = with_db(db, |it| {
             it.is_closing = true;
             it.has_statements()
@@ -93,9 +111,7 @@ replace! {
     }
     fn sqlite3_txn_state(db: DbPtr, schema: *const c_char) -> c_int {
         is_main(bytes(schema))?;
-        with_db(db, |Handles { remote, .. }| {
-            c_int::from(!remote.sql.is_autocommit()) + c_int::from(remote.sql.is_writing())
-        })
+        with_db(db, |it| it.remote.transaction_state())
     }
     fn sqlite3_db_filename(db: DbPtr, schema: *const c_char) -> usize {
         is_main(bytes(schema))?;
@@ -112,19 +128,19 @@ replace! {
     fn sqlite3_is_interrupted(db: DbPtr) -> c_int {
         interrupt_flag(db).map(|flag| flag.load(Ordering::Relaxed).into())
     }
-    fn sqlite3_progress_handler(db: DbPtr, steps: c_int, call: ProgressHandler, data: usize) -> () {
+    fn sqlite3_limit(db: DbPtr, limit: c_int, value: c_int) -> c_int {
         with_db(db, |it| {
-            let call = call.filter(|_| steps > 0);
-            it.remote.link.progress = call.map(|call| Box::new(move || call(data) != 0) as _);
+            let Some(at) = usize::try_from(limit).ok().filter(|at| *at < it.limits.len()) else { return -1 };
+            let (current, value) = (it.limits[at], value.min(SQLITE_LIMITS[at]));
+            match at {
+                _ if value < 0 => {}
+                // All parameters and results pass through the stand-in.
+                LIMIT_LENGTH => it.limits[at] = it.db.set_limit(at, value),
+                LIMIT_SQL_LENGTH | LIMIT_VARIABLE_NUMBER => it.limits[at] = value,
+                _ => {}
+            }
+            current
         })
-    }
-    fn sqlite3_busy_timeout(db: DbPtr, milliseconds: c_int) -> c_int {
-        with_db(db, |it| it.remote.set_busy_timeout(milliseconds)).and(Some(code::OK))
-    }
-    fn sqlite3_busy_handler(db: DbPtr, call: BusyHandler, data: usize) -> c_int {
-        let retry = move |calls| call.is_some_and(|call| call(data, calls) != 0);
-        with_db(db, |it| it.remote.link.busy = BusyPolicy::Handler(Box::new(retry)))?;
-        Some(code::OK)
     }
 }
 
@@ -141,7 +157,9 @@ unsafe extern "C" fn sqlite3_db_config(
     type Original = unsafe extern "C" fn(DbPtr, c_int, ...) -> c_int;
     static ADDRESS: AtomicPtr<std::ffi::c_void> = AtomicPtr::new(std::ptr::null_mut());
     let wanted = Some(truncate(first as i64)).filter(|flag| *flag >= 0).map(|flag| flag > 0);
-    let configure = |it: &mut Handles| it.remote.configure(option, wanted);
+    let configure = |it: &mut Handles| {
+        it.remote.configure(option, wanted).map_err(|error| it.db.report(Err(error)))
+    };
     // SAFETY: see the documentation of the parent module.
     unsafe {
         match (option >= FIRST_FLAG_OPTION).then(|| with_db(db, configure)).flatten() {
@@ -149,10 +167,8 @@ unsafe extern "C" fn sqlite3_db_config(
                 second.as_mut().into_iter().for_each(|out| *out = value.into());
                 code::OK
             }
-            Some(Err(error)) => {
-                warn_once!(error);
-                code::ERROR
-            }
+            Some(Err(code)) => code,
+            None if option == MAIN_NAME_OPTION && is_remote(db) => code::ERROR,
             None => {
                 let address = resolve(&ADDRESS, "sqlite3_db_config\0");
                 std::mem::transmute::<Opaque, Original>(address)(db, option, first, second, third)

@@ -18,7 +18,7 @@ macro_rules! system {
         static ADDRESS: std::sync::atomic::AtomicPtr<std::ffi::c_void> =
             std::sync::atomic::AtomicPtr::new(std::ptr::null_mut());
         let address = $crate::ffi::system::resolve(&ADDRESS, concat!(stringify!($name), "\0"));
-        std::mem::transmute::<$crate::ffi::Opaque, unsafe extern "C" fn($($type),*) $(-> $result)?>(
+        std::mem::transmute::<$crate::ffi::Opaque, unsafe extern "C-unwind" fn($($type),*) $(-> $result)?>(
             address,
         )($($value),*)
     }};
@@ -29,7 +29,7 @@ macro_rules! replace {
     ($(fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty $body:block)*) => {$(
         #[unsafe(no_mangle)]
         #[allow(clippy::unused_unit)]
-        unsafe extern "C" fn $name($($argument: $type),*) -> $result {
+        pub(super) unsafe extern "C-unwind" fn $name($($argument: $type),*) -> $result {
             // SAFETY: see the module's documentation.
             unsafe {
                 let remote = || -> Option<$result> { $body };
@@ -39,7 +39,13 @@ macro_rules! replace {
     )*};
 }
 
+mod backups;
+mod blobs;
+pub(crate) mod callbacks;
+mod child;
 mod connections;
+pub(crate) mod definitions;
+mod hooks;
 pub(crate) mod local;
 pub(crate) mod process;
 mod statements;

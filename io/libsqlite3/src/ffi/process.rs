@@ -89,6 +89,10 @@ fn find(db: DbPtr) -> Option<Arc<Entry>> {
     HAS_FORK_HANDLERS.load(Ordering::Relaxed).then(|| REGISTRY.read().ok()?.get(&db).cloned())?
 }
 
+pub(super) fn is_remote(db: DbPtr) -> bool {
+    find(db).is_some()
+}
+
 /// The interrupt flag of a remote connection. Does not wait for its running call.
 pub(super) fn interrupt_flag(db: DbPtr) -> Option<Arc<AtomicBool>> {
     find(db).map(|entry| Arc::clone(&entry.interrupt))
@@ -96,6 +100,10 @@ pub(super) fn interrupt_flag(db: DbPtr) -> Option<Arc<AtomicBool>> {
 
 /// Runs `call` under the connection's mutex. Returns `None` if `db` is an ordinary connection, or if
 /// this thread is already inside such a call: SQLite uses its public functions internally too.
+///
+/// The system's SQLite may still reach the program from within `call`, for example its error log. If that
+/// never returns, the lock stays held. A function that runs SQL must therefore ask [`is_remote`] before it
+/// leaves a call to the system, or the stand-in would answer for the database.
 ///
 /// # Safety
 /// `db` must be null or open.

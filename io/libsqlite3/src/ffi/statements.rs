@@ -4,14 +4,17 @@ use std::ffi::{c_int, c_uint};
 use std::ptr::{null, null_mut};
 
 use super::Opaque;
-use super::process::{unregister, with_db, with_stmt};
+use super::callbacks::drive;
+use super::process::{is_remote, unregister, with_db, with_stmt};
 use super::system::{DbPtr, StmtPtr, allocate};
 use crate::error::{Error, code};
+use crate::shape::Label;
 use crate::text::{Text, first_statement};
 
 type Utf8 = *const u8;
 type Utf16 = *const u16;
-type RowCallback = Option<unsafe extern "C" fn(Opaque, c_int, *mut Utf8, *mut Utf8) -> c_int>;
+type RowCallback =
+    Option<unsafe extern "C-unwind" fn(Opaque, c_int, *mut usize, *mut usize) -> c_int>;
 
 /// Decodes `text` up to its NUL, or up to `bytes` unless that is negative. `None` if it is null or
 /// invalid.
@@ -23,6 +26,40 @@ pub(super) unsafe fn utf16(text: Utf16, bytes: c_int) -> Option<String> {
     // SAFETY: guaranteed by the caller.
     let units = (0..limit).map(|at| unsafe { text.add(at).read_unaligned() });
     char::decode_utf16(units.take_while(|unit| *unit != 0)).map(Result::ok).collect()
+}
+
+/// Completes the preparation of a statement on a remote connection, whose first part has ended with `code`.
+///
+/// # Safety
+/// `out` must be null, or point to null or to a new statement of `db`.
+unsafe fn authorize(db: DbPtr, code: Option<c_int>, out: *mut StmtPtr) -> c_int {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        let stmt = out.as_mut().map(std::mem::take).unwrap_or_default();
+        let code = match code {
+            Some(code::OK) if stmt != StmtPtr::default() => {
+                drive(db, |it, reply| it.authorize(stmt, reply))
+            }
+            code => code,
+        };
+        if code == Some(code::OK) {
+            *out = stmt;
+        }
+        code.unwrap_or(code::MISUSE)
+    }
+}
+
+/// Stops a statement, and traces its end.
+///
+/// # Safety
+/// `stmt` must be null or not finalized.
+unsafe fn stop(stmt: StmtPtr) {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        if let Some(callback) = with_stmt(stmt, |it| it.stop(stmt)) {
+            callback.invoke();
+        }
+    }
 }
 
 /// # Safety
@@ -63,7 +100,6 @@ unsafe fn prepare16(
 ) -> Option<c_int> {
     // SAFETY: guaranteed by the caller. `prepare` leaves `end` at a character of `text`.
     unsafe {
-        with_db(db, |_| ())?;
         *out.as_mut()? = StmtPtr::default();
         let Some(text) = utf16(sql, bytes).as_deref().map(Text::new) else {
             let error = Error::new(code::MISUSE, "the SQL is not valid UTF-16");
@@ -85,18 +121,21 @@ unsafe fn exec(db: DbPtr, mut sql: Utf8, call: RowCallback, data: Opaque) -> Opt
         let mut code = with_db(db, |it| it.db.report(Ok(())))?;
         while code == code::OK && sql.as_ref().is_some_and(|first| *first != 0) {
             let mut stmt = StmtPtr::default();
-            code = prepare(db, sql, -1, &raw mut stmt, &raw mut sql)?;
+            code = sqlite3_prepare_v2(db, sql, -1, &raw mut stmt, &raw mut sql);
             if stmt == StmtPtr::default() {
                 continue;
             }
             while sqlite3_step(stmt) == code::ROW {
                 let Some(call) = call else { continue };
                 let width = sqlite3_column_count(stmt);
-                let [mut values, mut names] =
-                    [sqlite3_column_text, sqlite3_column_name].map(|read| {
-                        Vec::from_iter((0..width).map(|at| read(stmt, at)).chain([null()]))
+                let texts =
+                    [sqlite3_column_text, sqlite3_column_name].into_iter().flat_map(|read| {
+                        (0..width).map(move |at| read(stmt, at).expose_provenance()).chain([0])
                     });
-                if call(data, width, values.as_mut_ptr(), names.as_mut_ptr()) != 0 {
+                // The statement owns the list, because the callback may never return.
+                let texts = texts.collect();
+                let values = with_db(db, |it| it.keep_exec_row(stmt, texts))??;
+                if call(data, width, values, values.offset(width as isize + 1)) != 0 {
                     sqlite3_finalize(stmt);
                     let error = Error::new(code::ABORT, "query aborted");
                     return with_db(db, |it| it.db.report(Err(error)));
@@ -114,7 +153,7 @@ macro_rules! prepare_variants {
         fn $name(
             db: DbPtr, sql: $text, bytes: c_int, $($flags: c_uint,)? out: *mut StmtPtr, tail: *mut $text
         ) -> c_int {
-            $prepare(db, sql, bytes, out, tail)
+            is_remote(db).then(|| authorize(db, $prepare(db, sql, bytes, out, tail), out))
         }
     })*};
 }
@@ -145,23 +184,46 @@ row_readers! {
     sqlite3_column_value(at) -> Opaque,
 }
 
+/// Exports the functions that return a text about a result column, in UTF-8 and UTF-16.
+macro_rules! labels {
+    ($($label:ident: $utf8:ident $utf16:ident,)*) => {$(replace! {
+        fn $utf8(stmt: StmtPtr, at: c_int) -> Utf8 {
+            label(stmt, at, Label::$label, Text::utf8)
+        }
+        fn $utf16(stmt: StmtPtr, at: c_int) -> Utf16 {
+            label(stmt, at, Label::$label, Text::utf16)
+        }
+    })*};
+}
+labels! {
+    Name: sqlite3_column_name sqlite3_column_name16,
+    DeclaredType: sqlite3_column_decltype sqlite3_column_decltype16,
+    Database: sqlite3_column_database_name sqlite3_column_database_name16,
+    Table: sqlite3_column_table_name sqlite3_column_table_name16,
+    Column: sqlite3_column_origin_name sqlite3_column_origin_name16,
+}
+
 /// # Safety
 /// `stmt` must be null or not finalized.
 unsafe fn label<T>(
     stmt: StmtPtr,
     at: c_int,
-    read: fn(&(Text, Option<Text>)) -> Option<*const T>,
+    label: Label,
+    read: fn(&Text) -> *const T,
 ) -> Option<*const T> {
     let at = usize::try_from(at).unwrap_or(usize::MAX);
     // SAFETY: guaranteed by the caller.
     unsafe {
-        with_stmt(stmt, |it| Some(it.shape(stmt)?.labels.get(at).and_then(read).unwrap_or(null())))
+        with_stmt(stmt, |it| {
+            let labels = it.shape(stmt, label)?.labels.get(at);
+            Some(labels.and_then(|it| it[label as usize].as_ref()).map_or(null(), read))
+        })
     }
 }
 
 replace! {
     fn sqlite3_exec(db: DbPtr, sql: Utf8, call: RowCallback, data: Opaque, error: *mut *mut u8) -> c_int {
-        let code = exec(db, sql, call, data)?;
+        let code = is_remote(db).then(|| exec(db, sql, call, data).unwrap_or(code::MISUSE))?;
         if let Some(error) = error.as_mut() {
             let message = with_db(db, |it| it.db.error().message).filter(|_| code != code::OK);
             *error = message.as_deref().map_or(null_mut(), allocate);
@@ -169,16 +231,23 @@ replace! {
         Some(code)
     }
     fn sqlite3_step(stmt: StmtPtr) -> c_int {
-        with_stmt(stmt, |it| it.step(stmt))
+        let db = stmt.db();
+        is_remote(db).then_some(())?;
+        let (code, event) = drive(db, |it, reply| it.step(stmt, reply)).unwrap_or((code::MISUSE, None));
+        if let Some(callback) = event {
+            callback.invoke();
+        }
+        Some(code)
     }
     fn sqlite3_reset(stmt: StmtPtr) -> c_int {
-        with_stmt(stmt, |it| it.reset(stmt))
+        stop(stmt);
+        None
     }
     fn sqlite3_finalize(stmt: StmtPtr) -> c_int {
         let db = stmt.db();
-        let (code, is_last) = with_stmt(stmt, |it| {
-            Some((it.remove(stmt)?.finalize(), it.is_closing && !it.has_statements()))
-        })?;
+        stop(stmt);
+        let is_last = with_db(db, |it| it.release(stmt).map(|()| it.is_closing && !it.has_statements()))??;
+        let code = system!(sqlite3_finalize(stmt => StmtPtr) -> c_int);
         if is_last {
             unregister(db);
             system!(sqlite3_close_v2(db => DbPtr) -> c_int);
@@ -206,18 +275,6 @@ replace! {
         with_stmt(stmt, |it| Some(it.prepared(stmt)?.explain_mode()))
     }
     fn sqlite3_column_count(stmt: StmtPtr) -> c_int {
-        with_stmt(stmt, |it| it.shape(stmt)?.columns.len().try_into().ok())
-    }
-    fn sqlite3_column_name(stmt: StmtPtr, at: c_int) -> Utf8 {
-        label(stmt, at, |(name, _)| Some(name.utf8()))
-    }
-    fn sqlite3_column_name16(stmt: StmtPtr, at: c_int) -> Utf16 {
-        label(stmt, at, |(name, _)| Some(name.utf16()))
-    }
-    fn sqlite3_column_decltype(stmt: StmtPtr, at: c_int) -> Utf8 {
-        label(stmt, at, |(_, declared)| declared.as_ref().map(Text::utf8))
-    }
-    fn sqlite3_column_decltype16(stmt: StmtPtr, at: c_int) -> Utf16 {
-        label(stmt, at, |(_, declared)| declared.as_ref().map(Text::utf16))
+        with_stmt(stmt, |it| it.shape(stmt, Label::Name)?.columns.len().try_into().ok())
     }
 }

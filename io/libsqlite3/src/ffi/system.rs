@@ -8,9 +8,10 @@ use std::path::Path;
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicPtr, Ordering};
 
-use quorate_sql::Value;
+use quorate_sql::{Column, Value};
 
-use super::Opaque;
+use super::{Opaque, definitions};
+use crate::authorization::{FUNCTION, READ, RECURSIVE, SELECT};
 use crate::error::{Error, Result, code};
 use crate::text::Text;
 
@@ -21,12 +22,12 @@ pub(crate) const OUTCOME: &str = "quorate_outcome";
 pub(super) const OPEN_READONLY: c_int = 0x1;
 const OPEN_FULLMUTEX: c_int = 0x1_0000;
 const OPEN_EXRESCODE: c_int = 0x200_0000;
-pub(super) const LIMIT_VARIABLE_NUMBER: c_int = 9;
-/// The servers' limit, which is SQLite's default. Distributions raise it.
-const VARIABLES_MAX: c_int = 32_766;
-const UTF8: u8 = 1;
+pub(super) const LIMIT_LENGTH: usize = 0;
+pub(crate) const LIMIT_SQL_LENGTH: usize = 1;
+pub(crate) const LIMIT_VARIABLE_NUMBER: usize = 9;
+pub(super) const UTF8: u8 = 1;
 /// The destructor argument that makes SQLite copy a value.
-const TRANSIENT: isize = -1;
+pub(super) const TRANSIENT: isize = -1;
 
 thread_local! {
     /// It has no destructor, so that connections stay usable in `atexit` handlers.
@@ -73,7 +74,25 @@ pub(crate) struct DbPtr(usize);
 #[repr(transparent)]
 pub(crate) struct StmtPtr(usize);
 
+impl DbPtr {
+    pub(super) fn address(self) -> usize {
+        self.0
+    }
+
+    /// The error of the connection's last call.
+    ///
+    /// # Safety
+    /// The connection must be open.
+    pub(super) unsafe fn error(self) -> Error {
+        Db(self).error()
+    }
+}
+
 impl StmtPtr {
+    pub(crate) fn address(self) -> usize {
+        self.0
+    }
+
     /// # Safety
     /// The statement must be null or not finalized.
     pub(super) unsafe fn db(self) -> DbPtr {
@@ -98,10 +117,12 @@ impl Db {
             if code != code::OK {
                 return Err(code);
             }
-            system!(sqlite3_limit(
-                *out => DbPtr, LIMIT_VARIABLE_NUMBER => c_int, VARIABLES_MAX => c_int
-            ) -> c_int);
-            Self::adopt(*out)
+            let db = Self::adopt(*out)?;
+            definitions::install(&db)?;
+            // SQLite loads the schema through its public functions, which will soon lead to the cluster.
+            db.prepare("SELECT 1 FROM sqlite_master").map_err(|error| error.code)?;
+            system!(sqlite3_set_authorizer(*out => DbPtr, refuse_content as Opaque => Opaque, null_mut() => Opaque) -> c_int);
+            Ok(db)
         }
     }
 
@@ -110,25 +131,57 @@ impl Db {
     /// # Safety
     /// `db` must stay open while the result lives.
     pub(super) unsafe fn adopt(db: DbPtr) -> std::result::Result<Self, c_int> {
-        unsafe extern "C" fn outcome(context: Opaque, _: c_int, _: Opaque) {
+        unsafe extern "C" fn outcome(context: Opaque, _: c_int, _: *const Opaque) {
             // SAFETY: the error outlives the step that calls this, and SQLite copies the message.
             unsafe {
                 let Some(error) = PENDING_ERROR.get().as_ref() else { return };
                 let message = Text::new(&error.message);
                 system!(sqlite3_result_error(context => Opaque, message.utf8() => *const u8, -1 => c_int));
-                system!(sqlite3_result_error_code(context => Opaque, error.code => c_int));
+                // After that code, SQLite would run the stand-in again.
+                let code = if error.code == code::SCHEMA { code::ERROR } else { error.code };
+                system!(sqlite3_result_error_code(context => Opaque, code => c_int));
             }
         }
-        let name = Text::new(OUTCOME);
+        Self(db).define(OUTCOME, 0, 0, outcome).map(|()| Self(db))
+    }
+
+    /// Defines a scalar function, or returns SQLite's code.
+    pub(super) fn define(
+        &self,
+        name: &str,
+        arity: c_int,
+        flags: c_int,
+        call: unsafe extern "C" fn(Opaque, c_int, *const Opaque),
+    ) -> std::result::Result<(), c_int> {
+        let name = Text::new(name);
         // SAFETY: the name ends with NUL, and the function has the signature of a scalar one.
         let code = unsafe {
             system!(sqlite3_create_function(
-                db => DbPtr, name.utf8() => *const u8, 0 => c_int, UTF8.into() => c_int,
-                null_mut() => Opaque, outcome as Opaque => Opaque, null_mut() => Opaque,
-                null_mut() => Opaque
+                self.0 => DbPtr, name.utf8() => *const u8, arity => c_int, flags | c_int::from(UTF8) => c_int,
+                null_mut() => Opaque, call as Opaque => Opaque, null_mut() => Opaque, null_mut() => Opaque
             ) -> c_int)
         };
-        if code == code::OK { Ok(Self(db)) } else { Err(code) }
+        if code == code::OK { Ok(()) } else { Err(code) }
+    }
+
+    pub(super) fn as_ptr(&self) -> DbPtr {
+        self.0
+    }
+
+    /// Sets a limit, and returns the value that it then has.
+    pub(super) fn set_limit(&self, limit: usize, value: c_int) -> c_int {
+        let limit = limit.try_into().unwrap_or(-1);
+        // SAFETY: the connection is open.
+        let set = |value| unsafe {
+            system!(sqlite3_limit(self.0 => DbPtr, limit => c_int, value => c_int) -> c_int)
+        };
+        set(value);
+        set(-1)
+    }
+
+    /// Runs one statement, and returns its rows.
+    pub(crate) fn query(&self, sql: &str, args: &[Value]) -> Result<Vec<Vec<Value>>> {
+        self.prepare(sql)?.rows(args)
     }
 
     pub(crate) fn prepare(&self, sql: &str) -> Result<Stmt> {
@@ -173,6 +226,82 @@ impl Db {
     }
 }
 
+/// The stand-in's authorizer. An extension, or SQLite itself, may reach the system's functions without passing
+/// through this library. They must get an error, and not the content of an empty database.
+unsafe extern "C" fn refuse_content(
+    _: Opaque,
+    action: c_int,
+    table: *const c_char,
+    _: Opaque,
+    _: Opaque,
+    _: Opaque,
+) -> c_int {
+    // SAFETY: SQLite names the table of a read.
+    let is_own = action == READ
+        && unsafe { CStr::from_ptr(table) }.to_bytes() == definitions::ROWS.as_bytes();
+    c_int::from(!is_own && !matches!(action, SELECT | FUNCTION | RECURSIVE))
+}
+
+/// A private database of the library. It is closed once its statements and backups are.
+pub(crate) struct Scratch(Db);
+
+impl Scratch {
+    /// Opens `:memory:`, or a temporary file if `name` is empty.
+    pub(crate) fn open(name: &str) -> Result<Self> {
+        let (name, mut scratch) = (Text::new(name), Self(Db(DbPtr::default())));
+        // SAFETY: the name ends with NUL. A handle is to be closed even after an error.
+        match unsafe {
+            system!(sqlite3_open(name.utf8() => *const u8, &raw mut scratch.0.0 => *mut DbPtr) -> c_int)
+        } {
+            code::OK => Ok(scratch),
+            _ => Err(scratch.error()),
+        }
+    }
+}
+
+impl std::ops::Deref for Scratch {
+    type Target = Db;
+
+    fn deref(&self) -> &Db {
+        &self.0
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // SAFETY: the handle is null or open, and is not used again.
+        unsafe { system!(sqlite3_close_v2(self.as_ptr() => DbPtr) -> c_int) };
+    }
+}
+
+/// Copies a `sqlite3_value`.
+///
+/// # Safety
+/// It must be valid, and no other thread may use its connection.
+pub(super) unsafe fn read_value(value: Opaque) -> Result<Value> {
+    // SAFETY: guaranteed by the caller. A value's length is read after its address.
+    unsafe {
+        let bytes = |start: *const u8| match system!(sqlite3_value_bytes(value => Opaque) -> c_int)
+        {
+            0 => Ok(Vec::new()),
+            _ if start.is_null() => Err(Error::new(code::NOMEM, "out of memory")),
+            length => {
+                Ok(std::slice::from_raw_parts(start, length.unsigned_abs() as usize).to_vec())
+            }
+        };
+        Ok(match system!(sqlite3_value_type(value => Opaque) -> c_int) {
+            1 => Value::Integer(system!(sqlite3_value_int64(value => Opaque) -> i64)),
+            2 => Value::Real(system!(sqlite3_value_double(value => Opaque) -> f64)),
+            3 => {
+                String::from_utf8(bytes(system!(sqlite3_value_text(value => Opaque) -> *const u8))?)
+                    .map_or_else(|it| Value::RawText(it.into_bytes()), Value::Text)
+            }
+            4 => Value::Blob(bytes(system!(sqlite3_value_blob(value => Opaque) -> *const u8))?),
+            _ => Value::Null,
+        })
+    }
+}
+
 /// A statement, which stays valid and keeps its connection open until it is dropped.
 pub(crate) struct Stmt(StmtPtr);
 
@@ -181,7 +310,7 @@ impl Stmt {
         self.0
     }
 
-    fn expect(&self, code: c_int, wanted: c_int) -> Result<()> {
+    pub(super) fn expect(&self, code: c_int, wanted: c_int) -> Result<()> {
         // SAFETY: the statement is valid.
         if code == wanted { Ok(()) } else { Err(Db(unsafe { self.0.db() }).error()) }
     }
@@ -218,37 +347,48 @@ impl Stmt {
     /// Steps to the next row, and returns its first column.
     pub(crate) fn next_value(&self) -> Result<Value> {
         self.expect(self.step(), code::ROW)?;
-        let stmt = self.0;
-        // SAFETY: the statement is on a row, and a value's length is read after its address.
+        self.value(0)
+    }
+
+    fn value(&self, at: c_int) -> Result<Value> {
+        // SAFETY: the statement is valid, and its connection is private or under its mutex.
         unsafe {
-            let bytes = || {
-                let start = system!(sqlite3_column_blob(stmt => StmtPtr, 0 => c_int) -> *const u8);
-                match system!(sqlite3_column_bytes(stmt => StmtPtr, 0 => c_int) -> c_int) {
-                    0 => Ok(Vec::new()),
-                    _ if start.is_null() => Err(Error::new(code::NOMEM, "out of memory")),
-                    length => {
-                        Ok(std::slice::from_raw_parts(start, length.unsigned_abs() as usize)
-                            .to_vec())
-                    }
-                }
-            };
-            Ok(match system!(sqlite3_column_type(stmt => StmtPtr, 0 => c_int) -> c_int) {
-                1 => Value::Integer(
-                    system!(sqlite3_column_int64(stmt => StmtPtr, 0 => c_int) -> i64),
+            read_value(system!(sqlite3_column_value(self.0 => StmtPtr, at => c_int) -> Opaque))
+        }
+    }
+
+    pub(crate) fn columns(&self) -> Vec<Column> {
+        // SAFETY: the statement is valid, and a name is null or ends with NUL.
+        let name = |at| unsafe {
+            definitions::name8(
+                system!(sqlite3_column_name(self.0 => StmtPtr, at => c_int) -> *const c_char),
+            )
+        };
+        (0..).map_while(name).map(|name| Column { name, decltype: None }).collect()
+    }
+
+    /// Binds `values`, and runs to the end.
+    pub(crate) fn rows(&self, values: &[Value]) -> Result<Vec<Vec<Value>>> {
+        self.bind(values)?;
+        let mut rows = Vec::new();
+        loop {
+            match self.step() {
+                code::ROW => rows.push(
+                    (0..).take(self.width()).map(|at| self.value(at)).collect::<Result<_>>()?,
                 ),
-                2 => {
-                    Value::Real(system!(sqlite3_column_double(stmt => StmtPtr, 0 => c_int) -> f64))
-                }
-                3 => String::from_utf8(bytes()?)
-                    .map_or_else(|it| Value::RawText(it.into_bytes()), Value::Text),
-                4 => Value::Blob(bytes()?),
-                _ => Value::Null,
-            })
+                code => return self.expect(code, code::DONE).map(|()| rows),
+            }
         }
     }
 
     /// Binds `values`, and steps to the first row.
     pub(crate) fn restart_with(&self, values: &[Value]) -> Result<()> {
+        self.bind(values)?;
+        self.expect(self.step(), code::ROW)
+    }
+
+    /// Resets the statement, and binds `values` to its first parameters.
+    pub(super) fn bind(&self, values: &[Value]) -> Result<()> {
         self.reset();
         let stmt = self.0;
         for (at, value) in (1..).zip(values) {
@@ -280,7 +420,7 @@ impl Stmt {
             };
             self.expect(code, code::OK)?;
         }
-        self.expect(self.step(), code::ROW)
+        Ok(())
     }
 
     pub(crate) fn expanded_sql(&self) -> Option<Vec<u8>> {

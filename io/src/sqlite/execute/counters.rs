@@ -7,9 +7,10 @@
 use std::ffi::CStr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use quorate_core::sql::ConnectionState;
+use quorate_core::sql::{ConnectionState, Statement};
 use rusqlite::Connection;
 
+use super::application::ApplicationScope;
 use super::settings::Settings;
 use crate::lock;
 use crate::sqlite::ffi::counters::{NativeCounters, replace, set_last_insert_rowid};
@@ -67,6 +68,11 @@ impl Counters {
     /// The client's pragma settings.
     pub(crate) fn settings(&self) -> Settings {
         Settings(self.shared().client.as_ref().map_or(0, |client| client.settings))
+    }
+
+    /// The scope in which the client's `statement` runs, if it needs one.
+    pub(super) fn application(&self, statement: &Statement) -> Option<Box<ApplicationScope>> {
+        ApplicationScope::of(self.shared().client.as_ref()?, statement)
     }
 
     pub(crate) fn set_settings(&self, Settings(settings): Settings) {

@@ -1,5 +1,6 @@
 //! Reports a statement's kind, columns and parameters without running it.
 
+use quorate_core::sql::application::Action;
 use quorate_core::sql::{Column, Description, Rows};
 use rusqlite::Statement;
 
@@ -7,7 +8,11 @@ use super::authorizer::StatementInfo;
 use super::pragmas;
 
 /// The columns and the description of a compiled statement.
-pub(crate) fn describe(statement: &Statement<'_>, info: &StatementInfo) -> Rows {
+pub(crate) fn describe(
+    statement: &Statement<'_>,
+    info: &StatementInfo,
+    actions: Vec<Action>,
+) -> Rows {
     let column = |column: rusqlite::Column<'_>| Column {
         name: column.name().to_owned(),
         decltype: column.decl_type().map(str::to_owned),
@@ -16,7 +21,12 @@ pub(crate) fn describe(statement: &Statement<'_>, info: &StatementInfo) -> Rows 
     let columns = statement.columns().map(column).chain(replied).collect();
     let name = |number| statement.parameter_name(number).map(str::to_owned);
     let is_explain = statement.is_explain() != 0;
+    let origin = |it: rusqlite::ColumnMetadata<'_>| {
+        Some([it.database_name()?, it.table_name()?, it.origin_name()?].map(str::to_owned))
+    };
     let description = Description {
+        origins: statement.columns_with_metadata().map(origin).collect(),
+        actions,
         parameters: (1..=statement.parameter_count()).map(name).collect(),
         is_explain,
         writes: !is_explain && writes(statement, info),

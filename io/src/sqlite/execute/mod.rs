@@ -1,5 +1,6 @@
 //! Runs client SQL under the authorizer and the resource limits.
 
+pub(crate) mod application;
 pub(crate) mod authorizer;
 mod conflict;
 pub(crate) mod counters;

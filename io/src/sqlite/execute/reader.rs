@@ -265,7 +265,9 @@ impl SqliteReader {
         for (index, statement) in transaction.statements().iter().enumerate() {
             let settings = self.settings;
             self.switch_settings(settings, Settings::apply)?;
+            self.statements.application = self.counters.application(statement);
             let result = self.run_statement(statement, limits, &mut budget);
+            self.statements.application = None;
             self.switch_settings(settings, Settings::reset)?;
             results.push(result.map_err(|error| with_statement_index(error, index))?);
         }
@@ -357,8 +359,9 @@ impl SqliteReader {
         if let Some((setting, value)) = &info.setting {
             return Ok(self.settings.run_pragma(*setting, value.as_deref()));
         }
-        let rows =
-            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, budget));
+        let rows = self
+            .counters
+            .track(&self.conn, false, || self.statements.run(&self.conn, &mut prepared, budget));
         let rows = self.check_brief(&info).and(rows)?;
         self.watch.check_deadline(limits.time_ms)?;
         Ok(rows)

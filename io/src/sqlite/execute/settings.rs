@@ -64,7 +64,7 @@ impl Setting {
     }
 
     /// Whether the value is only remembered. These two concern shared caches and functions with
-    /// side effects, neither of which a copy has.
+    /// side effects, neither of which a copy has. An application's functions do obey `trusted_schema`.
     fn is_inert(self) -> bool {
         matches!(self, Self::ReadUncommitted | Self::TrustedSchema)
     }

@@ -9,6 +9,7 @@ use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Error};
 
+use super::application::ApplicationScope;
 use super::authorizer::{Authorizer, StatementInfo};
 use super::describe::{describe, describe_write};
 pub(crate) use super::results::ResultBudget;
@@ -38,11 +39,41 @@ pub(crate) struct StatementCache {
     oversized: bool,
     /// Takes the rows that do not fit in a reply. Without it, they are an error.
     pub(crate) spooler: Option<Spooler>,
+    /// The additions of the application whose statement is running.
+    pub(super) application: Option<Box<ApplicationScope>>,
 }
 
 impl StatementCache {
     pub(crate) fn new(authorizer: Authorizer, watch: Arc<StatementWatch>) -> Self {
-        Self { authorizer, watch, infos: HashMap::new(), oversized: false, spooler: None }
+        Self {
+            authorizer,
+            watch,
+            infos: HashMap::new(),
+            oversized: false,
+            spooler: None,
+            application: None,
+        }
+    }
+
+    /// Calls `work`, which compiles or runs the current client's statement.
+    pub(super) fn as_client<T>(
+        &self,
+        conn: &Connection,
+        work: impl FnOnce() -> Result<T, ExecError>,
+    ) -> Result<T, ExecError> {
+        match &self.application {
+            Some(scope) => scope.run(conn, work),
+            None => work(),
+        }
+    }
+
+    fn prepare_cached<'c>(
+        &self,
+        conn: &'c Connection,
+        key: &str,
+    ) -> Result<CachedStatement<'c>, ExecError> {
+        self.authorizer.reset();
+        self.as_client(conn, || conn.prepare_cached(key).map_err(|error| self.map_error(&error)))
     }
 
     /// Flushes the cache, for example after a schema change.
@@ -65,8 +96,15 @@ impl StatementCache {
         sql: &str,
         limits: &SqlLimits,
     ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
-        // If the rewritten statement is invalid, the original gives the error that SQLite would.
         let filtered = visible_schema::rewrite(sql);
+        if let Some(scope) =
+            self.application.as_ref().filter(|it| filtered.is_some() && it.authorized().is_some())
+        {
+            // The application's authorizer has seen the actions of the original.
+            self.describe(conn, sql, limits)?;
+            scope.set_authorized();
+        }
+        // If the rewritten statement is invalid, the original gives the error that SQLite would.
         match filtered.map(|filtered| self.prepare_verbatim(conn, &filtered, limits)) {
             Some(Ok(prepared)) => Ok(prepared),
             _ => self.prepare_verbatim(conn, sql, limits),
@@ -80,10 +118,10 @@ impl StatementCache {
         limits: &SqlLimits,
     ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
         // rusqlite trims its cache keys, and `infos` must use the same key.
-        let sql = sql.trim();
+        let tagged = self.application.as_ref().map(|scope| scope.cache_key(sql.trim()));
+        let sql = tagged.as_deref().unwrap_or(sql).trim();
         if let Some(info) = self.infos.get(sql) {
-            self.authorizer.reset();
-            let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
+            let statement = self.prepare_cached(conn, sql)?;
             if statement.is_explain() == 0 {
                 return Ok((statement, Arc::clone(info)));
             }
@@ -120,8 +158,7 @@ impl StatementCache {
         conn: &'c Connection,
         sql: &str,
     ) -> Result<(CachedStatement<'c>, StatementInfo), ExecError> {
-        self.authorizer.reset();
-        let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
+        let statement = self.prepare_cached(conn, sql)?;
         let info = refine_info(&statement, self.authorizer.info(), sql)?;
         Ok((statement, info))
     }
@@ -139,9 +176,11 @@ impl StatementCache {
             return Ok(describe_write());
         }
         self.authorizer.reset();
-        let statement = conn.prepare(sql).map_err(|error| self.map_error(&error))?;
+        let statement =
+            self.as_client(conn, || conn.prepare(sql).map_err(|error| self.map_error(&error)))?;
         let info = refine_info(&statement, self.authorizer.info(), sql)?;
-        Ok(describe(&statement, &info))
+        let actions = self.application.as_ref().map(|scope| scope.take_actions());
+        Ok(describe(&statement, &info, actions.unwrap_or_default()))
     }
 
     /// Converts a SQLite error, substituting the reason if the authorizer or a limit caused it.
@@ -167,6 +206,15 @@ impl StatementCache {
     /// Runs a statement to completion and collects its rows.
     pub(crate) fn run(
         &self,
+        conn: &Connection,
+        statement: &mut CachedStatement<'_>,
+        budget: &mut ResultBudget,
+    ) -> Result<Rows, ExecError> {
+        self.as_client(conn, || self.collect_rows(statement, budget))
+    }
+
+    fn collect_rows(
+        &self,
         statement: &mut CachedStatement<'_>,
         budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {
@@ -177,6 +225,9 @@ impl StatementCache {
         let mut rows = RowCollector::new(budget, self.spooler.as_ref());
         let mut cursor = statement.raw_query();
         while let Some(row) = cursor.next().map_err(|error| self.map_error(&error))? {
+            if self.application.as_ref().is_some_and(|scope| scope.has_placeholders()) {
+                continue;
+            }
             let width = header.get_or_insert_with(|| columns(row.as_ref())).len();
             rows.begin_row(width);
             for index in 0..width {

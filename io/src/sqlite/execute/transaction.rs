@@ -359,7 +359,10 @@ impl Executor {
     ) -> Result<Rows, ExecError> {
         let mut dispatch = |executor: &mut Self| {
             executor.with_settings(statement, |executor| {
-                executor.dispatch_statement(statement, limits, budget, flags)
+                executor.statements.application = executor.counters.application(statement);
+                let result = executor.dispatch_statement(statement, limits, budget, flags);
+                executor.statements.application = None;
+                result
             })
         };
         if statement.describe || !is_create_index(&statement.sql) {
@@ -448,7 +451,7 @@ impl Executor {
             self.align_changes()?;
         }
         let captured = self.capture().size();
-        let run = || self.statements.run(&mut prepared, budget);
+        let run = || self.statements.run(&self.conn, &mut prepared, budget);
         let run = || self.counters.track(&self.conn, info.writes, run);
         let (result, created_table) = self.capturing_stat_tables(run);
         drop(prepared);
@@ -457,7 +460,8 @@ impl Executor {
             && (self.temp.in_use || self.capture().size() != captured)
         {
             self.statements.authorizer.set_enforcing(false);
-            self.failed_with_changes = kept_changes(&self.conn, &statement.sql, error);
+            let is_kept = || Ok(kept_changes(&self.conn, &statement.sql, error));
+            self.failed_with_changes = self.statements.as_client(&self.conn, is_kept)?;
             // The statement did not reach its update of `sqlite_sequence`, but followers will.
             flags.sequences |= self.failed_with_changes;
         }

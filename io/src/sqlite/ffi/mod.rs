@@ -4,6 +4,7 @@
 
 #![allow(unsafe_code)]
 
+pub(super) mod application;
 pub(super) mod cached_reads;
 pub(super) mod checksum_vfs;
 pub(super) mod collation;

@@ -69,7 +69,9 @@ impl Executor {
                 ));
             }
             bind(&mut prepared, statement, limits)?;
-            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, budget))?
+            self.counters.track(&self.conn, false, || {
+                self.statements.run(&self.conn, &mut prepared, budget)
+            })?
         };
         self.set_capture_mode(CaptureMode::Off);
         self.check_capture()?;
@@ -249,7 +251,7 @@ impl Executor {
         }
         let rows = {
             let (mut prepared, _) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
-            self.statements.run(&mut prepared, budget)?
+            self.statements.run(&self.conn, &mut prepared, budget)?
         };
         match (name, value) {
             ("defer_foreign_keys", Some(_)) => flags.defers = true,

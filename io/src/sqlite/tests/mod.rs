@@ -1,6 +1,7 @@
 //! Tests of the SQLite engine on real files.
 
 mod alter_column;
+mod application;
 mod apply;
 mod caretaker;
 mod checksums;

@@ -292,7 +292,7 @@ fn parameters_bind_by_position_and_by_name() {
             sql: sql.into(),
             args: args.to_vec(),
             named: named.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect(),
-            describe: false,
+            ..Statement::default()
         }])
     };
     let rows = |outcome: &SqlResult| outcome.as_ref().unwrap()[0].rows.clone();

@@ -208,7 +208,7 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
             (Vec::new(), named.into_iter().map(pair).collect::<Result<_, _>>()?)
         }
     };
-    Ok(Statement { sql, args, named, describe: false })
+    Ok(Statement { sql, args, named, ..Statement::default() })
 }
 
 /// Converts a JSON parameter to an SQL value. The padding of base64 is optional.

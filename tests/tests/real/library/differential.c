@@ -42,6 +42,10 @@ static const char *STATEMENTS[] = {
     "UPDATE t SET b = ? WHERE id % 3 = 0",
     "DELETE FROM t WHERE id % 2 = 0",
     "DELETE FROM c",
+    "SELECT same(?1), upper(?1), same(same(b)) FROM t ORDER BY +id LIMIT 3",
+    "SELECT json_array(same(json('[1]'))), tally(id) FROM t GROUP BY id % 2 ORDER BY 2",
+    "INSERT OR ROLLBACK INTO c VALUES(same(?))",
+    "UPDATE t SET b = same(length(?) + id % 16) WHERE id % 3 = 1",
     "BEGIN", "BEGIN IMMEDIATE", "COMMIT", "END;", "ROLLBACK",
     "SAVEPOINT s", "RELEASE s", "ROLLBACK TO s",
     "SELECT missing FROM t", "SELECT * FROM missing", "SELECT missing()", "SELEC 1", "SELECT (",
@@ -75,8 +79,36 @@ static void note_result(Side *side, const char *call, int code) {
     note(side, " (%d %.*s)", extended, length, sqlite3_errmsg(side->db));
 }
 
+/* Returns its argument, and fails for 11. */
+static void same(sqlite3_context *context, int count, sqlite3_value **values) {
+    if (sqlite3_value_type(*values) != SQLITE_INTEGER || sqlite3_value_int64(*values) != 11)
+        return sqlite3_result_value(context, *values);
+    sqlite3_result_error(context, "eleven", -1);
+    sqlite3_result_error_code(context, SQLITE_RANGE);
+}
+
+static void tally(sqlite3_context *context, int count, sqlite3_value **values) {
+    *(int *)sqlite3_aggregate_context(context, sizeof(int)) += sqlite3_value_int(*values) % 100;
+}
+
+static void end_tally(sqlite3_context *context) {
+    sqlite3_result_int(context, *(int *)sqlite3_aggregate_context(context, sizeof(int)));
+}
+
+/* Changes options. That expires the statements of a file, so none may be running. */
+static void configure(Side *side) {
+    int is_on;
+    for (int slot = 0; slot < SLOTS; slot++) sqlite3_reset(side->slots[slot]);
+    sqlite3_db_config(side->db, SQLITE_DBCONFIG_ENABLE_TRIGGER, below(side, 4) > 0, &is_on);
+    sqlite3_db_config(side->db, SQLITE_DBCONFIG_DQS_DML, (int)below(side, 3) - 1, &is_on);
+    note(side, " dqs=%d %d", is_on, sqlite3_exec(side->db, "SELECT \"quoted\"", 0, 0, 0));
+}
+
 static void connect(Side *side) {
     note_result(side, "open", sqlite3_open(side->path, &side->db));
+    sqlite3_create_function(side->db, "same", 1, SQLITE_UTF8 | SQLITE_SUBTYPE, 0, same, 0, 0);
+    sqlite3_create_function(side->db, "tally", 1, SQLITE_UTF8, 0, 0, tally, end_tally);
+    if (below(side, 2)) sqlite3_create_function16(side->db, u"upper", -1, SQLITE_UTF16, 0, same, 0, 0);
     sqlite3_exec(side->db, "PRAGMA foreign_keys = ON; PRAGMA synchronous = OFF", 0, 0, 0);
 }
 
@@ -155,6 +187,7 @@ static void inspect(Side *side, sqlite3_stmt *stmt) {
         note(side, " %Q", sqlite3_bind_parameter_name(stmt, at));
     for (int at = -1; at <= sqlite3_column_count(stmt); at++) {
         note(side, " %Q %Q", sqlite3_column_name(stmt, at), sqlite3_column_decltype(stmt, at));
+        note(side, " %Q.%Q", sqlite3_column_table_name(stmt, at), sqlite3_column_origin_name(stmt, at));
         note_bytes(side, sqlite3_column_name16(stmt, at), 4);
     }
     for (stmt = 0; (stmt = sqlite3_next_stmt(side->db, stmt));) note(side, " %.9s", sqlite3_sql(stmt));
@@ -182,7 +215,8 @@ static void call(Side *side) {
     else if (choice < 70) step(side, *slot);
     else if (choice < 78) note_result(side, "reset", sqlite3_reset(*slot));
     else if (choice < 86) inspect(side, *slot);
-    else if (choice < 95) execute(side);
+    else if (choice < 94) execute(side);
+    else if (choice < 95) configure(side);
     else if (choice < 96) sqlite3_reset(*slot), sqlite3_clear_bindings(*slot);
     else if (choice < 98) sqlite3_extended_result_codes(side->db, below(side, 2));
     else if (choice < 99) sqlite3_set_last_insert_rowid(side->db, below(side, 99));

@@ -31,7 +31,8 @@ fn djangos_own_tests_pass() {
     pip.args("download --quiet --no-deps --no-binary django -r blog/requirements.txt".split(' '));
     assert!(pip.current_dir(site.lab.path("")).status().unwrap().success());
     site.run(&format!(
-        "sed s,/demo,/other, app.quorate > other.quorate
+        "echo 'prefer-server = *' >> app.quorate
+         sed s,/demo,/other, app.quorate > other.quorate
          tar xf django-*.tar.gz --strip-components 1 --wildcards 'django-*/tests'
          PYTHONPATH=$SOURCES quorate run -- blog/venv/bin/python tests/runtests.py \
              --settings django_settings --keepdb --parallel 1 ${{DJANGO_TESTS:-{SAMPLE}}}"

@@ -111,10 +111,10 @@ class Interface(unittest.TestCase):
         self.db.execute(write)
         holder = connect()
         holder.execute("BEGIN IMMEDIATE")
-        self.db.set_progress_handler(lambda: 1, 1)
+        self.db.set_progress_handler(lambda: 1, 1000)
         self.fails("SQLITE_IOERR", "outcome unknown", self.db.execute, write)
         holder.close()
-        self.db.set_progress_handler(self.db.interrupt, 1)
+        self.db.set_progress_handler(self.db.interrupt, 1000)
         self.fails("SQLITE_INTERRUPT", "^interrupted$", self.db.execute, query)
         self.db.set_progress_handler(None, 0)
         self.assertEqual(self.db.execute("SELECT 1").fetchall(), [(1,)])
@@ -146,11 +146,10 @@ class Interface(unittest.TestCase):
         plain = connect("plain.db")
         plain.executescript("CREATE TABLE t(n); INSERT INTO t VALUES(x'00')")
         for text, call in [
-            ("no such function: mine", lambda db: (db.create_function("mine", 0, int), db.execute("SELECT mine()"))),
-            ("backup API", lambda db: db.backup(connect(":memory:"))),
-            ("blob_open", lambda db: db.blobopen("t", "n", 1).close()),
-            ("serialize", lambda db: db.serialize()),
-            ("authorizer", lambda db: db.set_authorizer(lambda *_: 0)),
+            ("collation mine", lambda db: (db.create_collation("mine", min), db.execute("SELECT 1 < 2 COLLATE mine"))),
+            ("backup API", lambda db: connect(":memory:").backup(db)),
+            ("data_version", lambda db: db.execute("PRAGMA data_version")),
+            ("SQLITE_IGNORE", lambda db: (db.set_authorizer(lambda *_: 2), db.execute("SELECT 1"))),
         ]:
             call(plain)
             self.assertRaisesRegex(sqlite3.Error, text, call, self.db)

@@ -20,6 +20,31 @@ fn forks_threads_interrupts_and_unsupported_calls_behave_as_documented() {
 }
 
 #[test]
+fn functions_copies_blobs_and_hooks_give_the_results_of_a_file() {
+    Site::start(3).run("quorate run -- python3 $SOURCES/comparison.py");
+}
+
+#[test]
+fn connection_answers_for_the_cluster_after_a_callback_has_left_by_longjmp() {
+    Site::start(1).run(
+        "cc -o callbacks $SOURCES/callbacks.c -lsqlite3; quorate run -- ./callbacks app.quorate",
+    );
+}
+
+#[test]
+#[ignore = "needs a Python 3.11 that has its `test` package"]
+fn most_of_cpythons_tests_pass() {
+    let site = Site::start(1);
+    println!(
+        "{}",
+        site.run(&format!(
+            "quorate run -- python3 $SOURCES/cpython.py {}",
+            site.nodes[0].data_dir()
+        ))
+    );
+}
+
+#[test]
 fn sqlite3_program_prints_the_schema_and_a_dump() {
     Site::start(1).run(
         "show() {

@@ -1,0 +1,244 @@
+//! Compiles and runs one statement with the [additions](quorate_core::sql::application) of its
+//! application. They reach neither other clients nor the engine's own statements.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::{Arc, LazyLock};
+
+use quorate_core::engine::{InputSource, SqlLimits};
+use quorate_core::sql::application::{
+    Action, Answers, Application, Callbacks, Definitions, Function, Operand, Pass, Stop,
+};
+use quorate_core::sql::{ConnectionState, Inputs, SqlError, SqlErrorKind, Statement};
+use rusqlite::{Connection, ffi};
+
+use super::settings::{Setting, Settings};
+use crate::sqlite::errors::ExecError;
+use crate::sqlite::ffi::application::within;
+use crate::sqlite::ffi::inputs::with_inputs;
+
+/// The most definitions of each kind. Each name in a statement is compared with all of them.
+const DEFINITIONS_MAX: usize = 2_000;
+/// The limit on the size of the actions in a description, in bytes.
+const ACTION_BYTES_MAX: usize = 4 << 20;
+
+/// An object that a statement uses, and that an application cannot supply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Use {
+    /// The application's function in an index, a generated column or a `CHECK`.
+    SchemaFunction,
+    Collation,
+    Module,
+}
+
+/// The state of one statement. SQLite's callbacks share it.
+#[derive(Default)]
+pub(crate) struct ApplicationScope {
+    application: Option<Arc<Application>>,
+    callbacks: Option<Arc<Callbacks>>,
+    trusts_schema: bool,
+    is_described: bool,
+    definitions: OnceCell<Definitions>,
+    /// The first reason for which the statement must fail.
+    refusal: RefCell<Option<SqlError>>,
+    /// The actions of a statement that is described, and their size.
+    actions: RefCell<(Vec<Action>, usize)>,
+    /// Set once the actions have been checked in another way.
+    is_authorized: Cell<bool>,
+    pass: RefCell<Pass>,
+}
+
+impl ApplicationScope {
+    /// Returns `None` if the client has added nothing.
+    pub(super) fn of(state: &ConnectionState, statement: &Statement) -> Option<Box<Self>> {
+        (state.application.is_some() || statement.callbacks.is_some()).then(|| {
+            Box::new(Self {
+                application: state.application.clone(),
+                callbacks: statement.callbacks.clone(),
+                trusts_schema: Settings(state.settings).is_on(Setting::TrustedSchema),
+                is_described: statement.describe,
+                ..Self::default()
+            })
+        })
+    }
+
+    /// `sql` with a comment in front, which keeps it apart in the statement cache from the same text with
+    /// other additions. Clients cannot guess the comment.
+    pub(super) fn cache_key(&self, sql: &str) -> String {
+        static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        let tag = SECRET.hash_one((&self.application, self.authorized(), self.trusts_schema));
+        format!("/*{tag:x}*/{sql}")
+    }
+
+    /// Calls `work`, which compiles or runs the statement.
+    ///
+    /// # Errors
+    /// As for `work`, or the statement lacks answers. The caller must undo it in either case.
+    pub(super) fn run<T>(
+        &self,
+        conn: &Connection,
+        work: impl FnOnce() -> Result<T, ExecError>,
+    ) -> Result<T, ExecError> {
+        let result = within(conn, self, || match self.answers() {
+            Some(answers) => with_inputs(inputs_of(answers), work).0,
+            None => work(),
+        });
+        match (result, self.pass.take().into_missing(), self.refusal.take()) {
+            (Err(ExecError::Fault(fault)), ..) => Err(fault.into()),
+            // A limit may have ended the whole transaction. Any other error may be due to a placeholder.
+            (Err(ExecError::Sql(error)), ..) if error.is_transient() => Err(ExecError::Sql(error)),
+            (_, Some(missing), _) => Err(ExecError::Sql(SqlError::unanswered(missing))),
+            (_, _, Some(refusal)) => Err(ExecError::Sql(refusal)),
+            (result, None, None) => result,
+        }
+    }
+
+    fn answers(&self) -> Option<&Answers> {
+        self.callbacks.as_ref()?.answers.as_ref()
+    }
+
+    pub(super) fn authorized(&self) -> Option<&[[u8; 8]]> {
+        self.callbacks.as_ref()?.authorized.as_deref()
+    }
+
+    /// Stops comparing the statement's actions with the authorized ones.
+    pub(super) fn set_authorized(&self) {
+        self.is_authorized.set(true);
+    }
+
+    pub(super) fn take_actions(&self) -> Vec<Action> {
+        self.actions.take().0
+    }
+
+    pub(crate) fn disabled(&self) -> u8 {
+        self.application.as_ref().map_or(0, |it| it.disabled)
+    }
+
+    pub(crate) fn is_refused(&self) -> bool {
+        self.refusal.borrow().is_some()
+    }
+
+    pub(crate) fn has_placeholders(&self) -> bool {
+        self.pass.borrow().has_placeholders()
+    }
+
+    fn refuse(&self, kind: SqlErrorKind, code: i32, message: impl Into<String>) {
+        self.refusal.borrow_mut().get_or_insert_with(|| SqlError::new(kind, code, message));
+    }
+
+    fn definitions(&self) -> &Definitions {
+        self.definitions.get_or_init(|| {
+            let Some(application) = &self.application else { return Definitions::default() };
+            let count = |it: &Definitions| {
+                it.functions.len().max(it.collations.len()).max(it.modules.len())
+            };
+            application.definitions().filter(|it| count(it) <= DEFINITIONS_MAX).unwrap_or_else(
+                || {
+                    let message = format!(
+                        "the program's definitions are malformed, or more than {DEFINITIONS_MAX}"
+                    );
+                    self.refuse(SqlErrorKind::Unsupported, 0, message);
+                    Definitions::default()
+                },
+            )
+        })
+    }
+
+    /// The application's function for a call, with its index. `has_own` says that the server has one too.
+    pub(crate) fn find(
+        &self,
+        name: &[u8],
+        arguments: Option<u16>,
+        has_own: bool,
+    ) -> Option<(usize, &Function)> {
+        let index = self.definitions().find(name, arguments)?;
+        Some((index, &self.definitions().functions[index]))
+            .filter(|(_, it)| !(has_own && it.is_fallback))
+    }
+
+    /// The flags that give `function` the restrictions of the client's `trusted_schema`.
+    pub(crate) fn flags_of(&self, function: &Function) -> u32 {
+        match self.trusts_schema || function.flags & ffi::SQLITE_INNOCUOUS.cast_unsigned() != 0 {
+            true => function.flags,
+            false => function.flags | ffi::SQLITE_DIRECTONLY.cast_unsigned(),
+        }
+    }
+
+    /// Refuses the statement if `name` means something of the application's.
+    pub(crate) fn check_use(&self, kind: Use, name: &str) {
+        let is_in = |names: &[String]| names.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let (what, place) = match kind {
+            Use::SchemaFunction => ("function", "in an index, a generated column or a CHECK of"),
+            Use::Collation if is_in(&self.definitions().collations) => ("collation", "on"),
+            Use::Module if is_in(&self.definitions().modules) => ("virtual table module", "on"),
+            Use::Collation | Use::Module => return,
+        };
+        let message = format!(
+            "the program's {what} {name} cannot be used {place} a Quorate database. If the server has one of \
+             that name, `prefer-server = {name}` in the pointer file chooses it"
+        );
+        self.refuse(SqlErrorKind::Unsupported, 0, message);
+    }
+
+    /// If the application has an authorizer, records an action for it or checks that it was allowed.
+    pub(crate) fn check_action(&self, action: impl FnOnce() -> Action) {
+        let Some(authorized) = self.authorized().filter(|_| !self.is_authorized.get()) else {
+            return;
+        };
+        let action = action();
+        if self.is_described {
+            let (actions, bytes) = &mut *self.actions.borrow_mut();
+            *bytes += size_of::<Action>() + quorate_codec::encoded_len(&action);
+            match *bytes <= ACTION_BYTES_MAX {
+                true => actions.push(action),
+                false => self.refuse(
+                    SqlErrorKind::TooLarge,
+                    0,
+                    "the statement is too large for an authorizer",
+                ),
+            }
+        } else if authorized.binary_search(&action.key()).is_err() {
+            self.refuse(SqlErrorKind::Statement, ffi::SQLITE_SCHEMA, "database schema has changed");
+        }
+    }
+
+    /// See [`Pass::add_row`].
+    pub(crate) fn add_row(
+        &self,
+        id: usize,
+        function: usize,
+        row: Result<Vec<Operand>, Stop>,
+    ) -> Result<(), Stop> {
+        row.and_then(|row| self.pass.borrow_mut().add_row(id, function, &row)).inspect_err(|_| {
+            let name = self.definitions().functions.get(function).map_or("", |it| &it.name);
+            let limit = Pass::ARGUMENT_BYTES_MAX;
+            let message =
+                format!("the arguments of the program's function {name} exceed {limit} bytes");
+            self.refuse(SqlErrorKind::Unsupported, 0, message);
+        })
+    }
+
+    /// See [`Pass::finish`].
+    pub(crate) fn finish(
+        &self,
+        id: usize,
+        index: usize,
+        width: u16,
+    ) -> Result<Option<&Operand>, Stop> {
+        let function = self.definitions().functions.get(index).ok_or(Stop::Enough)?;
+        self.pass.borrow_mut().finish(id, (index, function), width, self.answers())
+    }
+
+    /// See [`Pass::discard`].
+    pub(crate) fn discard(&self, id: usize) {
+        self.pass.borrow_mut().discard(id);
+    }
+}
+
+/// The client chooses these inputs, as it could by defining `random` itself. The cluster's secret has no part
+/// in them, so they reveal nothing about the random numbers of others.
+fn inputs_of(answers: &Answers) -> InputSource {
+    let mut inputs = Inputs::default();
+    (inputs.times, inputs.nonce) = (vec![answers.time], Some(answers.seed));
+    InputSource::new(Some(Arc::new(inputs)), &SqlLimits::default())
+}

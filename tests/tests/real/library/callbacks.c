@@ -1,0 +1,71 @@
+/* Leaves each kind of callback by longjmp, as Ruby does for an exception. Afterwards the connection must still
+ * answer for the cluster. Usage: callbacks POINTER_FILE, whose database must be empty. */
+#include <assert.h>
+#include <setjmp.h>
+#include <sqlite3.h>
+
+static jmp_buf target;
+
+static int leave() { longjmp(target, 1); }
+
+static void run(sqlite3 *db, const char *sql) { assert(sqlite3_exec(db, sql, 0, 0, 0) == SQLITE_OK); }
+
+static sqlite3_stmt *prepare(sqlite3 *db, const char *sql) {
+    sqlite3_stmt *stmt;
+    assert(sqlite3_prepare_v2(db, sql, -1, &stmt, 0) == SQLITE_OK);
+    return stmt;
+}
+
+static int only_value(sqlite3_stmt *stmt) {
+    assert(sqlite3_step(stmt) == SQLITE_ROW);
+    int value = sqlite3_column_int(stmt, 0);
+    assert(sqlite3_step(stmt) == SQLITE_DONE);
+    return value;
+}
+
+enum { BUSY, PROGRESS, FUNCTION, AUTHORIZER, TRACE, ROW, DESTRUCTOR, KINDS };
+
+static void provoke(sqlite3 *db, int kind, sqlite3_stmt *volatile *stmt) {
+    const char *sql = "DELETE FROM t WHERE id IS NOT ?";
+    switch (kind) {
+    case BUSY: sqlite3_busy_handler(db, (void *)leave, 0); break;
+    case PROGRESS:
+        sqlite3_progress_handler(db, 1000, (void *)leave, 0);
+        sql = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
+        break;
+    case FUNCTION: sql = "DELETE FROM t WHERE leave()"; break;
+    case AUTHORIZER: sqlite3_set_authorizer(db, (void *)leave, 0); break;
+    case TRACE: sqlite3_trace_v2(db, SQLITE_TRACE_STMT, (void *)leave, 0); break;
+    case ROW: sqlite3_exec(db, "SELECT 1", (void *)leave, 0, 0); break;
+    }
+    sqlite3_stmt *prepared = prepare(db, sql);
+    if (kind != DESTRUCTOR) sqlite3_step(*stmt = prepared);
+    else sqlite3_bind_text(prepared, 1, "x", 1, (void *)leave), sqlite3_finalize(prepared);
+    assert(!"the callback was not called");
+}
+
+int main(int count, char **arguments) {
+    sqlite3 *db, *other;
+    assert(count == 2 && sqlite3_open(arguments[1], &other) == SQLITE_OK);
+    run(other, "CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+    for (volatile int kind = 0; kind < KINDS; kind++) {
+        sqlite3_open(arguments[1], &db);
+        sqlite3_create_function(db, "leave", 0, SQLITE_UTF8, 0, (void *)leave, 0, 0);
+        sqlite3_stmt *insert = prepare(db, "INSERT INTO t(v) VALUES(?) RETURNING id"), *volatile left = 0;
+        if (kind == BUSY) run(other, "BEGIN IMMEDIATE");
+        if (!setjmp(target)) provoke(db, kind, &left);
+        if (kind == BUSY) run(other, "COMMIT");
+        sqlite3_busy_timeout(db, 60000);
+        sqlite3_progress_handler(db, 0, 0, 0);
+        sqlite3_set_authorizer(db, 0, 0);
+        sqlite3_trace_v2(db, 0, 0, 0);
+        assert(!left || sqlite3_step(left) == SQLITE_MISUSE);
+        sqlite3_bind_int(insert, 1, 222);
+        assert(only_value(insert) == kind + 1);
+        assert(only_value(prepare(other, "SELECT count(*) FROM t WHERE v = 222")) == kind + 1);
+    }
+    /* A hook that a write would bypass makes it fail. */
+    sqlite3_update_hook(other, (void *)leave, 0);
+    assert(sqlite3_exec(other, "DELETE FROM t", 0, 0, 0) == SQLITE_ERROR);
+    return 0;
+}
