@@ -111,6 +111,9 @@ pub struct Statements {
     /// How long the request waits for another transaction's write lock before it fails with
     /// [`Busy`](super::RequestError::Busy). With `None` it waits until its timeout.
     pub busy_timeout: Option<Duration>,
+    /// For how many milliseconds the client has already tried to get the lock for these statements. The
+    /// request is queued ahead of those that have waited less.
+    pub waited_ms: u32,
     /// Whether the last result of a read or a write has [`Rows::feed_position`]. Not for a step of
     /// an interactive transaction, whose events have no position yet.
     pub wants_feed_position: bool,
@@ -128,6 +131,7 @@ impl Statements {
             raw_text: false,
             suspects: None,
             busy_timeout: None,
+            waited_ms: 0,
             wants_feed_position: false,
         }
     }

@@ -116,6 +116,11 @@ pub struct ShardRequest {
 }
 
 impl ShardRequest {
+    /// How long its client has waited for the write lock, including earlier requests.
+    pub(super) fn waited(&self, now: Time) -> Duration {
+        now.since(self.arrived) + Duration::from_millis(self.transaction.waited_ms.into())
+    }
+
     /// Whether it has waited as long as its client allows for a write lock.
     pub(super) fn has_exceeded_busy_timeout(&self, now: Time) -> bool {
         self.transaction.busy_timeout.is_some_and(|timeout| now.since(self.arrived) >= timeout)

@@ -5,7 +5,7 @@
 //! failed without an effect, and it is sent again afterwards.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use quorate_sql::application::Callbacks;
 use quorate_sql::connection::ConnectionError;
@@ -22,8 +22,6 @@ use crate::transport::BusyPolicy;
 
 /// Every statement takes this many instructions, so a progress handler with no longer a period sees each.
 const INSTRUCTIONS_MIN: i32 = 5;
-/// The range of the time for which a request waits for the lock between two calls of a busy handler.
-const LOCK_WAIT: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 /// The number of times that a statement is authorized again because the schema keeps changing.
 const SCHEMA_RETRIES_MAX: u8 = 10;
 
@@ -138,9 +136,7 @@ impl Execution {
             .then(|| Arc::new(Callbacks { answers, authorized }));
         let request =
             Statement { callbacks, ..Statement::with(cx.prepared.remote_sql(), self.args.clone()) };
-        // A request that never waited would get the lock only at a moment when no other is queued for it.
-        let wait = self.busy.map(|(_, since)| since.elapsed().clamp(LOCK_WAIT.0, LOCK_WAIT.1));
-        cx.remote.link.handler_wait = wait.unwrap_or_default();
+        cx.remote.link.waited = self.busy.map(|(_, since)| since.elapsed());
         cx.remote.start(request, cx.db.last_insert_rowid(), cx.hooks.progress.map(|_| cx.id))
     }
 

@@ -18,6 +18,10 @@ use crate::cluster::Database;
 use crate::error::{READONLY_MESSAGE, Result, code};
 use crate::ffi::callbacks::{BusyHandler, Hook};
 
+/// How long a request stays queued for the lock between two calls of a busy handler. One that never did would
+/// get the lock only at a moment when no other is queued for it.
+const HANDLER_WAIT: Duration = Duration::from_millis(10);
+
 /// A connection's behavior while another holds the write lock.
 #[derive(Clone, Copy)]
 pub(crate) enum BusyPolicy {
@@ -53,8 +57,8 @@ pub(crate) struct Link {
     /// Set by `sqlite3_interrupt`, on any thread.
     pub(crate) interrupt: Arc<AtomicBool>,
     pub(crate) busy: BusyPolicy,
-    /// How long the next request waits for the lock if there is a busy handler.
-    pub(crate) handler_wait: Duration,
+    /// The time since the busy handler was first called for the next request, if it has been.
+    pub(crate) waited: Option<Duration>,
     /// If present, a request's future is pending now and then, so that the progress handler can be called.
     /// Setting the flag interrupts the request.
     pub(crate) pause: Option<Arc<AtomicBool>>,
@@ -62,14 +66,14 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn new(database: Arc<Database>, is_read_only: bool) -> Self {
-        let (interrupt, handler_wait, pause) = Default::default();
+        let (interrupt, waited, pause) = Default::default();
         Self {
             database,
             is_read_only,
             has_inherited_transaction: false,
             interrupt,
             busy: BusyPolicy::Wait,
-            handler_wait,
+            waited,
             pause,
         }
     }
@@ -160,8 +164,10 @@ impl Transport for Link {
             _ if op.is_read_only() || matches!(op, Op::Commit(..) | Op::Rollback(_)) => None,
             BusyPolicy::Wait => None,
             BusyPolicy::Timeout(timeout) => Some(timeout),
-            BusyPolicy::Handler(_) => Some(self.handler_wait),
+            BusyPolicy::Handler(_) => Some(self.waited.map_or(Duration::ZERO, |_| HANDLER_WAIT)),
         };
+        statements.waited_ms =
+            self.waited.unwrap_or_default().as_millis().try_into().unwrap_or(u32::MAX);
         // A local read uses this machine's clock, instead of the time that all passes must share.
         let has_answers =
             |it: &Statement| it.callbacks.as_ref().is_some_and(|it| it.answers.is_some());

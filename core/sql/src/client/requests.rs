@@ -252,7 +252,7 @@ impl Client {
         }
         session.waiting.push_back(ticket);
         if session.key().is_none() {
-            self.open_session(shard, connection);
+            self.open_session(ticket, shard, connection);
         }
         None
     }
@@ -270,7 +270,7 @@ impl Client {
             return true;
         }
         session.waiting.push_back(ticket);
-        self.open_session(shard, connection);
+        self.open_session(ticket, shard, connection);
         false
     }
 
@@ -284,14 +284,19 @@ impl Client {
         session.is_some_and(|session| session.will_last(self.now, has_transaction))
     }
 
-    fn open_session(&mut self, shard: ShardKey, connection: ConnectionId) {
+    fn open_session(&mut self, ticket: TicketId, shard: ShardKey, connection: ConnectionId) {
         let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
         if session.opening || self.now < session.not_before {
             return;
         }
         session.opening = true;
         let timeout = self.config.attempt_timeout();
-        let request = Request::to(&shard, Op::OpenSession, timeout);
+        let mut request = Request::to(&shard, Op::OpenSession, timeout);
+        // Opening a session takes the write lock, so it waits as the request that needs it would.
+        if let Some(pending) = self.requests.pending.get(&ticket) {
+            request.transaction.busy_timeout = pending.busy_timeout(self.now);
+            request.transaction.waited_ms = pending.request.transaction.waited_ms;
+        }
         self.transmit(connection, InFlightKind::Session(shard), request);
     }
 
@@ -380,7 +385,18 @@ impl Client {
             }
             _ => (RequestError::TimedOut, RetryDecision::RetryElsewhere),
         };
+        let is_out_of_time = |ticket: &TicketId| {
+            let left = self.requests.pending.get(ticket).and_then(|it| it.busy_timeout(self.now));
+            error == RequestError::Busy && left == Some(Duration::ZERO)
+        };
+        let locked_out = Vec::from_iter(session.waiting.iter().copied().filter(is_out_of_time));
         match decision {
+            _ if !locked_out.is_empty() => {
+                locked_out
+                    .into_iter()
+                    .for_each(|ticket| self.reject_request(ticket, error.clone()));
+                self.wake(&shard);
+            }
             // Reset the backoff, so that this error does not delay later requests.
             RetryDecision::Fail => {
                 session.failures = 0;

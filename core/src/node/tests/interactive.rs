@@ -56,6 +56,24 @@ fn busy_timeout_limits_only_the_wait_for_a_lock() {
 }
 
 #[test]
+fn client_that_asks_again_keeps_its_place_in_the_queue() {
+    let (mut world, _, owner, other) = owner_and_follower();
+    let txn = world.begin(owner, Immediate);
+    let [second, first, third] = [0, 500, 50].map(|waited_ms| {
+        let mut work = insert(1);
+        work.waited_ms = waited_ms;
+        let id = world.sql(other, "demo", Op::Write, work);
+        world.run(SECOND / 10);
+        id
+    });
+    assert_done(&world.commit(owner, txn, None));
+    assert_done(&await_reply(&mut world, other, first));
+    for late in [second, third] {
+        assert_matches!(await_reply(&mut world, other, late), Reply::Failed(RequestError::Sql(_)));
+    }
+}
+
+#[test]
 fn transaction_is_lost_with_its_owner() {
     let (mut world, log, owner, other) = owner_and_follower();
     let txn = world.begin(other, Immediate);

@@ -282,7 +282,13 @@ impl Writer {
             if is_idle && self.last_expiry.is_none_or(|at| cx.env.now.since(at) > RETRY_GAP_MAX) {
                 self.served = cx.env.now;
             }
-            self.queue.push_back(write);
+            // A client with a busy handler leaves the queue for each call of the handler. If it came back at
+            // the end, it would never reach the head while others keep writing.
+            let is_junior = |it: &&ShardRequest| {
+                write.transaction.waited_ms > 0 && it.waited(cx.env.now) < write.waited(cx.env.now)
+            };
+            let juniors = self.queue.iter().rev().take_while(is_junior).count();
+            self.queue.insert(self.queue.len() - juniors, write);
         }
     }
 
