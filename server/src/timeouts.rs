@@ -58,7 +58,7 @@ pub(crate) struct NodeTimeouts {
         help_heading = HEADING)]
     transaction_timeout: Option<Duration>,
     /// How long a transaction may hold the write lock while it is idle and another writer waits
-    /// [default: 5]
+    /// [default: 5, or 60 while the client library shows that its process is running]
     #[arg(long, env = "QUORATE_IDLE_LOCK_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
     idle_lock_timeout: Option<Duration>,
@@ -83,6 +83,7 @@ impl NodeTimeouts {
             interactive_idle_timeout: self
                 .idle_lock_timeout
                 .unwrap_or(defaults.interactive_idle_timeout),
+            live_idle_timeout: self.idle_lock_timeout.unwrap_or(defaults.live_idle_timeout),
             scrub_interval: self.scrub_interval.unwrap_or(defaults.scrub_interval),
             abandoned_timeout: self.idle_transaction_timeout.unwrap_or(defaults.abandoned_timeout),
             ..defaults

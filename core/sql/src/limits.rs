@@ -18,3 +18,7 @@ pub const SESSION_TIME_TO_LIVE: Duration = Duration::from_secs(600);
 /// client's writes, by SQLite's numbers.
 pub const SQLITE_LIMITS: [i32; 12] =
     [1_000_000_000, 1_000_000_000, 2000, 1000, 500, 250_000_000, 1000, 0, 2048, 32_766, 1000, 0];
+
+/// How long a transaction whose client [keeps it alive](crate::Op::KeepAlive) may idle with the write lock while
+/// others wait, unless the operator has set a limit.
+pub const LIVE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -82,6 +82,9 @@ pub enum Op {
     Spool(SpoolRequest),
     /// Reads the change feed. Takes no statements, and is otherwise handled like [`Op::Read`].
     ReadFeed(Consistency, FeedQuery),
+    /// Shows that the process behind an idle transaction is still running, so that it may keep the write
+    /// lock for longer. Takes no statements, and has no other effect.
+    KeepAlive(TransactionId),
 }
 
 /// The kind of an interactive transaction.
@@ -166,7 +169,9 @@ impl Op {
     #[must_use]
     pub fn transaction(&self) -> Option<TransactionId> {
         match self {
-            Self::Step(id, _) | Self::Commit(id, ..) | Self::Rollback(id) => Some(*id),
+            Self::Step(id, _) | Self::Commit(id, ..) | Self::Rollback(id) | Self::KeepAlive(id) => {
+                Some(*id)
+            }
             _ => None,
         }
     }
@@ -239,6 +244,7 @@ impl Op {
             | Self::OpenSession
             | Self::Rollback(_)
             | Self::Abandon(_)
+            | Self::KeepAlive(_)
             | Self::Spool(_) => false,
         }
     }

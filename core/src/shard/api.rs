@@ -388,6 +388,8 @@ pub struct ShardLimits {
     pub interactive_timeout: Duration,
     /// How long an interactive transaction may be idle while it blocks other writes.
     pub interactive_idle_timeout: Duration,
+    /// The same, as long as its client sends an [`Op::KeepAlive`] within each `interactive_idle_timeout`.
+    pub live_idle_timeout: Duration,
     /// How long an interactive transaction or a read snapshot may be idle in any case.
     pub abandoned_timeout: Duration,
     /// Initial backoff before a failed copy is reopened. Doubles up to 64 times this value.
@@ -489,6 +491,7 @@ impl Default for ShardLimits {
             statement_timeout: Duration::from_secs(3600),
             interactive_timeout: Duration::from_secs(3600),
             interactive_idle_timeout: Duration::from_secs(5),
+            live_idle_timeout: crate::sql::limits::LIVE_IDLE_TIMEOUT,
             abandoned_timeout: Duration::from_secs(300),
             reopen_backoff: Duration::from_millis(50),
             grace_period: Duration::from_millis(500),

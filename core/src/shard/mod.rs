@@ -303,7 +303,7 @@ impl Shard {
             Op::Write | Op::IdempotentWrite(_) | Op::Lookup(_) | Op::OpenSession => {
                 self.with_writer(|writer, cx| writer.enqueue_write(cx, request))
             }
-            Op::Step(id, _) | Op::Commit(id, ..) | Op::Rollback(id) => {
+            Op::Step(id, _) | Op::Commit(id, ..) | Op::Rollback(id) | Op::KeepAlive(id) => {
                 self.continue_transaction(id, request);
             }
             Op::Abandon(key) => self.abandon_transaction(request.id, key),
@@ -1421,11 +1421,15 @@ impl Shard {
         id.term().is_some_and(|term| term > current || term == current && !self.raft.is_leader())
     }
 
-    /// Handles a step, commit or rollback.
+    /// Handles a step, commit, rollback or keep-alive.
     fn continue_transaction(&mut self, id: TransactionId, request: ShardRequest) {
         let commits = request.op.may_commit();
         if self.belongs_to_other_leader(id) || commits && !self.raft.is_leader() {
             return self.fail(request.id, not_owner(&self.raft));
+        }
+        if let Op::KeepAlive(_) = request.op {
+            self.transactions.keep_alive(self.env.now, id);
+            return self.respond(request.id, Reply::EMPTY.into());
         }
         if !commits && !matches!(request.op, Op::Step(..)) {
             self.with_transactions(|table, cx| table.roll_back(cx, id));

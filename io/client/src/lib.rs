@@ -211,6 +211,9 @@ pub struct Options {
     pub read_consistency: ReadConsistency,
     /// Timeout for connecting and for each call, including retries.
     pub timeout: Duration,
+    /// Whether the client shows the cluster that its process is running. An idle transaction may then keep the
+    /// write lock for a minute while others wait, instead of 5 seconds.
+    pub keeps_alive: bool,
     /// Whether to use TLS.
     pub tls: bool,
     /// A PEM file with the trusted CA certificates. `None` uses the system trust store.
@@ -234,6 +237,7 @@ impl Options {
             data_center: None,
             read_consistency: ReadConsistency::default(),
             timeout: Duration::from_secs(10),
+            keeps_alive: false,
             tls: false,
             tls_ca: None,
             trusted_local_server: None,
@@ -473,6 +477,7 @@ impl Client {
         let resolver = SeedResolver::new(options.servers, options.known_layout);
         let config = ClientConfig {
             strategy: options.strategy,
+            keeps_alive: options.keeps_alive,
             data_center: options.data_center,
             ..ClientConfig::new(resolver.seeds(&names))
         };

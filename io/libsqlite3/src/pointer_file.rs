@@ -125,6 +125,7 @@ impl PointerFile {
             options.token = Some(fs::read_to_string(&path).map_err(unreadable)?.trim().to_owned());
         }
         options.token = options.token.or_else(|| std::env::var("QUORATE_TOKEN").ok());
+        options.keeps_alive = true;
         options.tls_ca = options.tls_ca.map(|name| self.path.with_file_name(name));
         let local_reads = local_reads
             .filter(|_| shard.as_deref().is_none_or(|name| name == "main"))

@@ -252,6 +252,7 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
         queue_max: rng.pick(&[2, defaults.queue_max, defaults.queue_max]),
         interactive_timeout: rng.pick(&[Duration::from_millis(400), Duration::from_secs(5)]),
         interactive_idle_timeout: rng.pick(&[Duration::from_millis(150), Duration::from_secs(2)]),
+        live_idle_timeout: Duration::from_secs(3),
         scrub_interval: rng.pick(&[
             Duration::from_secs(2),
             Duration::from_secs(8),

@@ -178,6 +178,7 @@ impl AckKind {
             | Op::Step(..)
             | Op::Rollback(_)
             | Op::Abandon(_)
+            | Op::KeepAlive(_)
             | Op::Spool(_) => Self::NoWrite,
         }
     }

@@ -61,6 +61,9 @@ pub struct ClientConfig {
     /// A transaction can be replayed after a failover while its statements and their arguments take
     /// at most this many bytes.
     pub replay_bytes_max: usize,
+    /// Whether idle transactions get an [`Op::KeepAlive`](crate::Op::KeepAlive) in each ping interval. Only
+    /// for a client in the application's own process: a proxy outlives its callers.
+    pub keeps_alive: bool,
     /// Limits on the client's own tables.
     pub limits: ClientLimits,
 }
@@ -80,6 +83,7 @@ impl ClientConfig {
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_secs(1),
             replay_bytes_max: 4 * 1024 * 1024,
+            keeps_alive: false,
             limits: ClientLimits::default(),
         }
     }

@@ -198,6 +198,7 @@ impl Client {
     fn advance(&mut self) {
         self.maintain_connections();
         self.drive_requests();
+        self.keep_transactions_alive();
     }
 
     fn random_below(&mut self, n: usize) -> usize {

@@ -107,6 +107,8 @@ pub(super) struct Requests {
     pub(super) seen: BTreeMap<ShardKey, SeenPosition>,
     /// Shards that were recently reported to have no quorum.
     pub(super) no_quorum: BTreeMap<ShardKey, NoQuorumReports>,
+    /// When idle transactions are next kept alive.
+    pub(super) keep_alive_due: Time,
     last_wire_id: u64,
 }
 

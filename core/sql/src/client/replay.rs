@@ -22,7 +22,9 @@
 //!   restore: see [`Origin`].
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_raft::marks::sometimes;
 use quorate_raft::time::Time;
@@ -96,6 +98,14 @@ impl Replays {
         self.journals.bytes()
     }
 
+    /// The transactions that may hold the write lock, and whose idle time is in the range `idle`.
+    pub(super) fn idle(&self, now: Time, idle: Range<Duration>) -> Vec<(ShardKey, TransactionId)> {
+        let is_idle =
+            |it: &&Tracked| it.pending.is_none() && idle.contains(&now.since(it.last_used));
+        let at_owner = self.journals.iter().filter(|it| it.current.holder().is_none());
+        at_owner.filter(is_idle).map(|it| (it.shard.clone(), it.current)).collect()
+    }
+
     /// Whether an open transaction can be replayed only while `session` exists.
     pub(super) fn depends_on(&self, (shard, session): SessionKey) -> bool {
         let origin = Origin::Session(session);
@@ -121,7 +131,7 @@ impl Replays {
     /// Directs an application's request to the current incarnation of its transaction, if any. A
     /// commit of one that this client has given up only asks whether another has committed it.
     pub(super) fn track(&mut self, config: &ClientConfig, ticket: TicketId, request: &mut Request) {
-        let Some(id) = request.op.transaction() else { return };
+        let (Op::Step(id, _) | Op::Commit(id, ..) | Op::Rollback(id)) = request.op else { return };
         let is_commit = request.op.may_commit();
         if is_commit && self.journals.get(id).is_none_or(|open| open.may_have_committed) {
             if self.uncommitted.contains(&id) {

@@ -19,8 +19,8 @@ use crate::{
     ShardId,
 };
 
-/// Server-side timeout of a rollback that no application awaits.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Server-side timeout of a request that no application awaits.
+const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How to handle an error while the request's deadline has not passed.
 enum RetryDecision {
@@ -677,7 +677,7 @@ impl Client {
             response,
         );
         if let Some((shard, id)) = release {
-            self.release(&shard, Op::Rollback(id));
+            self.notify(&shard, Op::Rollback(id));
         }
         match next {
             Continuation::Complete(response) => {
@@ -695,7 +695,7 @@ impl Client {
         if let Some(id) = request.op.transaction() {
             let shard = request.shard_key();
             self.complete(ticket, RequestError::lost(loss).into());
-            self.release(&shard, Op::Rollback(id));
+            self.notify(&shard, Op::Rollback(id));
         }
     }
 
@@ -703,16 +703,30 @@ impl Client {
     pub(super) fn abandon(&mut self, removed: &PendingRequest) {
         if let Some(key) = removed.request.op.begins().filter(|_| removed.may_have_begun) {
             sometimes!(BeginAbandoned);
-            self.release(&removed.request.shard_key(), Op::Abandon(key));
+            self.notify(&removed.request.shard_key(), Op::Abandon(key));
         }
     }
 
-    /// Sends a rollback if a server is reachable, without waiting for the response. Otherwise the
-    /// transaction ends after its idle timeout.
-    fn release(&mut self, shard: &ShardKey, op: Op) {
+    /// See [`ClientConfig::keeps_alive`](super::ClientConfig::keeps_alive). The timer of the pings gets here often
+    /// enough.
+    pub(super) fn keep_transactions_alive(&mut self) {
+        if self.config.keeps_alive && self.now >= self.requests.keep_alive_due {
+            let interval = self.config.ping_interval;
+            self.requests.keep_alive_due = self.now + interval;
+            for (shard, id) in
+                self.replays.idle(self.now, interval..crate::limits::LIVE_IDLE_TIMEOUT)
+            {
+                self.notify(&shard, Op::KeepAlive(id));
+            }
+        }
+    }
+
+    /// Sends a rollback or a keep-alive if a server is reachable, without waiting for the response. Otherwise
+    /// the transaction ends after its idle timeout.
+    fn notify(&mut self, shard: &ShardKey, op: Op) {
         let Some(connection) = self.choose(None) else { return };
         let (id, request) =
-            (self.requests.next_wire_id(), Request::to(shard, op, ROLLBACK_TIMEOUT));
+            (self.requests.next_wire_id(), Request::to(shard, op, NOTIFICATION_TIMEOUT));
         self.out.push_back(Output::Send(connection, ToServer::Sql { id, request }));
     }
 

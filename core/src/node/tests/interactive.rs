@@ -74,6 +74,25 @@ fn client_that_asks_again_keeps_its_place_in_the_queue() {
 }
 
 #[test]
+fn idle_holder_keeps_the_lock_while_it_is_alive_and_for_at_most_a_minute() {
+    for (alive, idle, survives) in [(50, 52, true), (20, 27, false), (62, 62, false)] {
+        let (mut world, _, _, other) = owner_and_follower();
+        let txn = world.begin(other, Immediate);
+        for second in 0..idle {
+            if second < alive {
+                world.sql(other, "demo", Op::KeepAlive(txn), Work::default());
+            }
+            world.sql(other, "demo", Op::Write, insert(second));
+            world.run(SECOND);
+        }
+        match world.commit(other, txn, None) {
+            reply if survives => assert_done(&reply),
+            reply => assert_lost(&reply, "idle limit"),
+        }
+    }
+}
+
+#[test]
 fn transaction_is_lost_with_its_owner() {
     let (mut world, log, owner, other) = owner_and_follower();
     let txn = world.begin(other, Immediate);

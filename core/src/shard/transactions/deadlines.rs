@@ -145,12 +145,27 @@ impl Transactions {
         cx.queued > self.tentative_waiters + leaving || cx.has_other_waiters
     }
 
+    /// How long the holder of the lock may idle while it is needed.
+    ///
+    /// On a file, a process keeps its lock until it dies, and the waiters' own timeouts run. Here the short
+    /// limit stands in for noticing that death, so it starts again with each sign of life. A handover or a
+    /// restore does not wait any longer for that.
+    fn idle_max_with_lock(cx: &TransactionContext, open: &Open) -> Duration {
+        let silent_max = cx.limits.interactive_idle_timeout;
+        if cx.has_other_waiters || open.kept_alive <= open.idle_since {
+            return silent_max;
+        }
+        (open.kept_alive.since(open.idle_since) + silent_max)
+            .min(cx.limits.live_idle_timeout)
+            .max(silent_max)
+    }
+
     /// The first limit that the transaction reaches, and when.
     fn expiry(&self, cx: &TransactionContext, id: TransactionId, open: &Open) -> (Time, Limit) {
         let (limits, is_locked) = (cx.limits, self.in_writer() == Some(id));
         let age = (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout));
         let idle_max = match is_locked && self.is_lock_needed(cx) {
-            true => limits.interactive_idle_timeout.min(limits.abandoned_timeout),
+            true => Self::idle_max_with_lock(cx, open).min(limits.abandoned_timeout),
             false => limits.abandoned_timeout,
         };
         let idle = open.is_idle().then_some((open.idle_since + idle_max, Limit::Idle(idle_max)));

@@ -153,6 +153,8 @@ pub(super) struct Open {
     pub begun_with: (u64, WriteRights),
     /// When the last request completed.
     pub idle_since: Time,
+    /// When the last [`Op::KeepAlive`] arrived.
+    pub kept_alive: Time,
     pub steps: StepCount,
     pub running: Option<Running>,
     pub waiting: VecDeque<ShardRequest>,
@@ -170,6 +172,7 @@ impl Open {
             begun: cx.now,
             begun_with: (cx.copy.epoch(), cx.policy.rights()),
             idle_since: cx.now,
+            kept_alive: cx.now,
             steps: 0,
             running: None,
             waiting: VecDeque::new(),
@@ -339,6 +342,11 @@ impl Transactions {
             self.respond(request.id, RequestError::Busy);
         }
         None
+    }
+
+    /// Handles an [`Op::KeepAlive`].
+    pub(in crate::shard) fn keep_alive(&mut self, now: Time, id: TransactionId) {
+        self.open.entry(id).and_modify(|open| open.kept_alive = now);
     }
 
     /// Rolls back a transaction at its client's request, if it is open.

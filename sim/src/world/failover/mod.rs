@@ -283,6 +283,7 @@ impl World {
             data_center: plan.data_center.map(str::to_owned),
             requests_max: plan.requests_max,
             ping_interval: plan.ping,
+            keeps_alive: app_index.is_multiple_of(2),
             idle_timeout: plan.idle_timeout,
             dial_stagger: plan.idle_timeout / 5,
             backoff_max: plan.backoff_max,

@@ -494,6 +494,7 @@ impl World {
                 self.snapshots.remove(&txn);
                 Reply::EMPTY
             }
+            Op::KeepAlive(_) => Reply::EMPTY,
             Op::Abandon(key) => {
                 self.abandoned.insert(key);
                 self.open.take_if(|_| self.open_key == Some(key));

@@ -159,7 +159,11 @@ impl SqlRouter {
             !matches!(pending.location, Some(SqlLocation::Remote(_)))
                 && !matches!(
                     pending.op,
-                    Op::OpenSession | Op::Rollback(_) | Op::Abandon(_) | Op::Spool(_)
+                    Op::OpenSession
+                        | Op::Rollback(_)
+                        | Op::Abandon(_)
+                        | Op::KeepAlive(_)
+                        | Op::Spool(_)
                 )
         };
         self.pending.iter().filter(move |(_, it)| is_own(it)).map(|(id, it)| (*id, it))
