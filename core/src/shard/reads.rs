@@ -294,6 +294,9 @@ impl Reads {
                 // Without an owner, the router retries the read, and may find a peer that has one.
                 sometimes!(ReadSentToOwner);
                 self.fail_read(fresh.read.id, not_owner(cx.raft));
+            } else if fresh.read.transaction.refuses_stale {
+                let reason = "the shard has no working owner, so this server's copy may be stale";
+                self.fail_read(fresh.read.id, RequestError::Unavailable(reason.to_owned()));
             } else {
                 sometimes!(ReadWithoutOwner);
                 self.wait_for_required(Index::ZERO, fresh.read);

@@ -157,6 +157,7 @@ impl Transport for Link {
         {
             *consistency = level.into();
         }
+        statements.refuses_stale = op.consistency().is_some();
         statements.inline_bytes = Some(INLINE_BYTES);
         // PHP binds binary data as text.
         statements.raw_text = true;
@@ -176,6 +177,13 @@ impl Transport for Link {
             && let Some(response) = local.read(*level, &statements)
         {
             return response;
+        }
+        // A program cannot tell which way a read has gone, so this one must keep the bounds of a local read too.
+        // An owner that has been replaced without knowing it would break them.
+        if self.database.local.is_some()
+            && let Some(level) = op.consistency_mut().filter(|it| it.follows_owner())
+        {
+            *level = Consistency::Linearizable;
         }
         // Boxed, because the futures of a connection would otherwise each hold and copy this large one.
         let mut response = Box::pin(self.send_once(&op, statements.clone())).await;

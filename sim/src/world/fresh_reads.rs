@@ -2,7 +2,7 @@
 //!
 //! The guarantee has two exceptions: a copy without a working owner serves what it has, and a deposed
 //! owner that has not noticed yet knows nothing of its successor's writes. The latter does not apply
-//! if the shard's default reads are linearizable.
+//! if the shard's default reads are linearizable, and the former not to a read that refuses it.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ pub(crate) struct FreshRead {
     shard: ShardKey,
     /// The last write that was acknowledged before the read began.
     acknowledged: Index,
-    /// How many reads had stopped waiting for an owner by then.
-    waits_ended: u64,
+    /// How many reads had stopped waiting for an owner by then, unless this one may not.
+    waits_ended: Option<u64>,
 }
 
 /// Whether a shard's settings make its default reads linearizable.
@@ -43,13 +43,14 @@ impl World {
         let host = self.rng.client.index(self.hosts.len());
         let Some(shard) = self.shard_at(host, &database, plan.shard) else { return Ok(()) };
         let sql = format!("SELECT v FROM {APPENDS} WHERE k = ?");
-        let request = Request {
+        let mut request = Request {
             database,
             shard: Some(plan.shard.to_owned()),
             op: Op::Read(Consistency::AsConfigured),
             transaction: Statements::new(vec![statement(sql, &[key])]),
             timeout: Duration::from_millis(plan.timeout_ms),
         };
+        request.transaction.refuses_stale = key % 2 == 0;
         let op = (Some(request.op.clone()), request.timeout);
         let mut pending =
             self.pending_request((host, Some(client)), shard, Operation::ReadKey(key), op);
@@ -78,19 +79,20 @@ impl World {
                 })
         };
         let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
+        let refuses_stale = request.transaction.refuses_stale;
         let is_fresh = has_linearizable_reads(shard)
-            || shard.read_your_writes() && !nodes.any(may_lead_earlier_term);
+            || (shard.read_your_writes() || refuses_stale) && !nodes.any(may_lead_earlier_term);
         is_fresh.then(|| FreshRead {
             shard: (cluster, log),
             acknowledged,
-            waits_ended: marks::reached(Mark::ReadWithoutOwner),
+            waits_ended: (!refuses_stale).then(|| marks::reached(Mark::ReadWithoutOwner)),
         })
     }
 
     /// Queues the check of a read's position, unless a read has stopped waiting in the meantime.
     pub(super) fn expect_fresh(&mut self, read: Option<FreshRead>, reply: &Reply) {
         if let (Some(read), Reply::Done { at, .. } | Reply::Began { at, .. }) = (read, reply)
-            && read.waits_ended == marks::reached(Mark::ReadWithoutOwner)
+            && read.waits_ended.is_none_or(|it| it == marks::reached(Mark::ReadWithoutOwner))
         {
             self.counts.add(Count::FreshReads);
             self.defer(DeferredCheck::FreshRead(read.shard, at.index, read.acknowledged));

@@ -536,6 +536,9 @@ impl Client {
             || pending.busy_timeout(self.now) == Some(Duration::ZERO);
         let decision = match error {
             RequestError::Busy if is_last_attempt => RetryDecision::Fail,
+            RequestError::NoQuorum { .. } if pending.request.transaction.refuses_stale => {
+                RetryDecision::RetryElsewhere
+            }
             _ => retry_decision(&error, is_quorum_lost, behind),
         };
         match decision {

@@ -63,7 +63,8 @@ impl ReadPermits {
         let name = request.shard.as_deref().unwrap_or(MAIN);
         let shard = self.configuration.as_ref()?.shard(&request.database, name)?;
         let permit = self.copies.get(&shard.shard.log)?;
-        let at_least = permit.position_for(resolve_consistency(shard, consistency).ok()?)?.index;
+        let consistency = resolve_consistency(shard, consistency, &request.transaction).ok()?;
+        let at_least = permit.position_for(consistency)?.index;
         Some(DirectRead { shard: shard_id(shard), epoch: permit.epoch(), at_least })
     }
 }

@@ -158,7 +158,7 @@ impl SqlRouter {
         let target = shard_named(cx, &database, shard.as_deref(), is_draining);
         let target = target.and_then(|target| {
             confine_to_user(&mut op, &transaction)?;
-            resolve(cx, target, &mut op)
+            resolve(cx, target, &mut op, &transaction)
         });
         match target {
             Ok(shard) => {
@@ -790,10 +790,15 @@ fn confine_to_user(op: &mut Op, request: &Work) -> Result<(), RequestError> {
 
 /// Resolves the consistency level of `op`, and validates its token, session and transaction against
 /// the shard. Returns the shard's id.
-fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, RequestError> {
+fn resolve(
+    cx: &View,
+    shard: ShardRef<'_>,
+    op: &mut Op,
+    statements: &Statements,
+) -> Result<ShardId, RequestError> {
     let target = shard_id(shard);
     if let Some(consistency) = op.consistency_mut() {
-        *consistency = resolve_consistency(shard, *consistency)?;
+        *consistency = resolve_consistency(shard, *consistency, statements)?;
     }
     // The session belongs to a dropped database of the same name, or to another cluster.
     if op
@@ -823,6 +828,7 @@ fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, Reque
 pub(super) fn resolve_consistency(
     shard: ShardRef<'_>,
     consistency: Consistency,
+    statements: &Statements,
 ) -> Result<Consistency, RequestError> {
     let id = shard_id(shard);
     let token = match consistency {
@@ -837,7 +843,7 @@ pub(super) fn resolve_consistency(
     };
     Ok(if shard.reads_are_linearizable() {
         token.map_or(Consistency::Linearizable, Consistency::LinearizableAtLeast)
-    } else if shard.read_your_writes() {
+    } else if shard.read_your_writes() || statements.refuses_stale {
         consistency
     } else {
         token.map_or(Consistency::Local, Consistency::AtLeast)

@@ -119,6 +119,10 @@ fn default_read_waits_one_second_for_a_silent_owner_and_later_ones_do_not() {
     let second = world.read(other, Consistency::AsConfigured);
     world.settle();
     world.assert_done(second);
+    let mut strict = select();
+    strict.refuses_stale = true;
+    let third = world.send_and_settle(other, strict, Op::Read(Consistency::AsConfigured));
+    assert!(matches!(world.replies[&third], Reply::Failed(RequestError::Unavailable(_))));
 }
 
 #[test]

@@ -185,6 +185,7 @@ impl World {
         let mut request = request(&app.plan, kind, Statements::new(statements.clone()), timeout);
         let is_impatient = !is_final_write && number.is_multiple_of(5);
         request.transaction.busy_timeout = is_impatient.then_some(timeout / 4);
+        request.transaction.refuses_stale = read_level.is_some() && number.is_multiple_of(4);
         request.transaction.waited_ms = if number.is_multiple_of(3) { 100 } else { 0 };
         let pending = AppRequest {
             operation,
