@@ -441,6 +441,29 @@ const PATCHES: &[(&str, &str)] = &[
         "pIn1 = &aMem[pOp->p1];\n  VdbeBranchTaken( (pIn1->flags & MEM_Null)!=0, 2);",
         "if( pOp->p5==QUORATE_IF_PLACEHOLDERS && !(quorateApp && quorateApp->hasPlaceholders) ) break;",
     ),
+    // An application's limits. Test: `lowered_limits` in the client library's `comparison.py`.
+    (
+        "if( nHeight>mxHeight ){",
+        "if( quorateExceeds(pParse->db, SQLITE_LIMIT_EXPR_DEPTH, nHeight) ){
+           mxHeight = quorateApp->xLimit(SQLITE_LIMIT_EXPR_DEPTH);
+         }",
+    ),
+    (
+        "mxSelect\n      ){",
+        "!quorateExceeds(pParse->db, SQLITE_LIMIT_COMPOUND_SELECT, cnt) * ",
+    ),
+    (
+        "pParse->db->aLimit[SQLITE_LIMIT_FUNCTION_ARG]",
+        "!quorateExceeds(pParse->db, SQLITE_LIMIT_FUNCTION_ARG, pList->nExpr) * ",
+    ),
+    (
+        "nPat > db->aLimit[SQLITE_LIMIT_LIKE_PATTERN_LENGTH]",
+        "quorateExceeds(db, SQLITE_LIMIT_LIKE_PATTERN_LENGTH, nPat) || ",
+    ),
+    (
+        "p->nFrame>=db->aLimit[SQLITE_LIMIT_TRIGGER_DEPTH]",
+        "quorateExceeds(db, SQLITE_LIMIT_TRIGGER_DEPTH, p->nFrame+1) || ",
+    ),
     // Test: `statement_needs_only_the_actions_that_were_authorized`.
     (
         "rc = db->xAuth(db->pAuthArg, SQLITE_READ,",

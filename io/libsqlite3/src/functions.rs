@@ -28,6 +28,7 @@ const UNIX_EPOCH: i64 = 210_866_760_000_000;
 pub(crate) struct Additions {
     definitions: Definitions,
     disabled: u8,
+    limits: BTreeMap<i32, i32>,
 }
 
 impl Additions {
@@ -44,6 +45,10 @@ impl Additions {
 
     pub(crate) fn set_module(&mut self, name: String, is_defined: bool) {
         set_name(&mut self.definitions.modules, name, is_defined);
+    }
+
+    pub(crate) fn set_limit(&mut self, limit: i32, value: i32) {
+        self.limits.insert(limit, value);
     }
 
     /// Turns a feature on or off if that is `wanted`, and returns whether it is on.
@@ -67,7 +72,7 @@ impl Additions {
         if definitions.collations.iter().any(|name| name == "binary") {
             return Err(Error::unsupported("the program's collation BINARY"));
         }
-        Ok(Application::new(&definitions, self.disabled))
+        Ok(Application::new(&definitions, self.disabled, self.limits.clone()))
     }
 }
 

@@ -9,6 +9,7 @@ typedef struct QuorateApplication {
   int hasPlaceholders;
   int (*xFind)(const char *zName, int nArg, int hasOwn, u32 *pFlags, int *pIsAggregate);
   void (*xUses)(int eKind, const char *zName);
+  int (*xLimit)(int eLimit);
   void (*xAction)(int, const char*, const char*, const char*, const char*);
   void (*xScalar)(sqlite3_context*, int, sqlite3_value**);
   void (*xStep)(sqlite3_context*, int, sqlite3_value**);
@@ -47,6 +48,13 @@ static int quorateIsCompiling(sqlite3 *db){
 
 static void quorateUses(sqlite3 *db, int eKind, const char *zName){
   if( quorateIsCompiling(db) ) quorateApp->xUses(eKind, zName);
+}
+
+/* Whether n exceeds a limit that the application has lowered, while its own statement is compiled or run.
+** sqlite3_limit() would also apply to the schema, which might then fail to load. */
+static int quorateExceeds(sqlite3 *db, int eLimit, int n){
+  return quorateApp && (db->pParse ? quorateIsCompiling(db) : db->nVdbeExec==1)
+      && n>quorateApp->xLimit(eLimit);
 }
 
 static int quorateIsOwn(const FuncDef *p){

@@ -25,14 +25,21 @@ pub struct Application {
     definitions: Bytes,
     /// The [`Feature`]s that are turned off, as a sum of their bits.
     pub disabled: u8,
+    /// The limits on a statement's complexity that have been lowered, by the numbers of `sqlite3_limit`.
+    pub limits: BTreeMap<i32, i32>,
 }
 
 impl Application {
     /// Returns `None` if the application has changed nothing.
     #[must_use]
-    pub fn new(definitions: &Definitions, disabled: u8) -> Option<Self> {
-        (disabled != 0 || *definitions != Definitions::default())
-            .then(|| Self { definitions: quorate_codec::encode(definitions).into(), disabled })
+    pub fn new(
+        definitions: &Definitions,
+        disabled: u8,
+        limits: BTreeMap<i32, i32>,
+    ) -> Option<Self> {
+        (disabled != 0 || !limits.is_empty() || *definitions != Definitions::default()).then(|| {
+            Self { definitions: quorate_codec::encode(definitions).into(), disabled, limits }
+        })
     }
 
     /// The definitions, or `None` if they are malformed.
@@ -42,7 +49,7 @@ impl Application {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.definitions.len()
+        self.definitions.len() + self.limits.len() * size_of::<(i32, i32)>()
     }
 }
 

@@ -17,6 +17,9 @@ use crate::error::code;
 use crate::handles::Handles;
 use crate::pointer_file::PointerFile;
 
+/// The limits that a server applies for a client: the depth of an expression, the terms of a compound query,
+/// the arguments of a function, the length of a pattern and the depth of triggers.
+const SERVER_LIMITS: [c_int; 5] = [3, 4, 6, 8, 10];
 /// The option of `sqlite3_db_config` that renames the main database.
 const MAIN_NAME_OPTION: c_int = 1000;
 /// The first option of `sqlite3_db_config` that takes a flag and a pointer to its new value.
@@ -137,6 +140,10 @@ replace! {
                 // All parameters and results pass through the stand-in.
                 LIMIT_LENGTH => it.limits[at] = it.db.set_limit(at, value),
                 LIMIT_SQL_LENGTH | LIMIT_VARIABLE_NUMBER => it.limits[at] = value,
+                _ if SERVER_LIMITS.contains(&limit) => {
+                    it.limits[at] = value;
+                    it.remote.additions_mut().set_limit(limit, value);
+                }
                 _ => {}
             }
             current

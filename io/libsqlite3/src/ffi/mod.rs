@@ -51,3 +51,5 @@ pub(crate) mod process;
 mod statements;
 pub(crate) mod system;
 mod unsupported;
+#[cfg(target_env = "gnu")]
+mod version;

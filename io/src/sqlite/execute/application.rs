@@ -156,6 +156,11 @@ impl ApplicationScope {
             .filter(|(_, it)| !(has_own && it.is_fallback))
     }
 
+    /// The value to which the application has lowered the limit with this number.
+    pub(crate) fn limit(&self, number: i32) -> Option<i32> {
+        self.application.as_ref()?.limits.get(&number).copied()
+    }
+
     /// The flags that give `function` the restrictions of the client's `trusted_schema`.
     pub(crate) fn flags_of(&self, function: &Function) -> u32 {
         match self.trusts_schema || function.flags & ffi::SQLITE_INNOCUOUS.cast_unsigned() != 0 {

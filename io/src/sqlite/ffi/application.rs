@@ -21,6 +21,7 @@ struct Hooks<'a> {
     has_placeholders: Cell<c_int>,
     find: unsafe extern "C" fn(Name, c_int, c_int, &mut u32, &mut c_int) -> c_int,
     uses: unsafe extern "C" fn(c_int, Name),
+    limit: extern "C" fn(c_int) -> c_int,
     action: unsafe extern "C" fn(c_int, Name, Name, Name, Name),
     scalar: unsafe extern "C" fn(Context, c_int, Arguments),
     step: unsafe extern "C" fn(Context, c_int, Arguments),
@@ -49,8 +50,18 @@ pub(crate) fn within<T>(
         }
     }
     let (is_refused, has_placeholders) = Default::default();
-    let hooks =
-        Hooks { is_refused, has_placeholders, find, uses, action, scalar, step, finalize, scope };
+    let hooks = Hooks {
+        is_refused,
+        has_placeholders,
+        find,
+        uses,
+        limit,
+        action,
+        scalar,
+        step,
+        finalize,
+        scope,
+    };
     // SAFETY: `Leave` makes SQLite forget the hooks before they are dropped.
     let removed =
         unsafe { quorate_enter(conn.handle(), (&raw const hooks).cast(), scope.disabled()) };
@@ -93,6 +104,10 @@ unsafe extern "C" fn uses(kind: c_int, name: Name) {
     };
     // SAFETY: SQLite passes a terminated string.
     with_scope(|scope| scope.check_use(kind, &unsafe { CStr::from_ptr(name) }.to_string_lossy()));
+}
+
+extern "C" fn limit(number: c_int) -> c_int {
+    with_scope(|scope| scope.limit(number)).flatten().unwrap_or(c_int::MAX)
 }
 
 unsafe extern "C" fn action(

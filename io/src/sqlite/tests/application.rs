@@ -26,7 +26,8 @@ fn definitions() -> Definitions {
 fn request(statement: Statement, callbacks: Callbacks) -> Work {
     let mut request = Work::new(vec![Statement { callbacks: Some(callbacks.into()), ..statement }]);
     let application =
-        Application::new(&definitions(), Feature::QuotedStringsInDml as u8).map(Arc::new);
+        Application::new(&definitions(), Feature::QuotedStringsInDml as u8, [].into())
+            .map(Arc::new);
     request.state = Some(ConnectionState { application, ..ConnectionState::default() });
     request
 }
@@ -173,4 +174,18 @@ fn limits_that_clients_report_are_the_engines() {
     ];
     let conn = connect(":memory:".as_ref(), ConnectionRole::Executor).unwrap();
     assert_eq!(all.map(|it| conn.limit(it).unwrap()), quorate_core::sql::limits::SQLITE_LIMITS);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn clients_know_the_version_and_the_compile_options() {
+    use quorate_core::sql::limits::{SQLITE_OPTIONS, SQLITE_VERSION};
+    let (text, number) = SQLITE_VERSION;
+    assert_eq!((text.to_str().unwrap(), number), (rusqlite::version(), rusqlite::version_number()));
+    let conn = rusqlite::Connection::open_in_memory().unwrap();
+    let mut options: Vec<String> = Vec::new();
+    conn.pragma_query(None, "compile_options", |row| row.get(0).map(|it| options.push(it)))
+        .unwrap();
+    options.retain(|it| !["ATOMIC", "COMPILER", "DEBUG"].iter().any(|start| it.starts_with(start)));
+    assert_eq!(options, Vec::from_iter(SQLITE_OPTIONS.iter().map(|it| it.to_str().unwrap())));
 }
