@@ -25,7 +25,7 @@ target=${CARGO_TARGET_DIR:-target}
 # for the library would choose others, and so compile most of the node again.
 packages=(--package quorate)
 if [ "$(uname)" = Linux ]; then
-    packages+=(--package quorate-libsqlite3 --package quorate-local)
+    packages+=(--package quorate-libsqlite3 --package quorate-loader --package quorate-local)
 fi
 cargo build --locked --release --target-dir "$target" "${packages[@]}"
 
@@ -33,6 +33,8 @@ install "$target/release/quorate" "$prefix/bin"
 echo "Installed $prefix/bin/quorate."
 if [ "$(uname)" = Linux ]; then
     install -m 644 "$target/release/libquorate_sqlite3.so" "$prefix/lib/quorate/libsqlite3.so.0"
-    install -m 644 "$target/release/libquorate_local.so" "$prefix/lib/quorate"
+    install -m 644 "$target/release/libquorate_"{loader,local}.so "$prefix/lib/quorate"
+    mkdir -p "$prefix/lib/quorate/bin"
+    ln -sf ../../../bin/quorate "$prefix/lib/quorate/bin/sqlite3"
     echo "Installed the client library in $prefix/lib/quorate."
 fi

@@ -32,7 +32,7 @@ name=quorate-$version-$(uname -m)-linux
 prefix=$stages/$name
 tools=${QUORATE_CLOUD_TOOLS:-$HOME/.cache/quorate/cloud-tools}
 PATH=$PATH:$tools/conda/bin:$tools/lint/bin
-shipped=(--package quorate --package quorate-libsqlite3 --package quorate-local)
+shipped=(--package quorate --package quorate-libsqlite3 --package quorate-loader --package quorate-local)
 
 fail() { echo "release.sh: $*" >&2 && exit 1; }
 recreate() { rm -rf "$@" && mkdir -p "$@"; }
@@ -91,7 +91,7 @@ step_train() {
 
 step_build() {
     compile guided "-fprofile-use=$profiles -fprofile-partial-training -fprofile-correction"
-    cp "$target"/dist/libquorate_{sqlite3,local}.so "$stages/guided"
+    cp "$target"/dist/libquorate_{sqlite3,loader,local}.so "$stages/guided"
     # Both compilers silently ignore a profile that does not match. With one, they find hot code.
     local symbol
     for symbol in quorate::hrana quorate_core:: sqlite3VdbeExec; do
@@ -105,7 +105,9 @@ step_package() {
     recreate "$artifacts" "$prefix" "$image"
     install -Ds "$stages/guided/quorate" "$prefix/bin/quorate"
     install -Dsm 644 "$stages/guided/libquorate_sqlite3.so" "$prefix/lib/quorate/libsqlite3.so.0"
-    install -sm 644 "$stages/guided/libquorate_local.so" "$prefix/lib/quorate"
+    install -sm 644 "$stages/guided/libquorate_"{loader,local}.so "$prefix/lib/quorate"
+    mkdir "$prefix/lib/quorate/bin"
+    ln -s ../../../bin/quorate "$prefix/lib/quorate/bin/sqlite3"
     install -Dm 644 -t "$prefix/lib/systemd/system" packaging/quorate.service
     install -Dm 644 -t "$prefix/share/doc/quorate" LICENSE-{APACHE,MIT}
     [ "$("$prefix/bin/quorate" --version | awk 'NR == 1 { print $2 }')" = "$version" ] ||

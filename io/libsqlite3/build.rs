@@ -4,12 +4,16 @@
 use std::env;
 use std::path::PathBuf;
 
+/// The unusual spelling lets `quorate-loader` tell this dependency from the program's own.
+const FILE: &str = "/././libsqlite3.so.0";
 /// The loader expands `$LIB` to the distribution's directory, such as `lib64`; see ld.so(8).
-const DEFAULT_PATH: &str = "/usr/$LIB/libsqlite3.so.0";
+const DEFAULT_DIRECTORY: &str = "/usr/$LIB";
 
 fn main() -> std::io::Result<()> {
-    println!("cargo::rerun-if-env-changed=QUORATE_SYSTEM_SQLITE");
-    let path = env::var("QUORATE_SYSTEM_SQLITE").unwrap_or_else(|_| DEFAULT_PATH.to_owned());
+    println!("cargo::rerun-if-env-changed=QUORATE_SYSTEM_SQLITE_DIR");
+    let path = env::var("QUORATE_SYSTEM_SQLITE_DIR")
+        .unwrap_or_else(|_| DEFAULT_DIRECTORY.to_owned())
+        + FILE;
     println!("cargo::rustc-env=SYSTEM_SQLITE={path}");
     if env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os != "linux") {
         return Ok(());

@@ -30,11 +30,24 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use crate::cli::Command;
+use crate::commands::shell::sqlite3;
 
 /// Runs the command in the process's arguments, and returns its exit code.
 #[must_use]
 pub fn run() -> ExitCode {
-    let result = match cli::Cli::parse().command {
+    let mut arguments = std::env::args_os();
+    let result = match arguments
+        .next()
+        .is_some_and(|name| std::path::Path::new(&name).ends_with(sqlite3::NAME))
+    {
+        true => sqlite3::run(&Vec::from_iter(arguments)),
+        false => run_command(cli::Cli::parse().command),
+    };
+    result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
+}
+
+fn run_command(command: Command) -> Result<(), exit::Failure> {
+    match command {
         Command::Start(args) => commands::start::run(&args),
         Command::Status(args) => commands::status::run(&args),
         Command::Stop(args) => commands::stop::run(&args),
@@ -61,6 +74,5 @@ pub fn run() -> ExitCode {
         Command::Merge(args) => commands::merge::run(&args),
         Command::Recover(args) => commands::recover::run(&args),
         Command::Completions { shell } => commands::completions(shell),
-    };
-    result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
+    }
 }

@@ -120,6 +120,8 @@ pub mod changes;
 mod connection;
 mod driver;
 mod params;
+#[cfg(unix)]
+pub mod pointer_file;
 mod row_stream;
 mod rows;
 pub mod spool;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use quorate_client::Client;
+use quorate_client::pointer_file::Target;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
@@ -19,7 +20,6 @@ use crate::error::{Error, Result, code};
 use crate::ffi::local::LocalReader;
 use crate::ffi::process::{block_signals, fork_depth};
 use crate::lock;
-use crate::pointer_file::Target;
 use crate::shape::ShapeCache;
 
 /// How often idle clients are driven, and waiting threads check for an interrupt.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{mem, vec};
 
 use futures_util::FutureExt as _;
+use quorate_client::pointer_file::PointerFile;
 use quorate_client::spool::RowAssembler;
 use quorate_sql::application::{Callbacks, Feature};
 use quorate_sql::connection::{Connection, ConnectionError};
@@ -18,7 +19,6 @@ use crate::error::{Error, Result, code};
 use crate::ffi::system::StmtPtr;
 use crate::functions::Additions;
 use crate::lock;
-use crate::pointer_file::PointerFile;
 use crate::shape::{Label, Shape};
 use crate::special::{Settings, Special};
 use crate::text::Text;

@@ -1,5 +1,6 @@
 //! Errors as SQLite's result codes and messages.
 
+use quorate_client::pointer_file::OpenError;
 use quorate_sql::connection::ConnectionError;
 use quorate_sql::{Applied, Loss, RequestError, SqlError, SqlErrorKind};
 
@@ -36,6 +37,12 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 pub(crate) struct Error {
     pub(crate) code: i32,
     pub(crate) message: String,
+}
+
+impl From<OpenError> for Error {
+    fn from(error: OpenError) -> Self {
+        Self::new(code::CANTOPEN, error)
+    }
 }
 
 impl Error {

@@ -26,7 +26,6 @@ mod ffi;
 mod functions;
 mod handles;
 mod hooks;
-mod pointer_file;
 mod schema_edit;
 mod shape;
 mod special;

@@ -197,3 +197,42 @@ fn only_the_group_reads_locally_and_the_node_keeps_its_locks() {
     let file = File::options().write(true).open(copy).expect("a copy");
     assert_eq!(rustix::fs::fcntl_lock(file, wanted), Err(rustix::io::Errno::AGAIN));
 }
+
+#[test]
+fn machine_that_is_cut_off_gets_an_error_instead_of_old_data() {
+    let lab = Lab::bridged(3);
+    let (mut nodes, directory) = (lab.nodes(3), lab.path_string("local"));
+    nodes[0]
+        .flags
+        .extend([format!("--local-reads=demo:{GROUP}"), format!("--local-reads-dir={directory}")]);
+    let nodes = with_database_on(&lab, nodes);
+    await_copies_online(&nodes);
+    let (url, token) =
+        (url(&nodes[..1], "timeout-ms=4000"), lab.file("token", &add_writer(&nodes)));
+    client_library();
+    let read = |options: &str| {
+        let file = lab.file("demo.quorate", &format!("token-file = {token}\nurl = {url}{options}"));
+        lab.run(1, &["run", "--", "sqlite3", &file, COUNT])
+    };
+    lab.partition(&[1]);
+    await_insert(&nodes[1], 1, SETTLE_TIMEOUT);
+    std::thread::sleep(LocalPermit::LIFETIME);
+    for options in [&format!("\nlocal-reads = {directory}"), ""] {
+        let (code, output) = read(options);
+        assert!(code != 0 && output.contains("(14)"), "{output}");
+    }
+    assert_eq!(read("&reading=local"), (0, "0\n".to_owned()));
+}
+
+#[test]
+fn function_for_each_of_ten_thousand_rows_takes_few_requests() {
+    let lab = Lab::loopback();
+    let nodes = cluster(&lab, 1);
+    let mut app = Application::start(&lab);
+    let before = requests_served(&nodes);
+    let series = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 10000)";
+    assert_eq!(app.sql(&format!("{series} SELECT sum(twice(i)) FROM n")), "100010000");
+    let requests = requests_served(&nodes) - before;
+    println!("{requests} requests");
+    assert!(requests <= 20);
+}

@@ -3,6 +3,7 @@
 use std::ffi::{CStr, c_char, c_int};
 use std::sync::atomic::{AtomicPtr, Ordering};
 
+use quorate_client::pointer_file::PointerFile;
 use quorate_sql::limits::SQLITE_LIMITS;
 
 use super::Opaque;
@@ -15,7 +16,6 @@ use super::system::{
 use crate::connection::RemoteConnection;
 use crate::error::code;
 use crate::handles::Handles;
-use crate::pointer_file::PointerFile;
 
 /// The limits that a server applies for a client: the depth of an expression, the terms of a compound query,
 /// the arguments of a function, the length of a pattern and the depth of triggers.

@@ -1,7 +1,7 @@
 //! Loads and calls `libquorate_local.so`, which reads a node's copy in this process.
 
-use std::ffi::{CStr, CString, OsStr};
-use std::mem::{MaybeUninit, transmute};
+use std::ffi::{CStr, CString};
+use std::mem::transmute;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -50,14 +50,14 @@ impl Library {
     }
 }
 
+/// The path of this library. Under `quorate run`, the loader knows it by that of the program's SQLite.
 fn own_path() -> Option<PathBuf> {
-    let mut info = MaybeUninit::uninit();
-    // SAFETY: on success, the structure has the name of the loaded file that contains the constant.
-    let name = unsafe {
-        (libc::dladdr(LIBRARY.as_ptr().cast(), info.as_mut_ptr()) != 0)
-            .then(|| CStr::from_ptr(info.assume_init().dli_fname))?
-    };
-    Path::new(OsStr::from_bytes(name.to_bytes())).canonicalize().ok()
+    let maps = std::fs::read("/proc/self/maps").ok()?;
+    String::from_utf8_lossy(&maps).lines().find_map(|line| {
+        let mut bounds = line.split(['-', ' ']).map_while(|it| usize::from_str_radix(it, 16).ok());
+        let is_own = (bounds.next()?..bounds.next()?).contains(&LIBRARY.as_ptr().addr());
+        line.find('/').filter(|_| is_own).map(|start| line[start..].into())
+    })
 }
 
 /// A `LocalReader` of `quorate-io`.

@@ -22,7 +22,7 @@ pub(super) const COMMANDS: [(&str, &str, &str); 17] = [
     (".import", "FILE TABLE", "load a CSV file; --skip N, --colsep CHAR, --ascii"),
     (".indexes", "[TABLE]", "list the indexes of all tables, or of one"),
     (".layout", "", "show the owner (X) and copies (o) of each shard"),
-    (".mode", "table|json|csv", "set the output format"),
+    (".mode", "MODE", "set the output format: table, json, csv or list"),
     (".quit", "", "exit the shell (or press Ctrl-D)"),
     (".read", "FILE", "run the SQL and dot commands in a file"),
     (".schema", "[TABLE]", "show the CREATE statements of all tables, or of one"),
@@ -65,7 +65,8 @@ pub(super) fn run(shell: &mut Interpreter<'_>, line: &str) -> Result<Option<Stri
             session.headers = *state == "on";
             String::new()
         }
-        (".schema", []) => schema(session, None)?,
+        // Rails and Laravel pass these options of `sqlite3`.
+        (".schema", [] | ["--nosys" | "--indent"]) => schema(session, None)?,
         (".schema", [name]) => schema(session, Some(name))?,
         (".use", [name]) => {
             let (database, shard) =

@@ -12,6 +12,7 @@ mod interpreter;
 mod output;
 mod server_tracker;
 mod session;
+pub(crate) mod sqlite3;
 mod write_queue;
 
 use std::time::{Duration, Instant};
@@ -65,7 +66,11 @@ pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
     // The client keeps running in the background while the user types.
     let runtime = terminal::runtime()?;
     let connected = runtime.block_on(connect::connect(args.database.as_deref(), &args.target))?;
-    let mut session = Session::new(runtime, connected, args.mode)?;
+    run_input(Session::new(runtime, connected, args.mode)?)
+}
+
+/// Runs the input of the terminal, or else the script on standard input.
+fn run_input(mut session: Session) -> Result<(), Failure> {
     let result = match terminal::is_interactive() {
         true => session.catch_interrupts().and_then(|()| interactive(&mut session)),
         false => run_standard_input(&mut session),

@@ -1,4 +1,4 @@
-//! Formats query results as a table, JSON or CSV.
+//! Formats query results as a table, JSON, CSV or a list.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -17,11 +17,13 @@ pub(crate) enum OutputMode {
     Json,
     /// Comma-separated values with a header row.
     Csv,
+    /// Unquoted values between `|`, as `sqlite3` prints them.
+    List,
 }
 
 impl OutputMode {
     /// The names of all modes, in the order of the variants.
-    pub(super) const NAMES: [&str; 3] = ["table", "json", "csv"];
+    pub(super) const NAMES: [&str; 4] = ["table", "json", "csv", "list"];
 
     pub(super) fn from_name(name: &str) -> Option<Self> {
         clap::ValueEnum::from_str(name, false).ok()
@@ -58,6 +60,7 @@ impl RowFormatter {
             OutputMode::Table => as_table(header, rows),
             OutputMode::Json if is_first => format!("[{}", as_json(&self.columns, rows)),
             OutputMode::Json => format!(",\n{}", as_json(&self.columns, rows)),
+            OutputMode::List => as_list(header.filter(|_| is_first), rows),
             OutputMode::Csv => as_csv(header.filter(|_| is_first), rows),
         }
     }
@@ -68,7 +71,7 @@ impl RowFormatter {
         match self.mode {
             OutputMode::Table => format!("{start}{}\n", row_count(self.count)),
             OutputMode::Json => format!("{start}]\n"),
-            OutputMode::Csv => start,
+            OutputMode::Csv | OutputMode::List => start,
         }
     }
 }
@@ -96,6 +99,16 @@ fn as_table(header: Option<&[String]>, rows: &[Vec<Value>]) -> String {
         output.add_row(row.iter().map(cell));
     }
     format!("{}\n", output.trim_fmt())
+}
+
+fn as_list(header: Option<&[String]>, rows: &[Vec<Value>]) -> String {
+    let text = |value: &Value| match value {
+        Value::Null => String::new(),
+        Value::Text(text) => text.clone(),
+        other => cell(other),
+    };
+    let rows = rows.iter().map(|row| Vec::from_iter(row.iter().map(text)));
+    header.map(<[_]>::to_vec).into_iter().chain(rows).map(|row| row.join("|") + "\n").collect()
 }
 
 /// Formats a value for a table. Control characters are escaped so that they cannot affect the

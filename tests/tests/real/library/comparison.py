@@ -128,6 +128,23 @@ def column_is_changed_through_the_schema_table(db):
                     "SELECT t.*, sql FROM t, sqlite_master WHERE name = 't'")
 
 
+@SCENARIOS.append
+def lowered_limits(db):
+    db.executescript("""CREATE TABLE t(a); PRAGMA recursive_triggers = ON;
+        CREATE TRIGGER again AFTER INSERT ON t WHEN new.a BEGIN INSERT INTO t VALUES(new.a - 1); END""")
+    for name, *statements in [
+        ("EXPR_DEPTH", "SELECT 1+1+1", "SELECT 1+1+1+1"),
+        ("COMPOUND_SELECT", "SELECT 1" + " UNION SELECT 1" * 2, "SELECT 1" + " UNION SELECT 1" * 3),
+        ("FUNCTION_ARG", "SELECT max(1, 2, 3)", "SELECT max(1, 2, 3, 4)"),
+        ("LIKE_PATTERN_LENGTH", "SELECT 1 LIKE 123", "SELECT 1 LIKE 1234"),
+        ("TRIGGER_DEPTH", "INSERT INTO t VALUES(2)", "INSERT INTO t VALUES(3)"),
+    ]:
+        limit = getattr(sqlite3, f"SQLITE_LIMIT_{name}")
+        before = db.setlimit(limit, 3)
+        # The messages differ between versions.
+        yield name, [attempt(db.execute, sql)[:1] for sql in statements], db.setlimit(limit, before)
+
+
 def run(scenario, name):
     db = sqlite3.connect(name, isolation_level=None, timeout=60)
     listing = "SELECT type, name FROM sqlite_master WHERE name NOT LIKE 'sqlite%' ORDER BY rootpage"

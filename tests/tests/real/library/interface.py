@@ -43,6 +43,9 @@ class Interface(unittest.TestCase):
             call(*arguments)
         self.assertEqual(raised.exception.sqlite_errorname, code)
 
+    def test_version_is_the_engines(self):
+        self.assertEqual(self.db.execute("SELECT sqlite_version()").fetchone(), (sqlite3.sqlite_version,))
+
     def test_threads_and_forked_children_have_their_own_transactions(self):
         def increment(db):
             for _ in range(10):
@@ -155,4 +158,5 @@ class Interface(unittest.TestCase):
             self.assertRaisesRegex(sqlite3.Error, text, call, self.db)
 
 
-unittest.main()
+if __name__ == "__main__":
+    unittest.main()

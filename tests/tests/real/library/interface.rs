@@ -54,3 +54,8 @@ fn sqlite3_program_prints_the_schema_and_a_dump() {
          show plain.db; show app.quorate; diff plain.db.txt app.quorate.txt",
     );
 }
+
+#[test]
+fn holder_of_the_lock_may_idle_while_its_process_runs() {
+    Site::start(3).run("quorate run -- python3 $SOURCES/waiting.py");
+}

@@ -61,3 +61,8 @@ fn pointer_file_can_leave_the_cluster_to_quorate_run() {
     site.run(&run("--token-file token"));
     site.nodes[0].run_ok(&["sql", "demo", "SELECT * FROM made"]);
 }
+
+#[test]
+fn quorate_run_reaches_programs_and_paths_or_says_why_not() {
+    Site::start(1).run("$SOURCES/run.sh");
+}
