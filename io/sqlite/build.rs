@@ -421,8 +421,8 @@ const PATCHES: &[(&str, &str)] = &[
         "if( sqlite3GetVTable(db, pTab) ){\n    return SQLITE_OK;",
         "quorateUses(db, QUORATE_MODULE, pTab->u.vtab.azArg[0]); ",
     ),
-    // A placeholder must not roll the transaction back. In a NOT NULL column it only skips its row, or each
-    // row would need a pass of its own.
+    // A placeholder must not roll the transaction back. In a NOT NULL column it only skips its row, and
+    // a function that rejects it returns NULL. Otherwise each row would need a pass of its own.
     // Test: `placeholder_ends_neither_the_transaction_nor_the_pass`.
     (
         "closeAllCursors(p);\n  checkActiveVdbeCnt(db);",
@@ -440,6 +440,10 @@ const PATCHES: &[(&str, &str)] = &[
     (
         "pIn1 = &aMem[pOp->p1];\n  VdbeBranchTaken( (pIn1->flags & MEM_Null)!=0, 2);",
         "if( pOp->p5==QUORATE_IF_PLACEHOLDERS && !(quorateApp && quorateApp->hasPlaceholders) ) break;",
+    ),
+    (
+        "if( pCtx->isError>0 ){\n      sqlite3VdbeError(p, \"%s\", sqlite3_value_text(pOut));",
+        "if( quorateRejectsPlaceholder(pCtx) ) sqlite3VdbeMemSetNull(pOut); else ",
     ),
     // An application's limits. Test: `lowered_limits` in the client library's `comparison.py`.
     (

@@ -105,6 +105,48 @@ static FuncDef *quorateFindFunction(sqlite3 *db, const char *zName, int nArg, Fu
   return p;
 }
 
+static int quorateIsAmong(int iReg, int iFirst, int n){ return iReg>=iFirst && iReg<iFirst+n; }
+
+/* Whether the result of a running call reaches a condition, an aggregate or another of the application's
+** functions, rather than only a row. This follows the result through the instructions after the call. */
+int quorate_is_result_examined(sqlite3_context *pCtx){
+  const Vdbe *v = pCtx->pVdbe;
+  int i, iReg;
+  if( v==0 ) return 1; /* The end of an aggregate. */
+  iReg = v->aOp[pCtx->iOp].p3;
+  for(i=pCtx->iOp+1; i<v->nOp; i++){
+    const Op *p = &v->aOp[i];
+    const u8 kind = sqlite3OpcodeProperty[p->opcode];
+    if( p->opcode==OP_ResultRow || p->opcode==OP_MakeRecord ){
+      if( quorateIsAmong(iReg, p->p1, p->p2) ) return 0;
+    }else if( p->opcode==OP_Copy || p->opcode==OP_SCopy ){
+      if( quorateIsAmong(iReg, p->p1, p->p3+1) ) iReg += p->p2 - p->p1;
+    }else if( p->opcode==OP_AggStep || p->opcode==OP_AggStep1 ){
+      if( quorateIsAmong(iReg, p->p2, p->p5) ) return 1;
+    }else if( p->opcode==OP_Function ){
+      if( !quorateIsAmong(iReg, p->p2, p->p4.pCtx->argc) ) continue;
+      if( !quorateIsOwn(p->p4.pCtx->pFunc) ) return 1;
+      iReg = p->p3;
+    }else if( ((kind & OPFLG_IN1) && p->p1==iReg) || ((kind & OPFLG_IN2) && p->p2==iReg)
+           || ((kind & OPFLG_IN3) && p->p3==iReg) ){
+      if( (kind & OPFLG_JUMP) && p->p5!=QUORATE_IF_PLACEHOLDERS ) return 1;
+      if( kind & OPFLG_OUT2 ) iReg = p->p2;
+      if( kind & OPFLG_OUT3 ) iReg = p->p3;
+    }
+  }
+  return 1;
+}
+
+/* Whether one of our functions may have failed because an argument is a placeholder. */
+static int quorateRejectsPlaceholder(sqlite3_context *pCtx){
+  int i;
+  if( pCtx->isError!=SQLITE_ERROR || !quorateApp || !quorateApp->hasPlaceholders ) return 0;
+  for(i=0; i<pCtx->argc; i++){
+    if( pCtx->argv[i]->flags & MEM_Null ) return quorateIsOwn(pCtx->pFunc);
+  }
+  return 0;
+}
+
 /* Whether the aggregate's result is wanted. SQLite also finalizes the aggregates of a statement that has
 ** failed, only to free them. */
 static _Thread_local int quorateIsFinalWanted;

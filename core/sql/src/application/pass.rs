@@ -1,12 +1,15 @@
 //! Answers the calls of one run of a statement, and collects those that have no answer yet.
 //!
 //! A run that stopped at the first missing answer would take one request for each call. It therefore goes
-//! on with NULL as a *placeholder*, to find the calls that are likely to follow. Two rules keep the
+//! on with NULL as a *placeholder*, to find the calls that are likely to follow. Three rules keep the
 //! application from seeing many calls that SQLite would never make:
 //!
 //! - The number of placeholders is at most a multiple of the number of calls before the first.
 //! - An argument that is NULL may derive from a placeholder. Its call is collected only if that argument of
 //!   the function was NULL before the first placeholder too.
+//! - A placeholder that the statement examines, as in `WHERE f(x)`, may decide whether other functions are
+//!   called. Those that the run reaches after `f` may have side effects unless they are deterministic, so their
+//!   calls wait for the next pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,6 +52,10 @@ pub struct Pass {
     /// The functions of which a call was left out. Their later calls are left out too, so that a function
     /// with a state of its own gets its calls in order.
     suspended: BTreeSet<usize>,
+    /// For each function, the number of others that were called before it.
+    ranks: BTreeMap<usize, usize>,
+    /// The lowest rank of a function whose placeholder the statement has examined.
+    examined: Option<usize>,
     missing: Vec<Call>,
     missing_bytes: usize,
 }
@@ -91,12 +98,15 @@ impl Pass {
         self.open_bytes -= rows.len();
         let call = Call { name: function.name.clone(), width, rows };
         let key = call.key();
-        if is_doubtful {
+        let is_deterministic = function.flags & Function::DETERMINISTIC != 0;
+        let next_rank = self.ranks.len();
+        let rank = *self.ranks.entry(index).or_insert(next_rank);
+        if is_doubtful || !is_deterministic && self.examined.is_some_and(|it| it < rank) {
             self.suspended.insert(index);
         }
         let is_left_out = self.suspended.contains(&index);
         let earlier = self.occurrences.get(&key).copied().unwrap_or(0);
-        let occurrence = if function.flags & Function::DETERMINISTIC == 0 { earlier } else { 0 };
+        let occurrence = if is_deterministic { 0 } else { earlier };
         let answer = answers.and_then(|it| it.results.get(&key)?.get(occurrence));
         // The calls that are left out count towards no limit in bytes, so they take no memory.
         if answer.is_some() || !is_left_out {
@@ -115,6 +125,11 @@ impl Pass {
             true => Ok(None),
             false => Err(Stop::Enough),
         }
+    }
+
+    /// Notes that the placeholder that `function` has just returned will reach a condition or another call.
+    pub fn examine_placeholder(&mut self, function: usize) {
+        self.examined = self.examined.iter().chain(self.ranks.get(&function)).min().copied();
     }
 
     /// Closes the call `id`, whose result is not needed.

@@ -234,6 +234,11 @@ impl ApplicationScope {
         self.pass.borrow_mut().finish(id, (index, function), width, self.answers())
     }
 
+    /// See [`Pass::examine_placeholder`].
+    pub(crate) fn examine_placeholder(&self, function: usize) {
+        self.pass.borrow_mut().examine_placeholder(function);
+    }
+
     /// See [`Pass::discard`].
     pub(crate) fn discard(&self, id: usize) {
         self.pass.borrow_mut().discard(id);

@@ -32,6 +32,7 @@ struct Hooks<'a> {
 unsafe extern "C" {
     fn quorate_enter(db: *mut ffi::sqlite3, hooks: *const c_void, disabled: u8) -> u64;
     fn quorate_leave(db: *mut ffi::sqlite3, removed: u64);
+    fn quorate_is_result_examined(context: Context) -> c_int;
     safe fn quorate_application() -> *const c_void;
     safe fn quorate_is_final_wanted() -> c_int;
 }
@@ -250,8 +251,15 @@ unsafe fn finish(context: Context, id: usize) {
                 ffi::sqlite3_result_subtype(context, (*subtype).into());
             }
         };
-        let finished =
-            with_scope(|scope| scope.finish(id, function, width).map(|it| it.map(set_result)));
+        let finished = with_scope(|scope| {
+            scope.finish(id, function, width).map(|answer| match answer {
+                Some(answer) => set_result(answer),
+                None if quorate_is_result_examined(context) != 0 => {
+                    scope.examine_placeholder(function)
+                }
+                None => {}
+            })
+        });
         if !matches!(finished, Some(Ok(_))) {
             stop(context);
         }

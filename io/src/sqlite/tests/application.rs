@@ -134,9 +134,10 @@ fn collation_or_module_of_the_application_is_refused_by_name() {
 fn placeholder_ends_neither_the_transaction_nor_the_pass() {
     let mut copies = Copies::with(&["CREATE TABLE t(a NOT NULL UNIQUE, b CHECK (b NOT NULL))"]);
     copies.begin();
-    for rows in
-        ["SELECT same(value), 0 FROM generate_series(1, 1000)", "VALUES(same(-1), same(-2))"]
-    {
+    for rows in [
+        "SELECT same(value), json_object(same(''||value), 0) IS 0 FROM generate_series(1, 1000)",
+        "VALUES(same(-1), same(-2))",
+    ] {
         let step = |request| copies.owner.step(&request).unwrap().outcome.result;
         converge(&format!("INSERT OR ROLLBACK INTO t {rows}"), step).unwrap();
     }

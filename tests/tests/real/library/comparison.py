@@ -57,6 +57,20 @@ def only_a_call_that_sqlite_makes_can_fail(db):
 
 
 @SCENARIOS.append
+def side_effect_waits_for_the_function_that_decides_on_it(db):
+    seen = []
+    db.create_function("odd", 1, lambda value: value % 2 or None)
+    db.create_function("note", 1, seen.append)
+    db.create_function("noted", 0, seen.__len__)
+    db.executescript("CREATE TABLE t(a); CREATE TRIGGER gone AFTER DELETE ON t BEGIN SELECT note(old.a); END")
+    for sql in [SERIES.format(1500) + "INSERT INTO t SELECT i FROM n", "SELECT coalesce(odd(a), note(a)) FROM t",
+                "SELECT note(ifnull(odd(a) + 1, 'even')) FROM t", "SELECT note(a) + 1, noted() FROM t",
+                "DELETE FROM t WHERE odd(a) IS NULL"]:
+        yield each(db, sql), seen[:]
+        seen.clear()
+
+
+@SCENARIOS.append
 def aggregates_and_functions_that_run_sql(db):
     class Collect(list):
         step, finalize = list.append, list.__repr__
