@@ -56,6 +56,17 @@ impl Prepared {
             )
     }
 
+    /// Whether a function that this statement calls may run `inner`. SQLite would run that as a part of this
+    /// statement, but here it runs between two passes: it would neither abort this one nor be undone with it.
+    pub(crate) fn may_contain(&self, inner: &Self) -> bool {
+        let is_structural = inner.kind.controls_transaction()
+            || matches!(
+                inner.kind,
+                StatementKind::Savepoint | StatementKind::Ddl | StatementKind::Vacuum
+            );
+        !is_structural && (self.is_read_only() || inner.is_read_only())
+    }
+
     /// See `sqlite3_stmt_isexplain`.
     pub(crate) fn explain_mode(&self) -> i32 {
         let is_plan = || lexemes(self.sql.as_str()).get(1).is_some_and(|it| it.token.is("query"));

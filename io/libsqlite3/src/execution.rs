@@ -15,6 +15,7 @@ use crate::authorization::Authorization;
 use crate::connection::{Attempt, Cursor, Prepared, RemoteConnection};
 use crate::error::{Error, Result, code};
 use crate::ffi::callbacks::{Callback, Step};
+use crate::ffi::process::current_thread;
 use crate::ffi::system::{Db, StmtPtr};
 use crate::functions::Evaluation;
 use crate::hooks::Hooks;
@@ -49,7 +50,8 @@ enum Phase {
     InFlight,
     /// The busy handler has been called.
     Busy,
-    Evaluate,
+    /// This thread calls the program's functions.
+    Evaluate(libc::pthread_t),
 }
 
 #[derive(Default)]
@@ -65,6 +67,11 @@ pub(crate) struct Execution {
 impl Execution {
     pub(crate) fn new(args: Vec<Value>) -> Self {
         Self { args, ..Self::default() }
+    }
+
+    /// Whether it has paused for one of the program's functions, on the calling thread.
+    pub(crate) fn is_in_function(&self) -> bool {
+        matches!(self.phase, Phase::Evaluate(thread) if thread == current_thread())
     }
 
     /// Continues with the `reply` to the last callback, if there was one.
@@ -93,9 +100,9 @@ impl Execution {
                 Phase::Progressed if is_set => return Err(Error::interrupted()),
                 Phase::Busy if !is_set => return Err(RequestError::Busy.into()),
                 Phase::Progressed | Phase::Busy => (Phase::Send, None),
-                Phase::Evaluate => match self.evaluate(cx)? {
+                Phase::Evaluate(_) => match self.evaluate(cx)? {
                     None => (Phase::Send, None),
-                    call => (Phase::Evaluate, call),
+                    call => (self.phase, call),
                 },
                 Phase::Send | Phase::InFlight => {
                     let attempt = match self.phase {
@@ -150,7 +157,7 @@ impl Execution {
         Ok(Err(match (attempt, cx.remote.link.busy) {
             (Err(Request(RequestError::Sql(SqlError { missing: Some(calls), .. }))), _) => {
                 self.evaluation.get_or_insert_with(|| Box::new(Evaluation::new())).add(*calls)?;
-                (Phase::Evaluate, None)
+                (Phase::Evaluate(current_thread()), None)
             }
             (Err(Request(RequestError::Sql(SqlError { code: code::SCHEMA, .. }))), _)
                 if self.schema_retries < SCHEMA_RETRIES_MAX =>

@@ -7,7 +7,7 @@
 //!
 //! Binding, type conversions, the lifetimes of values and the error state are therefore SQLite's own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -38,6 +38,8 @@ pub(crate) struct Handles {
     /// Whether `sqlite3_close_v2` waits for the statements to be finalized.
     pub(crate) is_closing: bool,
     statements: BTreeMap<StmtPtr, Statement>,
+    /// The statements that have called a function in their current run, and some that have ended since.
+    callers: BTreeSet<StmtPtr>,
 }
 
 struct Statement {
@@ -66,6 +68,7 @@ impl Handles {
             file_name,
             is_closing: false,
             statements: BTreeMap::new(),
+            callers: BTreeSet::new(),
         }
     }
 
@@ -83,6 +86,25 @@ impl Handles {
             flag.store(false, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Fails if one of the program's functions runs a statement that [it may not](Prepared::may_contain).
+    fn check_nesting(&mut self, id: StmtPtr) -> Result<()> {
+        if self.callers.is_empty() {
+            return Ok(());
+        }
+        let all = &self.statements;
+        self.callers.retain(|it| all.get(it).is_some_and(|it| it.execution.is_some()));
+        let forbids = |outer: &Statement| {
+            outer.execution.as_ref().is_some_and(Execution::is_in_function)
+                && all.get(&id).is_some_and(|inner| !outer.prepared.may_contain(&inner.prepared))
+        };
+        match self.callers.iter().any(|it| *it != id && forbids(&all[it])) {
+            true => Err(Error::unsupported(
+                "running this statement inside one of the program's functions",
+            )),
+            false => Ok(()),
+        }
     }
 
     /// Prepares one statement. Returns `None` if `sql` has only comments and semicolons.
@@ -141,11 +163,15 @@ impl Handles {
     ) -> Option<Step<(i32, Option<Callback>)>> {
         // A request that is in flight notices an interrupt itself, and knows what has become of it.
         let may_run = if self.remote.is_in_flight(id) { Ok(()) } else { self.check_interrupt() };
+        let may_run = if reply.is_none() { may_run.and(self.check_nesting(id)) } else { may_run };
         let statement = self.statements.get_mut(&id)?;
         let outcome = match may_run
             .and_then(|()| statement.advance(&self.db, &mut self.remote, &self.hooks, reply))
         {
-            Ok(Step::Call(callback)) => return Some(Step::Call(callback)),
+            Ok(Step::Call(callback)) => {
+                self.callers.extend(matches!(callback, Callback::Function(_)).then_some(id));
+                return Some(Step::Call(callback));
+            }
             Ok(Step::Done(true)) => {
                 return Some(Step::Done((code::ROW, self.hooks.trace(event::ROW, id.address()))));
             }

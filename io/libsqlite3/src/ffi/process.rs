@@ -74,6 +74,12 @@ pub(crate) fn block_signals() {
     }
 }
 
+/// Unlike Rust's own identity of a thread, this one is still available in `atexit` handlers.
+pub(crate) fn current_thread() -> libc::pthread_t {
+    // SAFETY: the call has no preconditions.
+    unsafe { libc::pthread_self() }
+}
+
 pub(super) fn register(db: DbPtr, handles: Handles) {
     let interrupt = Arc::clone(&handles.remote.link.interrupt);
     registry_mut().insert(db, Arc::new(Entry { interrupt, handles: Mutex::new(handles) }));

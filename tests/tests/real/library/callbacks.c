@@ -23,6 +23,12 @@ static int only_value(sqlite3_stmt *stmt) {
     return value;
 }
 
+/* Runs its argument, and returns the result code. */
+static void nested(sqlite3_context *context, int count, sqlite3_value **values) {
+    const char *sql = (const char *)sqlite3_value_text(values[0]);
+    sqlite3_result_int(context, sqlite3_exec(sqlite3_context_db_handle(context), sql, 0, 0, 0));
+}
+
 enum { BUSY, PROGRESS, FUNCTION, AUTHORIZER, TRACE, ROW, DESTRUCTOR, KINDS };
 
 static void provoke(sqlite3 *db, int kind, sqlite3_stmt *volatile *stmt) {
@@ -64,6 +70,14 @@ int main(int count, char **arguments) {
         assert(only_value(insert) == kind + 1);
         assert(only_value(prepare(other, "SELECT count(*) FROM t WHERE v = 222")) == kind + 1);
     }
+    /* SQL in a function cannot escape from the statement that has called it. */
+    sqlite3_create_function(other, "nested", 1, SQLITE_UTF8, 0, nested, 0, 0);
+    run(other, "BEGIN");
+    assert(only_value(prepare(other, "SELECT nested('ROLLBACK')")) == SQLITE_ERROR);
+    assert(only_value(prepare(other, "SELECT nested('DROP TABLE t')")) == SQLITE_ERROR);
+    assert(only_value(prepare(other, "INSERT INTO t(v) VALUES(nested('DELETE FROM t')) RETURNING v")) == SQLITE_ERROR);
+    assert(only_value(prepare(other, "SELECT nested('DELETE FROM t')")) == SQLITE_OK);
+    run(other, "COMMIT");
     /* A hook that a write would bypass makes it fail. */
     sqlite3_update_hook(other, (void *)leave, 0);
     assert(sqlite3_exec(other, "DELETE FROM t", 0, 0, 0) == SQLITE_ERROR);
