@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 use quorate_client::pointer_file::PointerFile;
 use quorate_sql::limits::SQLITE_LIMITS;
 
-use super::Opaque;
 use super::callbacks::event;
 use super::process::{interrupt_flag, is_remote, register, unregister, with_db};
 use super::statements::utf16;
 use super::system::{
     Db, DbPtr, LIMIT_LENGTH, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OPEN_READONLY, resolve,
 };
+use super::{Opaque, extensions};
 use crate::connection::RemoteConnection;
 use crate::error::code;
 use crate::handles::Handles;
@@ -39,14 +39,16 @@ fn is_main(schema: Option<&[u8]>) -> Option<()> {
 fn open(name: &[u8], out: &mut DbPtr, flags: c_int) -> Option<c_int> {
     let mut file = PointerFile::named(name)?;
     file.is_read_only |= flags & OPEN_READONLY != 0;
-    Some(match (Db::open(out, flags), RemoteConnection::open(file)) {
+    let code = match (extensions::deferred(|| Db::open(out, flags)), RemoteConnection::open(file)) {
         (Err(code), _) => code,
         (Ok(db), Err(error)) => db.report(Err(error)),
         (Ok(db), Ok(remote)) => {
             register(*out, Handles::new(db, remote));
             code::OK
         }
-    })
+    };
+    // SAFETY: the connection has just been opened.
+    Some(if code == code::OK { unsafe { extensions::run(*out) } } else { code })
 }
 
 /// Returns `None` for an ordinary connection.

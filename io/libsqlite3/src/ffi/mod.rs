@@ -45,6 +45,7 @@ pub(crate) mod callbacks;
 mod child;
 mod connections;
 pub(crate) mod definitions;
+mod extensions;
 mod hooks;
 pub(crate) mod local;
 pub(crate) mod process;

@@ -2,7 +2,8 @@
  * answer for the cluster. Usage: callbacks POINTER_FILE, whose database must be empty. */
 #include <assert.h>
 #include <setjmp.h>
-#include <sqlite3.h>
+#define SQLITE_CORE
+#include <sqlite3ext.h>
 
 static jmp_buf target;
 
@@ -27,6 +28,11 @@ static int only_value(sqlite3_stmt *stmt) {
 static void nested(sqlite3_context *context, int count, sqlite3_value **values) {
     const char *sql = (const char *)sqlite3_value_text(values[0]);
     sqlite3_result_int(context, sqlite3_exec(sqlite3_context_db_handle(context), sql, 0, 0, 0));
+}
+
+static int extension(sqlite3 *db, char **message, const sqlite3_api_routines *routines) {
+    routines->create_function(db, "upper", 1, SQLITE_UTF8, 0, nested, 0, 0);
+    return sqlite3_exec(db, "PRAGMA foreign_keys = ON", 0, 0, message);
 }
 
 enum { BUSY, PROGRESS, FUNCTION, AUTHORIZER, TRACE, ROW, DESTRUCTOR, KINDS };
@@ -78,6 +84,14 @@ int main(int count, char **arguments) {
     assert(only_value(prepare(other, "INSERT INTO t(v) VALUES(nested('DELETE FROM t')) RETURNING v")) == SQLITE_ERROR);
     assert(only_value(prepare(other, "SELECT nested('DELETE FROM t')")) == SQLITE_OK);
     run(other, "COMMIT");
+    /* An automatic extension reaches both kinds of connection. */
+    sqlite3_auto_extension((void *)extension);
+    for (int is_remote = 0; is_remote < 2; is_remote++) {
+        assert(sqlite3_open(is_remote ? arguments[1] : ":memory:", &db) == SQLITE_OK);
+        assert(only_value(prepare(db, "PRAGMA foreign_keys")) == 1);
+        assert(only_value(prepare(db, "SELECT upper('nonsense')")) == SQLITE_ERROR);
+    }
+    assert(sqlite3_cancel_auto_extension((void *)extension) == 1);
     /* A hook that a write would bypass makes it fail. */
     sqlite3_update_hook(other, (void *)leave, 0);
     assert(sqlite3_exec(other, "DELETE FROM t", 0, 0, 0) == SQLITE_ERROR);
