@@ -49,6 +49,15 @@ replace! {
         [not_null, key, autoincrement].iter().filter_map(|it| it.as_mut()).for_each(|it| *it = 0);
         Some(code)
     }
+    fn sqlite3_bind_pointer(
+        stmt: StmtPtr, at: c_int, pointer: Opaque, kind: Opaque, destroy: Option<unsafe extern "C-unwind" fn(Opaque)>
+    ) -> c_int {
+        let code = refuse(stmt.db(), "sqlite3_bind_pointer")?;
+        if let Some(destroy) = destroy {
+            destroy(pointer);
+        }
+        Some(code)
+    }
     fn sqlite3_stmt_explain(stmt: StmtPtr, mode: c_int) -> c_int {
         refuse(stmt.db(), "sqlite3_stmt_explain")
     }

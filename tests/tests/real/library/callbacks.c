@@ -92,6 +92,7 @@ int main(int count, char **arguments) {
         assert(only_value(prepare(db, "SELECT upper('nonsense')")) == SQLITE_ERROR);
     }
     assert(sqlite3_cancel_auto_extension((void *)extension) == 1);
+    assert(sqlite3_bind_pointer(prepare(other, "SELECT ?"), 1, &db, "db", 0) == SQLITE_ERROR);
     /* A hook that a write would bypass makes it fail. */
     sqlite3_update_hook(other, (void *)leave, 0);
     assert(sqlite3_exec(other, "DELETE FROM t", 0, 0, 0) == SQLITE_ERROR);
