@@ -58,6 +58,8 @@ fn busy_timeout_limits_only_the_wait_for_a_lock() {
 #[test]
 fn client_that_asks_again_keeps_its_place_in_the_queue() {
     let (mut world, _, owner, other) = owner_and_follower();
+    // Without a session, the writes would wait at the follower and not in the owner's queue.
+    assert_done(&write(&mut world, other, insert(2)));
     let txn = world.begin(owner, Immediate);
     let [second, first, third] = [0, 500, 50].map(|waited_ms| {
         let mut work = insert(1);
