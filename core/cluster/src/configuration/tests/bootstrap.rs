@@ -86,6 +86,16 @@ fn shard_does_not_start_again_on_fewer_voters_than_it_should_have() {
 }
 
 #[test]
+fn shard_has_a_last_copy_only_once_it_has_started() {
+    let config = after(&with_new_shard(&["a", "b"]), &away(2));
+    let removal =
+        ConfigCommand::Operator { node: node(1), name: None, change: OperatorChange::Remove };
+    assert!(config.check_last_copy(&removal).is_ok());
+    let started = after(&config, &log_initialized(&config, "notes", &[1]));
+    assert!(matches!(started.check_last_copy(&removal), Err(Rejection::LastCopy { .. })));
+}
+
+#[test]
 fn shard_added_later_uses_the_current_servers_as_initial_voters() {
     let config = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
     let config = after(&after(&config, &join(3, "c")), &add_shard("notes", &on("+")));
