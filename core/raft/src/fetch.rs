@@ -167,7 +167,7 @@ impl Raft {
     pub(super) fn trim_window(&mut self) {
         if self.settings.snapshot_data == SnapshotData::External {
             let window = self.settings.limits.window.shared_by(self.local_log_count);
-            let safe = self.durable_index.min(self.commit);
+            let safe = self.durable_commit();
             self.log.trim(safe, window.entries_max, window.bytes_max);
         }
     }
@@ -175,7 +175,7 @@ impl Raft {
     /// Evicts all entries that are durable and committed. Requires [`SnapshotData::External`].
     pub fn evict_entries(&mut self) {
         debug_assert_eq!(self.settings.snapshot_data, SnapshotData::External);
-        self.log.trim(self.durable_index.min(self.commit), 0, 0);
+        self.log.trim(self.durable_commit(), 0, 0);
     }
 
     /// Keeps the prefix of a read result that matches the log. If that is empty, the store has lost

@@ -516,6 +516,12 @@ impl Raft {
         }
     }
 
+    /// The last index that is both committed and durable on this node. Later entries cannot leave its memory.
+    #[must_use]
+    pub fn durable_commit(&self) -> Index {
+        self.durable_index.min(self.commit)
+    }
+
     /// Whether too many entries are uncommitted, or too many writes in flight, for a proposal.
     #[must_use]
     pub fn is_backlogged(&self) -> bool {

@@ -320,7 +320,7 @@ pub struct ShardLimits {
     pub entry_bytes_max: usize,
     /// Bytes of effects per chunk of a run; at least 1.
     pub run_chunk_bytes: usize,
-    /// Maximum number of chunks that the owner holds in memory before they are committed.
+    /// Maximum number of chunks that the owner holds in memory before they are committed and on its disk.
     pub run_chunks_in_flight_max: u64,
     /// Maximum bytes of effects in one transaction.
     pub transaction_bytes_max: u64,

@@ -68,6 +68,25 @@ fn assert_rows(world: &mut World, rows: usize) {
 }
 
 #[test]
+fn chunks_wait_for_the_owners_stalled_disk() {
+    let (mut world, owner) = with_small_entries();
+    let before = world.shard(owner).log().last_index();
+    world.send(owner, large(), Op::Write);
+    for node in [A, B, C].repeat(500) {
+        if node != owner {
+            world.persist(node);
+        }
+        world.step_engine(node);
+        for to in [A, B, C] {
+            world.deliver(node, to);
+        }
+    }
+    let appended = world.shard(owner).log().last_index().0 - before.0;
+    assert_eq!(appended, world.limits.run_chunks_in_flight_max);
+    assert_rows(&mut world, ROWS);
+}
+
+#[test]
 fn commit_entry_of_a_run_waits_for_a_backlogged_log() {
     let (mut world, _) = with_small_entries();
     world.uncommitted_max = Some(1);

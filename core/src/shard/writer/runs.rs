@@ -144,8 +144,9 @@ impl Writer {
             }
             return;
         }
-        let uncommitted = |raft: &Raft| raft.last_index().0 - raft.commit().0;
-        while uncommitted(cx.raft) < cx.env.limits.run_chunks_in_flight_max
+        // The followers can commit a chunk that still waits in memory for the owner's own disk.
+        let in_memory = |raft: &Raft| raft.last_index().0 - raft.durable_commit().0;
+        while in_memory(cx.raft) < cx.env.limits.run_chunks_in_flight_max
             && let Some(bytes) = run.ready.front()
         {
             let number = run.proposed.map_or(0, |proposed| proposed.count);
