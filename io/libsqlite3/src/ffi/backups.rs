@@ -1,4 +1,4 @@
-//! The exported functions that copy a database. The system's SQLite copies from a [download](crate::download).
+//! The exported functions that copy a database. The system's SQLite copies from a [download].
 
 use std::ffi::{c_char, c_int, c_uint};
 use std::ptr::null_mut;
