@@ -1,4 +1,4 @@
-//! Runs a [recovery](crate::recovery), as the node that plans it and as a survivor.
+//! Runs a [recovery], as the node that plans it and as a survivor.
 //!
 //! An approved plan takes two surveys. The first finds the logs that it concerns. The second freezes
 //! them on every survivor and must lead to the same plan, so nothing is acknowledged after the comparison.
