@@ -4,11 +4,13 @@ use super::Site;
 
 #[test]
 fn random_calls_give_the_results_of_sqlite_and_are_clean_under_valgrind() {
+    // Valgrind does not track the second C library that `LD_AUDIT` loads, so it gets ours by the search path.
     let output = Site::start(1).run(
         "cc -g -o differential $SOURCES/differential.c -lsqlite3
          quorate run -- ./differential 1.db app.quorate 1 10000
          quorate run -- sqlite3 app.quorate 'DROP TABLE c; DROP TABLE t; DROP TABLE log'
-         quorate run -- valgrind --quiet --error-exitcode=1 --leak-check=full \
+         export LD_LIBRARY_PATH=$(dirname $(quorate run -- printenv LD_AUDIT))
+         valgrind --quiet --error-exitcode=1 --leak-check=full \
              --{show,errors-for}-leak-kinds=definite,indirect ./differential 2.db app.quorate 2 1500",
     );
     assert_eq!(output, "SQLite holds 0 bytes\n".repeat(2));
