@@ -88,7 +88,7 @@ pub fn plan_placement(
         }
         // The copies that are about to be dropped must not count as load.
         let surplus = placer.surplus_copy(shard);
-        surplus.into_iter().for_each(|node| placer.add_load(node, -1));
+        surplus.into_iter().for_each(|node| placer.expect_drop(node));
         match surplus.filter(|node| placer.can_spare(shard, *node)) {
             Some(node) => steps.push(step(shard, node, StepKind::Drop)),
             None => candidates.push(shard),
@@ -105,8 +105,8 @@ pub fn plan_placement(
         let Some(Addition { to, from, .. }) = placer.addition(shard, bytes, &targets) else {
             continue;
         };
-        placer.add_load(to, 1);
-        from.into_iter().for_each(|node| placer.add_load(node, -1));
+        placer.expect_arrival(to);
+        from.into_iter().for_each(|node| placer.expect_drop(node));
         steps.push(step(shard, to, StepKind::Add));
         targets.assign(to, bytes);
     }
@@ -318,6 +318,8 @@ struct Placer<'a> {
     prospects: &'a Prospects,
     /// The number of copies on each server, once the moves so far have ended.
     loads: BTreeMap<NodeId, isize>,
+    /// The same, if none of those moves gets as far as dropping a copy.
+    peak_loads: BTreeMap<NodeId, isize>,
     /// The servers on which a copy has stalled.
     stalling: BTreeSet<NodeId>,
 }
@@ -326,11 +328,26 @@ impl<'a> Placer<'a> {
     fn new(config: &'a Configuration, prospects: &'a Prospects) -> Self {
         let load = |node: &NodeId| (*node, config.databases.copies_on(*node).cast_signed());
         let stalling = prospects.stalled.iter().map(|(_, node)| *node).collect();
-        Self { config, prospects, loads: config.servers.keys().map(load).collect(), stalling }
+        let loads = BTreeMap::from_iter(config.servers.keys().map(load));
+        Self { config, prospects, peak_loads: loads.clone(), loads, stalling }
     }
 
-    fn add_load(&mut self, node: NodeId, copies: isize) {
-        *self.loads.entry(node).or_default() += copies;
+    fn expect_arrival(&mut self, node: NodeId) {
+        *self.loads.entry(node).or_default() += 1;
+        *self.peak_loads.entry(node).or_default() += 1;
+    }
+
+    fn expect_drop(&mut self, node: NodeId) {
+        *self.loads.entry(node).or_default() -= 1;
+    }
+
+    /// How many more copies `from` has than `to`, in whichever order the other moves end.
+    ///
+    /// The next pass chooses each shard's surplus copy before it knows those of the later shards. If a move
+    /// relied on one of them to make room at `to`, that pass would drop the new copy, and the one after it
+    /// would add it again.
+    fn imbalance(&self, from: NodeId, to: NodeId) -> isize {
+        self.loads[&from] - self.peak_loads[&to]
     }
 
     /// The servers whose copies count towards the shard's number.
@@ -470,7 +487,7 @@ impl<'a> Placer<'a> {
         });
         let outcomes = moves.map(|(from, to)| {
             let holders = counted.iter().map(|node| if *node == from { to } else { *node });
-            (self.layout(shard, holders), Reverse(self.loads[&from] - self.loads[&to]), from, to)
+            (self.layout(shard, holders), Reverse(self.imbalance(from, to)), from, to)
         });
         let (layout, Reverse(difference), from, to) = outcomes.min()?;
         let urgency = if layout < current { Urgency::Spread } else { Urgency::Balance(difference) };

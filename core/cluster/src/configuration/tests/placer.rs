@@ -73,6 +73,19 @@ fn settled(config: &Configuration, lost: &[u128]) -> (Configuration, usize) {
     panic!("the copies keep moving");
 }
 
+/// Runs the placer until it waits, while no copy arrives.
+fn at_rest(config: &Configuration) -> Configuration {
+    let mut config = config.clone();
+    for _ in 0..100 {
+        let steps = next_steps(&config, &prospects(&config, &[]), 4);
+        if steps.is_empty() {
+            return config;
+        }
+        config = after(&config, &ConfigCommand::Place(steps));
+    }
+    panic!("the placer keeps undoing its own steps");
+}
+
 /// Completes one arriving copy of each shard. Its change makes the updates of the others stale.
 fn arrived(config: &Configuration) -> Configuration {
     let arrivals =
@@ -107,6 +120,17 @@ fn new_servers_get_an_equal_share_with_almost_no_needless_move() {
     let (config, added) = settled(&config, &[]);
     assert_eq!(loads(&config), [100; 9]);
     assert!(added <= 620, "{added} copies were added");
+}
+
+#[test]
+fn server_gets_no_copy_in_place_of_one_that_it_has_yet_to_drop() {
+    let mut rules = with_copies(1);
+    let config = after(&grown(&filled(&zoned("a"), 2, &rules), "a"), &create(&rules));
+    let config = grown(&after(&config, &log_initialized(&config, MAIN, &[2])), "a");
+    rules.settings.placements = places("n3 +");
+    let config = at_rest(&after(&config, &configure(&rules)));
+    assert_eq!(loads(&config), [2, 1, 1]);
+    assert_eq!(loads(&settled(&arrived(&config), &[]).0), [1, 1, 1]);
 }
 
 #[test]
@@ -313,6 +337,19 @@ fn recovery_drops_absent_copies_and_leaves_a_lost_zone() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn placer_comes_to_rest_whichever_moves_are_under_way(
+        (first, added) in ("[ab]{3,4}", "[abc]{0,3}"),
+        (copies, count) in (1..=3_u8, 1..16_u128),
+        moves in prop::collection::vec((1..16_u64, 1..8_u128), 0..16),
+    ) {
+        let mut config = grown(&filled(&zoned(&first), count, &with_copies(copies)), &added);
+        let (kind, observed_version) = (StepKind::Add, config.version);
+        let step = |(log, to)| PlacementStep { log: LogId(log), node: node(to), kind, observed_version };
+        config = after_or_same(&config, &ConfigCommand::Place(Vec::from_iter(moves.into_iter().map(step))));
+        at_rest(&config);
+    }
 
     #[test]
     fn placement_settles_with_every_zone_even(
