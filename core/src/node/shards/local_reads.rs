@@ -99,9 +99,12 @@ impl Watermark {
     }
 }
 
+/// The value of [`Watermark::newest`] for a position. Each local read computes two, so the hash must be cheap.
 fn pack(shard: ShardId, at: Position) -> u64 {
-    let hash = blake3::hash(&quorate_codec::encode(&(shard, at.term, at.index.0 >> 32)));
-    u64::from_le_bytes(hash.as_bytes().as_chunks().0[0]) << 32 | at.index.0 & u64::from(u32::MAX)
+    let ShardId { cluster, database, log } = shard;
+    let words = [cluster.0, database.0, log.0.into(), at.term.0.into(), (at.index.0 >> 32).into()];
+    let hash = crc32c::crc32c(words.map(u128::to_le_bytes).as_flattened());
+    u64::from(hash) << 32 | at.index.0 & u64::from(u32::MAX)
 }
 
 /// Renews and withdraws the permits of the databases that the operator has granted.
