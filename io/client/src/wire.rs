@@ -9,8 +9,8 @@
 use std::io;
 use std::marker::PhantomData;
 
-use bytes::{BufMut as _, BytesMut};
-use futures_util::StreamExt as _;
+use bytes::{Buf as _, BufMut as _, BytesMut};
+use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_raft::version::Versions;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -162,8 +162,12 @@ pub async fn write(
         *needs_flush = false;
         return Ok(0);
     }
-    let written = writer.write_buf(out).await?;
-    *needs_flush = true;
+    // `write_buf` would use `writev`, which unlike `send` raises `SIGPIPE` if the peer has died. That would
+    // kill a C program that uses the client library.
+    let written = writer.write(out).await?;
+    out.advance(written);
+    // A flush usually has nothing to do. Finding that out here saves the caller a turn of its loop.
+    *needs_flush = writer.flush().now_or_never().transpose()?.is_none();
     Ok(written)
 }
 
@@ -172,7 +176,8 @@ pub async fn write(
 /// # Panics
 /// Does not panic in practice: messages always encode, and none reaches 4 GiB.
 pub fn frame<T: Serialize>(message: &T, out: &mut BytesMut) {
-    let encoded = quorate_codec::encode(message);
+    // Most messages then fit without a reallocation.
+    let encoded = quorate_codec::append(message, Vec::with_capacity(1024));
     out.reserve(4 + encoded.len());
     out.put_u32(u32::try_from(encoded.len()).unwrap_or(u32::MAX));
     out.extend_from_slice(&encoded);

@@ -1,8 +1,10 @@
 """What the library does beyond running statements, through Python's `sqlite3` module."""
 
+import contextlib
 import os
 import resource
 import signal
+import socket
 import sqlite3
 import threading
 import unittest
@@ -45,6 +47,24 @@ class Interface(unittest.TestCase):
 
     def test_version_is_the_engines(self):
         self.assertEqual(self.db.execute("SELECT sqlite_version()").fetchone(), (sqlite3.sqlite_version,))
+
+    def test_broken_socket_raises_no_signal(self):
+        def sockets():
+            return {int(it.name) for it in Path("/proc/self/fd").iterdir() if it.is_socket()}
+
+        def work():
+            # Python ignores this signal, but a C program dies of it.
+            signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+            inherited = sockets()
+            db = connect()
+            db.execute("SELECT n FROM t").fetchall()
+            for descriptor in sockets() - inherited:
+                with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as it:
+                    if it.family != socket.AF_UNIX:
+                        it.shutdown(socket.SHUT_WR)
+            self.assertEqual(db.execute("SELECT n FROM t").fetchall(), [(0,)])
+
+        self.assertTrue(in_child(work)())
 
     def test_threads_and_forked_children_have_their_own_transactions(self):
         def increment(db):
