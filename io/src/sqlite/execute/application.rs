@@ -1,7 +1,7 @@
 //! Compiles and runs one statement with the [additions](quorate_core::sql::application) of its
 //! application. They reach neither other clients nor the engine's own statements.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, LazyLock};
 
@@ -21,6 +21,36 @@ use crate::sqlite::ffi::inputs::with_inputs;
 const DEFINITIONS_MAX: usize = 2_000;
 /// The limit on the size of the actions in a description, in bytes.
 const ACTION_BYTES_MAX: usize = 4 << 20;
+/// The size of the largest additions that [`CacheKeys`] keeps in memory between requests, in bytes.
+const RETAINED_BYTES_MAX: usize = 16 << 10;
+
+/// Keeps a statement apart in the statement cache from the same text with other additions. Its key is the
+/// text behind a comment, which has a hash of the additions that clients cannot guess.
+#[derive(Default)]
+pub(super) struct CacheKeys {
+    /// The additions last seen, and their comment. A framework sends the same dozens of definitions with every
+    /// statement, and comparing them is much faster than hashing them.
+    last: Option<(Additions, String)>,
+}
+
+/// The application, the actions that it has authorized, and whether it trusts the schema.
+type Additions = (Option<Arc<Application>>, Option<Vec<[u8; 8]>>, bool);
+
+impl CacheKeys {
+    pub(super) fn key(&mut self, scope: &ApplicationScope, sql: &str) -> String {
+        static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        let additions: Additions =
+            (scope.application.clone(), scope.authorized().map(<[_]>::to_vec), scope.trusts_schema);
+        if let Some((_, comment)) = self.last.as_ref().filter(|(last, _)| *last == additions) {
+            return [comment, sql].concat();
+        }
+        let comment = format!("/*{:x}*/", SECRET.hash_one(&additions));
+        let key = [&comment, sql].concat();
+        let is_small = quorate_codec::encoded_len(&additions) <= RETAINED_BYTES_MAX;
+        self.last = is_small.then_some((additions, comment));
+        key
+    }
+}
 
 /// An object that a statement uses, and that an application cannot supply.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +75,8 @@ pub(crate) struct ApplicationScope {
     actions: RefCell<(Vec<Action>, usize)>,
     /// Set once the actions have been checked in another way.
     is_authorized: Cell<bool>,
-    pass: RefCell<Pass>,
+    /// Created by the first call of a function. Most statements make none.
+    pass: RefCell<Option<Box<Pass>>>,
 }
 
 impl ApplicationScope {
@@ -62,14 +93,6 @@ impl ApplicationScope {
         })
     }
 
-    /// `sql` with a comment in front, which keeps it apart in the statement cache from the same text with
-    /// other additions. Clients cannot guess the comment.
-    pub(super) fn cache_key(&self, sql: &str) -> String {
-        static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        let tag = SECRET.hash_one((&self.application, self.authorized(), self.trusts_schema));
-        format!("/*{tag:x}*/{sql}")
-    }
-
     /// Calls `work`, which compiles or runs the statement.
     ///
     /// # Errors
@@ -83,7 +106,7 @@ impl ApplicationScope {
             Some(answers) => with_inputs(inputs_of(answers), work).0,
             None => work(),
         });
-        match (result, self.pass.take().into_missing(), self.refusal.take()) {
+        match (result, self.pass.take().and_then(|it| it.into_missing()), self.refusal.take()) {
             (Err(ExecError::Fault(fault)), ..) => Err(fault.into()),
             // A limit may have ended the whole transaction. Any other error may be due to a placeholder.
             (Err(ExecError::Sql(error)), ..) if error.is_transient() => Err(ExecError::Sql(error)),
@@ -91,6 +114,10 @@ impl ApplicationScope {
             (_, _, Some(refusal)) => Err(ExecError::Sql(refusal)),
             (result, None, None) => result,
         }
+    }
+
+    fn pass(&self) -> RefMut<'_, Box<Pass>> {
+        RefMut::map(self.pass.borrow_mut(), Option::get_or_insert_default)
     }
 
     fn answers(&self) -> Option<&Answers> {
@@ -119,7 +146,7 @@ impl ApplicationScope {
     }
 
     pub(crate) fn has_placeholders(&self) -> bool {
-        self.pass.borrow().has_placeholders()
+        self.pass.borrow().as_deref().is_some_and(Pass::has_placeholders)
     }
 
     fn refuse(&self, kind: SqlErrorKind, code: i32, message: impl Into<String>) {
@@ -214,7 +241,7 @@ impl ApplicationScope {
         function: usize,
         row: Result<Vec<Operand>, Stop>,
     ) -> Result<(), Stop> {
-        row.and_then(|row| self.pass.borrow_mut().add_row(id, function, &row)).inspect_err(|_| {
+        row.and_then(|row| self.pass().add_row(id, function, &row)).inspect_err(|_| {
             let name = self.definitions().functions.get(function).map_or("", |it| &it.name);
             let limit = Pass::ARGUMENT_BYTES_MAX;
             let message =
@@ -231,17 +258,17 @@ impl ApplicationScope {
         width: u16,
     ) -> Result<Option<&Operand>, Stop> {
         let function = self.definitions().functions.get(index).ok_or(Stop::Enough)?;
-        self.pass.borrow_mut().finish(id, (index, function), width, self.answers())
+        self.pass().finish(id, (index, function), width, self.answers())
     }
 
     /// See [`Pass::examine_placeholder`].
     pub(crate) fn examine_placeholder(&self, function: usize) {
-        self.pass.borrow_mut().examine_placeholder(function);
+        self.pass().examine_placeholder(function);
     }
 
     /// See [`Pass::discard`].
     pub(crate) fn discard(&self, id: usize) {
-        self.pass.borrow_mut().discard(id);
+        self.pass().discard(id);
     }
 }
 

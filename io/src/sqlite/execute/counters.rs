@@ -39,6 +39,25 @@ struct Shared {
     changes_aligned: bool,
 }
 
+impl Shared {
+    fn begin_statement(&mut self, conn: &Connection) {
+        let Some(client) = &self.client else { return };
+        set_last_insert_rowid(conn, client.last_insert_rowid);
+        self.native_total = conn.total_changes().cast_signed();
+        self.changes_aligned = conn.changes().cast_signed() == client.changes;
+    }
+
+    fn end_statement(&mut self, conn: &Connection, is_dml: bool) {
+        let Some(client) = &mut self.client else { return };
+        let added = conn.total_changes().cast_signed() - self.native_total;
+        client.last_insert_rowid = conn.last_insert_rowid();
+        client.total_changes = client.total_changes.saturating_add(added);
+        if is_dml || added > 0 {
+            client.changes = conn.changes().cast_signed();
+        }
+    }
+}
+
 impl Counters {
     /// Replaces the three functions on `conn`.
     pub(crate) fn install(conn: &Connection) -> rusqlite::Result<Self> {
@@ -82,19 +101,9 @@ impl Counters {
     /// Runs one client statement and counts its changes, even if it fails. `is_dml` is true for
     /// `INSERT`, `UPDATE` and `DELETE`, which reset `changes()` even when they match no row.
     pub(crate) fn track<T>(&self, conn: &Connection, is_dml: bool, run: impl FnOnce() -> T) -> T {
-        let Some(mut client) = self.shared().client.clone() else { return run() };
-        set_last_insert_rowid(conn, client.last_insert_rowid);
-        let native_total = conn.total_changes().cast_signed();
-        let changes_aligned = conn.changes().cast_signed() == client.changes;
-        *self.shared() = Shared { client: Some(client.clone()), native_total, changes_aligned };
+        self.shared().begin_statement(conn);
         let result = run();
-        let added = conn.total_changes().cast_signed() - native_total;
-        client.last_insert_rowid = conn.last_insert_rowid();
-        client.total_changes = client.total_changes.saturating_add(added);
-        if is_dml || added > 0 {
-            client.changes = conn.changes().cast_signed();
-        }
-        self.load(Some(client));
+        self.shared().end_statement(conn, is_dml);
         result
     }
 

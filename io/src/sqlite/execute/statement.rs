@@ -9,7 +9,7 @@ use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Error};
 
-use super::application::ApplicationScope;
+use super::application::{ApplicationScope, CacheKeys};
 use super::authorizer::{Authorizer, StatementInfo};
 use super::describe::{describe, describe_write};
 pub(crate) use super::results::ResultBudget;
@@ -41,6 +41,7 @@ pub(crate) struct StatementCache {
     pub(crate) spooler: Option<Spooler>,
     /// The additions of the application whose statement is running.
     pub(super) application: Option<Box<ApplicationScope>>,
+    keys: CacheKeys,
 }
 
 impl StatementCache {
@@ -52,6 +53,7 @@ impl StatementCache {
             oversized: false,
             spooler: None,
             application: None,
+            keys: CacheKeys::default(),
         }
     }
 
@@ -118,7 +120,7 @@ impl StatementCache {
         limits: &SqlLimits,
     ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
         // rusqlite trims its cache keys, and `infos` must use the same key.
-        let tagged = self.application.as_ref().map(|scope| scope.cache_key(sql.trim()));
+        let tagged = self.application.as_ref().map(|scope| self.keys.key(scope, sql.trim()));
         let sql = tagged.as_deref().unwrap_or(sql).trim();
         if let Some(info) = self.infos.get(sql) {
             let statement = self.prepare_cached(conn, sql)?;
