@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -188,9 +189,16 @@ impl Driver {
 
     /// Runs until all client handles are dropped. Requests still in flight are abandoned.
     pub(super) async fn run(mut self) {
+        // Almost every message postpones the deadline, and setting a timer takes one of the runtime's locks. The
+        // timer is therefore only brought forward, and set again if it has fired too early.
+        let (mut timer, mut timer_due) = (pin!(tokio::time::sleep(Duration::MAX)), None);
         loop {
             self.process_outputs();
-            let due = self.machine.next_timeout().map(|due| due.since(self.now()));
+            let due = self.machine.next_timeout();
+            if let Some(at) = due.filter(|at| timer_due.is_none_or(|set| *at < set)) {
+                timer.set(tokio::time::sleep(at.since(self.now())));
+                timer_due = due;
+            }
             let disconnected = self.view.borrow().current_server.is_none();
             tokio::select! {
                 biased;
@@ -202,9 +210,11 @@ impl Driver {
                     Some(request) => self.on_request(request),
                     None => return,
                 },
-                () = tokio::time::sleep(due.unwrap_or(Duration::MAX)), if due.is_some() => {
-                    self.purge_abandoned();
-                    self.handle(Input::Timer);
+                () = &mut timer, if due.is_some() => {
+                    if timer_due.take() == due {
+                        self.purge_abandoned();
+                        self.handle(Input::Timer);
+                    }
                 }
                 names = self.resolver.resolve_again(), if disconnected => {
                     let seeds = self.resolver.seeds(&names);

@@ -188,6 +188,7 @@ impl ClientConnection {
     ) -> Result<(), ConnectionError> {
         let mut in_flight = FuturesUnordered::new();
         let mut check = tokio::time::interval(CHECK_INTERVAL);
+        let mut shutdown = std::pin::pin!(wait_for_shutdown(&mut stop_rx));
         let mut close_deadline = None;
         loop {
             while self.accepts_requests()
@@ -273,7 +274,7 @@ impl ClientConnection {
                         return Ok(());
                     }
                 }
-                () = wait_for_shutdown(&mut stop_rx), if close_deadline.is_none() => {
+                () = &mut shutdown, if close_deadline.is_none() => {
                     close_deadline = Some(Instant::now() + DRAIN_TIMEOUT);
                 }
                 () = tokio::time::sleep_until(close_deadline.unwrap_or(self.last_read)), if close_deadline.is_some() => {

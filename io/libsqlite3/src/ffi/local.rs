@@ -100,7 +100,10 @@ impl LocalReader {
                 *context.cast::<Option<Response>>() = quorate_codec::decode(bytes).ok();
             }
         }
-        let input = quorate_codec::append(&(level, statements), Vec::with_capacity(512));
+        let input = quorate_codec::append(
+            &(level, statements),
+            Vec::with_capacity(statements.bytes() + 128),
+        );
         let mut response: Option<Response> = None;
         let context = (&raw mut response).cast();
         // SAFETY: the reader is open, and the bytes and the context outlive the call.

@@ -96,7 +96,8 @@ fn find(db: DbPtr) -> Option<Arc<Entry>> {
 }
 
 pub(super) fn is_remote(db: DbPtr) -> bool {
-    find(db).is_some()
+    HAS_FORK_HANDLERS.load(Ordering::Relaxed)
+        && REGISTRY.read().is_ok_and(|it| it.contains_key(&db))
 }
 
 /// The interrupt flag of a remote connection. Does not wait for its running call.
