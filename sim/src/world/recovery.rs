@@ -29,7 +29,7 @@ const STEPS_MAX: u32 = 40;
 pub(super) struct Recoveries {
     steps: u32,
     is_active: bool,
-    /// Otherwise the operator only repeats the recoveries that are reported to have failed.
+    /// Otherwise the operator only repeats the recoveries that have failed.
     recovers_all: bool,
     /// The command whose reply is awaited.
     asked: Option<usize>,
@@ -99,9 +99,7 @@ impl World {
         let mut request =
             RecoveryRequest { may_replace_cluster: self.recoveries.recovers_all, ..request };
         if !self.recoveries.recovers_all {
-            let conditions = self.running().flat_map(|(_, node)| node.conditions().to_vec());
-            let failed = conditions.filter(|it| it.kind().code == "recovery_failed");
-            request.shards = failed.map(|it| it.subject.to_string()).collect();
+            request.shards = self.failed_recoveries(host).collect();
             if request.shards.is_empty() {
                 self.recoveries.asked = None;
                 return Ok(());
@@ -109,6 +107,21 @@ impl World {
         }
         self.recoveries.asked = Some(self.issued.len());
         self.issue_command(host, Command::Recover(request))
+    }
+
+    /// The shards whose recovery cannot finish, because its source reports a failure or is gone for good.
+    /// The source can be lost within the budget while the operator's request is on its way.
+    fn failed_recoveries(&self, host: usize) -> impl Iterator<Item = String> {
+        let conditions = self.running().flat_map(|(_, node)| node.conditions().to_vec());
+        let reported = conditions.filter(|it| it.kind().code == "recovery_failed");
+        let survivors = self.survivors(host);
+        let config = self.node(host).and_then(|node| self.checks.config(node.cluster()?));
+        let orphaned = config.into_iter().flat_map(Configuration::shards).filter(move |it| {
+            let origin = it.shard.unfinished_recovery();
+            origin.is_some_and(|origin| survivors.iter().all(|(_, dir)| dir.node != origin.node))
+        });
+        let orphaned = orphaned.map(|it| format!("{}/{}", it.database_name, it.name));
+        reported.map(|it| it.subject.to_string()).chain(orphaned)
     }
 
     /// The hosts that may still take part in the cluster of `host`, up or down.
