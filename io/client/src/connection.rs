@@ -35,6 +35,8 @@ const UNSENT_BYTES_MAX: u32 = 128 * 1024;
 #[expect(clippy::large_enum_variant, reason = "nearly all events are the large variant")]
 #[derive(Debug)]
 pub(super) enum ConnectionEvent {
+    /// The TCP connection is established.
+    Accepted(ConnectionId),
     /// A message was received from the node.
     Message(ConnectionId, ToClient),
     /// Part of a large message was sent or received, so the connection is alive.
@@ -128,13 +130,13 @@ async fn connect(
     let trusted_local =
         settings.trusted_local.as_ref().filter(|(at, _)| *at == to).map(|(_, tls)| tls);
     let Some(tls) = trusted_local.or(settings.tls.as_ref()) else {
-        let stream = dial(to, &mut outgoing).await?;
+        let stream = dial((id, to), &mut outgoing, events).await?;
         let token = settings.token_for(&stream, to);
         return exchange_messages(id, stream, token, outgoing, events).await;
     };
     let mut expected = settings.acceptable_names(to).into_iter().peekable();
     while let Some(name) = expected.next() {
-        let stream = dial(to, &mut outgoing).await?;
+        let stream = dial((id, to), &mut outgoing, events).await?;
         let token = settings.token_for(&stream, to);
         let (reader, writer) = stream.into_split();
         let stream = tokio::io::join(reader, Unvectored(writer));
@@ -176,14 +178,16 @@ impl AsyncWrite for Unvectored {
 const CANCELED: &str = "connection attempt canceled";
 
 async fn dial(
-    to: SocketAddr,
+    (id, to): (ConnectionId, SocketAddr),
     outgoing: &mut mpsc::UnboundedReceiver<ToServer>,
+    events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<TcpStream, String> {
     // The driver cancels the attempt by dropping its sender.
     let stream = tokio::select! {
         stream = TcpStream::connect(to) => stream.map_err(|error| error.to_string())?,
         () = closed(outgoing) => return Err(CANCELED.to_owned()),
     };
+    let _ = events.send(ConnectionEvent::Accepted(id)).await;
     let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);

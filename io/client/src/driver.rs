@@ -272,6 +272,18 @@ impl Driver {
                 }
                 self.handle(Input::Received(id, message));
             }
+            ConnectionEvent::Accepted(id) => {
+                // The caller may give up before the handshake does, and then needs a reason.
+                let address = self.connections.get(&id).map(|connection| connection.address);
+                let lacks_reason = |address: &SocketAddr| {
+                    let view = self.view.borrow();
+                    view.current_server.is_none() && !view.connection_errors.contains_key(address)
+                };
+                if let Some(address) = address.filter(lacks_reason) {
+                    self.record_connection_error(address, "no response".to_owned());
+                }
+                self.handle(Input::Accepted(id));
+            }
             ConnectionEvent::Progress(id) => self.handle(Input::Progress(id)),
             ConnectionEvent::Closed(id, reason) => {
                 let Some(connection) = self.connections.remove(&id) else { return };

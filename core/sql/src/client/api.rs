@@ -49,7 +49,8 @@ pub struct ClientConfig {
     /// Interval between pings on each connection.
     pub ping_interval: Duration,
     /// The client fails over if it receives nothing from a server for this long. Progress on a
-    /// large message counts as activity: see [`Input::Progress`].
+    /// large message counts as activity: see [`Input::Progress`]. Slow round trips and a slow handshake
+    /// extend this time, at most sixfold.
     pub idle_timeout: Duration,
     /// How long to wait for a connection attempt before dialling the next server in parallel.
     pub dial_stagger: Duration,
@@ -166,6 +167,8 @@ pub enum Input {
     /// messages queued behind it will be late. Reported periodically while the message is in
     /// transit.
     Progress(ConnectionId),
+    /// The server's host has accepted a connection, and the handshake begins.
+    Accepted(ConnectionId),
     /// A connection attempt failed or a connection closed. No further input refers to it.
     Closed(ConnectionId),
     /// The seed host names now resolve to these addresses.

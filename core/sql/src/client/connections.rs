@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use quorate_raft::ids::{LogId, NodeId};
 use quorate_raft::time::Time;
@@ -9,6 +10,11 @@ use quorate_raft::time::Time;
 use super::api::ConnectionId;
 use crate::copy_report::CopyReport;
 use crate::layout::Layout;
+
+/// A connection may be silent for this many round trips.
+const TIMEOUT_ROUND_TRIPS: u32 = 3;
+/// Its timeout is at most this many times the configured one.
+const TIMEOUT_FACTOR_MAX: u32 = 6;
 
 /// A connection to a server.
 #[derive(Debug)]
@@ -20,6 +26,10 @@ pub(super) struct Connection {
     pub(super) incarnation: u64,
     pub(super) dialed_at: Time,
     pub(super) last_heard: Time,
+    /// Whether the server's host has accepted the connection.
+    pub(super) is_accepted: bool,
+    /// How long the welcome or the latest ping has taken.
+    pub(super) round_trip: Duration,
     pub(super) next_ping: Time,
     /// The server failed its last request with an error that another server might not return.
     /// Carries over to a new connection to the same address.
@@ -41,6 +51,17 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// When the connection is given up if it stays silent.
+    ///
+    /// The timeout grows while the server or this process is overloaded. A new connection would join the
+    /// end of the same queue, and a crowd of clients that all start again may never get through.
+    pub(super) fn expires_at(&self, idle_timeout: Duration) -> Time {
+        let longest = idle_timeout * TIMEOUT_FACTOR_MAX;
+        let awaits_welcome = self.is_accepted && self.node.is_none();
+        let timeout = if awaits_welcome { longest } else { self.round_trip * TIMEOUT_ROUND_TRIPS };
+        self.last_heard + timeout.clamp(idle_timeout, longest)
+    }
+
     /// Whether the connection is established, and nothing is known against its server.
     pub(super) fn is_healthy(&self) -> bool {
         self.node.is_some() && !self.degraded && !self.is_impaired()

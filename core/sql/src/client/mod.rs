@@ -129,6 +129,7 @@ impl Client {
                 }
             }
             Input::Received(id, message) => self.on_received(id, message),
+            Input::Accepted(id) => self.on_accepted(id),
             Input::Progress(id) => self.on_progress(id),
             Input::Closed(id) => self.on_connection_lost(id),
             Input::Seeds(seeds) => self.config.seeds = seeds,
@@ -191,7 +192,7 @@ impl Client {
             ToClient::Copies(copies) => self.on_copy_reports(id, copies),
             ToClient::Reply { id: wire_id, response } => self.on_response(id, wire_id, response),
             ToClient::Progress(wire_id) => self.on_request_progress(id, wire_id),
-            ToClient::Pong(_) => {}
+            ToClient::Pong(sent_ms) => self.on_pong(id, sent_ms),
         }
     }
 

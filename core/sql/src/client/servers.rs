@@ -97,8 +97,7 @@ impl Client {
     /// Closes idle and hung connections, sends pings, and dials as the strategy requires.
     pub(super) fn maintain_connections(&mut self) {
         let now = self.now;
-        let silent =
-            |c: &&Connection| now.since(c.last_heard.max(c.dialed_at)) >= self.config.idle_timeout;
+        let silent = |c: &&Connection| now >= c.expires_at(self.config.idle_timeout);
         let timed_out: Vec<ConnectionId> =
             self.servers.connections.iter().filter(|(_, c)| silent(c)).map(|(id, _)| *id).collect();
         timed_out.into_iter().for_each(|id| self.disconnect(id));
@@ -143,12 +142,19 @@ impl Client {
         }
     }
 
+    /// For each connection attempt that keeps others waiting, when it stops doing so. A frozen server's
+    /// host still accepts connections.
+    fn recent_dials(&self) -> impl Iterator<Item = Time> {
+        let attempts = self.servers.connections.values().filter(|c| c.node.is_none());
+        attempts.map(|c| c.dialed_at + self.config.idle_timeout).filter(|end| *end > self.now)
+    }
+
     /// Dials the next address if another connection is needed.
     fn dial(&mut self) {
         let now = self.now;
         let dial_all = self.config.strategy == Strategy::RoundRobinRequest;
         let connected = self.has_healthy_connection();
-        let dialing = self.servers.connections.values().filter(|c| c.node.is_none()).count();
+        let dialing = self.recent_dials().count();
         // Attempts are staggered, and the first server to respond is used.
         let wanted = if connected {
             dial_all && dialing == 0
@@ -171,6 +177,8 @@ impl Client {
             incarnation: 0,
             dialed_at: now,
             last_heard: now,
+            is_accepted: false,
+            round_trip: Duration::ZERO,
             next_ping: now + self.config.ping_interval,
             degraded: target.degraded,
             is_listed_impaired: false,
@@ -253,10 +261,21 @@ impl Client {
         self.requests.extend_deadlines(id, elapsed);
     }
 
+    pub(super) fn on_accepted(&mut self, id: ConnectionId) {
+        self.servers.connections.entry(id).and_modify(|connection| connection.is_accepted = true);
+    }
+
+    /// Handles the answer to the ping that was sent at `sent_ms`.
+    pub(super) fn on_pong(&mut self, id: ConnectionId, sent_ms: u64) {
+        let took = Duration::from_millis(self.now.as_millis().saturating_sub(sent_ms));
+        self.servers.connections.entry(id).and_modify(|connection| connection.round_trip = took);
+    }
+
     /// Handles a server's welcome message.
     pub(super) fn on_welcome(&mut self, id: ConnectionId, server: ServerProcess) {
         let Some(connection) = self.servers.connections.get_mut(&id) else { return };
         (connection.node, connection.incarnation) = (Some(server.node), server.incarnation);
+        connection.round_trip = self.now.since(connection.dialed_at);
         connection.is_listed_impaired =
             self.layout.server(server.node).is_some_and(|it| it.is_impaired);
         (self.servers.ever_admitted, self.servers.refused_since, self.refused) = (true, None, None);
@@ -456,9 +475,8 @@ impl Client {
 
     /// When connection maintenance is next due.
     pub(super) fn connections_due(&self) -> Option<Time> {
-        let silence = self.config.idle_timeout;
         let timers = self.servers.connections.values().map(|connection| {
-            let silent = connection.last_heard.max(connection.dialed_at) + silence;
+            let silent = connection.expires_at(self.config.idle_timeout);
             if connection.node.is_some() { silent.min(connection.next_ping) } else { silent }
         });
         let backing_off = self.refused.is_some() && self.servers.redial_at > self.now;
@@ -473,6 +491,6 @@ impl Client {
         let next = (dialing && !self.has_healthy_connection()).then_some(self.servers.next_dial);
         let dial = next.filter(|at| *at > self.now).into_iter().chain(retry).min();
         let retry = backing_off.then_some(self.servers.redial_at);
-        timers.chain(dial.filter(|_| wants_dial)).chain(retry).min()
+        timers.chain(self.recent_dials()).chain(dial.filter(|_| wants_dial)).chain(retry).min()
     }
 }

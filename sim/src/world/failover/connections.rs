@@ -128,7 +128,7 @@ impl World {
         let Some(connection) = self.connection(number) else {
             return Ok(());
         };
-        let (app, host, no_listener) = (connection.app, connection.host, connection.dead);
+        let &Connection { app, id, host, dead: no_listener, .. } = connection;
         if !connection.client_open {
             self.remove_connection(number);
             return Ok(());
@@ -158,7 +158,7 @@ impl World {
         }
         self.counts.add(Count::ClientConnections);
         self.on_client_accepted(number);
-        Ok(())
+        self.deliver_to_client(app, Input::Accepted(id))
     }
 
     /// Sends a message from a client to a host.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_raft::ids::{ConfigVersion, Index, LogId, NodeId};
 use quorate_raft::marks::reaches;
+use quorate_raft::time::Time;
 
 use super::super::*;
 use super::world::*;
@@ -641,4 +642,50 @@ fn updated_seeds_are_dialed() {
         client.handle(time, Input::Timer);
     }
     assert_eq!(dialled, [before, after].into());
+}
+
+/// Runs a client's timers until `end_ms`, while every host accepts and no server answers. Returns the
+/// numbers of connections that it has opened and closed.
+fn run_unanswered(client: &mut Client, (mut now, end_ms): (Time, u64)) -> (usize, usize) {
+    let (mut opened, mut closed) = (0, 0);
+    while now <= Time::from_millis(end_ms) {
+        client.handle(now, Input::Timer);
+        while let Some(output) = client.poll_output() {
+            closed += usize::from(matches!(output, Output::Close(_)));
+            if let Output::Dial(id, _) = output {
+                opened += 1;
+                client.handle(now, Input::Accepted(id));
+            }
+        }
+        now = client.next_timeout().expect("the client has a timer");
+    }
+    (opened, closed)
+}
+
+fn client_of(servers: u8) -> Client {
+    let seeds = (1..=servers).map(|host| SocketAddr::from(([10, 0, 0, host], 2424))).collect();
+    Client::new(ClientConfig::new(seeds), [0; 32], Time::ZERO)
+}
+
+#[test]
+fn slow_handshakes_are_not_repeated_and_do_not_keep_other_servers_from_being_dialled() {
+    let client = &mut client_of(5);
+    assert_eq!(run_unanswered(client, (Time::ZERO, 2_000)), (5, 0));
+    assert_eq!(run_unanswered(client, (Time::from_millis(2_000), 8_900)), (0, 0));
+    assert_eq!(run_unanswered(client, (Time::from_millis(8_900), 11_000)), (5, 5));
+}
+
+#[test]
+fn idle_timeout_follows_the_round_trip_within_bounds() {
+    for (round_trip, timeout) in [(1, 1_500), (1_000, 3_000), (4_000, 9_000)] {
+        let (client, now) = (&mut client_of(1), Time::from_millis(5_000));
+        run_unanswered(client, (Time::ZERO, 5_000));
+        let welcome = greeting(crate::ServerProcess { node: NodeId(1), incarnation: 1 });
+        for message in [welcome, ToClient::Pong(5_000 - round_trip)] {
+            client.handle(now, Input::Received(ConnectionId(1), message));
+        }
+        let end = 5_000 + timeout;
+        assert_eq!(run_unanswered(client, (now, end - 1)), (0, 0));
+        assert_eq!(run_unanswered(client, (Time::from_millis(end), end)), (0, 1));
+    }
 }
