@@ -7,6 +7,7 @@
 //! they precede the WAL's frame checksums. A checkpoint verifies a page and never seals it again.
 //! Further controls keep the copy's [`ChecksumTable`] in step with the WAL.
 
+use std::cell::RefCell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -72,6 +73,23 @@ struct FileState {
 static STATE_OFFSET: AtomicUsize = AtomicUsize::new(0);
 
 static METHODS: OnceLock<Methods> = OnceLock::new();
+
+thread_local! {
+    static PAGE_OBSERVER: RefCell<Option<Box<dyn FnMut()>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, and calls `on_page` for each page that SQLite loads on this thread meanwhile. That must
+/// neither panic nor run SQL.
+pub(crate) fn observe_pages<T>(on_page: impl FnMut() + 'static, work: impl FnOnce() -> T) -> T {
+    struct Restore(Option<Box<dyn FnMut()>>);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            PAGE_OBSERVER.set(self.0.take());
+        }
+    }
+    let _restore = Restore(PAGE_OBSERVER.replace(Some(Box::new(on_page))));
+    work()
+}
 
 /// Registers the VFS if necessary, and returns its name.
 ///
@@ -306,7 +324,10 @@ unsafe fn handle_event(table: &ChecksumTable, op: c_int, event: Event) -> c_int 
     let mut is_valid = true;
     match op {
         SEAL => is_valid = checksum::seal(number, page()),
-        VERIFY => is_valid = checksum::is_intact(number, page()),
+        VERIFY => {
+            _ = PAGE_OBSERVER.try_with(|it| it.borrow_mut().as_mut().map(|on_page| on_page()));
+            is_valid = checksum::is_intact(number, page());
+        }
         VERIFY_VERSION if frame > 0 => is_valid = table.matches_frame(frame, number, page()),
         VERIFY_VERSION if !table.is_in_memory(number) && cached_reads::refuse_read() => {
             return ffi::SQLITE_IOERR_READ;

@@ -41,13 +41,23 @@ fn run_check(conn: &Connection, pragma: &str) -> Result<(), Fault> {
 /// that returns false.
 pub(crate) fn check_copy_pages(
     path: &Path,
-    mut should_continue: impl FnMut() -> bool + Send + 'static,
+    mut should_continue: impl FnMut() -> bool + Clone + Send + 'static,
 ) -> Result<(), Fault> {
     const STEPS_PER_CALL: i32 = 1000;
+    const PAGES_PER_CALL: u32 = 64;
     let mut conn = open::connect(path, ConnectionRole::Reader)?;
+    // SQLite counts no steps while it follows the overflow pages of a large value.
+    let (interrupt, mut pages) = (conn.get_interrupt_handle(), 0_u32);
+    let mut continues = should_continue.clone();
+    let on_page = move || {
+        pages = (pages + 1) % PAGES_PER_CALL;
+        if pages == 0 && !continues() {
+            interrupt.interrupt();
+        }
+    };
     conn.progress_handler(STEPS_PER_CALL, Some(move || !should_continue())).map_err(fault)?;
     let pin = WalPin::for_task(path, &conn, "page check");
-    let checked = check_integrity(&conn);
+    let checked = checksum_vfs::observe_pages(on_page, || check_integrity(&conn));
     pin.check().and(checked)
 }
 

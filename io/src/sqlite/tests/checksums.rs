@@ -462,3 +462,13 @@ fn failed_integrity_check_does_not_name_the_data_directory() {
     let Err(Fault::Corrupt(text)) = scrub(&path) else { panic!("a page is never used") };
     assert!(text.starts_with("shards/copy.sqlite fails its integrity check"), "{text}");
 }
+
+#[test]
+fn page_check_reports_progress_and_can_be_stopped_within_a_large_value() {
+    let (_dir, path) = closed(&[&["CREATE TABLE t(a)", "INSERT INTO t VALUES(zeroblob(2000000))"]]);
+    let (report, reports) = std::sync::mpsc::channel();
+    check_copy_pages(&path, move || report.send(()).is_ok()).unwrap();
+    assert!(reports.try_iter().count() >= 4);
+    let stopped = check_copy_pages(&path, || false);
+    assert!(!matches!(stopped, Ok(()) | Err(Fault::Corrupt(_))), "{stopped:?}");
+}
