@@ -22,6 +22,9 @@ use super::server::{Role, Server, ServerStatus};
 use crate::ids::{ConfigVersion, LogId, NodeId};
 use crate::raft::Membership;
 
+/// A copy of this size is expected to arrive within a heartbeat interval.
+const SMALL_COPY_BYTES: u64 = 1_000_000;
+
 /// One step of a move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlacementStep {
@@ -55,6 +58,9 @@ pub struct Prospects {
     /// The copies that have made no progress towards being complete. They do not count, and their
     /// servers do not get the same shards again.
     pub stalled: BTreeSet<(LogId, NodeId)>,
+    /// How many passes are left out after this one, because there are many shards. Small copies arrive
+    /// long before the next pass, so this one may also assign those of the passes that are left out.
+    pub skipped_passes: usize,
 }
 
 /// The next steps, at most one per shard. No server is given more than `arrivals_max` incomplete
@@ -287,29 +293,36 @@ struct Addition {
 }
 
 /// The remaining capacity of each receptive server.
-struct Targets(BTreeMap<NodeId, Capacity>);
+struct Targets {
+    servers: BTreeMap<NodeId, Capacity>,
+    /// The number of passes for which this one plans.
+    passes: usize,
+}
 
 struct Capacity {
     bytes: u64,
-    /// The number of further copies that may arrive at the same time.
+    /// The number of further copies that may arrive at the same time, summed over the passes.
     arrivals: usize,
 }
 
 impl Targets {
     fn new(prospects: &Prospects, arrivals: usize) -> Self {
-        let servers = prospects.receptive.iter();
-        Self(servers.map(|(node, bytes)| (*node, Capacity { bytes: *bytes, arrivals })).collect())
+        let passes = 1 + prospects.skipped_passes;
+        let capacity = |bytes| Capacity { bytes, arrivals: arrivals.saturating_mul(passes) };
+        let servers = prospects.receptive.iter().map(|(node, bytes)| (*node, capacity(*bytes)));
+        Self { servers: servers.collect(), passes }
     }
 
     fn assign(&mut self, node: NodeId, bytes: u64) {
-        if let Some(left) = self.0.get_mut(&node) {
+        if let Some(left) = self.servers.get_mut(&node) {
             left.bytes = left.bytes.saturating_sub(bytes);
-            left.arrivals = left.arrivals.saturating_sub(1);
+            let passes = if bytes <= SMALL_COPY_BYTES { 1 } else { self.passes };
+            left.arrivals = left.arrivals.saturating_sub(passes);
         }
     }
 
     fn with(&self, suffices: impl Fn(&Capacity) -> bool) -> Vec<NodeId> {
-        self.0.iter().filter(|(_, left)| suffices(left)).map(|(node, _)| *node).collect()
+        self.servers.iter().filter(|(_, left)| suffices(left)).map(|(node, _)| *node).collect()
     }
 }
 

@@ -48,8 +48,8 @@ impl Placing {
         // An entry that has not been applied may hold the steps that a pass would find.
         let raft = cx.raft.filter(|raft| raft.applied() == raft.last_index())?;
         let config = cx.cluster_config?;
-        let heartbeats = 1 + config.databases.shard_count() / SHARDS_PER_HEARTBEAT;
-        let interval = cx.config.timings.heartbeat * u32::try_from(heartbeats).ok()?;
+        let skipped_passes = config.databases.shard_count() / SHARDS_PER_HEARTBEAT;
+        let interval = cx.config.timings.heartbeat * u32::try_from(1 + skipped_passes).ok()?;
         let elapsed = Some(cx.now.since(self.last_pass)).filter(|elapsed| *elapsed >= interval)?;
         let mut receptive = BTreeMap::new();
         for (node, server) in config.servers.iter().map(|(node, server)| (*node, server)) {
@@ -68,7 +68,12 @@ impl Placing {
         self.last_pass = cx.now;
         // Time in which no pass ran is not held against a copy.
         self.observe_arrivals(cx, config, replicas, elapsed.min(interval * 2));
-        let prospects = Prospects { lost, receptive, stalled: self.arrivals.stalled().collect() };
+        let prospects = Prospects {
+            lost,
+            receptive,
+            stalled: self.arrivals.stalled().collect(),
+            skipped_passes,
+        };
         let command = restarts(config).or_else(|| {
             let (size_of, limits) = (|log| replicas.copy_bytes(log), &cx.config.cluster_limits);
             let mut steps = plan_placement(config, &prospects, &size_of, limits.arrivals_max);

@@ -393,3 +393,12 @@ fn shard_moves_to_its_zone_although_its_only_copy_there_is_removed_on_the_way() 
     let config = after(&config, &remove(holder, RemoveReason::Unreachable));
     assert_eq!(zones(&settled(&config, &[]).0), ["bbb".to_owned()].into());
 }
+
+#[test]
+fn only_small_copies_make_up_for_skipped_passes() {
+    let config = grown(&filled(&zoned("aaa"), 40, &with_copies(3)), "a");
+    let prospects = Prospects { skipped_passes: 4, ..prospects(&config, &[]) };
+    for (bytes, added) in [(8_192, 10), (50_000_000, 2)] {
+        assert_eq!(plan_placement(&config, &prospects, &|_| bytes, 2).len(), added);
+    }
+}
