@@ -29,6 +29,8 @@ mod spin_wait;
 mod spool;
 #[cfg(feature = "node")]
 pub mod sqlite;
+#[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a node takes samples"))]
+mod storage_meter;
 #[cfg(feature = "node")]
 pub mod task;
 #[cfg(feature = "node")]

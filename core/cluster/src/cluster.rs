@@ -395,8 +395,12 @@ impl Cluster {
         {
             return self.stop(host, StopReason::NewerRelease);
         }
+        let is_server = view!(self).is_server(peer);
         if let Some(link_state) = self.links.all.get_mut(&link) {
             link_state.info = Some(info.clone());
+            if is_server {
+                self.health.observe_process(self.now, link_state);
+            }
         }
         // A shard may follow at once, if this node's probation has ended.
         if info.cluster == self.identity.cluster

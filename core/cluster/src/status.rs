@@ -168,7 +168,7 @@ impl Cluster {
 
     /// Records for the health rule that this node has taken a shard over from a silent `owner`.
     pub fn note_silent_owner(&mut self, owner: NodeId) {
-        self.health.on_replaced(owner);
+        self.health.on_replaced(self.now, owner);
     }
 
     /// Whether a peer has applied a later configuration than this node.

@@ -102,6 +102,8 @@ marks! {
     DeposedWhileRunning = "deposed-while-running",
     /// A request reaches its server through a third one.
     RequestRelayed = "request-relayed",
+    /// A read that waits for hung storage is sent to another copy.
+    StuckReadRedirected = "stuck-read-redirected",
     /// A forwarded write is sent again in another session of its node, or in none.
     WriteLeftSession = "write-left-session",
     /// A write times out in an engine that has stopped working.

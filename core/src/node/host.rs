@@ -274,6 +274,9 @@ impl Host for ShardHost {
                 if infos.any(|info| info.damaged) {
                     self.shards.advance_rounds();
                 }
+                if cluster.impairment(self.id).is_some() {
+                    self.sql.redirect_stuck_reads(sql_context!(self, cluster));
+                }
                 let own = self.inspector(cluster).own_conditions(&[]);
                 let listed = self.inspector(cluster).listed_conditions(own.clone());
                 self.monitor.log(context!(self, cluster), &listed);

@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use crate::storage_meter;
+
 /// A file with positional reads and writes.
 pub(super) trait StoreFile: Send + Sync {
     /// Reads up to `buf.len()` bytes. Returns 0 at the end of the file.
@@ -96,10 +98,11 @@ pub(super) struct RealFs;
 
 impl StoreFile for File {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        FileExt::read_at(self, buf, offset)
+        storage_meter::read(|| FileExt::read_at(self, buf, offset))
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
+        storage_meter::count_write(buf.len());
         FileExt::write_at(self, buf, offset)
     }
 

@@ -2,7 +2,8 @@
 //! loop, which has to go on when the disk hangs.
 
 use std::fs::File;
-use std::io::{Read as _, Seek as _, Write as _};
+use std::io::{Seek as _, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -84,6 +85,7 @@ impl DiskMonitor {
         let measure = move || {
             let (mut meter, mut trimmer) = (ProcessMeter::default(), IdleTrimmer::default());
             for round in (0..ROUNDS_PER_USAGE).cycle().take_while(|_| !inputs.is_closed()) {
+                meter.sample_reads(MEASUREMENT_INTERVAL);
                 let usage = (round == 0).then(|| meter.measure()).flatten();
                 usage.iter().for_each(|usage| trimmer.on_usage(usage.processor));
                 let usage = usage.map(|usage| ClusterInput::Usage(usage).into());
@@ -102,15 +104,17 @@ impl DiskMonitor {
     }
 }
 
-/// Writes, reads and syncs `file`, or else a new one in `dir`. That has no name, so that a crash
+/// Writes, syncs and reads `file`, or else a new one in `dir`. That has no name, so that a crash
 /// leaves nothing. It is reused, because syncing a new file delays the log's syncs.
 fn probe(dir: &Path, file: Option<File>) -> std::io::Result<File> {
     let (mut file, mut page) = (file.map_or_else(|| tempfile::tempfile_in(dir), Ok)?, [0; 4096]);
     file.rewind()?;
     (0..PROBE_PAGES).try_for_each(|_| file.write_all(&page))?;
-    file.rewind()?;
-    file.read_exact(&mut page)?;
     file.sync_data()?;
+    // Otherwise the read would never reach the disk.
+    #[cfg(target_os = "linux")]
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+    file.read_exact_at(&mut page, 0)?;
     Ok(file)
 }
 

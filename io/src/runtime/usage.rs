@@ -11,6 +11,7 @@ use quorate_core::{LogId, Node};
 
 use crate::metrics::COMMIT_SECONDS;
 use crate::snapshot::CopyFiles;
+use crate::storage_meter;
 
 /// The size, lag and transactions of one local copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -87,10 +88,17 @@ pub(super) struct ProcessMeter {
     /// At the last measurement: the bytes that the system has charged to disks, and those that the
     /// process has passed to its calls.
     last: (u64, Option<u64>),
+    last_written: u64,
     disk_bytes: u64,
+    read_wait: Duration,
 }
 
 impl ProcessMeter {
+    /// Looks for threads that wait for a read. Call once per `interval`.
+    pub(super) fn sample_reads(&mut self, interval: Duration) {
+        self.read_wait = self.read_wait.max(storage_meter::sample_read_wait(interval));
+    }
+
     /// `None` if the system does not tell. Reads procfs.
     pub(super) fn measure(&mut self) -> Option<quorate_core::Usage> {
         /// The unit of `ru_inblock` and `ru_oublock` on Linux.
@@ -104,9 +112,13 @@ impl ProcessMeter {
         let (charged_before, passed_before) = std::mem::replace(&mut self.last, (charged, passed));
         let passed =
             passed.zip(passed_before).map_or(u64::MAX, |(now, before)| now.saturating_sub(before));
-        self.disk_bytes += charged.saturating_sub(charged_before).min(passed);
+        // Some file systems charge nothing. The node's own count lacks the reads that reach a disk.
+        let written = storage_meter::written_bytes();
+        let written = written - std::mem::replace(&mut self.last_written, written);
+        self.disk_bytes += charged.saturating_sub(charged_before).min(passed).max(written);
+        let read_wait = std::mem::take(&mut self.read_wait);
         let processor = Duration::from_micros(micros.try_into().ok()?);
-        Some(quorate_core::Usage { processor, disk_bytes: self.disk_bytes })
+        Some(quorate_core::Usage { processor, disk_bytes: self.disk_bytes, read_wait })
     }
 }
 

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,6 +17,7 @@ use quorate_core::{Generation, LogId};
 
 use super::{CopyFiles, FILE, INCOMING, disk_space, make_dir, remove_dir, rename, sync};
 use crate::sqlite::{SqliteEngine, io_fault, verify_file};
+use crate::storage_meter::MeteredFile as _;
 use crate::task::Task;
 
 /// Bytes written between background syncs. This shortens the final sync and avoids stalling other
@@ -168,7 +168,7 @@ impl IncomingFile {
                 break;
             }
             let part = &mut buffer[..len as usize];
-            self.file.read_exact_at(part, offset).map_err(fault)?;
+            self.file.read_metered(part, offset).map_err(fault)?;
             hashes.push(*blake3::hash(part).as_bytes());
         }
         Ok(hashes)
@@ -201,7 +201,7 @@ impl IncomingFile {
         // Other writers may have used up the space since the transfer began. Archives are evicted
         // only when the transfer is restarted.
         disk_space::check(&self.dir, u64::from(len))?;
-        self.file.write_all_at(bytes, offset).map_err(|error| io_fault(&self.path, &error))?;
+        self.file.write_metered(bytes, offset).map_err(|error| io_fault(&self.path, &error))?;
         if offset < self.resumed_bytes {
             self.replaced.insert(offset, (len, hash));
         }
@@ -218,7 +218,7 @@ impl IncomingFile {
         let mut chunk = Vec::new();
         for (offset, (len, hash)) in &self.replaced {
             chunk.resize(*len as usize, 0);
-            let read = self.file.read_exact_at(&mut chunk, *offset);
+            let read = self.file.read_metered(&mut chunk, *offset);
             read.map_err(|error| io_fault(&self.path, &error))?;
             if blake3::hash(&chunk).as_bytes() != hash {
                 let path = crate::sqlite::fault_path(&self.path);

@@ -1,7 +1,6 @@
 //! An immutable snapshot file that other servers read in chunks.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use quorate_core::{Generation, LogId};
 
 use super::{CopyFiles, FILE, OUTGOING, disk_space, fresh_dir, remove_dir, remove_on_error};
 use crate::sqlite::{PageSize, io_fault, snapshot_unsynced};
+use crate::storage_meter::MeteredFile as _;
 
 /// The zstd compression level, chosen for speed.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -97,7 +97,7 @@ impl OutgoingFile {
             (&self.path, None),
             (offset, &mut bytes),
             |offset, into| {
-                self.file.read_exact_at(into, offset).map_err(|error| io_fault(&self.path, &error))
+                self.file.read_metered(into, offset).map_err(|error| io_fault(&self.path, &error))
             },
         )?;
         Ok(encode_chunk(bytes, known, compress))
@@ -116,7 +116,7 @@ impl OutgoingFile {
 
     /// Appends the next part of the content.
     pub(super) fn append(&mut self, part: &[u8]) -> Result<(), Fault> {
-        let written = self.file.write_all_at(part, self.bytes);
+        let written = self.file.write_metered(part, self.bytes);
         written.map_err(|error| io_fault(&self.path, &error))?;
         self.bytes += part.len() as u64;
         Ok(())

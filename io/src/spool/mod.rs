@@ -9,7 +9,6 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -25,6 +24,7 @@ use rusqlite::ffi::{SQLITE_BUSY, SQLITE_FULL, SQLITE_IOERR};
 
 use crate::lock;
 use crate::snapshot::has_spare_space;
+use crate::storage_meter::MeteredFile as _;
 use crate::tenant::Tenant;
 
 /// The default limit on the spooled rows of one request, in bytes.
@@ -145,7 +145,7 @@ impl Spooler {
             SpoolOperation::Read { start, end } => {
                 let length = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
                 let (spool, mut page) = (self.renew(id, user)?, vec![0; length.min(PAGE_BYTES)]);
-                spool.file.read_exact_at(&mut page, start).map_err(|error| io_error(&error))?;
+                spool.file.read_metered(&mut page, start).map_err(|error| io_error(&error))?;
                 Ok(page)
             }
             SpoolOperation::Renew => self.renew(id, user).map(|_| Vec::new()),

@@ -263,6 +263,9 @@ pub enum Action {
     SlowEngines { host: usize, extra: u64, lasts: u64 },
     /// Makes all engine and file calls of a host hang, at most until the fault-free phase.
     HangEngines { host: usize, lasts: u64 },
+    /// Makes a host's queries and reads of its log hang, at most until the fault-free phase. Its writes
+    /// and the probes of its storage work, as on a disk with bad sectors.
+    HangReads { host: usize, lasts: u64 },
     /// The next write to `db0/main` after the end of the host's log commits but fails on every
     /// copy. Only scripts use this, because the shard stays down until an operator restores it.
     PoisonEntry { host: usize },
@@ -363,6 +366,7 @@ impl Action {
             | Self::TakeSpace { host, .. }
             | Self::SlowEngines { host, .. }
             | Self::HangEngines { host, .. }
+            | Self::HangReads { host, .. }
             | Self::PoisonEntry { host }
             | Self::CorruptCopy { host, .. }
             | Self::DamageCopy { host, .. }

@@ -147,7 +147,7 @@ impl ActionGenerator<'_> {
     /// Schedules one fault of `host` that begins `at` and ends by `until`.
     fn fault_until(&mut self, host: usize, at: u64, until: u64) {
         let (lasts, own) = (until - at, 1 << host);
-        let action = match self.rng.below(12) {
+        let action = match self.rng.below(14) {
             0 => {
                 let extra = self.rng.pick(&[150, 200, 700, 1_500, 20_000]) * MS;
                 // A sync that begins just before `until` still takes this long.
@@ -178,6 +178,15 @@ impl ActionGenerator<'_> {
             }
             8 if self.rng.one_in(2) => Action::Pause { host, lasts },
             8 => Action::Crash { hosts: own, power: self.rng.one_in(2), down: lasts },
+            12 => Action::HangReads { host, lasts },
+            13 => {
+                let period = self.rng.pick(&[2_000, 5_000]) * MS;
+                for round in 0..lasts / period {
+                    let crash = Action::Crash { hosts: own, power: false, down: period / 5 };
+                    self.push(at + round * period, crash);
+                }
+                return;
+            }
             kind => {
                 let others = match kind {
                     9 => self.all_hosts() & !own,

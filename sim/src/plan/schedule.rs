@@ -393,7 +393,11 @@ impl<'a> ActionGenerator<'a> {
             }
             // An owner with a hung engine transfers leadership after 20 s.
             "hung-engine" => {
-                Action::HangEngines { host, lasts: self.rng.between(5_000, 40_000) * MS }
+                let lasts = self.rng.between(5_000, 40_000) * MS;
+                match self.rng.one_in(3) {
+                    true => Action::HangReads { host, lasts },
+                    false => Action::HangEngines { host, lasts },
+                }
             }
             // Damage that no request meets is found only by a scrub.
             kind @ ("bad-page" | "bad-value") if databases.limits.scrub_interval.as_secs() < 60 => {
@@ -438,7 +442,7 @@ mod tests {
         let kinds = "Partition Pause Crash CrashAt Wipe BackUp Restore Clone FailDisk SlowDisk \
                      Drift Jump SlowLinks Reset Request FillDisk TakeSpace SlowEngines HangEngines \
                      CorruptCopy DamageCopy CorruptLog Trigger Configure AddShard DropShard SetOwner \
-                     SetOffline StartSnapshot Lose BackUp( Restore( Sync(";
+                     HangReads SetOffline StartSnapshot Lose BackUp( Restore( Sync(";
         for kind in kinds.split(' ') {
             assert!(all.contains(kind), "{kind} is never drawn");
         }

@@ -162,6 +162,9 @@ impl Words<'_> {
             Action::HangEngines { lasts, .. } => {
                 format!("the engines of {name} hang for {}", duration(lasts))
             }
+            Action::HangReads { lasts, .. } => {
+                format!("reads from the disk of {name} hang for {}", duration(lasts))
+            }
             Action::PoisonEntry { .. } => {
                 format!("the next write after the end of the log of {name} will fail on every copy")
             }

@@ -380,6 +380,10 @@ impl Recording {
                 let label = format_args!("engines hung");
                 self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
             }
+            Action::HangReads { host, lasts } => {
+                let label = format_args!("reads hung");
+                self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);
+            }
             Action::FillDisk { host, lasts } | Action::TakeSpace { host, lasts, .. } => {
                 let label = format_args!("disk full");
                 self.add_fault_span(Lane::Host(*host), now, *lasts, label, None);

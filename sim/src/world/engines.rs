@@ -2,12 +2,13 @@
 //! would keep.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use quorate_core::configuration::Configuration;
 use quorate_core::engine::Fault;
 use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::sql::{Outcome, Position, SqlError};
-use quorate_core::{Generation, Index, Input, LogId, Term};
+use quorate_core::{ClusterInput, Generation, Index, Input, LogId, Term, Usage};
 
 use super::damage::is_rejection;
 use super::fatal_requests::executed_by;
@@ -25,6 +26,9 @@ use crate::trace::trace_host;
 
 /// The maximum number of pending calls per engine.
 const CALLS_MAX: usize = 16;
+
+/// The time between the driver's measurements of its process.
+const USAGE_INTERVAL: u64 = 400 * MS;
 
 /// A copy in a file is compared with the ledger at every this many entries, and when it is opened.
 const FILE_COMPARISON_ENTRIES: u64 = 32;
@@ -68,7 +72,7 @@ impl World {
         let wait = self.draw_engine_latency(host);
         if call.kind.is_for_readers() {
             self.track_workspace(host, log, &call.kind);
-            let wait = wait + self.draw_wait_for_reader(&call.kind);
+            let wait = wait + self.draw_wait_for_reader(&call.kind) + self.begin_read(host);
             self.queue
                 .push(self.now + wait, SimEvent::Query { process, log, call: Box::new(call) });
             return Ok(());
@@ -115,6 +119,29 @@ impl World {
         let extra = if hiccup { self.rng.engine.below(1_000 * MS) } else { 0 };
         let hang = self.hosts[host].engines_hang_until.saturating_sub(self.now);
         hang + wait + extra + self.hosts[host].engine_delay
+    }
+
+    /// For how long a read that `host` begins now will hang.
+    pub(super) fn begin_read(&mut self, host: usize) -> u64 {
+        let process = self.process_of(host);
+        let hang = self.hosts[host].reads_hang_until.saturating_sub(self.now);
+        if hang > 0 && self.hosts[host].hung_read.is_none_or(|(known, _)| known != process) {
+            self.hosts[host].hung_read = Some((process, self.now));
+            self.schedule_in(USAGE_INTERVAL, SimEvent::MeasureReads(process));
+        }
+        hang
+    }
+
+    /// Reports the wait of a hung read to its node, as the driver does, until it has ended.
+    pub(super) fn measure_reads(&mut self, process: ProcessId) -> CheckResult {
+        let host = &mut self.hosts[process.host];
+        host.hung_read = host.hung_read.filter(|_| self.now < host.reads_hang_until);
+        let waited = host.hung_read.map(|(_, since)| Duration::from_nanos(self.now - since));
+        if waited.is_some() {
+            self.schedule_in(USAGE_INTERVAL, SimEvent::MeasureReads(process));
+        }
+        let usage = Usage { read_wait: waited.unwrap_or_default(), ..Usage::default() };
+        self.deliver(process.host, ClusterInput::Usage(usage).into(), false)
     }
 
     /// How long a query waits for the connection of its snapshot. The writer may overtake it.

@@ -86,6 +86,8 @@ pub(crate) enum SimEvent {
     LogRead { dir: DirId, process: ProcessId, log: LogId, read: LogRead },
     /// A process's probe of its storage completes.
     StorageProbed(ProcessId),
+    /// The driver of a process with a hung read measures its wait.
+    MeasureReads(ProcessId),
     /// The transport reports its traffic counters to a process.
     Traffic(ProcessId),
     /// The action at this index of the schedule is due.

@@ -102,6 +102,10 @@ impl World {
                 let until = (self.now + lasts).min(self.plan.faults_until);
                 self.hosts[host].engines_hang_until = until;
             }
+            Action::HangReads { host, lasts } => {
+                let until = (self.now + lasts).min(self.plan.faults_until);
+                self.hosts[host].reads_hang_until = until.max(self.hosts[host].reads_hang_until);
+            }
             Action::PoisonEntry { host } => self.poison_entry(host),
             Action::FatalRequest(fault) => self.fatal.arm(fault),
             Action::CorruptCopy { host, which } => self.corrupt_copy(host, which),

@@ -7,6 +7,7 @@ use quorate_core::{
     ConfigVersion, Generation, Index, Input, LinkId, LogId, Node, NodeId, Term, Time,
 };
 
+use super::ProcessId;
 use super::engines::SimEngine;
 use super::files::FileCalls;
 use crate::checks::ReportedConfig;
@@ -89,6 +90,10 @@ pub(crate) struct Host {
     pub engine_delay: u64,
     /// The time until which all engine calls hang.
     pub engines_hang_until: u64,
+    /// Queries and reads of the log hang until this time.
+    pub reads_hang_until: u64,
+    /// The process that has a hung read, and when its first one began.
+    pub hung_read: Option<(ProcessId, u64)>,
     /// When an engine was last seen executing a batch.
     pub executing_at: u64,
     /// The configuration version that the node acts on, and since when.

@@ -323,6 +323,7 @@ impl World {
             | SimEvent::Task(process)
             | SimEvent::Traffic(process)
             | SimEvent::StorageProbed(process)
+            | SimEvent::MeasureReads(process)
             | SimEvent::SpaceReclaimed(process, _)
             | SimEvent::AddressAssigned(process)
             | SimEvent::ProviderRecovered(process)
@@ -367,6 +368,7 @@ impl World {
             SimEvent::SpaceReturned { host, bytes } => self.return_space(host, bytes),
             SimEvent::SpaceReclaimed(process, spare) => self.finish_reclaiming(process, spare)?,
             SimEvent::EnginesRecovered(host) => self.hosts[host].engine_delay = 0,
+            SimEvent::MeasureReads(process) => self.measure_reads(process)?,
             SimEvent::StorageProbed(process) => {
                 self.deliver(process.host, ClusterInput::StorageProbed.into(), false)?
             }

@@ -180,6 +180,7 @@ impl World {
                 if let Some(dir) = self.hosts[host].dir {
                     let wait =
                         self.rng.disk.between(10, 1_000) * 1_000 + self.hosts[host].disk_delay;
+                    let wait = wait + self.begin_read(host);
                     let (at, process) = (self.now + wait, self.process_of(host));
                     self.queue.push(at, SimEvent::LogRead { dir, process, log, read });
                 }

@@ -292,7 +292,10 @@ impl World {
 
     fn has_slow_disk(&self) -> bool {
         let is_slow = |host: &Host| {
-            host.disk_failed || host.disk_delay > 0 || host.disk_busy_until > self.now + 100 * MS
+            host.disk_failed
+                || host.disk_delay > 0
+                || host.reads_hang_until > self.now
+                || host.disk_busy_until > self.now + 100 * MS
         };
         self.hosts.iter().any(is_slow)
     }

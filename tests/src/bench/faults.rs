@@ -12,10 +12,11 @@ use crate::report::{Samples, ms};
 const HEALTHY_TIME: Duration = Duration::from_secs(4);
 /// Latency is compared from this long after the fault has begun.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-const FAULTS: [Fault; 8] = [
+const FAULTS: [Fault; 9] = [
     Fault::SlowDisk,
     Fault::SlowCopies,
     Fault::HungCopies,
+    Fault::HungReads,
     Fault::HungDirectory,
     Fault::Paused,
     Fault::LargePacketsDroppedOutbound,

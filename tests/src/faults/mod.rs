@@ -30,6 +30,8 @@ pub enum Fault {
     SlowCopies,
     /// Reads, writes and syncs below `shards/` block. Its log works.
     HungCopies,
+    /// Reads of its data block, as on bad sectors. Writes and syncs work. Clients also read.
+    HungReads,
     /// Its data directory is a FUSE mount whose server is stopped.
     HungDirectory,
     /// It is stopped for 220 ms of every 225.
@@ -93,7 +95,7 @@ impl FaultyCluster {
         let (mut nodes, mut mounts) = ((1..=3).map(node).collect::<Vec<_>>(), Vec::new());
         for node in &mut nodes {
             match fault {
-                Fault::SlowDisk => preload_delays(&lab, node, ""),
+                Fault::SlowDisk | Fault::HungReads => preload_delays(&lab, node, ""),
                 Fault::SlowCopies | Fault::HungCopies => preload_delays(&lab, node, "shards"),
                 Fault::HungDirectory => mounts.push(Mount::new(&node.data)),
                 _ => {}
@@ -145,10 +147,14 @@ impl FaultyCluster {
             servers.chain(self.proxies.iter().map(|proxy| proxy.address.clone())).collect();
         let authorization = format!("Bearer {}", self.token);
         let body = json!({ "sql": "INSERT INTO t VALUES (NULL, 0, 0)" }).to_string();
+        let query = json!({ "sql": "SELECT max(rowid) FROM t" }).to_string();
         let write = |address: &str| {
             thread::sleep(WRITE_INTERVAL);
             let sent = Instant::now();
-            let response = exchange(address, "POST", "/db/demo/execute", &authorization, &body);
+            let mut response = exchange(address, "POST", "/db/demo/execute", &authorization, &body);
+            if self.fault == Fault::HungReads && matches!(response, Ok((200, _))) {
+                response = exchange(address, "POST", "/db/demo/query", &authorization, &query);
+            }
             let error =
                 (!matches!(response, Ok((200, _)))).then(|| format!("{address}: {response:?}"));
             Write { sent, answered: Instant::now(), error }
@@ -178,15 +184,16 @@ impl FaultyCluster {
 
     fn set_fault(&self, is_on: bool) {
         let host = self.victim + 2;
-        let set_delays = |delays: [u32; 2]| {
+        let set_delays = |delays: [u32; 3]| {
             let bytes = delays.map(|ms| if is_on { ms } else { 0 }).map(u32::to_ne_bytes).concat();
             let file =
                 OpenOptions::new().write(true).open(self.victim().data.with_extension("delays"));
             file.and_then(|mut file| file.write_all(&bytes)).expect("the delays are written");
         };
         match self.fault {
-            Fault::SlowDisk | Fault::SlowCopies => set_delays([40, 200]),
-            Fault::HungCopies => set_delays([u32::MAX; 2]),
+            Fault::SlowDisk | Fault::SlowCopies => set_delays([40, 40, 200]),
+            Fault::HungCopies => set_delays([u32::MAX; 3]),
+            Fault::HungReads => set_delays([u32::MAX, 0, 0]),
             Fault::HungDirectory => {
                 self.mounts[self.victim].server.signal(if is_on {
                     Signal::STOP
@@ -266,7 +273,7 @@ fn preload_delays(lab: &Lab, node: &mut Node, dir: &str) {
         assert!(compiled.expect("a C compiler").success());
     }
     let delays = node.data.with_extension("delays");
-    fs::write(&delays, [0; 8]).expect("a file");
+    fs::write(&delays, [0; 12]).expect("a file");
     node.launcher.extend([
         "env".to_owned(),
         format!("LD_PRELOAD={library}"),

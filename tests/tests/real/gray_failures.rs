@@ -87,6 +87,23 @@ fn owner_whose_copies_hang_is_replaced() {
 }
 
 #[test]
+fn owner_whose_reads_hang_is_replaced() {
+    check_fault(Fault::HungReads, Role::Owner, DISK);
+}
+
+#[test]
+fn server_that_keeps_crashing_is_named() {
+    let lab = Lab::loopback();
+    let mut nodes = with_database_on(&lab, lab.nodes(3));
+    eventually("the server is named", DEADLINE, || {
+        nodes[2].kill();
+        nodes[2].start();
+        lab.await_cluster(&nodes);
+        check_named(&nodes[0], &nodes[2].name, &["server_unhealthy"])
+    });
+}
+
+#[test]
 fn owner_whose_directory_hangs_is_replaced() {
     check_fault(Fault::HungDirectory, Role::Owner, DISK);
 }

@@ -109,6 +109,12 @@ pub struct Timings {
 }
 
 impl Timings {
+    /// For how long a server must be on time after an outage before its shards return to it.
+    #[must_use]
+    pub fn failback_delay(&self) -> Duration {
+        self.max_no_heartbeat * 2
+    }
+
     /// How long a graceful shutdown waits for open transactions. The rest of its time remains for
     /// handing over leadership.
     #[must_use]

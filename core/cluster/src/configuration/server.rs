@@ -38,7 +38,7 @@ pub enum ServerStatus {
     Away,
 }
 
-/// The reason why a server is much slower than the others.
+/// The reason why a server is unhealthy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ailment {
@@ -48,6 +48,8 @@ pub enum Ailment {
     Network,
     /// Its disk is slow or hangs.
     Storage,
+    /// Its process has ended twice within a minute without a shutdown.
+    Crashes,
 }
 
 impl fmt::Display for Ailment {
@@ -56,6 +58,7 @@ impl fmt::Display for Ailment {
             Self::Process => "its process is paused or starved of CPU",
             Self::Network => "it answers its peers late or not at all",
             Self::Storage => "its disk is slow or hangs",
+            Self::Crashes => "its process keeps crashing",
         })
     }
 }
@@ -91,7 +94,7 @@ pub struct Server {
     pub registration: Registration,
     /// Online or away.
     pub status: ServerStatus,
-    /// Set while the server is unhealthy or on probation. A restart clears it.
+    /// Set while the server is unhealthy or on probation.
     pub impairment: Option<Impairment>,
     /// The group of servers that may fail together, such as a data centre.
     pub zone: Option<String>,

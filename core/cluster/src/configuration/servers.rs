@@ -126,7 +126,7 @@ pub(super) fn set_status(
 fn record_incarnation(server: &mut Server, incarnation: Option<Incarnation>) -> Applied {
     let newer = newer(server.incarnation, incarnation);
     if newer != server.incarnation {
-        (server.impairment, server.is_leaving) = (None, false);
+        server.is_leaving = false;
     }
     change(&mut server.incarnation, newer)
 }

@@ -20,18 +20,22 @@ const BUSY_FOR: Duration = Duration::from_millis(750);
 const WRITEBACK_RATE: u64 = 100_000_000;
 /// The longest that it is assumed to take.
 const WRITEBACK_MAX: Duration = Duration::from_secs(30);
+/// A read does not wait for all earlier writes as a sync does, so they explain at most this much.
+const READ_WAIT_EXPLAINED_MAX: Duration = Duration::from_secs(2);
 /// A pause recurs if the process has run for less than this since the last.
 const RECURS_WITHIN: Duration = Duration::from_secs(60);
 /// The interval between storage probes of an idle server.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The resources that the process has used since it started.
+/// The resources that the process has used since it started, and its current wait for them.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Usage {
     /// The processor time of all its threads.
     pub processor: Duration,
     /// The bytes that it has read from disks or written to them.
     pub disk_bytes: u64,
+    /// The longest that any thread has waited for one read from storage, since the last measurement.
+    pub read_wait: Duration,
 }
 
 /// For how long a call to the storage of a replica has done no work.
@@ -114,7 +118,12 @@ impl Gauges {
         let log = self.log_write.or(log.map(|issued| self.waited(now, issued)));
         let pending_probe = self.is_probing.then(|| self.waited(now, self.last_probe));
         let disk = log.max(self.probe.take()).max(pending_probe).unwrap_or_default();
-        let unexplained = if now < self.disk_busy_until { Duration::ZERO } else { disk };
+        let read = self.usage.map_or(Duration::ZERO, |(_, usage)| usage.read_wait);
+        let disk = disk.max(read);
+        let unexplained = match now < self.disk_busy_until {
+            true => read.saturating_sub(READ_WAIT_EXPLAINED_MAX),
+            false => disk,
+        };
         let stall = engines.unexplained.min(now.since(self.resumed));
         OwnDelays {
             process_ms: if is_busy { 0 } else { millis(lateness) },

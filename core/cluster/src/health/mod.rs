@@ -6,6 +6,7 @@
 //! coordinator commits the verdict as an [`Impairment`].
 
 mod gauges;
+mod outages;
 mod report;
 mod round_trip;
 mod score;
@@ -20,7 +21,7 @@ use crate::api::Output;
 use crate::configuration::{Ailment, Impairment};
 use crate::context::{Context, View};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
-use crate::peers::links::Detours;
+use crate::peers::links::{Detours, Link};
 use crate::time::Time;
 use crate::wire::{HEARD_MAX, Packet};
 
@@ -41,7 +42,8 @@ const PACE_MAX: u32 = 8;
 pub enum Fitness {
     /// Nothing is known against it.
     Healthy,
-    /// It is impaired but has not been slow lately, or it needs an impaired server for its majority.
+    /// It is impaired but has not been slow lately, has just had an outage, or needs an impaired server
+    /// for its majority.
     OnProbation,
     /// It has been slow lately, or has stopped answering.
     Slow,
@@ -78,8 +80,22 @@ impl Health {
     }
 
     /// Records that this node has taken a shard over because its `owner` was silent.
-    pub(crate) fn on_replaced(&mut self, owner: NodeId) {
+    pub(crate) fn on_replaced(&mut self, now: Time, owner: NodeId) {
         self.replaced.insert(owner);
+        // The shard could otherwise be handed back before this interval ends.
+        self.scores.entry(owner).and_modify(|score| score.on_replaced(now, false));
+    }
+
+    /// Notices if the server behind `link` has restarted, or has announced its shutdown.
+    pub(crate) fn observe_process(&mut self, now: Time, link: &Link) {
+        let round_trips = self.round_trips.entry(link.peer).or_default();
+        if let Some(restart) = round_trips.follow_process(link) {
+            let score = self.scores.entry(link.peer).or_insert_with(|| Score::new(now));
+            score.on_restart(now, restart);
+        }
+        if link.info.as_ref().is_some_and(|info| info.leaving) {
+            round_trips.on_stopping();
+        }
     }
 
     /// Ends an interval: takes the samples, sends them with the next probes, and updates the scores
@@ -97,10 +113,8 @@ impl Health {
         let timing = (interval(cx), Duration::from_millis(self.typical_round_trip_ms().into()));
         for node in config.servers.keys().copied().filter(|node| *node != me) {
             let link = cx.links.usable(node).and_then(|id| Some((id, cx.links.all.get(&id)?)));
+            link.into_iter().for_each(|(_, link)| self.observe_process(now, link));
             let round_trips = self.round_trips.entry(node).or_default();
-            if link.is_some_and(|(_, link)| round_trips.has_restarted(link)) {
-                self.scores.remove(&node);
-            }
             let theirs = self.reports.get(&node).map(|(_, report)| report);
             let return_trip = theirs
                 .and_then(|report| report.peer(me)?.round_trip)
@@ -227,10 +241,11 @@ impl Health {
         {
             return Fitness::Unreachable;
         }
-        let is_slow = self.scores.get(&node).is_some_and(Score::is_suspect);
-        match (is_slow, is_impaired) {
+        let score = self.scores.get(&node);
+        match (score.is_some_and(Score::is_suspect), is_impaired) {
             (true, _) if is_impaired || node != me => Fitness::Slow,
             (_, true) => Fitness::OnProbation,
+            _ if node != me && score.is_some_and(Score::delays_failback) => Fitness::OnProbation,
             _ if self.needs_impaired_peer(cx, node) => Fitness::OnProbation,
             (_, false) => Fitness::Healthy,
         }
@@ -307,12 +322,16 @@ impl Health {
         };
         let is_slow = measure.is_some_and(|measure| measure.is_outlier(floor_ms(cx), typical));
         let mut opinions = self.reports.values().filter_map(|(_, report)| report.peer(node));
-        let was_replaced = opinions.any(|it| it.was_replaced)
-            && typical().is_some_and(|typical| typical < floor_ms(cx));
+        let was_replaced = opinions.any(|it| it.was_replaced);
+        let is_at_fault = was_replaced && typical().is_some_and(|typical| typical < floor_ms(cx));
         let score = self.scores.entry(node).or_insert_with(|| Score::new(cx.now));
-        score.update((cx.now, interval(cx)), measure.map(|it| (it, is_slow)), cx.impairment(node));
+        score.update(
+            (cx.now, &cx.config.timings),
+            measure.map(|it| (it, is_slow)),
+            cx.impairment(node),
+        );
         if was_replaced {
-            score.on_replaced(cx.now);
+            score.on_replaced(cx.now, is_at_fault);
         }
     }
 

@@ -20,7 +20,7 @@ pub struct HealthReport {
 pub struct OwnDelays {
     /// The total lateness of its timers.
     pub process_ms: u32,
-    /// The time that a small write has taken, or has been waiting.
+    /// The time that a read or a small write has taken, or has been waiting.
     pub storage_ms: u32,
     /// The longest of either in the last three intervals, whatever explains it.
     pub worst_ms: u32,

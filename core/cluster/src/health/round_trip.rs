@@ -26,10 +26,18 @@ struct Probe {
     is_exact: bool,
 }
 
+/// Whether a process has announced its end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Restart {
+    Graceful,
+    Crash,
+}
+
 /// The probes of one peer. At most one is in flight.
 #[derive(Default, Debug)]
 pub(super) struct RoundTrips {
     incarnation: u64,
+    is_stopping: bool,
     pending: Option<Probe>,
     /// The round trip that has ended in this interval.
     answered: Option<Duration>,
@@ -42,15 +50,23 @@ pub(super) struct RoundTrips {
 }
 
 impl RoundTrips {
-    /// Starts afresh if `link` leads to another process than before, and returns whether it does.
-    pub(super) fn has_restarted(&mut self, link: &Link) -> bool {
-        let incarnation = link.process().map_or(0, |process| process.incarnation);
-        let has_restarted = incarnation != self.incarnation;
-        if has_restarted {
-            // The new process may never have seen the link at its best.
-            *self = Self { incarnation, shortest: self.shortest, ..Self::default() };
+    /// Starts afresh if `link` leads to another process than before. Returns how the last one ended, if
+    /// this node has known it.
+    pub(super) fn follow_process(&mut self, link: &Link) -> Option<Restart> {
+        let incarnation = link.process()?.incarnation;
+        if incarnation <= self.incarnation {
+            return None;
         }
-        has_restarted
+        // The new process may never have seen the link at its best.
+        let new = Self { incarnation, shortest: self.shortest, ..Self::default() };
+        let last = std::mem::replace(self, new);
+        let restart = if last.is_stopping { Restart::Graceful } else { Restart::Crash };
+        (last.incarnation > 0).then_some(restart)
+    }
+
+    /// Records that the process has announced its shutdown.
+    pub(super) fn on_stopping(&mut self) {
+        self.is_stopping = true;
     }
 
     pub(super) fn is_overdue(&self) -> bool {

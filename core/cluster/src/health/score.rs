@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use super::outages::{Attendance, Outages};
 use super::report::{Delay, OwnDelays, millis};
-use super::round_trip::OVERDUE;
+use super::round_trip::{OVERDUE, Restart};
+use crate::api::Timings;
 use crate::configuration::{Ailment, Impairment};
 use crate::marks::sometimes;
 use crate::time::Time;
@@ -19,11 +21,6 @@ const SUSPECT_AT: Duration = Duration::from_secs(1);
 /// The least score of a server that has stopped answering. It gets no work when it returns, and is
 /// impaired if it soon stops again.
 const OUTAGE_SCORE: Duration = Duration::from_millis(1_250);
-/// A server that has lost a shard through its silence gets no work until it has answered for this
-/// long. Further losses in that time belong to the same outage.
-const REPLACED_FOR: Duration = Duration::from_secs(2);
-/// It is impaired if it loses one again within this time.
-const REPLACED_AGAIN_WITHIN: Duration = Duration::from_secs(60);
 /// Time in which a server is not slow counts this many times less.
 const RECOVERY_DIVISOR: u32 = 4;
 /// Time counts several times, up to three, for each such wait for storage: nothing else ends a stall.
@@ -83,54 +80,77 @@ pub(super) struct Score {
     well_since: Time,
     /// Its last probation, and when that last applied.
     probation: Option<(Duration, Time)>,
-    /// When the last outage in which it lost a shard ended.
-    replaced: Option<Time>,
+    outages: Outages,
+    /// Whether its operator has restarted it since the verdict, presumably after a repair.
+    is_reset: bool,
 }
 
 impl Score {
     pub(super) fn new(now: Time) -> Self {
-        let (slow_for, ailment) = (Duration::ZERO, Ailment::Network);
-        Self { slow_for, ailment, updated: now, well_since: now, probation: None, replaced: None }
+        Self {
+            slow_for: Duration::ZERO,
+            ailment: Ailment::Network,
+            updated: now,
+            well_since: now,
+            probation: None,
+            outages: Outages::default(),
+            is_reset: false,
+        }
     }
 
     pub(super) fn is_suspect(&self) -> bool {
-        self.slow_for >= SUSPECT_AT || self.was_just_replaced()
+        self.slow_for >= SUSPECT_AT || self.outages.was_just_replaced(self.updated)
+    }
+
+    /// Whether it has not been on time for long enough since its last outage.
+    pub(super) fn delays_failback(&self) -> bool {
+        self.outages.delays_failback()
     }
 
     pub(super) fn ailment(&self) -> Ailment {
         self.ailment
     }
 
-    /// Records that it has lost a shard through its silence. That may take too little time to add up,
-    /// or recur only while it has work.
-    pub(super) fn on_replaced(&mut self, now: Time) {
-        if !self.was_just_replaced()
-            && self
-                .replaced
-                .replace(now)
-                .is_some_and(|last| now.since(last) < REPLACED_AGAIN_WITHIN)
-        {
+    /// Records that it has lost a shard through its silence. It `is_at_fault` unless the others are slow too.
+    pub(super) fn on_replaced(&mut self, now: Time, is_at_fault: bool) {
+        self.outages.delay_failback(now);
+        if is_at_fault && self.outages.on_replaced(now) {
             self.slow_for = SCORE_MAX;
-            // A pause of the process also delays the disk operations that span it.
-            if self.ailment == Ailment::Storage {
+            if self.ailment != Ailment::Process {
                 self.ailment = Ailment::Network;
             }
         }
     }
 
-    fn was_just_replaced(&self) -> bool {
-        self.replaced.is_some_and(|at| self.updated.since(at) < REPLACED_FOR)
+    /// Records that it runs as a new process. Only a graceful restart clears its record.
+    pub(super) fn on_restart(&mut self, now: Time, restart: Restart) {
+        if restart == Restart::Graceful {
+            *self = Self { is_reset: true, ..Self::new(now) };
+            return;
+        }
+        self.outages.delay_failback(now);
+        self.well_since = now;
+        if self.outages.on_crash(now) {
+            (self.slow_for, self.ailment) = (SCORE_MAX, Ailment::Crashes);
+        }
     }
 
     /// Accounts for the time since the last update. `sample` is the server's measure and whether it
     /// is an outlier, or `None` if the server is silent.
     pub(super) fn update(
         &mut self,
-        (now, interval): (Time, Duration),
+        (now, timings): (Time, &Timings),
         sample: Option<(Measure, bool)>,
         impairment: Option<Impairment>,
     ) {
-        let elapsed = now.since(std::mem::replace(&mut self.updated, now)).min(interval);
+        let elapsed = now.since(std::mem::replace(&mut self.updated, now));
+        let elapsed = elapsed.min(timings.keepalive_interval());
+        let attendance = match sample {
+            None => Attendance::Silent,
+            Some((it, _)) if it.worst_ms >= millis(timings.election_min) => Attendance::Late,
+            Some(_) => Attendance::OnTime,
+        };
+        self.outages.update(now, attendance, timings.failback_delay());
         match sample {
             Some((measure, true)) => {
                 let weight = measure.storage_ms.clamp(STALL_UNIT_MS, 3 * STALL_UNIT_MS);
@@ -141,13 +161,13 @@ impl Score {
                 self.ailment = measure.ailment();
             }
             Some(_) => self.slow_for = self.slow_for.saturating_sub(elapsed / RECOVERY_DIVISOR),
-            None if self.was_just_replaced() => self.replaced = Some(now),
             None => {}
         }
         if impairment.is_none() || sample.is_none() || self.is_suspect() {
             self.well_since = now;
         }
-        if let Some(impairment) = impairment {
+        self.is_reset &= impairment.is_some() && !self.is_suspect();
+        if let Some(impairment) = impairment.filter(|_| !self.is_reset) {
             self.probation = Some((impairment.probation, now));
         }
     }
@@ -159,7 +179,7 @@ impl Score {
         current: Option<Impairment>,
         first_probation: Duration,
     ) -> Option<Impairment> {
-        if let Some(current) = current {
+        if let Some(current) = current.filter(|_| !self.is_reset) {
             return (self.updated.since(self.well_since) < current.probation).then_some(current);
         }
         if self.slow_for < IMPAIRED_AT {

@@ -277,7 +277,7 @@ impl ShardHost {
             sqlite_versions: &self.sqlite_versions,
         };
         let policy = inputs.policy_of(shard);
-        if self.shards.shard(log).is_some_and(|it| !it.is_idle() || *it.policy() != policy) {
+        if self.shards.shard(log).is_some_and(|it| !it.is_idle() || it.must_act_on(&policy)) {
             self.shards.wake_soon(log);
         }
         // An idle shard may have to wait for its turn.
@@ -498,6 +498,7 @@ impl ShardHost {
                     before.map(|before| (before, self.takeover_reason(cluster, log, before)));
                 if let Some((before, TakeoverReason::Silent)) = takeover {
                     cluster.note_silent_owner(before);
+                    self.refresh_policies(cluster, &[log]);
                 }
                 self.out.push_back(Output::Event(Event::Owner { log, node, term, takeover }));
             }

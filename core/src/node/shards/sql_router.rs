@@ -5,6 +5,7 @@ mod activity;
 mod crashes;
 mod progress;
 mod sessions;
+mod stuck_reads;
 mod targets;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,6 +64,8 @@ struct PendingSql {
     op: Op,
     transaction: Work,
     arrived: Time,
+    /// When the current attempt began or last reported progress.
+    progressed: Time,
     deadline: Time,
     /// Where the request is running; `None` while it waits for a retry.
     location: Option<SqlLocation>,
@@ -221,6 +224,7 @@ impl SqlRouter {
             suspicion: Suspicion::take(cx.now, &mut transaction),
             transaction,
             arrived: cx.now,
+            progressed: cx.now,
             deadline,
             location: None,
             next: cx.now,
@@ -315,7 +319,7 @@ impl SqlRouter {
                 return self.fail(cx, id, announcement);
             }
             let (op, transaction) = (op.clone(), pending.transaction.clone());
-            self.set_location(id, SqlLocation::Local);
+            self.set_location(cx.now, id, SqlLocation::Local);
             let request = ShardRequest { id, op, transaction, deadline, arrived: cx.now };
             if let Err(error) = run_locally(cx, log, request) {
                 self.fail(cx, id, error);
@@ -385,7 +389,7 @@ impl SqlRouter {
         let mut transaction = Statements::clone(&pending.transaction);
         let (caller, client) = (pending.transaction.caller.clone(), pending.transaction.client);
         transaction.suspects = pending.suspicion.forwarded(is_relayed);
-        self.set_location(id, SqlLocation::Remote(link));
+        self.set_location(cx.now, id, SqlLocation::Remote(link));
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
@@ -410,9 +414,9 @@ impl SqlRouter {
         self.pending.iter().filter(|(_, p)| filter(p)).map(|(id, p)| (*id, p.op.clone())).collect()
     }
 
-    fn set_location(&mut self, id: RequestId, place: SqlLocation) {
+    fn set_location(&mut self, now: Time, id: RequestId, place: SqlLocation) {
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.location = Some(place);
+            (pending.location, pending.progressed) = (Some(place), now);
         }
     }
 
@@ -1047,7 +1051,7 @@ mod tests {
         let requester = SqlRequester::Local { id: CommandId(1), shard };
         let write = (shard.log, Op::Write, Work::default(), Duration::from_secs(1));
         sql.enqueue(&mut SqlContext { cx: &mut node.context(), copies }, requester, write);
-        sql.set_location(RequestId(1), SqlLocation::Remote(LinkId(5)));
+        sql.set_location(node.now, RequestId(1), SqlLocation::Remote(LinkId(5)));
         assert!(node.outputs().is_empty());
 
         sql.link_down(&mut SqlContext { cx: &mut node.context(), copies }, LinkId(5), None);

@@ -95,7 +95,7 @@ causes! {
     /// Server: it is recorded as down. It `is_removable` if no log needs it for a quorum.
     ServerAway { is_removable: bool }
         => Kind::new(Warning, "server_away", "AWAY").unshared();
-    /// Server: it has been much slower than the others because of `ailment`, and must work well for
+    /// Server: it is unhealthy because of `ailment`, and must work well for
     /// `probation_s` seconds. It keeps the shards of which it `is_static_owner`.
     ServerUnhealthy { ailment: Ailment, probation_s: u64, is_static_owner: bool }
         => Kind::new(Warning, "server_unhealthy", "UNHEALTHY").blocking(&[Readiness]).unshared();

@@ -175,15 +175,16 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 Ailment::Process => "CPU limit, memory and hypervisor",
                 Ailment::Network => "links (MTU, bandwidth, packet loss) and the pauses",
                 Ailment::Storage => "disk",
+                Ailment::Crashes => "log and the memory limit",
             };
             (
                 format!(
-                    "{subject} is much slower than the other servers: {ailment}. {consequence}"
+                    "{subject} is unhealthy: {ailment}. {consequence}"
                 ),
                 format!(
                     "Check the {check} of {subject}{alternative}. It returns to service by itself \
                      once it has recovered and then worked well for {probation_s} s, or when it is \
-                     restarted"
+                     restarted gracefully"
                 ),
             )
         }

@@ -452,7 +452,8 @@ fn owner_that_keeps_losing_its_shard_in_brief_outages_is_impaired() {
             keep_writing(&mut world, other, SECOND * 4);
             let is_impaired = ailment(&world, other, flaky).is_some();
             assert_eq!(is_impaired, outage > 0, "outage {outage}, phase {phase}");
-            keep_writing(&mut world, other, SECOND * 4);
+            world.wait(SECOND * 20, |w| is_impaired || w.leads(flaky, log));
+            keep_writing(&mut world, other, SECOND);
         }
     }
 }
@@ -473,5 +474,97 @@ fn node_that_needs_a_relay_reports_the_link_and_no_outage() {
         let conditions = world.node(at).conditions();
         let is_link = |it: &Condition| matches!(it.cause, Cause::ServerUnreachable { .. });
         assert!(!conditions.is_empty() && conditions.iter().all(is_link), "{at}: {conditions:?}");
+    }
+}
+
+/// The number of times that any server has taken a shard over, since it last started.
+fn takeovers(world: &World) -> usize {
+    let events = (0..3).flat_map(|at| &world[at].events);
+    events.filter(|event| matches!(event, Event::Owner { takeover: Some(_), .. })).count()
+}
+
+#[test]
+fn server_that_keeps_crashing_is_named_steadily_and_gets_no_shard_back() {
+    let (mut world, log, crashing, other) = settled();
+    let before = takeovers(&world);
+    for crashes in 1..=12 {
+        world.kill(crashing);
+        world.run(SECOND);
+        world.start(crashing);
+        for _ in 0..4 {
+            keep_writing(&mut world, other, SECOND);
+            assert!(!world.leads(crashing, log));
+            assert_eq!(ailment(&world, other, crashing), (crashes > 1).then_some(Ailment::Crashes));
+        }
+    }
+    assert!(takeovers(&world) <= before + 2);
+    world.wait(SECOND * 20, |w| w.leads(crashing, log));
+}
+
+#[test]
+fn probation_survives_a_crash_and_ends_with_a_graceful_restart() {
+    for is_graceful in [false, true] {
+        let (mut world, log, slow, other) = settled();
+        world[slow].sync_latency = SLOW;
+        keep_writing(&mut world, other, SECOND * 6);
+        world[slow].sync_latency = STEP;
+        if is_graceful {
+            world.stop(slow);
+            world.wait(SECOND * 5, |w| w[slow].node.is_none());
+        }
+        world.kill(slow);
+        world.start(slow);
+        world.run(SECOND * 3);
+        assert_eq!(ailment(&world, other, slow).is_none(), is_graceful);
+        assert_eq!(world.leads(slow, log), is_graceful);
+    }
+}
+
+#[test]
+fn shard_does_not_return_to_a_server_that_pauses_every_nine_seconds() {
+    let (mut world, log, pausing, other) = settled();
+    let before = takeovers(&world);
+    for _ in 0..7 {
+        world.pause(pausing, SECOND);
+        keep_writing(&mut world, other, SECOND * 8);
+        assert!(!world.leads(pausing, log));
+    }
+    assert!(takeovers(&world) <= before + 2);
+    world.wait(SECOND * 20, |w| w.leads(pausing, log));
+}
+
+#[test]
+fn shard_does_not_return_while_all_servers_are_late() {
+    let (mut world, log, late, other) = settled();
+    (0..3).for_each(|at| world[at].sync_latency = SLOW);
+    keep_writing(&mut world, other, SECOND * 3);
+    world.pause(late, SECOND * 3);
+    keep_writing(&mut world, other, SECOND * 30);
+    assert_eq!((world.leads(late, log), ailment(&world, other, late)), (false, None));
+    (0..3).for_each(|at| world[at].sync_latency = STEP);
+    world.wait(SECOND * 20, |w| w.leads(late, log));
+}
+
+#[test]
+fn hung_read_impairs_its_server_and_runs_on_another_copy() {
+    reaches!(StuckReadRedirected);
+    // The server's own writes explain only a short wait.
+    for bytes_per_round in [0, 20_000_000] {
+        let (mut world, _, hung, other) = settled();
+        world[hung].read_delay = HUNG;
+        let levels = [Consistency::Local, Consistency::AsConfigured, Consistency::Linearizable];
+        let mut reads = Vec::new();
+        for (at, level) in levels.into_iter().flat_map(|level| [(hung, level), (other, level)]) {
+            reads.push((at, world.sql(at, "demo", Op::Read(level), select_all())));
+        }
+        for round in 1..=12 {
+            world.run(SECOND * 2 / 5);
+            let (read_wait, disk_bytes) =
+                (SECOND * 2 / 5 * round, bytes_per_round * u64::from(round));
+            let usage = crate::Usage { read_wait, disk_bytes, ..Default::default() };
+            world.input(hung, ClusterInput::Usage(usage).into());
+        }
+        assert_eq!(ailment(&world, other, hung), Some(Ailment::Storage));
+        reads.iter().for_each(|(at, id)| assert_done(&world[*at].sql_replies[id]));
     }
 }

@@ -304,7 +304,7 @@ fn owner_without_memory_refuses_forwarded_writes_but_not_the_lock_holder() {
     let budget = crate::budget::MemoryBudget::new(0);
     world.machines[owner].config.request_memory = budget.clone();
     world.restart(owner);
-    world.run(SECOND * 10);
+    world.run(SECOND * 15);
     assert_eq!(super::owner(&world, log), owner);
     let txn = world.begin(other, Immediate);
     let queued = world.sql(other, "demo", Op::Write, insert(1));
@@ -325,7 +325,7 @@ fn shard_is_not_starved_by_memory_that_other_shards_hold() {
     let budget = crate::budget::MemoryBudget::new(0);
     world.machines[owner].config.request_memory = budget.clone();
     world.restart(owner);
-    world.run(SECOND * 10);
+    world.run(SECOND * 15);
     assert_eq!(super::owner(&world, log), owner);
     let _held = budget.charge(100);
     assert_done(&write(&mut world, other, insert(1)));
@@ -336,7 +336,7 @@ fn node_with_a_full_request_table_admits_one_request_per_shard() {
     let (mut world, log, owner, other) = owner_and_follower();
     world.machines[owner].config.node_limits.sql_requests_max = 0;
     world.restart(owner);
-    world.run(SECOND * 10);
+    world.run(SECOND * 15);
     assert_eq!(super::owner(&world, log), owner);
     let txn = world.begin(other, Immediate);
     let first = world.sql(other, "demo", Op::Write, insert(1));

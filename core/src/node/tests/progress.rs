@@ -42,7 +42,7 @@ fn session_survives_a_transaction_that_outlasts_it() {
     let (mut world, log, owner, other) = owner_and_follower();
     world.machines[owner].config.shards.as_mut().unwrap().session_time_to_live = SECOND * 10;
     world.restart(owner);
-    world.run(SECOND * 10);
+    world.run(SECOND * 15);
     assert_eq!(super::owner(&world, log), owner);
     let key = open_session(&mut world, other);
     let transaction = world.begin(other, TransactionMode::Immediate);

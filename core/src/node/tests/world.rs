@@ -62,6 +62,8 @@ pub(super) struct Machine {
     pub engine: Duration,
     /// How long a step in a workspace takes.
     pub workspace_latency: Duration,
+    /// How much longer a query takes than the engine's other calls.
+    pub read_delay: Duration,
     /// Simulates a full disk: databases open, but every write fails.
     pub disk_full: bool,
     /// Set if the disk is finite.
@@ -352,6 +354,7 @@ impl World {
             disk_full: false,
             small_disk: None,
             workspace_latency: STEP,
+            read_delay: Duration::ZERO,
             unopenable: BTreeSet::new(),
             corrupt_on_read: BTreeSet::new(),
             poisoned: None,
@@ -491,6 +494,19 @@ impl World {
         while self.queue.first_key_value().is_some_and(|((at, _), _)| *at <= end) {
             self.step();
         }
+        self.now = end;
+    }
+
+    /// Runs for `duration` while a process is stopped. It then gets the events that it has missed.
+    pub(super) fn pause(&mut self, number: usize, duration: Duration) {
+        let (end, mut missed) = (self.now + duration, Vec::new());
+        while let Some(next) = self.queue.first_entry().filter(|next| next.key().0 <= end) {
+            match next.get().to == number {
+                true => missed.push(next.remove_entry()),
+                false => self.step(),
+            }
+        }
+        self.queue.extend(missed);
         self.now = end;
     }
 
@@ -737,6 +753,7 @@ impl World {
                 }
                 let latency = match call.kind {
                     EngineCallKind::PrivateStep(..) => self.machines[number].workspace_latency,
+                    EngineCallKind::Query(..) => self[number].engine + self[number].read_delay,
                     _ => self.machines[number].engine,
                 };
                 self.schedule(self.now + latency, number, WorldEvent::Engine(log, call));

@@ -114,7 +114,7 @@ fn resumed_transfer_notices_a_chunk_that_has_kept_its_old_content() {
     drop(receive(&old));
     let incoming = receive(&new);
     let offset = (0..old.len()).rfind(|at| old[*at] != new[*at]).unwrap() / 4096 * 4096;
-    incoming.file.write_all_at(&old[offset..offset + 4096], offset as u64).unwrap();
+    incoming.file.write_metered(&old[offset..offset + 4096], offset as u64).unwrap();
     let result = finish(incoming);
     assert!(matches!(&result, Err(Fault::Io(text)) if text.contains("was lost")), "{result:?}");
     finish(receive(&new)).unwrap();

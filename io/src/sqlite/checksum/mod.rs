@@ -23,6 +23,7 @@ use quorate_core::engine::Fault;
 use self::table::ChecksumTable;
 use super::files::open::io_fault;
 use crate::sqlite::fault_path;
+use crate::storage_meter::MeteredFile as _;
 
 /// The bytes that each page reserves for its checksum.
 pub(crate) const RESERVED_BYTES: u8 = 4;
@@ -145,7 +146,7 @@ pub(crate) fn verify_file(path: &Path) -> Result<(), Fault> {
     let file = File::open(path).map_err(to_fault)?;
     let table = ChecksumTable::of(path).map_err(to_fault)?;
     for_each_chunk(&file, path, |size, offset, chunk| {
-        let read = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(to_fault);
+        let read = |offset, into: &mut [u8]| file.read_metered(into, offset).map_err(to_fault);
         size.read_verified((path, Some(&table)), (offset, chunk), read)
     })
 }
@@ -160,7 +161,7 @@ pub(crate) fn seal_file(path: &Path) -> Result<(), Fault> {
     let file = File::options().read(true).write(true).open(path).map_err(to_fault)?;
     table_file::remove(path).map_err(to_fault)?;
     for_each_chunk(&file, path, |size, offset, chunk| {
-        file.read_exact_at(chunk, offset).map_err(to_fault)?;
+        file.read_metered(chunk, offset).map_err(to_fault)?;
         let mut is_changed = false;
         for (number, page) in size.pages(offset, chunk).filter(|(n, page)| !is_intact(*n, page)) {
             if !seal(number, page) {
@@ -168,7 +169,7 @@ pub(crate) fn seal_file(path: &Path) -> Result<(), Fault> {
             }
             is_changed = true;
         }
-        if is_changed { file.write_all_at(chunk, offset).map_err(to_fault) } else { Ok(()) }
+        if is_changed { file.write_metered(chunk, offset).map_err(to_fault) } else { Ok(()) }
     })
 }
 

@@ -7,10 +7,10 @@
 
 use std::fs::File;
 use std::io::{ErrorKind, Result};
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::sqlite::files::open::with_suffix;
+use crate::storage_meter::MeteredFile as _;
 
 const SECTOR_BYTES: usize = 512;
 const SECTOR_PAGES: usize = SECTOR_BYTES / 4 - 1;
@@ -46,18 +46,18 @@ impl TableFile {
     /// Whether the WAL had commits that this file lacks.
     pub(super) fn is_behind(&self) -> bool {
         let mut flag = [0];
-        self.0.read_exact_at(&mut flag, 0).is_ok() && flag != [0]
+        self.0.read_metered(&mut flag, 0).is_ok() && flag != [0]
     }
 
     pub(super) fn set_behind(&self, is_behind: bool) -> Result<()> {
-        self.0.write_all_at(&[u8::from(is_behind)], 0)
+        self.0.write_metered(&[u8::from(is_behind)], 0)
     }
 
     /// The entries of a block. Those that cannot be read are [`UNKNOWN`].
     pub(crate) fn read(&self, block: u32) -> [u32; BLOCK_PAGES] {
         let (mut bytes, mut sums) = ([0; BLOCK_BYTES], [UNKNOWN; BLOCK_PAGES]);
         // Whatever is left unread fails its checksum.
-        let _ = self.0.read_exact_at(&mut bytes, offset(block));
+        let _ = self.0.read_metered(&mut bytes, offset(block));
         let sectors = bytes.chunks(SECTOR_BYTES).zip(sums.chunks_mut(SECTOR_PAGES));
         for (number, (sector, sums)) in sector_numbers(block).zip(sectors) {
             let (entries, own) = sector.split_at(SECTOR_BYTES - 4);
@@ -78,7 +78,7 @@ impl TableFile {
             slots.zip(sums).for_each(|(slot, sum)| *slot = sum.to_le_bytes());
             own.copy_from_slice(&crc32c::crc32c_append(number, entries).to_le_bytes());
         }
-        self.0.write_all_at(&bytes, offset(block))
+        self.0.write_metered(&bytes, offset(block))
     }
 
     pub(super) fn sync(&self) -> Result<()> {

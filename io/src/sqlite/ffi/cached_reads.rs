@@ -2,6 +2,7 @@
 //!
 //! SQLite's `pread` is replaced through `xSetSystemCall`. Within [`only_cached`], it passes
 //! `RWF_NOWAIT` to preadv2(2), and so fails unless the data is in the operating system's page cache.
+//! Other reads, and all writes, are [metered](crate::storage_meter).
 
 use std::cell::Cell;
 use std::fs::File;
@@ -17,7 +18,7 @@ thread_local! {
 /// Whether SQLite's `pread` has been replaced.
 static INSTALLED: OnceLock<bool> = OnceLock::new();
 
-/// Replaces SQLite's `pread`. Call before any file is opened.
+/// Replaces SQLite's `pread` and `pwrite`. Call before any file is opened.
 pub(super) fn install() {
     INSTALLED.get_or_init(system::install);
 }
@@ -57,27 +58,30 @@ pub(super) fn refuse_read() -> bool {
 
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 mod system {
-    use std::ffi::{c_int, c_void};
+    use std::ffi::{CStr, c_int, c_void};
     use std::fs::File;
     use std::os::fd::AsRawFd as _;
 
     use rusqlite::ffi;
 
     use super::{READS_LEFT, REFUSED};
+    use crate::storage_meter;
 
-    type Pread = unsafe extern "C" fn(c_int, *mut c_void, usize, i64) -> isize;
+    type Transfer = unsafe extern "C" fn(c_int, *mut c_void, usize, i64) -> isize;
 
     pub(super) fn install() -> bool {
         // SAFETY: the default VFS lives for the whole process. It casts the pointer back to the type
-        // of `pread`, and no other thread uses it yet.
+        // of `pread` or `pwrite`, and no other thread uses it yet.
         unsafe {
             let vfs = ffi::sqlite3_vfs_find(std::ptr::null());
             let Some(set) = vfs.as_ref().and_then(|vfs| vfs.xSetSystemCall) else { return false };
-            let call = Some(std::mem::transmute::<Pread, unsafe extern "C" fn()>(pread));
-            // The build decides which of the two SQLite calls.
-            [c"pread", c"pread64"]
-                .iter()
-                .all(|name| set(vfs, name.as_ptr(), call) == ffi::SQLITE_OK)
+            let replace = |name: &CStr, call| {
+                let call = std::mem::transmute::<Transfer, unsafe extern "C" fn()>(call);
+                set(vfs, name.as_ptr(), Some(call)) == ffi::SQLITE_OK
+            };
+            // The build decides which of two names SQLite calls.
+            [c"pread", c"pread64"].iter().all(|name| replace(name, pread))
+                && [c"pwrite", c"pwrite64"].iter().all(|name| replace(name, pwrite))
         }
     }
 
@@ -96,6 +100,17 @@ mod system {
         unsafe { libc::preadv2(fd, &raw const vector, 1, offset, libc::RWF_NOWAIT) }
     }
 
+    unsafe extern "C" fn pwrite(
+        fd: c_int,
+        buffer: *mut c_void,
+        length: usize,
+        offset: i64,
+    ) -> isize {
+        storage_meter::count_write(length);
+        // SAFETY: SQLite passes a buffer of this length.
+        unsafe { libc::pwrite(fd, buffer, length, offset) }
+    }
+
     unsafe extern "C" fn pread(
         fd: c_int,
         buffer: *mut c_void,
@@ -105,7 +120,7 @@ mod system {
         // SAFETY: SQLite passes a buffer of this length, and `errno` belongs to this thread.
         unsafe {
             let Some(left) = READS_LEFT.get() else {
-                return libc::pread(fd, buffer, length, offset);
+                return storage_meter::read(|| libc::pread(fd, buffer, length, offset));
             };
             READS_LEFT.set(Some(left.saturating_sub(1)));
             let read = if left > 0 { read_cached(fd, buffer, length, offset) } else { -1 };

@@ -14,7 +14,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind};
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use quorate_core::engine::Fault;
@@ -25,6 +24,7 @@ use crate::sqlite::checksum::wal_mark::WalMark;
 use crate::sqlite::errors::fault;
 use crate::sqlite::fault_path;
 use crate::sqlite::ffi::file;
+use crate::storage_meter::MeteredFile as _;
 
 const HEADER_BYTES: usize = 32;
 /// The size of the header that precedes each page.
@@ -127,7 +127,7 @@ fn is_marked_wal(file: &File, mark: WalMark) -> std::io::Result<bool> {
 
 /// Fills `into`, or returns false if the file ends first.
 fn read_fully(file: &File, into: &mut [u8], offset: u64) -> std::io::Result<bool> {
-    match file.read_exact_at(into, offset) {
+    match file.read_metered(into, offset) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
         read => read.map(|()| true),
     }
@@ -153,8 +153,8 @@ fn rewrite_in_place(file: &File, bytes: u64) -> std::io::Result<()> {
     while offset < bytes {
         let rest = usize::try_from(bytes - offset).unwrap_or(CHUNK_BYTES);
         let chunk = &mut chunk[..rest.min(CHUNK_BYTES)];
-        file.read_exact_at(chunk, offset)?;
-        file.write_all_at(chunk, offset)?;
+        file.read_metered(chunk, offset)?;
+        file.write_metered(chunk, offset)?;
         offset += chunk.len() as u64;
     }
     Ok(())

@@ -5,8 +5,9 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+
+use crate::storage_meter::MeteredFile as _;
 
 /// The capacity that the in-memory part keeps after a large row has passed through it.
 const TAIL_CAPACITY_MAX: usize = 1024 * 1024;
@@ -43,7 +44,7 @@ impl Spool {
             // The whole error may contain the path, and reaches a client.
             none => none.insert(tempfile::tempfile_in(dir).map_err(|error| error.kind())?),
         };
-        file.write_all_at(&self.tail, self.spilled)?;
+        file.write_metered(&self.tail, self.spilled)?;
         self.spilled += self.tail.len() as u64;
         self.tail.clear();
         self.tail.shrink_to(TAIL_CAPACITY_MAX);
@@ -67,7 +68,7 @@ impl Spool {
         let in_file = end.min(self.spilled).saturating_sub(offset);
         let mut out = vec![0; usize::try_from(in_file).unwrap_or(bytes)];
         if let Some(file) = &self.file {
-            file.read_exact_at(&mut out, offset)?;
+            file.read_metered(&mut out, offset)?;
         }
         out.extend_from_slice(&self.tail[self.tail_offset(offset.min(end))..self.tail_offset(end)]);
         Ok(out)

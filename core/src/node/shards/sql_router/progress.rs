@@ -48,6 +48,7 @@ impl SqlRouter {
     fn relay_progress(&mut self, cx: &mut Context, id: RequestId, location: SqlLocation) -> bool {
         let pending = self.pending.get_mut(&id);
         let Some(pending) = pending.filter(|p| p.location == Some(location)) else { return false };
+        pending.progressed = cx.now;
         self.waiting.remove(&(pending.deadline, id));
         pending.deadline = pending.deadline.max(cx.now + PROGRESS_GRACE + REPLY_MARGIN);
         self.waiting.insert((pending.deadline, id));

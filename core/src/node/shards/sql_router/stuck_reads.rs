@@ -1,0 +1,61 @@
+//! Takes reads away from a server whose storage hangs.
+//!
+//! A thread that waits for a disk cannot be interrupted, so its read is run a second time on another
+//! copy. That needs the verdict that this server is impaired: if all are slow, it would only add work.
+
+use std::time::Duration;
+
+use super::{PendingSql, SqlContext, SqlLocation, SqlRequester, SqlRouter, is_online};
+use crate::ids::NodeId;
+use crate::marks::sometimes;
+use crate::node::context::Context;
+use crate::shard::RequestId;
+use crate::sql::RequestError;
+
+/// A read that is working reports its progress more often than this.
+const STUCK_AFTER: Duration = Duration::from_millis(1_250);
+
+impl SqlRouter {
+    /// Redirects the local reads that make no progress. Call while this server is impaired.
+    pub(crate) fn redirect_stuck_reads(&mut self, cx: &mut SqlContext) {
+        let stuck = self.pending.iter().filter(|(_, it)| {
+            it.location == Some(SqlLocation::Local)
+                && it.termination.is_none()
+                && cx.now.since(it.progressed) >= STUCK_AFTER
+        });
+        let moves = stuck.filter_map(|(id, it)| Some((*id, it.requester, it.other_copy(cx)?)));
+        for (id, requester, target) in Vec::from_iter(moves) {
+            sometimes!(StuckReadRedirected);
+            match requester {
+                SqlRequester::Peer { .. } => {
+                    self.fail(cx, id, RequestError::NotOwner { owner: Some(target) })
+                }
+                _ => self.restart_at(cx, id, target),
+            }
+        }
+    }
+
+    /// Dispatches a request under a new id, because the local copy may yet answer the old one.
+    fn restart_at(&mut self, cx: &mut SqlContext, old: RequestId, target: NodeId) {
+        let Some(pending) = self.pending.remove(&old) else { return };
+        self.last_id += 1;
+        let id = RequestId(self.last_id);
+        self.waiting.remove(&(pending.deadline, old));
+        self.waiting.insert((pending.deadline, id));
+        self.pending.insert(id, PendingSql { location: None, owner_hint: Some(target), ..pending });
+        self.dispatch(cx, id);
+    }
+}
+
+impl PendingSql {
+    /// A healthy server that can run this request, if it is a read that needs no open snapshot.
+    fn other_copy(&self, cx: &Context) -> Option<NodeId> {
+        let (level, shard) = (self.op.consistency()?, cx.listed_shard(self.log)?);
+        let copies = shard.servers().map(|(node, _)| node).filter(|_| level.can_use_any_copy());
+        cx.shards.leader(self.log).into_iter().chain(copies).find(|node| {
+            is_online(shard, *node)
+                && cx.links.is_answering(*node)
+                && cx.impairment(*node).is_none()
+        })
+    }
+}
