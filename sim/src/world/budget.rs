@@ -289,13 +289,15 @@ impl World {
         let written = self.directories().filter_map(|directory| directory.written(log));
         let pending = written.filter(|log| log.last_index() >= commit);
         let pending = pending.filter_map(|log| Some(&**log.membership()?));
-        let mut all = pending.chain(committed.or(initial.map(|initial| &initial.first)));
-        all.all(|Membership { incoming, outgoing, .. }| {
-            outgoing
-                .iter()
-                .chain([incoming])
-                .all(|voters| is_quorum(voters, |node| integrity(*node, log)))
-        })
+        let all = pending.chain(committed.or(initial.map(|initial| &initial.first)));
+        // A server that has stored an announcement may have acknowledged it. The leader cannot know that
+        // the server has failed since, and goes ahead.
+        let failing = self.directories().filter(|it| integrity(it.node, log) == Integrity::Lost);
+        let logs = failing.filter_map(|it| it.written(log));
+        let acknowledged = logs.filter_map(|log| log.membership()?.announced.as_ref());
+        all.flat_map(|Membership { incoming, outgoing, .. }| outgoing.iter().chain([incoming]))
+            .chain(acknowledged)
+            .all(|voters| is_quorum(voters, |node| integrity(*node, log)))
     }
 }
 
