@@ -95,8 +95,8 @@ impl ShardCheck<'_> {
             owner.and_then(|_| self.ownership()).into_iter().for_each(&mut add);
         } else if let Some(cause) = self.unserved() {
             add(cause);
-            // That cause is not shared, and a server that has missed the move relies on this copy.
-            if self.local().is_some() && !shard.shard.copies.contains_key(&self.node.id()) {
+            // That cause is not shared, and the servers outside the log leave the report to any working copy.
+            if self.has_working_copy(self.node.id()) {
                 self.ownership().into_iter().for_each(&mut add);
             }
         } else {

@@ -360,3 +360,19 @@ fn conditions_of_a_removed_owner_are_believed() {
     world.wait(SECOND, |w| !w.config(2).servers.contains_key(&removed));
     assert!(codes(&world, 2).contains(&"writes_waiting"), "{:?}", codes(&world, 2));
 }
+
+#[test]
+fn new_learner_reports_the_loss_of_the_only_voter_to_a_server_outside_the_log() {
+    let mut world = healthy(5, &places(&["n1"]));
+    let log = log(&world, 0, "demo");
+    send_configure(&mut world, 0, places(&["n1", "n2"]), BTreeMap::new());
+    world.wait(SECOND, |w| w.node(2).shard(log).is_some());
+    // The owner cannot have the new copy recorded as online.
+    world.run(STEP * 3);
+    world.cut(0, 1);
+    world.wait(SECOND * 5, |w| w.shard(2, log).applied() > Index(1));
+    [0, 1, 4].into_iter().for_each(|at| world.kill(at));
+    world.run(SECOND * 5);
+    assert!(codes(&world, 2).contains(&"shard_unserved"), "{:?}", codes(&world, 2));
+    await_condition(&mut world, 3, "shard_no_quorum");
+}
