@@ -468,12 +468,13 @@ impl<'a> Placer<'a> {
         let (counted, wanted) = (self.counted(shard), shard.wanted_copies()?);
         let ready = targets.with(|left| left.bytes >= bytes && left.arrivals > 0);
         if counted.len() < wanted {
-            // The former voters stay until a new zone has a complete copy. So do those that have lost their
-            // placement, if their successor is lost before it has taken over.
+            // Until a move has ended, the former voters may have a quorum without the masters, whether
+            // they have lost their placement or only lie outside the new zone.
             let is_online = |node: &NodeId| placement::is_online(self.config, *node);
+            let is_outside = |it| shard.database.role_of(it) != shard.database.configured_role(it);
+            let mut complete = shard.servers().filter(|(node, _)| shard.is_complete_on(*node));
             let may_have_quorum = shard.shard.outgoing.iter().any(is_online)
-                || shard.vote_margin() >= 0
-                    && shard.servers().any(|(node, _)| shard.is_complete_on(node));
+                || complete.any(|(_, server)| shard.vote_margin() >= 0 || is_outside(server));
             // If copy after copy stalls, the shard is at fault, and would spread to every server.
             let stalled = shard.servers().filter(|(node, _)| self.is_stalled(shard, *node));
             if !may_have_quorum || stalled.count() > wanted {

@@ -402,3 +402,14 @@ fn only_small_copies_make_up_for_skipped_passes() {
         assert_eq!(plan_placement(&config, &prospects, &|_| bytes, 2).len(), added);
     }
 }
+
+#[test]
+fn shard_gets_copies_in_its_new_zone_although_its_only_one_there_is_away() {
+    let config = after(&zoned("ab"), &create(&with_copies(2)));
+    let config = grown(&after(&config, &log_initialized(&config, MAIN, &[1, 2])), "aa");
+    let mut rules = local(Some(3));
+    rules.settings.zone = Some("a".to_owned());
+    let away = crate::control::coordinator::mark_away(node(1));
+    let config = after(&after(&config, &configure(&rules)), &away);
+    assert_eq!(loads(&settled(&config, &[1]).0)[2..], [1, 1]);
+}
