@@ -166,9 +166,9 @@ impl Cluster {
         self.health.suspicion(node)
     }
 
-    /// Records for the health rule that this node has taken a shard over from a silent `owner`.
-    pub fn note_silent_owner(&mut self, owner: NodeId) {
-        self.health.on_replaced(self.now, owner);
+    /// Records for the health rule that `successor` has taken a shard over from a silent `owner`.
+    pub fn note_silent_owner(&mut self, owner: NodeId, successor: NodeId) {
+        self.health.on_replaced(view!(self), owner, successor);
     }
 
     /// Whether a peer has applied a later configuration than this node.

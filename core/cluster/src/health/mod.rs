@@ -79,11 +79,11 @@ impl Health {
         self.round_trips.values_mut().for_each(|it| it.discount_pause(now));
     }
 
-    /// Records that this node has taken a shard over because its `owner` was silent.
-    pub(crate) fn on_replaced(&mut self, now: Time, owner: NodeId) {
-        self.replaced.insert(owner);
+    /// Records that `successor` has taken a shard over because its `owner` was silent.
+    pub(crate) fn on_replaced(&mut self, cx: &View, owner: NodeId, successor: NodeId) {
+        self.replaced.extend((successor == cx.id()).then_some(owner));
         // The shard could otherwise be handed back before this interval ends.
-        self.scores.entry(owner).and_modify(|score| score.on_replaced(now, false));
+        self.scores.entry(owner).and_modify(|score| score.on_replaced(cx.now, false));
     }
 
     /// Notices if the server behind `link` has restarted, or has announced its shutdown.

@@ -400,7 +400,7 @@ impl ShardHost {
         });
     }
 
-    /// Why this node has taken a shard over from `before`.
+    /// Why `before` has lost a shard, as far as this node can tell.
     fn takeover_reason(&self, cluster: &Cluster, log: LogId, before: NodeId) -> TakeoverReason {
         let cx = cluster.view();
         // The election timeout began with its last heartbeat, which other packets may have followed.
@@ -493,13 +493,15 @@ impl ShardHost {
                 self.shards.schedule_leader_tasks(self.now);
             }
             if let Some(((node, term), before)) = new_owner {
-                let before = before.filter(|before| node == self.id && *before != node);
+                let before = before.filter(|before| *before != node && *before != self.id);
                 let takeover =
                     before.map(|before| (before, self.takeover_reason(cluster, log, before)));
+                // The followers take note too, because the shard may be passed on to one of them at once.
                 if let Some((before, TakeoverReason::Silent)) = takeover {
-                    cluster.note_silent_owner(before);
+                    cluster.note_silent_owner(before, node);
                     self.refresh_policies(cluster, &[log]);
                 }
+                let takeover = takeover.filter(|_| node == self.id);
                 self.out.push_back(Output::Event(Event::Owner { log, node, term, takeover }));
             }
             if let Some(servers) = short_of_space {
