@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::NodeId;
 use quorate_core::configuration::{Configuration, PlacementEntry, Role, ShardRef};
 use quorate_core::raft::{Membership, Payload};
+use quorate_core::{NodeId, Term};
 
 use super::Ledger;
 use super::copies::masters;
@@ -87,13 +87,15 @@ pub(super) fn check_voter_count(
 pub(crate) fn check_acknowledged(
     disks: &Disks,
     ledger: &Ledger,
-    leader: NodeId,
+    (leader, leader_term): (NodeId, Term),
     membership: &Membership,
 ) -> CheckResult {
     let (Some(old), new) = (&membership.outgoing, &membership.incoming) else { return Ok(()) };
     let announcement = ledger.entries.iter().rev().find(|((index, term), written)| {
         matches!(&written.entry.payload, Payload::Membership(it) if it.announced.as_ref() == Some(new))
             && ledger.committed_term(*index) == Some(*term)
+            // The successor of a deposed leader may have announced the same change again.
+            && *term <= leader_term
     });
     let tie_breaker =
         new.tie_breaker.filter(|it| old.tie_breaker != Some(*it) && new.voters.len() % 2 == 0);

@@ -632,7 +632,7 @@ impl World {
                     })?;
                     let proposed = self.disks.get(dir).written(log).and_then(|it| it.membership());
                     if let Some((ledger, membership)) = ledger.zip(proposed) {
-                        votes::check_acknowledged(&self.disks, ledger, node, membership)?;
+                        votes::check_acknowledged(&self.disks, ledger, (node, term), membership)?;
                     }
                 }
                 DeferredCheck::LogDropped(log) => {
