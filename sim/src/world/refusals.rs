@@ -209,7 +209,8 @@ impl World {
                     committed.is_some_and(|(c, listed)| c.shard_of(listed.shard.log).is_none())
                 })
             }
-            // Without a coordinator, a server that should hold the shard cannot learn of it.
+            // Without a coordinator, a server that should hold the shard cannot learn of it, and the start of
+            // a new shard cannot be recorded.
             Cause::NoQuorum { details } => {
                 let config = self.node(host).and_then(quorate_core::Node::configuration);
                 let listed = config.and_then(|c| c.shard(&shard.database, &shard.shard));
@@ -219,7 +220,11 @@ impl World {
                             && other.configuration().is_some_and(|c| c.last_log < listed.shard.log)
                     })
                 };
-                all_cut_off(&details.missing) && self.running().any(|(_, node)| is_unaware(node))
+                let committed = listed
+                    .and_then(|it| self.checks.config(it.config.cluster)?.shard_of(it.shard.log));
+                all_cut_off(&details.missing)
+                    && (committed.is_some_and(|it| it.awaits_start())
+                        || self.running().any(|(_, node)| is_unaware(node)))
             }
             // It cannot forward the write.
             Cause::ServerUnreachable { .. } => self.node(host).is_some_and(|node| {
