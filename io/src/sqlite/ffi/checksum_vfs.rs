@@ -321,13 +321,13 @@ unsafe fn handle_event(table: &ChecksumTable, op: c_int, event: Event) -> c_int 
     let page = || unsafe { std::slice::from_raw_parts_mut(data, page_bytes as usize) };
     let to_code =
         |saved: io::Result<()>| saved.map_or(ffi::SQLITE_IOERR_FSYNC, |()| ffi::SQLITE_OK);
+    if matches!(op, VERIFY | VERIFY_VERSION) {
+        _ = PAGE_OBSERVER.try_with(|it| it.borrow_mut().as_mut().map(|on_page| on_page()));
+    }
     let mut is_valid = true;
     match op {
         SEAL => is_valid = checksum::seal(number, page()),
-        VERIFY => {
-            _ = PAGE_OBSERVER.try_with(|it| it.borrow_mut().as_mut().map(|on_page| on_page()));
-            is_valid = checksum::is_intact(number, page());
-        }
+        VERIFY => is_valid = checksum::is_intact(number, page()),
         VERIFY_VERSION if frame > 0 => is_valid = table.matches_frame(frame, number, page()),
         VERIFY_VERSION if !table.is_in_memory(number) && cached_reads::refuse_read() => {
             return ffi::SQLITE_IOERR_READ;
