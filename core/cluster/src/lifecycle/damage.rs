@@ -2,8 +2,8 @@
 //!
 //! A damaged node abstains in every log. Each leader that meets it *vouches* for its log when a
 //! quorum has answered a heartbeat that was sent afterwards, and its own copy has everything that
-//! was committed by then. The coordinator also names all shards. With a voucher for each, the node
-//! stops, and its driver archives the directory and joins again under a new identity.
+//! was committed by then. The coordinator names the shards that have started. With a voucher for each,
+//! the node stops, and its driver archives the directory and joins again under a new identity.
 //!
 //! Those quorums contain neither the node nor any that abstained before it. So however many nodes
 //! are damaged, the last one keeps its data unless every log has a quorum without all of them.
@@ -62,7 +62,10 @@ impl Evidence {
             commit.is_some_and(|commit| raft.applied() >= commit)
         });
         let config = cx.cluster_config.filter(|_| coordinates);
-        let required = config.map(|config| config.shards().map(|shard| shard.shard.log).collect());
+        // A shard that awaits its start has no writes, and may be waiting for the peer's replacement.
+        let required = config.map(|config| {
+            config.shards().filter(|it| !it.awaits_start()).map(|shard| shard.shard.log).collect()
+        });
         self.voucher = Voucher { held, required };
     }
 }

@@ -43,6 +43,22 @@ fn damaged_node_rejoins_once_the_others_have_a_quorum() {
 }
 
 #[test]
+fn damaged_node_rejoins_although_a_new_shard_is_placed_only_on_it() {
+    let (mut world, log) = with_rows(20, 2);
+    corrupt_log(&mut world, 2, log, 5);
+    let rules = DatabaseRules { settings: places(&["n2"]), shards: BTreeMap::new() };
+    assert_matches!(create_database(&mut world, 0, "solo", 8, rules), CommandReply::Done { .. });
+    world.start(2);
+    world.wait(SECOND * 10, |w| has_rejoined(w, 2));
+    world[2].archive_directory(Recovered::fresh(NodeId(77)));
+    world.start(2);
+    world.converge(SECOND * 30, &[0, 1, 2]);
+    world.run(SECOND * 2);
+    let table = send_write(&mut world, 0, "solo", MAIN, TABLE, 0);
+    assert_done(&await_reply(&mut world, 0, table));
+}
+
+#[test]
 fn two_damaged_nodes_keep_their_data_and_name_the_intact_one() {
     let (mut world, log) = online_with_rows(&Settings::default());
     // The leaders still count both as active when they return.
