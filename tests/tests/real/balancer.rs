@@ -169,6 +169,10 @@ fn drivers_at_surviving_nodes_see_no_error_while_owners_are_killed() {
         owner.kill();
         await_writes_at(false);
         owner.start();
+        // A server that keeps crashing gets no shard back, until it is restarted gracefully.
+        lab.await_cluster(survivors.iter().chain([&*owner]));
+        assert_eq!(owner.stop(), 0);
+        owner.start();
     }
     drop(writers.child.stdin.take());
     let report: Value =
