@@ -8,6 +8,7 @@ use crate::ids::{Index, LogId, NodeId};
 use crate::node::Output;
 use crate::node::context::Context;
 use crate::raft::Snapshot;
+use crate::shard::Shard;
 use crate::time::Time;
 use crate::transfer::{CopyMessage, CopyRefusal, CopyResult, DonorAction, SnapshotDonor};
 
@@ -16,6 +17,12 @@ use crate::transfer::{CopyMessage, CopyRefusal, CopyResult, DonorAction, Snapsho
 pub(crate) struct Exports {
     outgoing: BTreeMap<u64, (LogId, SnapshotDonor)>,
     last_export: u64,
+}
+
+/// The local shard, unless a recovery has frozen it. Its copy may then hold entries that were committed by
+/// force, which a server that still follows this log must not receive.
+fn donor_of<'a>(cx: &'a Context, log: LogId) -> Option<&'a Shard> {
+    cx.shards.shard(log).filter(|local| !local.log().is_frozen())
 }
 
 impl Exports {
@@ -73,7 +80,7 @@ impl Exports {
 
     fn serve_copy(&mut self, cx: &mut Context, log: LogId, to: (NodeId, u64), at_least: Index) {
         let now = cx.now;
-        let local = cx.shards.shard(log);
+        let local = donor_of(cx, log);
         let Some((local, position)) = local.and_then(|s| Some((s, s.servable_index()?))) else {
             refuse_copy(cx, log, to, CopyRefusal::NoCopy);
             return;
@@ -172,7 +179,7 @@ impl Exports {
                 }
             }
             CopyResult::Exported { export, at, bytes } => {
-                let base = cx.shards.shard(log).and_then(|local| local.snapshot_at(at));
+                let base = donor_of(cx, log).and_then(|local| local.snapshot_at(at));
                 if let Some((_, donor)) = self.outgoing.get_mut(&export) {
                     // An uploaded file has no log position yet.
                     let base = if donor.is_upload() { Some(Snapshot::default()) } else { base };

@@ -404,3 +404,15 @@ fn simultaneous_recoveries_do_not_split_the_survivors() {
     run_recovery(&mut world, 4);
     assert_serves(&mut world, "demo", &[3, 4], &rows(0..4));
 }
+
+#[test]
+fn copy_with_forced_commits_is_not_donated() {
+    let (mut world, old) = with_unequal_survivors(7, 3);
+    world[3].file_latency = SECOND * 3;
+    begin_recovery(&mut world, 3);
+    world.wait(SECOND * 2, |w| keys(w, 3, old) == rows(0..4));
+    let message = crate::transfer::CopyMessage::Request { transfer: 1, at_least: Index(1) };
+    let packet = Packet::Copy { cluster: world.config(3).cluster, log: old, message };
+    world.receive(3, 4, &packet);
+    assert!(!world.node(3).host.copies.exports.is_donor_for(old));
+}
