@@ -210,7 +210,7 @@ impl Health {
     /// answers.
     pub(crate) fn should_be_avoided(&self, cx: &View) -> bool {
         let is_cut_off =
-            self.round_trips.len() > 1 && self.round_trips.values().all(RoundTrips::is_overdue);
+            self.round_trips.len() > 1 && self.round_trips.values().all(RoundTrips::is_silent);
         let is_only_told =
             self.impairment(cx, cx.id()).is_some() && cx.impairment(cx.id()).is_none();
         is_cut_off || is_only_told || self.fitness(cx, cx.id()) == Fitness::Slow

@@ -73,6 +73,11 @@ impl RoundTrips {
         self.is_overdue
     }
 
+    /// Whether an answer is overdue, or this process has never had a link to the peer.
+    pub(super) fn is_silent(&self) -> bool {
+        self.is_overdue || self.incarnation == 0
+    }
+
     pub(super) fn latest_ms(&self) -> Option<u32> {
         self.latest.map(millis)
     }

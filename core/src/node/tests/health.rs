@@ -568,3 +568,14 @@ fn hung_read_impairs_its_server_and_runs_on_another_copy() {
         reads.iter().for_each(|(at, id)| assert_done(&world[*at].sql_replies[id]));
     }
 }
+
+#[test]
+fn server_that_restarts_behind_a_partition_sends_its_clients_away() {
+    let (mut world, ..) = settled();
+    let is_avoided = |w: &World| w.node(0).layout().unwrap().is_sender_impaired;
+    world.partition(&[0], &[1, 2]);
+    world.restart(0);
+    world.wait(SECOND / 10, is_avoided);
+    world.heal();
+    world.wait(SECOND * 10, |w| !is_avoided(w));
+}
