@@ -160,6 +160,13 @@ impl Cluster {
         self.health.should_be_avoided(view!(self))
     }
 
+    /// The longest current wait for a write to the log or for a read from any file.
+    #[must_use]
+    pub fn storage_wait(&self, now: crate::time::Time) -> std::time::Duration {
+        let write = self.persist.waiting_since().map(|since| now.since(since));
+        write.unwrap_or_default().max(self.health.read_wait())
+    }
+
     /// Why this node takes `node` to be slow, even before there is a verdict.
     #[must_use]
     pub fn suspicion(&self, node: NodeId) -> Option<Ailment> {

@@ -107,6 +107,10 @@ impl Gauges {
         }
     }
 
+    pub(super) fn read_wait(&self) -> Duration {
+        self.usage.map_or(Duration::ZERO, |(_, usage)| usage.read_wait)
+    }
+
     /// Ends the interval. `log` is when the oldest pending write to the log was issued.
     pub(super) fn sample(&mut self, now: Time, log: Option<Time>, engines: Stall) -> OwnDelays {
         let elapsed = now.since(std::mem::replace(&mut self.began, now));
@@ -118,7 +122,7 @@ impl Gauges {
         let log = self.log_write.or(log.map(|issued| self.waited(now, issued)));
         let pending_probe = self.is_probing.then(|| self.waited(now, self.last_probe));
         let disk = log.max(self.probe.take()).max(pending_probe).unwrap_or_default();
-        let read = self.usage.map_or(Duration::ZERO, |(_, usage)| usage.read_wait);
+        let read = self.read_wait();
         let disk = disk.max(read);
         let unexplained = match now < self.disk_busy_until {
             true => read.saturating_sub(READ_WAIT_EXPLAINED_MAX),

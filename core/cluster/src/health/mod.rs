@@ -73,6 +73,11 @@ impl Health {
         &mut self.gauges
     }
 
+    /// The latest [`Usage::read_wait`].
+    pub(crate) fn read_wait(&self) -> Duration {
+        self.gauges.read_wait()
+    }
+
     /// Keeps a pause of this process from counting as a delay of anything else.
     pub(crate) fn discount_pause(&mut self, now: Time, pause: Duration) {
         self.gauges.discount_pause(now, pause);

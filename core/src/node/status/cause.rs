@@ -99,7 +99,7 @@ causes! {
     /// `probation_s` seconds. It keeps the shards of which it `is_static_owner`.
     ServerUnhealthy { ailment: Ailment, probation_s: u64, is_static_owner: bool }
         => Kind::new(Warning, "server_unhealthy", "UNHEALTHY").blocking(&[Readiness]).unshared();
-    /// Server: a write to its log has not become durable within `seconds`.
+    /// Server: a read, or a write to its log, has not finished within `seconds`.
     DiskSlow { seconds: u64 }
         => Kind::new(Warning, "disk_slow", "SLOW DISK");
     /// Server: it has left entries from `owner` unacknowledged for `seconds`.

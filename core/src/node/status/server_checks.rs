@@ -21,8 +21,8 @@ impl Inspector<'_> {
     pub(super) fn check_servers(&self, found: &mut Vec<Condition>) {
         let mut own = Vec::new();
         own.extend(self.is_damaged(self.id()).then_some(Cause::LogDamaged));
-        let waited = self.cluster.persist().waiting_since().map(|since| self.now.since(since));
-        if let Some(waited) = waited.filter(|waited| self.is_long(*waited)) {
+        let waited = self.cluster.storage_wait(self.now);
+        if self.is_long(waited) {
             own.push(Cause::DiskSlow { seconds: waited.as_secs() });
         }
         self.check_membership(&mut own);

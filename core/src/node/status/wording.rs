@@ -189,7 +189,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             )
         }
         Cause::DiskSlow { seconds } => (
-            format!("{subject} has been waiting for {seconds} s for a write to its log"),
+            format!("{subject} has been waiting for {seconds} s for its disk"),
             format!("Check the disk of {subject}, or stop that server if the others have a quorum"),
         ),
         Cause::FollowerBehind { owner, entries, seconds } => (

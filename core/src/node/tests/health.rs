@@ -579,3 +579,14 @@ fn server_that_restarts_behind_a_partition_sends_its_clients_away() {
     world.heal();
     world.wait(SECOND * 10, |w| !is_avoided(w));
 }
+
+#[test]
+fn single_server_reports_a_hung_read() {
+    let (mut world, _) = demo(1);
+    for (read_wait, is_reported) in [(SECOND * 3, true), (Duration::ZERO, false)] {
+        let usage = crate::Usage { read_wait, ..Default::default() };
+        world.input(0, ClusterInput::Usage(usage).into());
+        let conditions = world.node(0).conditions();
+        assert_eq!(conditions.iter().any(|it| it.kind().code == "disk_slow"), is_reported);
+    }
+}
