@@ -408,3 +408,28 @@ fn an_abandoned_cluster_and_its_recovered_successor_merge_in_either_direction() 
         await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
     }
 }
+
+#[test]
+fn merge_does_not_wait_for_a_shard_that_cannot_start() {
+    let (mut world, _) = partitioned_clusters(&[2, 3]);
+    fill(&mut world, 0, "demo", 0..3);
+    let names = [4, JOINER].map(|at| world.status(at).name);
+    let settings = places(&[&names[0], &names[1]]);
+    world.kill(4);
+    world.run(SECOND);
+    create_database(
+        &mut world,
+        JOINER,
+        "solo",
+        8,
+        DatabaseRules { settings, ..Default::default() },
+    );
+    world.stop(JOINER);
+    world.start(JOINER);
+    world.run(SECOND * 12);
+    assert!(world.config(JOINER).shard("solo", MAIN).unwrap().awaits_start());
+    world.heal();
+    world.run(SECOND * 12);
+    assert_matches!(request_merge(&mut world, JOINER, 0), CommandReply::Done { .. });
+    assert_matches!(world.await_stop(SECOND * 14, JOINER), StopReason::Dissolved { .. });
+}

@@ -345,7 +345,9 @@ impl Conflicts {
         let step = if config.absorbed.get(&cluster) == Some(&Absorption::Done) {
             ConfigCommand::Readmit { cluster }
         } else if let Some(node) = config.servers.keys().copied().find(|node| *node != me) {
-            let missing = config.shards().find(|shard| is_missing(shard.shard.copies.get(&me)));
+            // A shard that awaits its start has no writes, and may be waiting for this very removal.
+            let mut started = config.shards().filter(|shard| !shard.awaits_start());
+            let missing = started.find(|shard| is_missing(shard.shard.copies.get(&me)));
             match (config.next_placement_on(me), missing) {
                 (Some(placement), _) => placement,
                 (None, None) => ConfigCommand::Remove { node, reason: RemoveReason::Left },
