@@ -208,7 +208,8 @@ impl ShardCheck<'_> {
             return self.refusal(local).or_else(|| self.long_wait(local));
         }
         let node = self.node;
-        let Some(raft) = node.replica_of(self.shard).or_else(|| self.lingering_voter()) else {
+        let Some(raft) = node.replica_of(self.shard).or_else(|| self.latest_former_replica())
+        else {
             return self.estimated_quorum_loss();
         };
         if raft.leader().is_some_and(|leader| node.cluster.is_reachable(leader)) {
@@ -234,13 +235,19 @@ impl ShardCheck<'_> {
         })
     }
 
-    /// The local replica if it has lost its placement but still votes. Had it been excluded without
-    /// learning of it, another copy would be ahead.
-    fn lingering_voter(&self) -> Option<&Raft> {
+    /// The local replica if it has lost its placement, but no reachable copy is ahead of it, so that it has
+    /// the latest membership. One that no longer votes hears from no owner, and can only tell that those
+    /// voters lack a quorum.
+    fn latest_former_replica(&self) -> Option<&Raft> {
         let (local, me) = (self.local()?, self.node.id());
         let is_behind = |node| self.report(node).is_some_and(|it| it.applied <= local.applied());
         let mut others = self.shard.holders().filter(|node| self.reachable.contains(node));
-        (local.log().membership().is_voter(me) && others.all(is_behind)).then(|| local.log())
+        let membership = local.log().membership();
+        let lacks_quorum = || {
+            local.applied() > Index::ZERO
+                && !Quorum::of(membership).is_met(|voter| self.node.can_vote(voter))
+        };
+        ((membership.is_voter(me) || lacks_quorum()) && others.all(is_behind)).then(|| local.log())
     }
 
     /// Describes those of the `voters` that cannot vote, and the way out.
