@@ -30,7 +30,7 @@ pub use self::table::{
     Definition, FeedRows, FeedRowsMut, FeedWriter, StoredRow, read_head, read_page,
 };
 pub use crate::configuration::FeedSettings;
-use crate::ids::ConfigVersion;
+use crate::ids::{ClusterId, ConfigVersion};
 use crate::sql::ShardId;
 pub use crate::sql::feed::*;
 
@@ -42,6 +42,8 @@ pub const TABLE: &str = "_quorate_changes";
 pub struct FeedOrder {
     /// The shard. A feed that was begun for another one, before an import or a recovery, ends.
     pub shard: ShardId,
+    /// The cluster that this one has replaced. A shard that kept its log then also keeps its feed.
+    pub predecessor: Option<ClusterId>,
     /// The configuration version that last changed the settings. An older order is ignored.
     pub version: ConfigVersion,
     /// `None` if the feed is off.

@@ -194,11 +194,16 @@ impl<R: FeedRowsMut> FeedWriter<R> {
     /// # Errors
     /// The engine fails.
     pub fn follow(mut self, order: &FeedOrder, at: Position) -> Result<Vec<Rows>, R::Error> {
-        let FeedOrder { shard, version, settings } = order.clone();
+        let FeedOrder { shard, predecessor, version, settings } = order.clone();
         let wanted = settings.map(|settings| Definition { shard, version, settings });
-        let current = Definition::read(&mut self.rows)?.filter(|it| it.shard == shard);
+        let former = predecessor.map(|cluster| ShardId { cluster, ..shard });
+        let current = Definition::read(&mut self.rows)?;
+        let current = current.filter(|it| it.shard == shard || Some(it.shard) == former);
         let has_pruned = match (current, wanted) {
-            (Some(current), _) if current.version > version => self.prune(&current, 0)?,
+            // A recovery may lose the last versions of the configuration, and then uses their numbers again.
+            (Some(current), _) if current.shard == shard && current.version > version => {
+                self.prune(&current, 0)?
+            }
             (Some(current), Some(wanted)) if current.settings.tables == wanted.settings.tables => {
                 if current != wanted {
                     self.rows.delete(DEFINITION_KEY..0)?;

@@ -25,7 +25,8 @@ fn with_feed(settings: FeedSettings) -> MemoryEngine {
     let create = Statement::new("CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
     commit(&mut copy, Work::new(vec![create]));
     let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
-    let order = FeedOrder { shard, version: ConfigVersion(1), settings: Some(settings) };
+    let order =
+        FeedOrder { shard, predecessor: None, version: ConfigVersion(1), settings: Some(settings) };
     commit(&mut copy, Work::following(Arc::new(order)));
     copy
 }
@@ -77,7 +78,7 @@ fn numbers_of_a_new_feed_exceed_those_of_the_feed_that_it_replaces() {
     let follow = |copy: &mut MemoryEngine, log| {
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(log) };
         let settings = Some(FeedSettings::default());
-        let order = FeedOrder { shard, version: ConfigVersion(1), settings };
+        let order = FeedOrder { shard, predecessor: None, version: ConfigVersion(1), settings };
         commit(copy, Work::following(Arc::new(order)));
     };
     let mut copy = with_feed(FeedSettings::default());
@@ -89,4 +90,25 @@ fn numbers_of_a_new_feed_exceed_those_of_the_feed_that_it_replaces() {
     assert!(head(&mut restored) > first + 1);
     follow(&mut copy, 2);
     assert!(head(&mut copy) > first + 1);
+}
+
+#[test]
+fn feed_outlasts_its_cluster_only_with_its_log() {
+    for (log, expected) in [(1, Ok(Some(1))), (2, Err(FeedError::OtherHistory))] {
+        let mut copy = with_feed(FeedSettings::default());
+        let mut cursor = Cursor::new(Start::Now);
+        let mut next = |copy: &mut MemoryEngine| {
+            (0..3).map(|_| read(&mut cursor, copy)).find(|it| *it != Ok(None)).unwrap()
+        };
+        assert_eq!(next(&mut copy), Ok(Some(0)));
+        let order = FeedOrder {
+            shard: ShardId { cluster: ClusterId(2), database: DatabaseId(1), log: LogId(log) },
+            predecessor: Some(ClusterId(1)),
+            version: ConfigVersion(1),
+            settings: Some(FeedSettings::default()),
+        };
+        commit(&mut copy, Work::following(Arc::new(order)));
+        insert(&mut copy, 1);
+        assert_eq!(next(&mut copy), expected);
+    }
 }

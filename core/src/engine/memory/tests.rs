@@ -146,7 +146,11 @@ fn feed_does_not_make_a_small_transaction_too_large() {
     let effect_bytes = write(&mut copy.clone(), 2, insert(1)).len();
     let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
     let (version, settings) = (ConfigVersion(1), Some(FeedSettings::default()));
-    write(&mut copy, 2, Work::following(FeedOrder { shard, version, settings }.into()));
+    write(
+        &mut copy,
+        2,
+        Work::following(FeedOrder { shard, predecessor: None, version, settings }.into()),
+    );
     let limits = SqlLimits { effect_bytes, ..SqlLimits::default() };
     let result = copy.execute(&[insert(1)], &limits).unwrap();
     assert!(result.outcomes[0].result.is_ok() && result.effects.len() > effect_bytes, "{result:?}");

@@ -46,7 +46,10 @@ impl PolicyInputs<'_> {
                 max_bytes: feed.max_bytes.min(quota_bytes.unwrap_or(u64::MAX)),
                 ..feed
             });
-            Arc::new(FeedOrder { shard: shard_id(shard), version, settings })
+            let predecessor = shard.config.predecessor.as_ref();
+            let predecessor =
+                predecessor.filter(|it| shard.shard.log <= it.last_log).map(|it| it.cluster);
+            Arc::new(FeedOrder { shard: shard_id(shard), predecessor, version, settings })
         });
         ShardPolicy {
             shard: Some(shard_id(shard)),

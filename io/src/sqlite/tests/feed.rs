@@ -20,7 +20,12 @@ const T: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 /// The owner's transaction for the settings of a configuration version.
 pub(super) fn order(version: u64, settings: Option<FeedSettings>) -> Work {
     let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
-    Work::following(Arc::new(FeedOrder { shard, version: ConfigVersion(version), settings }))
+    Work::following(Arc::new(FeedOrder {
+        shard,
+        predecessor: None,
+        version: ConfigVersion(version),
+        settings,
+    }))
 }
 
 /// The events that `copy` has after `cursor`.
