@@ -63,7 +63,7 @@ impl ShardRef<'_> {
     /// equal, and so start as online. `None` if no master is online.
     pub(super) fn started_empty(self) -> Option<Shard> {
         let masters = self.masters().map(|(id, _)| id);
-        let voters =
+        let mut voters =
             BTreeSet::from_iter(masters.filter(|id| placement::is_online(self.config, *id)));
         let status = |id: NodeId| match voters.contains(&id) {
             true => CopyStatus::Online,
@@ -72,6 +72,13 @@ impl ShardRef<'_> {
         let copies = self.servers().map(|(id, _)| (id, status(id))).collect();
         let shard = Shard { copies, revised: self.config.version.next(), ..self.shard.clone() };
         let tie_breaker = ShardRef { shard: &shard, ..self }.preferred_leader()?;
+        // Of two voters, the tie-breaker commits alone, so its loss would need a manual recovery even after
+        // a third master had returned. That master therefore votes from the start, as in an older shard.
+        if voters.len() == 2 && self.write_quorum().copies(3) <= 2 {
+            let third =
+                self.masters().find(|(id, it)| !voters.contains(id) && stays(self.config, it));
+            voters.extend(third.map(|(id, _)| id));
+        }
         let mut bootstrap = ShardBootstrap::new(voters, tie_breaker, shard.revised);
         bootstrap.empty_in = Some(self.config.cluster);
         Some(Shard { bootstrap: Some(bootstrap), ..shard })
@@ -94,16 +101,18 @@ impl ShardRef<'_> {
         let placed = ShardRef { shard: &shard, ..self };
         // Like any other shard, it waits for a master that is away rather than lower its write quorum.
         // It must not wait for the removal of a dynamic one, because that waits for this shard's quorum.
-        let stays = |server: &Server| {
-            server.status == ServerStatus::Online
-                || server.registration == Registration::Static
-                || self.config.defaults.auto_remove == AutoRemove::Never
-        };
-        let staying = placed.masters().filter(|(_, server)| stays(server));
+        let staying = placed.masters().filter(|(_, server)| stays(self.config, server));
         let voters_min = first.incoming.voters.len().min(staying.count());
         let restarted = placed.started_empty()?;
         (restarted.bootstrap.as_ref()?.pending_voters.len() >= voters_min).then_some(restarted)
     }
+}
+
+/// Whether `server` is online, or remains a member while it is away.
+fn stays(config: &Configuration, server: &Server) -> bool {
+    server.status == ServerStatus::Online
+        || server.registration == Registration::Static
+        || config.defaults.auto_remove == AutoRemove::Never
 }
 
 /// Applies [`ConfigCommand::RestartShards`](super::ConfigCommand::RestartShards).

@@ -339,3 +339,18 @@ fn former_voter_reports_the_loss_of_a_quorum_that_the_remaining_copy_cannot_know
     world.start(2);
     await_condition(&mut world, 2, "shard_no_quorum");
 }
+
+#[test]
+fn shard_that_is_created_while_a_server_is_away_survives_the_loss_of_either_other() {
+    for lost in [0, 1] {
+        let mut world = zoned("aaa", 3);
+        world.stop(2);
+        world.run(SECOND * 2);
+        let log = filled(&mut world, &Settings::default());
+        world.kill(lost);
+        world.start(2);
+        world.run(SECOND * 15);
+        assert_done(&write(&mut world, 2, insert(10)));
+        assert_eq!(keys(&world, owner(&world, log), log), rows(0..11));
+    }
+}
