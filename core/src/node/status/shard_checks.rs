@@ -219,6 +219,9 @@ impl ShardCheck<'_> {
         let can_vote = |voter| node.can_vote(voter) && !self.lacks_log(voter);
         let lost = raft.first_lost().filter(|_| quorum.is_met(can_vote));
         if quorum.is_met(can_vote) && lost.is_none() {
+            if let Some(voters) = self.missing_successors(&voters) {
+                return Some(Cause::ShardNoQuorum { voters });
+            }
             // An abstaining node would not hear from an owner.
             return (!raft.abstains()).then(|| Cause::ShardNoOwner {
                 seen_by: node.server_name(),
@@ -248,6 +251,21 @@ impl ShardCheck<'_> {
                 && !Quorum::of(membership).is_met(|voter| self.node.can_vote(voter))
         };
         ((membership.is_voter(me) || lacks_quorum()) && others.all(is_behind)).then(|| local.log())
+    }
+
+    /// A server gives up its copy only after it has lost its vote. If one of these `voters` has, they are
+    /// outdated, and the masters that have succeeded them are judged instead.
+    fn missing_successors(&self, voters: &BTreeSet<NodeId>) -> Option<MissingVoters> {
+        let has_left = |voter: &NodeId| {
+            !self.shard.shard.copies.contains_key(voter) && self.report(*voter).is_none()
+        };
+        voters.intersection(self.reachable).find(|voter| has_left(voter))?;
+        let masters = BTreeSet::from_iter(self.shard.masters().map(|(node, _)| node));
+        let is_majority = |is_up: &dyn Fn(NodeId) -> bool| {
+            masters.iter().filter(|node| is_up(**node)).count() * 2 > masters.len()
+        };
+        let can_vote = |node| self.node.can_vote(node);
+        (!is_majority(&can_vote)).then(|| self.missing_voters(&masters, &can_vote, is_majority))
     }
 
     /// Describes those of the `voters` that cannot vote, and the way out.

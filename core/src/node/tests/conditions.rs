@@ -376,3 +376,31 @@ fn new_learner_reports_the_loss_of_the_only_voter_to_a_server_outside_the_log() 
     assert!(codes(&world, 2).contains(&"shard_unserved"), "{:?}", codes(&world, 2));
     await_condition(&mut world, 3, "shard_no_quorum");
 }
+
+#[test]
+fn former_voter_reports_the_loss_of_a_quorum_that_the_remaining_copy_cannot_know() {
+    let mut world = healthy(5, &places(&["n1", "n2"]));
+    let (log, former) = (log(&world, 0, "demo"), world.id(1));
+    world.kill(2);
+    send_configure(&mut world, 0, places(&["n3"]), BTreeMap::new());
+    world.wait(SECOND * 5, |w| !w.shard(1, log).log().membership().is_voter(former));
+    world.kill(3);
+    send_configure(&mut world, 0, places(&["n2"]), BTreeMap::new());
+    world.start(2);
+    world.run(SECOND * 10);
+    assert!(codes(&world, 0).contains(&"shard_no_quorum"), "{:?}", codes(&world, 0));
+}
+
+#[test]
+fn copy_that_has_missed_a_move_names_the_lost_successors() {
+    let mut world = healthy(5, &places(&["n1", "n2", "n4"]));
+    let log = log(&world, 0, "demo");
+    world.kill(2);
+    send_configure(&mut world, 0, places(&["n4", "n2", "n3"]), BTreeMap::new());
+    world.wait(SECOND * 5, |w| w.node(1).shard(log).is_none());
+    [3, 4].into_iter().for_each(|at| world.kill(at));
+    world.start(2);
+    world.run(SECOND * 10);
+    let report = await_condition(&mut world, 2, "shard_no_quorum");
+    assert!(report.next_step.starts_with("Start n3, n4"), "{report:?}");
+}

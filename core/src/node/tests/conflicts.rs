@@ -425,6 +425,7 @@ fn merge_does_not_wait_for_a_shard_that_cannot_start() {
         DatabaseRules { settings, ..Default::default() },
     );
     world.stop(JOINER);
+    world.kill(JOINER);
     world.start(JOINER);
     world.run(SECOND * 12);
     assert!(world.config(JOINER).shard("solo", MAIN).unwrap().awaits_start());

@@ -413,6 +413,7 @@ fn copy_with_forced_commits_is_not_donated() {
     world.wait(SECOND * 2, |w| keys(w, 3, old) == rows(0..4));
     let message = crate::transfer::CopyMessage::Request { transfer: 1, at_least: Index(1) };
     let packet = Packet::Copy { cluster: world.config(3).cluster, log: old, message };
-    world.receive(3, 4, &packet);
+    let (link, bytes) = (world.link_between(3, 4).unwrap(), encode_packet(&packet).into());
+    world.input(3, ClusterInput::Packet { link, bytes }.into());
     assert!(!world.node(3).host.copies.exports.is_donor_for(old));
 }

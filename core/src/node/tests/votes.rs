@@ -329,18 +329,6 @@ fn zone_that_holds_a_quorum_is_reported() {
 }
 
 #[test]
-fn former_voter_reports_the_loss_of_a_quorum_that_the_remaining_copy_cannot_know() {
-    let mut world = healthy(5, &places(&["n1", "n2", "n4"]));
-    let (log, former) = (log(&world, 0, "demo"), world.id(1));
-    world.kill(2);
-    send_configure(&mut world, 0, places(&["n4", "n2", "n3"]), BTreeMap::new());
-    world.wait(SECOND * 5, |w| !w.shard(1, log).log().membership().is_voter(former));
-    [3, 4].into_iter().for_each(|at| world.kill(at));
-    world.start(2);
-    await_condition(&mut world, 2, "shard_no_quorum");
-}
-
-#[test]
 fn shard_that_is_created_while_a_server_is_away_survives_the_loss_of_either_other() {
     for lost in [0, 1] {
         let mut world = zoned("aaa", 3);
