@@ -424,8 +424,9 @@ fn merge_does_not_wait_for_a_shard_that_cannot_start() {
         8,
         DatabaseRules { settings, ..Default::default() },
     );
+    // A copy that is recorded as away cannot come online again without an owner.
     world.stop(JOINER);
-    world.kill(JOINER);
+    world.await_stop(SECOND * 30, JOINER);
     world.start(JOINER);
     world.run(SECOND * 12);
     assert!(world.config(JOINER).shard("solo", MAIN).unwrap().awaits_start());

@@ -372,7 +372,8 @@ impl Conflicts {
                 }
             }
         } else {
-            return Ok(is_sole_member(view!(cx), cx.replicas, config));
+            let have_started = config.shards().all(|it| !it.awaits_start());
+            return Ok(have_started && is_sole_member(view!(cx), cx.replicas, config));
         };
         self.propose_step(cx, config, &step)?;
         Ok(false)
