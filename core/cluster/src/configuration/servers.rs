@@ -250,7 +250,8 @@ fn check_master_remains(config: &Configuration, node: NodeId) -> Result<(), Reje
 
 impl Configuration {
     /// Whether a dynamic server may be removed automatically: another master remains, and each of
-    /// its shards has a complete copy elsewhere.
+    /// its shards has a complete copy elsewhere. A copy that a move has dropped may still be the only one
+    /// with the latest writes, so its server stays until the move has ended.
     #[must_use]
     pub fn is_auto_removable(&self, node: NodeId) -> bool {
         self.is_auto_removable_with(node, |_| true)
@@ -264,6 +265,7 @@ impl Configuration {
     ) -> bool {
         check_master_remains(self, node).is_ok()
             && check_complete_copy_remains(self, node, is_up).is_ok()
+            && !self.shards().any(|it| it.shard.outgoing.contains(&node))
     }
 
     /// Rejects an operator command that would remove the only server known to hold a shard's data,

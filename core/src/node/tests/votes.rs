@@ -342,3 +342,20 @@ fn shard_that_is_created_while_a_server_is_away_survives_the_loss_of_either_othe
         assert_eq!(keys(&world, owner(&world, log), log), rows(0..11));
     }
 }
+
+#[test]
+fn dynamic_server_is_not_removed_while_its_vote_has_yet_to_move() {
+    let mut world = cluster(5, &dynamic());
+    let log = filled(&mut world, &places(&["n1"]));
+    let former = world.id(1);
+    world.kill(2);
+    send_configure(&mut world, 0, places(&["n2"]), BTreeMap::new());
+    world.run(SECOND);
+    insert_keys(&mut world, 1, 10..11);
+    world.kill(1);
+    world.start(2);
+    world.run(SECOND * 10);
+    assert!(world.config(0).servers.contains_key(&former));
+    world.start(1);
+    world.wait(SECOND * 20, |w| w.leads(2, log) && keys(w, 2, log) == rows(0..11));
+}
