@@ -186,7 +186,10 @@ fn reconciled(
     let same_copies = shard.copies.keys().eq(placed.iter());
     let mut shard = Shard { placements, ..shard.clone() };
     if !same_copies {
-        shard.copies.retain(|node, _| placed.contains(node));
+        // Whoever takes a copy from a server, the operator or the placer, begins a move.
+        let dropped = shard.copies.extract_if(.., |node, _| !placed.contains(node));
+        shard.outgoing.extend(dropped.map(|(node, _)| node).filter(|node| servers.contains(node)));
+        shard.is_moving |= !shard.outgoing.is_empty();
         for node in placed {
             shard.copies.entry(node).or_insert(CopyStatus::NotAvailable);
         }

@@ -156,7 +156,6 @@ pub(super) fn apply_steps(config: &mut Configuration, steps: &[PlacementStep]) -
             }
             StepKind::Drop if shard.is_dispensable(node) => {
                 changed.placements.retain(|place| *place != PlacementEntry::Joined(node));
-                changed.outgoing.insert(node);
             }
             StepKind::Add | StepKind::Drop => continue,
         }
@@ -221,13 +220,16 @@ impl ShardRef<'_> {
     }
 
     /// Whether a move has ended once the log has committed `membership`: the masters are the voters, and
-    /// a copy has been dropped or none has to be.
+    /// a copy has been dropped or none has to be. Where the operator places the copies, it is enough that no
+    /// other server votes.
     #[must_use]
     pub fn ends_move(self, membership: &Membership) -> bool {
+        let masters = self.masters().map(|(node, _)| node).collect();
+        let voters = &membership.incoming.voters;
         self.shard.is_moving
             && !(self.shard.outgoing.is_empty() && self.has_surplus())
             && !membership.is_joint()
-            && membership.incoming.voters == self.masters().map(|(node, _)| node).collect()
+            && (*voters == masters || self.wanted_copies().is_none() && voters.is_subset(&masters))
     }
 
     /// Whether a copy is left to drop.
