@@ -283,8 +283,11 @@ impl Configuration {
                 let alone = |shard: &ShardRef<'_>| {
                     shard.shard.copies.contains_key(node) && shard.holders().all(|id| id == *node)
                 };
+                // A shard that awaits its start has no data, and any other first voter can start it again.
                 let can_restart = |shard: &ShardRef<'_>| {
-                    shard.masters().any(|(id, _)| id != *node && can_restart_on(*shard, id))
+                    let mut others = shard.masters().filter(|(id, _)| id != node);
+                    shard.awaits_start()
+                        && others.any(|(id, _)| shard.shard.first_entry(id).is_some())
                 };
                 self.shards()
                     .find(|it| alone(it) && !can_restart(it))
@@ -299,11 +302,6 @@ impl Configuration {
     }
 }
 
-/// A shard that awaits its start has no data, and any of its first voters can start it again.
-fn can_restart_on(shard: ShardRef<'_>, node: NodeId) -> bool {
-    shard.awaits_start() && shard.shard.first_entry(node).is_some()
-}
-
 /// Rejects automatically removing a server that may hold the only complete copy of a shard. Once
 /// removed, it could return only as a new server without data, so it is recorded as away instead.
 fn check_complete_copy_remains(
@@ -313,9 +311,7 @@ fn check_complete_copy_remains(
 ) -> Result<(), Rejection> {
     for shard in config.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
         let mut others = shard.shard.copies.iter().filter(|(id, _)| **id != node);
-        if !others
-            .any(|(id, status)| (status.is_complete() || can_restart_on(shard, *id)) && is_up(*id))
-        {
+        if !others.any(|(id, status)| status.is_complete() && is_up(*id)) {
             return Err(last_copy(shard, node));
         }
     }

@@ -350,7 +350,16 @@ impl Conflicts {
             let missing = started.find(|shard| is_missing(shard.shard.copies.get(&me)));
             match (config.next_placement_on(me), missing) {
                 (Some(placement), _) => placement,
-                (None, None) => ConfigCommand::Remove { node, reason: RemoveReason::Left },
+                (None, None) => match config.shards().find(|it| it.awaits_start()) {
+                    None => ConfigCommand::Remove { node, reason: RemoveReason::Left },
+                    Some(unstarted) => {
+                        // No copy of it counts as complete, so only an operator may give up a server.
+                        let is_requested = self.resolver.requested(cx.now).is_some();
+                        let lost = unstarted.away_masters().find(|it| is_requested && *it != me);
+                        let Some(node) = lost else { return Ok(false) };
+                        ConfigCommand::Remove { node, reason: RemoveReason::Operator }
+                    }
+                },
                 (None, Some(shard)) => {
                     let log = shard.shard.log;
                     match shard.shard.copies.get(&me) {
