@@ -6,7 +6,9 @@
 use bytes::Bytes;
 
 use super::config_log::unapplied_commands;
-use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Role};
+use crate::configuration::{
+    ConfigCommand, Configuration, OperatorChange, Rejection, Role, ServerStatus,
+};
 use crate::context::View;
 use crate::ids::{Index, LogId, NodeId};
 use crate::raft::{self, Raft};
@@ -110,7 +112,9 @@ pub(crate) fn awaits_new_server(cx: &View, command: &ConfigCommand, after: &Conf
     let Some(before) = cx.cluster_config else { return false };
     let new = after.databases.logs_from(before.last_log.next());
     let firsts = new.filter_map(|log| Some(&after.shard_of(log)?.shard.bootstrap.as_ref()?.first));
-    let mut voters = firsts.flat_map(|first| &first.incoming.voters).peekable();
+    // The log starts without a voter that is away.
+    let is_online = |node: &&NodeId| after.servers[*node].status == ServerStatus::Online;
+    let mut voters = firsts.flat_map(|first| &first.incoming.voters).filter(is_online).peekable();
     let is_join = |command| matches!(command, Some(ConfigCommand::Join { .. }));
     voters.peek().is_some()
         && (voters.any(|node| !knows_its_membership(raft, *node))

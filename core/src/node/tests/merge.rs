@@ -139,19 +139,20 @@ fn server_unaware_of_its_admission_does_not_count_for_expect() {
 
 #[test]
 fn server_unaware_of_its_admission_is_no_initial_voter() {
-    let mut world = cluster(2, &Defaults::default());
-    let late = world.add("n2", Defaults::default());
-    world.start(late);
-    let id = world.id(late);
-    let is_listed = |w: &World| w.node(0).configuration().unwrap().servers.contains_key(&id);
-    world.wait(SECOND * 5, is_listed);
-    world.partition(&[0, 1], &[late]);
-    assert_eq!(world.node(late).cluster(), None);
-    world.run(SECOND * 2);
-    let reply = world.call(0, SECOND * 10, create("demo"));
-    assert!(matches!(reply, CommandReply::Done { .. }), "{reply:?}");
-    let shard = world.node(0).configuration().unwrap().shard("demo", MAIN).unwrap().shard;
-    assert!(!shard.bootstrap.as_ref().unwrap().first.is_voter(id), "{shard:?}");
+    for count in 1..=3 {
+        let mut world = cluster(count, &Defaults::default());
+        let late = world.add("late", Defaults::default());
+        world.start(late);
+        let id = world.id(late);
+        world.wait(SECOND * 5, |w| w.config(0).servers.contains_key(&id));
+        world.partition(&Vec::from_iter(0..count), &[late]);
+        assert_eq!(world.node(late).cluster(), None);
+        world.run(SECOND * 2);
+        assert_matches!(world.call(0, SECOND * 10, create("demo")), CommandReply::Done { .. });
+        let shard = world.config(0).shard("demo", MAIN).unwrap().shard;
+        // As the third of three, it is not needed.
+        assert_eq!(shard.bootstrap.as_ref().unwrap().first.is_voter(id), count == 2, "{shard:?}");
+    }
 }
 
 #[test]
