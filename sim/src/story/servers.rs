@@ -176,12 +176,15 @@ impl Narrator {
                 let text = format!("{name} is elected coordinator of {cluster} in term {term}");
                 writer.tell(Topic::Election, vec![leader], text);
             }
-            &Event::Owner { log, node: owner, term, .. }
+            &Event::Owner { log, node: owner, term, takeover }
                 if servers.is_new_term(cluster, log, term) =>
             {
                 let (owner, shard) = (servers.lane(owner), servers.shard_name(cluster, log));
                 let (name, group) = (writer.name(owner), writer.group_of(owner));
-                let text = format!("{name} is elected owner of {shard}{group} in term {term}");
+                let cause =
+                    takeover.map(|(_, reason)| format!(", because {reason}")).unwrap_or_default();
+                let text =
+                    format!("{name} is elected owner of {shard}{group} in term {term}{cause}");
                 writer.tell(Topic::Election, vec![owner], text);
             }
             Event::Copies(copies) => {

@@ -77,7 +77,7 @@ fn clients_switch_without_an_error_when_the_owner_loses_power() {
     let servers = [
         "n0 is elected owner of db0/main *",
         "a power cut takes n0 down for 7 s",
-        "n* is elected owner of db0/main *",
+        "n* is elected owner of db0/main *, because the previous owner stopped responding",
         "n0 is marked AWAY, *",
         "client* 0 * the layout: n1 and n2 online; n0 away; *",
         "n0 restarts from its data directory",
