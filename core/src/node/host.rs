@@ -371,13 +371,13 @@ impl Host for ShardHost {
         self.collect_outputs(cluster);
         self.run_recovery(cluster);
         self.run_shards(cluster);
-        let cx = context!(self, cluster);
-        self.space.drive(cx);
-        // A recovery commits entries without a quorum, which neither clients nor the backup may see.
-        for &log in self.freezes.closed() {
-            self.backups.finish(cx, log);
-            self.sql.on_shard_dropped(cx, log);
+        self.space.drive(context!(self, cluster));
+        // A recovery commits the entries of a closed log without a quorum. Whatever still waited for that
+        // log would take them for real commits, although the recovery may yet continue from another copy.
+        for log in Vec::from_iter(self.freezes.closed().iter().copied()) {
+            self.end_shard_work(cluster, log);
         }
+        let cx = context!(self, cluster);
         self.imports.drive(cx);
         self.copies.dropped.retry_archiving(cx);
         self.run_copies(cluster);

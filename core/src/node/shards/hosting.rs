@@ -202,14 +202,21 @@ impl ShardHost {
 
     /// Takes a shard out of service on this node, and ends the tasks that need it.
     pub(super) fn close_shard(&mut self, cluster: &mut Cluster, log: LogId) -> Shard {
-        self.backups.finish(context!(self, cluster), log);
+        self.end_shard_work(cluster, log);
+        self.restores.forget_files(log);
         let shard = self.shards.remove(log);
         self.permits.set(log, None);
         self.out.push_back(Output::CloseEngine { log });
-        self.sql.on_shard_dropped(context!(self, cluster), log);
-        let ended = [self.restores.forget(log), self.verifications.forget(log)];
-        self.complete_owner_tasks(cluster, ended.into_iter().flatten());
         shard
+    }
+
+    /// Ends all that this node does with a shard's log for others: the backup, and the requests of clients
+    /// and operators. A request that may have been appended gets an unknown outcome.
+    pub(crate) fn end_shard_work(&mut self, cluster: &mut Cluster, log: LogId) {
+        self.backups.finish(context!(self, cluster), log);
+        self.sql.on_shard_dropped(context!(self, cluster), log);
+        let ended = [self.restores.give_up(log), self.verifications.forget(log)];
+        self.complete_owner_tasks(cluster, ended.into_iter().flatten());
     }
 
     /// Writes the first entry of a shard's log. The entry is identical on all initial voters and

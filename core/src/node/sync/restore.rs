@@ -99,12 +99,16 @@ impl Restores {
         machines.chain(next_check).min()
     }
 
-    /// Forgets a dropped shard, and ends its restore.
-    pub(crate) fn forget(&mut self, log: LogId) -> Option<Completion> {
+    /// Stops waiting for the outcome of the restore that this node runs as the owner of `log`.
+    pub(crate) fn give_up(&mut self, log: LogId) -> Option<Completion> {
+        Some((self.running.remove(&log)?.requester, RequestError::OutcomeUnknown.into()))
+    }
+
+    /// Forgets the staged files of a shard that has been closed.
+    pub(crate) fn forget_files(&mut self, log: LogId) {
         self.staging.remove(&log);
         self.staged.remove(&log);
         self.swept.remove(&log);
-        Some((self.running.remove(&log)?.requester, RequestError::OutcomeUnknown.into()))
     }
 
     /// Starts restoring a shard that this node leads. The request gets a reply by its deadline.

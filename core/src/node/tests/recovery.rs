@@ -417,3 +417,22 @@ fn copy_with_forced_commits_is_not_donated() {
     world.input(3, ClusterInput::Packet { link, bytes }.into());
     assert!(!world.node(3).host.copies.exports.is_donor_for(old));
 }
+
+#[test]
+fn restore_is_not_reported_as_committed_because_a_recovery_has_forced_its_entry() {
+    let (mut world, log) = placed(5, &Defaults::default(), &["n0", "n1", "n2"]);
+    let before = world.shard(0, log).log().last_index();
+    world[0].files.get_mut(&log).unwrap().uploads.insert(77, super::restore::file(500..510));
+    [1, 2].into_iter().for_each(|at| world[at].sync_latency = SECOND * 60);
+    let id = world.command(0, restore_demo(77, SECOND * 20));
+    world.wait(SECOND, |w| w.shard(0, log).log().last_index() > before);
+    lose(&mut world, &[1, 2]);
+    // The restore reaches its deadline while the former log is still being applied.
+    world[0].file_latency = SECOND * 15;
+    begin_recovery(&mut world, 0);
+    world.wait(SECOND * 30, |w| w[0].replies.contains_key(&id));
+    assert_matches!(
+        world[0].replies[&id],
+        CommandReply::Failed(CommandError::Shard(RequestError::OutcomeUnknown))
+    );
+}
