@@ -84,6 +84,14 @@ impl SqlError {
         Self { statement: step, ..Self::new(kind, code, message) }
     }
 
+    /// The conflict of a write whose [`unchanged_since`](super::Statements::unchanged_since) is outdated.
+    #[must_use]
+    pub fn outdated_query() -> Self {
+        let message = "database is locked: another connection has written since this one began a \
+            query that is still open";
+        Self { message: message.to_owned(), ..Self::conflict(0, "") }
+    }
+
     /// The conflict of a transaction that has read too much to be checked.
     #[must_use]
     pub fn unrecorded_conflict() -> Self {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_raft::ids::Index;
 use serde::{Deserialize, Serialize};
 
 use super::classify::StatementKind;
@@ -120,6 +121,11 @@ pub struct Statements {
     /// Whether the last result of a read or a write has [`Rows::feed_position`]. Not for a step of
     /// an interactive transaction, whose events have no position yet.
     pub wants_feed_position: bool,
+    /// For a write that may depend on rows that were read outside its transaction: the log index at which
+    /// they were read. The transaction fails with a [conflict](super::SqlError::is_conflict) if a later
+    /// entry has changed the data. If it commits, no other transaction follows it in its entry, so the
+    /// client can give that entry's index with its next write.
+    pub unchanged_since: Option<Index>,
 }
 
 impl Statements {
@@ -137,6 +143,7 @@ impl Statements {
             waited_ms: 0,
             refuses_stale: false,
             wants_feed_position: false,
+            unchanged_since: None,
         }
     }
 

@@ -10,7 +10,7 @@ use quorate_client::pointer_file::PointerFile;
 use quorate_client::spool::RowAssembler;
 use quorate_sql::application::{Callbacks, Feature};
 use quorate_sql::connection::{Connection, ConnectionError};
-use quorate_sql::lexer::{Token, lexemes};
+use quorate_sql::lexer::{Token, Tokens, lexemes};
 use quorate_sql::{BeginMode, Description, Rows, Statement, StatementKind, Value};
 
 use crate::authorization::control_action;
@@ -35,6 +35,8 @@ pub(crate) struct Prepared {
     former: Vec<Arc<Shape>>,
     kind: StatementKind,
     special: Option<Special>,
+    /// Whether it is a query of a table, and so holds a [snapshot](crate::snapshot) while it is on a row.
+    reads_tables: bool,
     /// Whether `shape` comes from the cache, so that a change of the schema may have outdated it.
     is_unconfirmed: bool,
     /// The same for the origins of its columns, which a result does not confirm.
@@ -78,6 +80,8 @@ impl Prepared {
 pub(crate) struct Cursor {
     inline: vec::IntoIter<Vec<Value>>,
     spooled: Option<(Arc<Database>, RowAssembler)>,
+    /// A clone of [`RemoteConnection::open_queries`], if the statement counts as one.
+    open_query: Option<Arc<()>>,
 }
 
 impl Cursor {
@@ -138,6 +142,8 @@ pub(crate) struct RemoteConnection {
     access: Access,
     writes: u64,
     in_flight: Option<InFlight>,
+    /// Has a clone for each query that holds the connection's [snapshot](crate::snapshot).
+    open_queries: Arc<()>,
 }
 
 impl RemoteConnection {
@@ -158,6 +164,7 @@ impl RemoteConnection {
             access: Access::Nothing,
             writes,
             in_flight,
+            open_queries: Arc::default(),
         })
     }
 
@@ -193,9 +200,10 @@ impl RemoteConnection {
         self.in_flight.as_ref().is_some_and(|it| it.owner == statement)
     }
 
-    /// Gets ready for a request.
-    fn settle(&mut self) -> Result<()> {
+    /// Gets ready for the requests of a statement.
+    fn settle(&mut self, writes: bool) -> Result<()> {
         self.interrupt(None);
+        self.link.snapshot.begin_statement(Arc::strong_count(&self.open_queries) > 1, writes);
         let target = &self.link.database()?.target;
         if self.has_new_additions {
             self.sql
@@ -213,7 +221,7 @@ impl RemoteConnection {
     }
 
     pub(crate) fn prepare(&mut self, sql: &str, needs_actions: bool) -> Result<Prepared> {
-        self.settle()?;
+        self.settle(false)?;
         let special = Special::parse(sql, &self.settings)?;
         let cached = lock(&self.link.database()?.shapes).get(sql);
         let cached = cached.filter(|shape| {
@@ -224,13 +232,17 @@ impl RemoteConnection {
         let is_unconfirmed = cached.is_some();
         let shape =
             cached.map_or_else(|| self.describe(sql, special.as_ref(), needs_actions), Ok)?;
-        let (sql, kind) = (Text::new(sql), StatementKind::of(sql));
+        let kind = StatementKind::of(sql);
+        let reads_tables = kind.may_only_read()
+            && !shape.description.is_explain
+            && Tokens(sql).any(|token| token.is("from"));
         Ok(Prepared {
-            sql,
+            sql: Text::new(sql),
             shape,
             former: Vec::new(),
             kind,
             special,
+            reads_tables,
             is_unconfirmed,
             has_unconfirmed_origins: is_unconfirmed,
         })
@@ -246,7 +258,7 @@ impl RemoteConnection {
         special: Option<&Special>,
         needs_actions: bool,
     ) -> Result<Arc<Shape>> {
-        self.settle()?;
+        self.settle(false)?;
         self.file.check_not_emptied()?;
         let callbacks = needs_actions
             .then(|| Arc::new(Callbacks { answers: None, authorized: Some(Vec::new()) }));
@@ -297,10 +309,11 @@ impl RemoteConnection {
     pub(crate) fn start(
         &mut self,
         request: Statement,
+        writes: bool,
         last_insert_rowid: i64,
         pauses: Option<StmtPtr>,
     ) -> Result<Option<Attempt>> {
-        self.settle()?;
+        self.settle(writes)?;
         self.sql.set_last_insert_rowid(last_insert_rowid);
         let Some(owner) = pauses else {
             return Ok(Some(finish(self.sql.execute(&mut self.link, request))));
@@ -339,7 +352,7 @@ impl RemoteConnection {
         let result = attempt.map_err(Error::from);
         if let Some(special) = &statement.special {
             let rows = special.run(statement.sql.as_str(), self, result?)?;
-            return Ok(Cursor { inline: rows.into_iter(), spooled: None });
+            return Ok(Cursor { inline: rows.into_iter(), spooled: None, open_query: None });
         }
         let is_locked_out = result.as_ref().is_err_and(|error| error.code == code::BUSY);
         self.record(statement.kind, !statement.is_read_only() && !is_locked_out);
@@ -364,7 +377,9 @@ impl RemoteConnection {
             statement.has_unconfirmed_origins = true;
             statement.former.clear();
         }
-        Ok(self.cursor(rows))
+        let mut cursor = self.cursor(rows);
+        cursor.open_query = statement.reads_tables.then(|| Arc::clone(&self.open_queries));
+        Ok(cursor)
     }
 
     /// Counts a statement that one of the program's functions has failed, as SQLite would.
@@ -402,13 +417,14 @@ impl RemoteConnection {
             let start = async { RowAssembler::new(&database.client.lease(rows.id), *rows) };
             Some((Arc::clone(database), database.wait_for(start, || false)?))
         });
-        Cursor { inline: rows.into_iter(), spooled }
+        Cursor { inline: rows.into_iter(), spooled, open_query: None }
     }
 
     /// Runs a statement of the library's own. It calls no callback, and leaves the counters as they are.
     pub(crate) fn query(&mut self, sql: &str, args: Vec<Value>) -> Result<Cursor> {
-        self.settle()?;
-        let (before, kind) = (self.sql.state().report(), StatementKind::of(sql));
+        let kind = StatementKind::of(sql);
+        self.settle(kind.writes())?;
+        let before = self.sql.state().report();
         let attempt = finish(self.sql.execute(&mut self.link, Statement::with(sql, args)));
         self.sql.set_changes(before.changes, before.total_changes);
         self.record(kind, kind.writes());

@@ -134,7 +134,8 @@ impl Execution {
 
     /// Returns `None` if the request is still in flight.
     fn send(&self, cx: &mut Context<'_>) -> Result<Option<Attempt>> {
-        if !cx.prepared.is_read_only() {
+        let writes = !cx.prepared.is_read_only();
+        if writes {
             cx.hooks.check_write()?;
         }
         let answers = self.evaluation.as_ref().map(|it| it.answers().clone());
@@ -144,7 +145,8 @@ impl Execution {
         let request =
             Statement { callbacks, ..Statement::with(cx.prepared.remote_sql(), self.args.clone()) };
         cx.remote.link.waited = self.busy.map(|(_, since)| since.elapsed());
-        cx.remote.start(request, cx.db.last_insert_rowid(), cx.hooks.progress.map(|_| cx.id))
+        let pauses = cx.hooks.progress.map(|_| cx.id);
+        cx.remote.start(request, writes, cx.db.last_insert_rowid(), pauses)
     }
 
     /// Returns the statement's rows, or else the way to another attempt.

@@ -28,6 +28,7 @@ mod handles;
 mod hooks;
 mod schema_edit;
 mod shape;
+mod snapshot;
 mod special;
 mod text;
 mod transport;

@@ -17,6 +17,7 @@ use quorate_sql::{
 use crate::cluster::Database;
 use crate::error::{READONLY_MESSAGE, Result, code};
 use crate::ffi::callbacks::{BusyHandler, Hook};
+use crate::snapshot::Snapshot;
 
 /// How long a request stays queued for the lock between two calls of a busy handler. One that never did would
 /// get the lock only at a moment when no other is queued for it.
@@ -62,11 +63,12 @@ pub(crate) struct Link {
     /// If present, a request's future is pending now and then, so that the progress handler can be called.
     /// Setting the flag interrupts the request.
     pub(crate) pause: Option<Arc<AtomicBool>>,
+    pub(crate) snapshot: Snapshot,
 }
 
 impl Link {
     pub(crate) fn new(database: Arc<Database>, is_read_only: bool) -> Self {
-        let (interrupt, waited, pause) = Default::default();
+        let (interrupt, waited, pause, snapshot) = Default::default();
         Self {
             database,
             is_read_only,
@@ -75,6 +77,7 @@ impl Link {
             busy: BusyPolicy::Wait,
             waited,
             pause,
+            snapshot,
         }
     }
 
@@ -158,6 +161,7 @@ impl Transport for Link {
             *consistency = level.into();
         }
         statements.refuses_stale = op.consistency().is_some();
+        statements.unchanged_since = self.snapshot.required_by(&op).map(|at| at.index);
         statements.inline_bytes = Some(INLINE_BYTES);
         // PHP binds binary data as text.
         statements.raw_text = true;
@@ -176,6 +180,7 @@ impl Transport for Link {
             && !statements.statements().iter().any(has_answers)
             && let Some(response) = local.read(*level, &statements)
         {
+            self.snapshot.observe(&op, &response.reply);
             return response;
         }
         // A program cannot tell which way a read has gone, so this one must keep the bounds of a local read too.
@@ -198,6 +203,7 @@ impl Transport for Link {
         {
             local.observe(seen);
         }
+        self.snapshot.observe(&op, &response.reply);
         response
     }
 

@@ -94,6 +94,7 @@ use rusqlite::Connection;
 use errors::fault;
 use execute::executor::Executor;
 use execute::interactive::InteractiveState;
+use execute::last_change::LastChange;
 use execute::transaction::BatchOutput;
 use files::open::{
     COMMIT, CacheShare, ConnectionRole, Meta, read_records, write_meta, write_records,
@@ -216,9 +217,11 @@ impl SqliteEngine {
         let conn = files::open::connect(path, ConnectionRole::Applier)?;
         let meta = files::open::check_format(&conn)?;
         files::reindex::adapt(&conn)?;
+        let mut executor = Executor::open(path, ConnectionRole::Executor, meta.foreign_keys)?;
+        executor.last_change = LastChange::at_most(meta.at.index);
         Ok(Self {
             path: path.to_owned(),
-            executor: Executor::open(path, ConnectionRole::Executor, meta.foreign_keys)?,
+            executor,
             applier: Applier::new(conn).map_err(fault)?,
             viewer: files::open::connect(path, ConnectionRole::Reader)?,
             syncer: Syncer::open(path)?,
@@ -432,6 +435,7 @@ impl SqliteEngine {
 
     fn commit_at(&mut self, at: Position, records: &[MetadataRecord]) -> Result<(), Fault> {
         self.spool = None;
+        self.executor.last_change.on_committed(at.index);
         if let Some(stream) = self.staged.take() {
             stream.check_complete().map_err(|failure| entry_fault(failure, at))?;
             let meta = Meta { at, ..stream.meta };
@@ -474,6 +478,7 @@ impl SqliteEngine {
         if new_entries.is_empty() {
             return Ok(());
         }
+        self.executor.last_change.on_applied(&new_entries);
         let mut meta = self.meta;
         let applied = self.applier.apply(&new_entries, records, &mut meta)?;
         self.after_apply(meta, &applied)
@@ -581,6 +586,7 @@ impl Engine for SqliteEngine {
         if self.state != EngineState::Applying {
             self.require_state("apply_chunk", EngineState::Idle)?;
         }
+        self.executor.last_change.on_begun();
         let result = DamageWatch::start().check(self.apply_next_chunk(chunk));
         self.fail_on_apply_fault(result)
     }

@@ -8,6 +8,7 @@ use rusqlite::config::DbConfig;
 
 use super::authorizer::Authorizer;
 use super::counters::Counters;
+use super::last_change::LastChange;
 use super::statement::StatementCache;
 use super::temp_schema::TempSchema;
 use super::watch::StatementWatch;
@@ -47,6 +48,7 @@ pub(crate) struct Executor {
     pub(crate) to_merge: Vec<String>,
     /// The memory limit from which the connection's length limits were last derived.
     pub(crate) memory_limit: u64,
+    pub(crate) last_change: LastChange,
     pub(crate) vacuum: VacuumState,
     pub(crate) temp: TempSchema,
     /// Whether a statement of the open batch ran with `ignore_check_constraints`.
@@ -89,6 +91,7 @@ impl Executor {
             failed_with_changes: false,
             to_merge: Vec::new(),
             memory_limit: 0,
+            last_change: LastChange::default(),
             vacuum: VacuumState::default(),
             temp: TempSchema::default(),
             ignored_checks: false,

@@ -81,6 +81,7 @@ impl Executor {
         self.update_length_limit(limits)?;
         self.capture().start(limits);
         self.begin()?;
+        self.last_change.on_begun();
         let merge_settings = self.merge_pending(Instant::now(), limits)?;
         self.counters.load(Some(ConnectionState::default()));
         Ok(InteractiveState { merge_settings, ..InteractiveState::new(limits) })
@@ -136,6 +137,9 @@ impl Executor {
         txn: &mut InteractiveState,
         step: &Statements,
     ) -> Result<Outcome, Fault> {
+        if let Err(conflict) = self.last_change.check(step) {
+            return self.rollback().map(|()| Err(conflict).into());
+        }
         txn.results = ResultBudget::new(&txn.limits, step);
         let state = step.state.as_ref();
         self.override_foreign_keys(state.and_then(|state| state.foreign_keys)).map_err(fault)?;

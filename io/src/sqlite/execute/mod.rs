@@ -11,6 +11,7 @@ mod foreign_keys;
 pub(crate) mod functions;
 pub(crate) mod interactive;
 mod journal;
+pub(crate) mod last_change;
 pub(crate) mod pragmas;
 pub(crate) mod query;
 mod quota;

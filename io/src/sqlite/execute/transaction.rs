@@ -13,6 +13,7 @@ use rusqlite::config::DbConfig;
 
 use super::conflict::kept_changes;
 use super::executor::Executor;
+use super::last_change::needs_own_entry;
 use super::statement::{ResultBudget, bind, set_length_limit};
 use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
@@ -99,6 +100,7 @@ impl Executor {
                 }
             }
         };
+        self.last_change.on_executed(&transactions[..outcomes.len()]);
         let effects = self.take_effects()?;
         Ok(BatchOutput { outcomes, effects })
     }
@@ -134,6 +136,10 @@ impl Executor {
             if index > 0 && started.elapsed() >= Duration::from_millis(limits.batch_ms) {
                 break;
             }
+            let is_alone = needs_own_entry(transaction);
+            if is_alone && index > 0 {
+                break;
+            }
             let end = self.run_transaction(transaction, limits)?;
             let temp = self.temp.new_image.take();
             let outcome = |result: Result<Vec<Rows>, SqlError>| {
@@ -152,7 +158,7 @@ impl Executor {
                 }
             }
             let capture = self.capture();
-            if capture.needs_normalizing() || capture.exceeds_limit() {
+            if is_alone || capture.needs_normalizing() || capture.exceeds_limit() {
                 break;
             }
         }
@@ -332,6 +338,7 @@ impl Executor {
         transaction: &Work,
         limits: &SqlLimits,
     ) -> Result<Vec<Rows>, ExecError> {
+        self.last_change.check(transaction).map_err(ExecError::Sql)?;
         let statements = transaction.statements();
         let mut budget = ResultBudget::new(limits, transaction);
         let mut results = Vec::with_capacity(statements.len());

@@ -24,6 +24,7 @@ static COPIES: Mutex<BTreeMap<PathBuf, Weak<WalPins>>> = Mutex::new(BTreeMap::ne
 
 /// The activity of a reader.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost every read an allocation")]
 pub(crate) enum ReadPurpose {
     /// A client's running query. It is summarized only if it has to be ended.
     Query(Work),

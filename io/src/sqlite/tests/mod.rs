@@ -36,6 +36,7 @@ mod refusals;
 mod rows;
 mod schema;
 mod transactions;
+mod unchanged_since;
 mod vacuum;
 mod vector_index;
 mod visible_schema;

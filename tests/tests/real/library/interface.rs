@@ -27,6 +27,22 @@ fn functions_copies_blobs_and_hooks_give_the_results_of_a_file() {
 }
 
 #[test]
+fn write_beside_an_open_query_fails_if_another_connection_has_written() {
+    let site = Site::start(3);
+    for concurrent in ["off", "on"] {
+        site.nodes[0].run_ok(&[
+            "db",
+            "config",
+            "demo",
+            "--concurrent-transactions",
+            concurrent,
+            "--yes",
+        ]);
+        site.run("quorate run -- python3 $SOURCES/open_queries.py");
+    }
+}
+
+#[test]
 fn connection_answers_for_the_cluster_after_a_callback_has_left_by_longjmp() {
     Site::start(1).run(
         "cc -o callbacks $SOURCES/callbacks.c -lsqlite3; quorate run -- ./callbacks app.quorate",

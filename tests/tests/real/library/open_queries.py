@@ -1,0 +1,62 @@
+"""Writes while a query of the same connection is open, on a file in WAL mode and on a cluster."""
+
+import itertools
+import sqlite3
+import subprocess
+import sys
+
+UPDATE = "UPDATE t SET n = n + 1"
+WRITES = [
+    [UPDATE],
+    ["WITH one(n) AS (SELECT 1) UPDATE t SET n = n + (SELECT n FROM one)"],
+    ["INSERT OR FAIL INTO t SELECT max(id) + 1, 0 FROM t UNION ALL SELECT 1, 0"],
+    ["BEGIN", "SELECT 1", UPDATE, UPDATE, "COMMIT"],
+    ["BEGIN IMMEDIATE", UPDATE, "COMMIT"],
+    ["BEGIN", UPDATE, "ROLLBACK"],
+]
+# Each leaves a cursor. Only the first two hold a snapshot.
+QUERIES = {
+    "open": lambda db: db.execute("SELECT n FROM t"),
+    "open after its transaction": lambda db: [db.execute(sql) for sql in ["BEGIN", "SELECT n FROM t", "COMMIT"]],
+    "read to its end": lambda db: (cursor := db.execute("SELECT n FROM t"), cursor.fetchall()),
+    "without a table": lambda db: db.execute("VALUES (1), (2)"),
+}
+
+
+def connect(name):
+    return sqlite3.connect(name, isolation_level=None, timeout=60)
+
+
+def attempt(db, statements):
+    try:
+        for sql in statements:
+            db.execute(sql).fetchall()
+    except sqlite3.Error as error:
+        db.rollback()
+        return error.sqlite_errorname
+
+
+def run(name):
+    other = connect(name)
+    other.executescript("""PRAGMA journal_mode = WAL; DROP TABLE IF EXISTS t;
+        CREATE TABLE t(id INTEGER PRIMARY KEY, n); INSERT INTO t VALUES (1, 0), (2, 0)""")
+    db = connect(name)
+    # The first write of a process opens its session, which changes no data.
+    cursor = db.execute("SELECT n FROM t")
+    child = f"import sqlite3; sqlite3.connect({name!r}, isolation_level=None).execute('DELETE FROM t WHERE 0')"
+    subprocess.run([sys.executable, "-c", child], check=True)
+    yield "after a write without changes", attempt(db, [UPDATE])
+    cursor.close()
+
+    for (kind, query), write, own_writes in itertools.product(QUERIES.items(), WRITES, [0, 2]):
+        cursors = query(db)
+        results = [attempt(db, write) for _ in range(own_writes)]
+        other.execute(UPDATE)
+        # A read does not renew the snapshot, and neither does a write that has failed.
+        results += [attempt(db, it) for it in [["SELECT 1 FROM t"], ["BEGIN", "COMMIT"], write, write]]
+        del cursors
+        yield kind, write, results, attempt(db, write), db.execute("SELECT * FROM t").fetchall()
+
+
+for expected, found in zip(run("plain.db"), run("app.quorate"), strict=True):
+    assert expected == found, f"\n  file:    {expected}\n  cluster: {found}"
