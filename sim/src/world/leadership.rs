@@ -37,9 +37,9 @@ fn contact_cutoff(host: &Host, plan: &Plan, now: u64) -> u64 {
 /// Reports `moved-copy-sleeps` if a copy that has lost its placement runs no timers. It would not ask for
 /// its release, and so would keep its disk space.
 fn check_moved_copies(node: &Node) -> CheckResult {
-    let config = node
-        .configuration()
-        .filter(|it| node.state() == State::Member && it.servers.contains_key(&node.id()));
+    // A removed server gives up nothing. It may know of its removal only from a relayed configuration.
+    let is_server = node.latest_config().is_some_and(|it| it.servers.contains_key(&node.id()));
+    let config = node.configuration().filter(|_| node.state() == State::Member && is_server);
     let dormant = node.shards().filter(|(log, _)| node.is_shard_dormant(*log));
     dormant.filter_map(|(log, _)| Some(config?.shard_of(log)?.shard)).try_for_each(|shard| {
         ensure(
