@@ -64,3 +64,10 @@ pub(super) fn of_shard(shard: ShardRef<'_>, voters: &BTreeSet<NodeId>) -> Vec<Ga
     }
     codes.into_iter().map(|code| (code, Subject::Shard(shard.into()))).collect()
 }
+
+/// The gap of a shard whose former `voters` keep their votes, because a master that is to succeed them is away.
+pub(super) fn of_move(shard: ShardRef<'_>, voters: &BTreeSet<NodeId>) -> Option<Gap> {
+    let has_former_voter = voters.iter().any(|node| shard.masters().all(|(id, _)| id != *node));
+    let lacks_successor = shard.masters().any(|(_, server)| server.status == ServerStatus::Away);
+    (has_former_voter && lacks_successor).then(|| ("move_blocked", Subject::Shard(shard.into())))
+}

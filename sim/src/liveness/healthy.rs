@@ -53,7 +53,9 @@ pub(crate) fn check(
         let mut gaps = BTreeSet::from_iter(gaps::of_cluster(config));
         for shard in config.shards() {
             let voters = check_shard(observation, servers, shard, &mut health)?;
-            gaps.extend(gaps::of_shard(shard, &voters));
+            let masters = shard.masters().map(|(id, _)| id).collect();
+            gaps.extend(gaps::of_shard(shard, &masters));
+            gaps.extend(gaps::of_move(shard, &voters));
         }
         for RunningServer { host, status, .. } in servers {
             let alarms =
@@ -161,7 +163,7 @@ fn check_log(
     Ok(*leader)
 }
 
-/// Returns the masters.
+/// Returns the voters.
 fn check_shard(
     observation: &Observation<'_>,
     servers: &[RunningServer<'_>],
@@ -213,5 +215,5 @@ fn check_shard(
             ledger.content.position()
         );
     }
-    Ok(masters)
+    Ok(voters)
 }
