@@ -20,6 +20,7 @@ use crate::ffi::system::StmtPtr;
 use crate::functions::Additions;
 use crate::lock;
 use crate::shape::{Label, Shape};
+use crate::snapshot::Intent;
 use crate::special::{Settings, Special};
 use crate::text::Text;
 use crate::transport::Link;
@@ -200,10 +201,22 @@ impl RemoteConnection {
         self.in_flight.as_ref().is_some_and(|it| it.owner == statement)
     }
 
+    fn has_open_query(&self) -> bool {
+        Arc::strong_count(&self.open_queries) > 1
+    }
+
+    /// Fails, and ends the transaction that has just taken the write lock, if an open query is outdated. That
+    /// cannot wait for the first write, because the program may close the query before it.
+    fn check_snapshot(&mut self) -> Result<()> {
+        self.settle(Intent::Check)?;
+        let checked = finish(self.sql.execute(&mut self.link, Statement::new("SELECT 1")));
+        checked.map(drop).map_err(Error::from).inspect_err(|_| self.roll_back())
+    }
+
     /// Gets ready for the requests of a statement.
-    fn settle(&mut self, writes: bool) -> Result<()> {
+    fn settle(&mut self, intent: Intent) -> Result<()> {
         self.interrupt(None);
-        self.link.snapshot.begin_statement(Arc::strong_count(&self.open_queries) > 1, writes);
+        self.link.snapshot.begin_statement(self.has_open_query(), intent);
         let target = &self.link.database()?.target;
         if self.has_new_additions {
             self.sql
@@ -221,7 +234,7 @@ impl RemoteConnection {
     }
 
     pub(crate) fn prepare(&mut self, sql: &str, needs_actions: bool) -> Result<Prepared> {
-        self.settle(false)?;
+        self.settle(Intent::Read)?;
         let special = Special::parse(sql, &self.settings)?;
         let cached = lock(&self.link.database()?.shapes).get(sql);
         let cached = cached.filter(|shape| {
@@ -258,7 +271,7 @@ impl RemoteConnection {
         special: Option<&Special>,
         needs_actions: bool,
     ) -> Result<Arc<Shape>> {
-        self.settle(false)?;
+        self.settle(Intent::Read)?;
         self.file.check_not_emptied()?;
         let callbacks = needs_actions
             .then(|| Arc::new(Callbacks { answers: None, authorized: Some(Vec::new()) }));
@@ -313,7 +326,7 @@ impl RemoteConnection {
         last_insert_rowid: i64,
         pauses: Option<StmtPtr>,
     ) -> Result<Option<Attempt>> {
-        self.settle(writes)?;
+        self.settle(Intent::of(writes))?;
         self.sql.set_last_insert_rowid(last_insert_rowid);
         let Some(owner) = pauses else {
             return Ok(Some(finish(self.sql.execute(&mut self.link, request))));
@@ -364,6 +377,10 @@ impl RemoteConnection {
             self.forget_shapes();
         }
         let mut rows = result?;
+        let takes_lock = statement.kind.controls_transaction() && !statement.is_read_only();
+        if takes_lock && self.has_open_query() {
+            self.check_snapshot()?;
+        }
         statement.is_unconfirmed = false;
         if is_outdated {
             let Shape { description, application, has_actions, .. } = &*statement.shape;
@@ -423,7 +440,7 @@ impl RemoteConnection {
     /// Runs a statement of the library's own. It calls no callback, and leaves the counters as they are.
     pub(crate) fn query(&mut self, sql: &str, args: Vec<Value>) -> Result<Cursor> {
         let kind = StatementKind::of(sql);
-        self.settle(kind.writes())?;
+        self.settle(Intent::of(kind.writes()))?;
         let before = self.sql.state().report();
         let attempt = finish(self.sql.execute(&mut self.link, Statement::with(sql, args)));
         self.sql.set_changes(before.changes, before.total_changes);

@@ -7,40 +7,59 @@
 //! read, so the connection remembers where it has read, and its writes carry that as
 //! [`unchanged_since`](quorate_sql::Statements::unchanged_since).
 
-use quorate_sql::{Op, Position, Reply};
+use quorate_sql::{Op, Position, Reply, RequestError};
+
+/// What a statement does, as far as the snapshot is concerned.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Intent {
+    /// It may run whatever has changed.
+    #[default]
+    Read,
+    /// It fails as a write would, but changes nothing.
+    Check,
+    Write,
+}
+
+impl Intent {
+    pub(crate) fn of(writes: bool) -> Self {
+        if writes { Self::Write } else { Self::Read }
+    }
+}
 
 /// The state that a connection's open queries have read, together with its own writes since.
 #[derive(Clone, Default)]
 pub(crate) struct Snapshot {
     /// Unknown while the queries are those of an open transaction, which checks its reads itself.
     at: Option<Position>,
-    statement_writes: bool,
+    intent: Intent,
     transaction_has_written: bool,
 }
 
 impl Snapshot {
     /// Prepares for the requests of a statement. Without an open query, it starts a new snapshot.
-    pub(crate) fn begin_statement(&mut self, has_open_query: bool, writes: bool) {
+    pub(crate) fn begin_statement(&mut self, has_open_query: bool, intent: Intent) {
         self.at = self.at.filter(|_| has_open_query);
-        self.statement_writes = writes;
+        self.intent = intent;
     }
 
     /// The position after which a change must make `op` fail.
     pub(crate) fn required_by(&self, op: &Op) -> Option<Position> {
-        self.at.filter(|_| self.statement_writes && matches!(op, Op::Write | Op::Step(..)))
+        self.at.filter(|_| self.intent != Intent::Read && matches!(op, Op::Write | Op::Step(..)))
     }
 
     /// Advances the snapshot over the connection's own commits, which have passed the check.
     pub(crate) fn observe(&mut self, op: &Op, reply: &Reply) {
+        let is_refused = reply.error().and_then(RequestError::conflict).is_some();
+        let has_written = self.intent == Intent::Write && !is_refused;
         match op {
             Op::Begin(..) => self.transaction_has_written = false,
             Op::Step(..) if reply.completes_step() => {
-                self.transaction_has_written |= self.statement_writes;
+                self.transaction_has_written |= has_written;
             }
             _ => {}
         }
         let is_own_commit = match op {
-            Op::Write => self.statement_writes,
+            Op::Write => has_written,
             Op::Commit(..) => self.transaction_has_written,
             _ => false,
         };

@@ -38,7 +38,7 @@ fn write_beside_an_open_query_fails_if_another_connection_has_written() {
             concurrent,
             "--yes",
         ]);
-        site.run("quorate run -- python3 $SOURCES/open_queries.py");
+        site.run(&format!("quorate run -- python3 $SOURCES/open_queries.py {concurrent}"));
     }
 }
 

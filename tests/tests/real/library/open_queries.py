@@ -1,5 +1,9 @@
-"""Writes while a query of the same connection is open, on a file in WAL mode and on a cluster."""
+"""Writes while a query of the same connection is open, on a file in WAL mode and on a cluster.
 
+The argument is the database's setting for concurrent transactions: `on` or `off`.
+"""
+
+import contextlib
 import itertools
 import sqlite3
 import subprocess
@@ -13,6 +17,7 @@ WRITES = [
     ["BEGIN", "SELECT 1", UPDATE, UPDATE, "COMMIT"],
     ["BEGIN IMMEDIATE", UPDATE, "COMMIT"],
     ["BEGIN", UPDATE, "ROLLBACK"],
+    ["BEGIN EXCLUSIVE", "ROLLBACK"],
 ]
 # Each leaves a cursor. Only the first two hold a snapshot.
 QUERIES = {
@@ -36,7 +41,7 @@ def attempt(db, statements):
         return error.sqlite_errorname
 
 
-def run(name):
+def run(name, writes):
     other = connect(name)
     other.executescript("""PRAGMA journal_mode = WAL; DROP TABLE IF EXISTS t;
         CREATE TABLE t(id INTEGER PRIMARY KEY, n); INSERT INTO t VALUES (1, 0), (2, 0)""")
@@ -48,7 +53,18 @@ def run(name):
     yield "after a write without changes", attempt(db, [UPDATE])
     cursor.close()
 
-    for (kind, query), write, own_writes in itertools.product(QUERIES.items(), WRITES, [0, 2]):
+    # A program may ignore the error and commit. That must not renew the snapshot either.
+    cursor = db.execute("SELECT n FROM t")
+    other.execute(UPDATE)
+    for begin in ["BEGIN", "SAVEPOINT s", "BEGIN"]:
+        db.execute(begin)
+        with contextlib.suppress(sqlite3.OperationalError):
+            db.execute(UPDATE)
+        attempt(db, ["COMMIT"])
+    cursor.close()
+    yield "after commits", db.execute("SELECT * FROM t").fetchall()
+
+    for (kind, query), write, own_writes in itertools.product(QUERIES.items(), writes, [0, 2]):
         cursors = query(db)
         results = [attempt(db, write) for _ in range(own_writes)]
         other.execute(UPDATE)
@@ -58,5 +74,7 @@ def run(name):
         yield kind, write, results, attempt(db, write), db.execute("SELECT * FROM t").fetchall()
 
 
-for expected, found in zip(run("plain.db"), run("app.quorate"), strict=True):
+# A concurrent transaction is checked at its commit, so one that rolls back has no conflict.
+writes = [it for it in WRITES if sys.argv[1] == "off" or it[-1] != "ROLLBACK" or it[0] == "BEGIN EXCLUSIVE"]
+for expected, found in zip(run("plain.db", writes), run("app.quorate", writes), strict=True):
     assert expected == found, f"\n  file:    {expected}\n  cluster: {found}"
