@@ -87,7 +87,8 @@ impl ShardCheck<'_> {
         } else if let Some(details) = self.node.stuck_shard(shard.shard.log) {
             add(Cause::ShardStuck { details });
         } else if has_outgoing_owner(self.node, self.node.shards, shard)
-            || former_copy(self.node, self.node.shards, self.node.copies, shard).is_some()
+            || former_copy(self.node, self.node.shards, self.node.copies, shard)
+                .is_some_and(|node| self.has_working_copy(node))
             || self.is_better_known_elsewhere()
         {
             // The placement does not describe the log yet, so only the owner can judge.

@@ -404,3 +404,16 @@ fn copy_that_has_missed_a_move_names_the_lost_successors() {
     let report = await_condition(&mut world, 2, "shard_no_quorum");
     assert!(report.next_step.starts_with("Start n3, n4"), "{report:?}");
 }
+
+#[test]
+fn report_of_an_outage_is_not_left_to_a_former_copy_that_is_empty() {
+    let mut world = healthy(5, &places(&["n1"]));
+    let log = log(&world, 0, "demo");
+    world.kill(1);
+    send_configure(&mut world, 0, places(&["n1", "n3"]), BTreeMap::new());
+    world.wait(SECOND * 5, |w| w.node(3).shard(log).is_some());
+    world.run(SECOND);
+    send_configure(&mut world, 0, places(&["n1"]), BTreeMap::new());
+    world.run(SECOND * 10);
+    assert!(codes(&world, 0).contains(&"shard_no_quorum"), "{:?}", codes(&world, 0));
+}
