@@ -227,6 +227,12 @@ impl Cluster {
         self.lifecycle.splits()
     }
 
+    /// Whether an operator's request to merge this cluster into another is in force on this node.
+    #[must_use]
+    pub fn is_merge_requested(&self) -> bool {
+        self.lifecycle.is_merge_requested(view!(self).now)
+    }
+
     /// Whether the configuration log's membership is committed and needs no further change.
     #[must_use]
     pub fn is_membership_settled(&self) -> bool {

@@ -30,6 +30,9 @@ impl ShardHost {
         id: CommandId,
         command: Command,
     ) -> Result<(), CommandError> {
+        if matches!(command, Command::Merge { .. }) {
+            self.inspector(cluster).check_merge().map_err(ClusterError::Merge)?;
+        }
         let mut pass = |command| cluster.process(self, ClusterInput::Command { id, command });
         let change = |server, change| ClusterCommand::ChangeServer { server, change };
         match command {

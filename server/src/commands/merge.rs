@@ -66,9 +66,14 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
             }
         }
     };
+    let new_archives = || -> Result<Vec<ArchiveView>, Failure> {
+        let mut archives: Vec<ArchiveView> = client.get("/admin/archives")?;
+        archives.retain(|archive| !old_archives.contains(archive));
+        Ok(archives)
+    };
     let started = Instant::now();
     let mut view = status()?;
-    while let Some(pending) = pending_step(&before, &view, &request.into) {
+    while let Some(pending) = pending_step(&before, &view, &request.into, new_archives)? {
         if started.elapsed().as_secs() >= args.timeout {
             return Err(unknown(format!("after {} s, {pending}", args.timeout)));
         }
@@ -88,9 +93,7 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
         args.into,
         view.servers.len()
     );
-    let archives: Vec<ArchiveView> = client.get("/admin/archives")?;
-    let new_archives = archives.iter().filter(|archive| !old_archives.contains(archive));
-    for ArchiveView { database, restore, .. } in new_archives {
+    for ArchiveView { database, restore, .. } in new_archives()? {
         let _ = writeln!(
             report,
             "archived {database} on {}; to replace the cluster's content with the archive, run \
@@ -121,22 +124,34 @@ fn full_id(prefix: &str, view: &StatusView) -> Result<String, Failure> {
 }
 
 /// Describes the step that the merge is waiting for, or returns `None` if it is complete.
-fn pending_step(before: &StatusView, current: &StatusView, into: &str) -> Option<String> {
+fn pending_step(
+    before: &StatusView,
+    current: &StatusView,
+    into: &str,
+    new_archives: impl Fn() -> Result<Vec<ArchiveView>, Failure>,
+) -> Result<Option<String>, Failure> {
     let has_joined = |name: &str| current.servers.iter().any(|server| server.name == name);
     if current.cluster.as_deref() != Some(into)
         || current.state != State::Member
         || !has_joined(&current.name)
     {
-        return Some(format!("{} has not joined the other cluster", current.name));
+        return Ok(Some(format!("{} has not joined the other cluster", current.name)));
     }
     // Without a quorum, only the node that received the request moves, and nothing is imported.
     if before.no_quorum.is_some() {
-        return None;
+        return Ok(None);
     }
     let mut peers = before.servers.iter().filter(|server| server.status == ServerHealth::Online);
     if let Some(peer) = peers.find(|peer| !has_joined(&peer.name)) {
-        return Some(format!("{} has not joined the other cluster", peer.name));
+        return Ok(Some(format!("{} has not joined the other cluster", peer.name)));
     }
-    let unserved = current.unserved.iter().find(|shard| before.databases.contains(&shard.database));
-    unserved.map(|shard| format!("{}/{} is not available yet", shard.database, shard.shard))
+    // A database that has replaced an archived one may be unavailable for reasons of its own. After a
+    // recovery, it may even be waiting for that archive.
+    let archives = new_archives()?;
+    let is_imported = |name: &String| {
+        before.databases.contains(name)
+            && !archives.iter().any(|it| it.database.split('/').next() == Some(name))
+    };
+    let unserved = current.unserved.iter().find(|shard| is_imported(&shard.database));
+    Ok(unserved.map(|shard| format!("{}/{} is not available yet", shard.database, shard.shard)))
 }

@@ -113,6 +113,19 @@ pub enum MergeError {
     /// The conflicting databases changed after the request was accepted.
     #[error("a conflicting database was created or dropped meanwhile; check both and try again")]
     DatabasesChanged,
+    /// A shard of this cluster has lost its quorum or its content, so the merge could not collect it.
+    #[error(
+        "{database}/{shard} is unavailable in this cluster, and a merge needs every shard; nothing \
+         was changed. Start its servers. If they are lost or belong to the other cluster, run \
+         `quorate db recover {database}/{shard}` on this server, and `quorate db drop {database}` \
+         if that finds nothing to continue from. Then repeat the merge"
+    )]
+    ShardUnavailable {
+        /// The database.
+        database: String,
+        /// The shard.
+        shard: String,
+    },
     /// One of the clusters refused a step.
     #[error(transparent)]
     Refused(#[from] Rejection),

@@ -332,6 +332,10 @@ impl Lifecycle {
         self.conflicts.resolver().may_merge_at_startup(now, has_join_target)
     }
 
+    pub(super) fn is_merge_requested(&self, now: Time) -> bool {
+        self.conflicts.resolver().requested(now).is_some()
+    }
+
     /// The last rejection of an import by each cluster. Almost always empty.
     pub(super) fn import_conflicts(&self) -> BTreeMap<ClusterId, Rejection> {
         self.import.conflicts()

@@ -184,8 +184,11 @@ impl Inspector<'_> {
         }
         for (other, obstacle) in self.cluster.splits() {
             let (other, obstacle) = (*other, obstacle.clone());
-            let absorption = self.cluster_config.and_then(|config| config.absorbed.get(&other));
-            let is_predecessor = absorption == Some(&Absorption::Abandoned);
+            // The predecessor's attempt to merge erases the record of it, even if it then fails.
+            let is_predecessor = self.cluster_config.is_some_and(|config| {
+                config.origin == other
+                    || config.absorbed.get(&other) == Some(&Absorption::Abandoned)
+            });
             add(Cause::Split { other, is_predecessor, obstacle, seen_by: self.server_name() });
         }
         if let Some((missing @ 1.., expected)) = self.expected_servers() {

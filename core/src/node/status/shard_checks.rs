@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use quorate_cluster::MergeError;
+
 use super::cause::{Cause, MissingVoters};
-use super::condition::{Condition, Subject};
+use super::condition::{Condition, ShardName, Subject};
 use super::gaps::shard_gaps;
 use super::inspector::Inspector;
 use crate::backup::AuditFailure;
@@ -55,6 +57,33 @@ impl Inspector<'_> {
             for cause in failing.or(audit).into_iter().chain(gap) {
                 found.push(Condition { subject: Subject::Shard(shard.into()), cause });
             }
+        }
+    }
+
+    /// Fails if a merge that began now could never collect all shards on this node. It would remove the other
+    /// servers all the same, and then wait for good.
+    ///
+    /// A merge that has begun is not checked again, because its own removals make shards seem lost for a
+    /// moment. Neither is a cluster without a quorum, which collects nothing.
+    pub(in crate::node) fn check_merge(&self) -> Result<(), MergeError> {
+        let Some(config) = self.cluster_config else { return Ok(()) };
+        if self.cluster.is_merge_requested() || self.cluster.no_quorum().is_some() {
+            return Ok(());
+        }
+        let all = Vec::from_iter(config.shards().map(|shard| shard.shard.log));
+        let conditions = self.listed_conditions(self.own_conditions(&all));
+        let is_lost = |cause: &Cause| cause.is_shard_loss() || *cause == Cause::ShardAwaitsRestore;
+        let lost = conditions.iter().filter(|it| is_lost(&it.cause));
+        let mut lost = lost.filter_map(|it| it.subject.shard());
+        // A shard that has not started has no data, and the merge gives up its lost voters.
+        let has_started = |name: &&ShardName| {
+            config.shard(&name.database, &name.shard).is_some_and(|it| !it.awaits_start())
+        };
+        match lost.find(has_started).cloned() {
+            Some(ShardName { database, shard }) => {
+                Err(MergeError::ShardUnavailable { database, shard })
+            }
+            None => Ok(()),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Merging clusters whose databases conflict.
 
 use super::*;
+use crate::node::{Cause, Condition};
 
 /// The first machine of the second cluster, where the first cluster has two servers.
 const JOINER: usize = 2;
@@ -434,4 +435,48 @@ fn merge_does_not_wait_for_a_shard_that_cannot_start() {
     world.run(SECOND * 12);
     assert_matches!(request_merge(&mut world, JOINER, 0), CommandReply::Done { .. });
     assert_matches!(world.await_stop(SECOND * 14, JOINER), StopReason::Dissolved { .. });
+}
+
+/// Five servers, of which n3 and n4 have been recovered as a new cluster. The others have returned, and
+/// have the quorum of the former one, but not that of "solo".
+fn recovered_beside_its_former_majority() -> World {
+    let (mut world, _) = partitioned_clusters(&[5]);
+    fill(&mut world, 0, "demo", 0..3);
+    let settings = places(&["n3", "n4", "n0"]);
+    create_database(&mut world, 0, "solo", 8, DatabaseRules { settings, ..Default::default() });
+    world.run(SECOND * 3);
+    super::recovery::lose(&mut world, &[0, 1, 2]);
+    super::recovery::run_recovery(&mut world, 3);
+    (0..3).for_each(|at| world.start(at));
+    world.run(SECOND * 12);
+    world
+}
+
+#[test]
+fn merge_is_refused_before_any_change_while_a_shard_has_no_quorum() {
+    let mut world = recovered_beside_its_former_majority();
+    let before = [1, 3].map(|at| world.config(at).version);
+    let (database, shard) = ("solo".to_owned(), MAIN.to_owned());
+    let refusal = ClusterError::Merge(MergeError::ShardUnavailable { database, shard });
+    assert_eq!(request_merge(&mut world, 1, 3), CommandReply::Failed(refusal.into()));
+    world.run(SECOND * 5);
+    assert_eq!([1, 3].map(|at| world.config(at).version), before);
+
+    super::recovery::run_recovery(&mut world, 1);
+    assert_matches!(request_merge(&mut world, 1, 3), CommandReply::Done { .. });
+    assert_matches!(world.await_stop(SECOND * 14, 1), StopReason::Dissolved { .. });
+}
+
+#[test]
+fn recovered_cluster_is_not_advised_to_dissolve_after_an_interrupted_merge() {
+    let mut world = recovered_beside_its_former_majority();
+    super::recovery::run_recovery(&mut world, 1);
+    let former = world.node(1).cluster().unwrap();
+    request_merge(&mut world, 1, 3);
+    world.wait(SECOND * 10, |w| !w.config(3).absorbed.contains_key(&former));
+    world.restart(1);
+    world.run(SECOND * 12);
+    let conditions = world.node(3).conditions();
+    let is_told = |it: &Condition| matches!(it.cause, Cause::Split { is_predecessor: true, .. });
+    assert!(conditions.iter().any(is_told), "{conditions:?}");
 }

@@ -52,13 +52,13 @@ fn settle(world: &mut World) {
     }
 }
 
-fn run_recovery(world: &mut World, at: usize) -> RecoveryPlan {
+pub(super) fn run_recovery(world: &mut World, at: usize) -> RecoveryPlan {
     let plan = begin_recovery(world, at);
     settle(world);
     plan
 }
 
-fn lose(world: &mut World, servers: &[usize]) {
+pub(super) fn lose(world: &mut World, servers: &[usize]) {
     servers.iter().for_each(|at| world.kill(*at));
     world.run(SECOND * 8);
 }

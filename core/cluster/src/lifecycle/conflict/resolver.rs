@@ -133,7 +133,7 @@ impl Resolver {
     }
 
     /// The cluster that an operator wants this one to merge into.
-    pub(super) fn requested(&self, now: Time) -> Option<ClusterId> {
+    pub(crate) fn requested(&self, now: Time) -> Option<ClusterId> {
         self.request.as_ref().filter(|r| now < r.expires && r.failure.is_none()).map(|r| r.into)
     }
 
