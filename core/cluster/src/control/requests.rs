@@ -200,10 +200,19 @@ impl Requests {
         !self.leaving.is_empty()
     }
 
-    /// Responds to the committed leave requests.
+    /// Responds to the committed leave requests, once the membership is settled.
+    ///
+    /// It also counts as settled while no other server can take over a vote. A removed server that still has
+    /// its vote gets no response, because it would take that for permission never to return.
     pub(super) fn release_leavers(&mut self, cx: &mut Context) {
-        let leaving = std::mem::take(&mut self.leaving);
-        leaving.into_values().flatten().for_each(|waiter| self.respond_done(cx, waiter));
+        let is_needed = |node: NodeId| {
+            cx.cluster_config.as_ref().is_some_and(|it| !it.servers.contains_key(&node))
+                && cx.raft.as_ref().is_some_and(|it| it.membership().is_voter(node))
+        };
+        let released = self.leaving.extract_if(.., |node, _| !is_needed(*node));
+        for waiter in Vec::from_iter(released.flat_map(|(_, waiters)| waiters)) {
+            self.respond_done(cx, waiter);
+        }
     }
 
     pub(super) fn mark_sent(&mut self, now: Time, id: u64, link: Option<LinkId>) {

@@ -189,3 +189,15 @@ fn an_offline_dynamic_server_is_removed_as_configured() {
     let registration = world.config(0).servers[&world.id(2)].registration;
     assert_eq!(registration, Registration::Dynamic);
 }
+
+#[test]
+fn dynamic_server_has_not_left_while_it_is_the_only_voter() {
+    let mut world = cluster(1, &dynamic());
+    let successor = world.launch("n1", dynamic());
+    world.wait(SECOND * 5, |w| w.config(0).servers.len() == 2);
+    world[successor].sync_latency = SECOND * 60;
+    world.run(SECOND);
+    assert_eq!(world.config_log(0).membership().voters(), [world.id(0)].into());
+    world.stop(0);
+    assert_eq!(world.await_stop(SECOND * 12, 0), StopReason::LeftUnacknowledged);
+}
