@@ -2,7 +2,6 @@
 
 use super::{PendingSql, SqlLocation, SqlRequester, is_online};
 use crate::configuration::Ailment;
-use crate::configuration::Role;
 use crate::ids::{LinkId, NodeId};
 use crate::node::context::Context;
 use crate::sql::Consistency;
@@ -61,9 +60,13 @@ impl PendingSql {
         let owner = self.owner_hint.or(cx.shards.leader(self.log)).filter(|node| *node != cx.id());
         // A master with an unusable copy may still be the leader, and can report the problem.
         let masters = || shard.masters().map(|(node, _)| node);
-        // A copy keeps its vote until a master has taken it over, so the others may have a quorum without any.
-        let others =
-            shard.servers().filter(|(_, it)| shard.database.configured_role(it) == Role::Master);
+        // A copy keeps its vote until a master has taken it over, whatever its role has become. The other
+        // copies may therefore have a quorum without any master. A node that follows the log would hear from
+        // their owner, so it leaves them out and can report a lost quorum sooner.
+        let follows_log =
+            cx.shards.shard(self.log).is_some_and(|it| it.log().membership().contains(cx.id()))
+                && shard.shard.copies.contains_key(&cx.id());
+        let others = shard.servers().filter(|_| !follows_log);
         // An owner that this node does not hear is probably one that only a relay reaches.
         let guess = || {
             let relayed = masters().find_map(|node| Route::relayed(cx, node));
