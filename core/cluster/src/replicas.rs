@@ -81,6 +81,11 @@ pub trait Replicas {
         0
     }
 
+    /// Whether this node has a copy of `log` with any content, or a peer has reported one.
+    fn has_copy(&self, _log: LogId, _node: NodeId) -> bool {
+        false
+    }
+
     /// How far the incomplete copy of `log` on `node` has come. `None` if it is held back on purpose.
     fn arrival(&self, _log: LogId, _node: NodeId) -> Option<ArrivalProgress> {
         None

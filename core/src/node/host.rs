@@ -216,6 +216,14 @@ impl Replicas for ShardHost {
         others.chain(self.shards.shard(log).map(|it| it.copy().bytes())).max().unwrap_or(0)
     }
 
+    fn has_copy(&self, log: LogId, node: NodeId) -> bool {
+        let applied = match node == self.id {
+            true => self.shards.shard(log).map(|local| local.applied()),
+            false => self.copies.reports.report(log, node).map(|report| report.applied),
+        };
+        applied.is_some_and(|index| index.0 > 0)
+    }
+
     fn arrival(&self, log: LogId, node: NodeId) -> Option<ArrivalProgress> {
         let report = match node == self.id {
             true => self.copies.receiver.own_report(self.now, &self.shards, log),

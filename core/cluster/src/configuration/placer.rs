@@ -58,6 +58,9 @@ pub struct Prospects {
     /// The copies that have made no progress towards being complete. They do not count, and their
     /// servers do not get the same shards again.
     pub stalled: BTreeSet<(LogId, NodeId)>,
+    /// The shards that lack a complete copy on some master, and have one on an online server outside
+    /// their placement.
+    pub with_former_copy: BTreeSet<LogId>,
     /// How many passes are left out after this one, because there are many shards. Small copies arrive
     /// long before the next pass, so this one may also assign those of the passes that are left out.
     pub skipped_passes: usize,
@@ -472,10 +475,9 @@ impl<'a> Placer<'a> {
         if counted.len() < wanted {
             // Until a move has ended, the former voters may have a quorum without the masters, whether
             // they have lost their placement or only lie outside the new zone.
-            let is_online = |node: &NodeId| placement::is_online(self.config, *node);
             let is_outside = |it| shard.database.role_of(it) != shard.database.configured_role(it);
             let mut complete = shard.servers().filter(|(node, _)| shard.is_complete_on(*node));
-            let may_have_quorum = shard.shard.outgoing.iter().any(is_online)
+            let may_have_quorum = self.prospects.with_former_copy.contains(&shard.shard.log)
                 || complete.any(|(_, server)| shard.vote_margin() >= 0 || is_outside(server));
             // If copy after copy stalls, the shard is at fault, and would spread to every server.
             let stalled = shard.servers().filter(|(node, _)| self.is_stalled(shard, *node));

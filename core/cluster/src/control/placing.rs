@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::arrivals::Arrivals;
 use crate::configuration::{
-    ConfigCommand, Configuration, Prospects, RemoveReason, ServerStatus, plan_placement,
+    ConfigCommand, Configuration, Prospects, RemoveReason, ServerStatus, ShardRef, plan_placement,
 };
 use crate::context::View;
 use crate::ids::{ConfigVersion, LogId, NodeId};
@@ -72,6 +72,7 @@ impl Placing {
             lost,
             receptive,
             stalled: self.arrivals.stalled().collect(),
+            with_former_copy: with_former_copy(config, replicas),
             skipped_passes,
         };
         let command = restarts(config).or_else(|| {
@@ -112,6 +113,24 @@ impl Placing {
     pub(crate) fn is_at_rest(&self) -> bool {
         self.is_at_rest
     }
+}
+
+/// See [`Prospects::with_former_copy`]. It goes by what the servers report, because the configuration forgets
+/// the copies of a removed server, which may join again and still have their votes.
+fn with_former_copy(config: &Configuration, replicas: &dyn Replicas) -> BTreeSet<LogId> {
+    let has_former_copy = |shard: &ShardRef<'_>| {
+        config.servers.iter().any(|(node, server)| {
+            server.status == ServerStatus::Online
+                && !shard.shard.copies.contains_key(node)
+                && replicas.has_copy(shard.shard.log, *node)
+        })
+    };
+    let lacks_master = |shard: &ShardRef<'_>| {
+        shard.wanted_copies().is_some()
+            && (shard.masters().next().is_none()
+                || shard.masters().any(|(node, _)| !shard.is_complete_on(node)))
+    };
+    config.shards().filter(lacks_master).filter(has_former_copy).map(|it| it.shard.log).collect()
 }
 
 /// Starts the new shards again whose first voters are missing.

@@ -359,3 +359,43 @@ fn dynamic_server_is_not_removed_while_its_vote_has_yet_to_move() {
     world.start(1);
     world.wait(SECOND * 20, |w| w.leads(2, log) && keys(w, 2, log) == rows(0..11));
 }
+
+#[test]
+fn owner_that_has_become_a_replica_serves_all_servers_while_its_successor_is_down() {
+    let mut world = zoned("aaaaa", 5);
+    filled(&mut world, &places(&["n1", "n2"]));
+    world.kill(2);
+    world.run(SECOND * 8);
+    let mut settings = Settings { write_quorum: QuorumRule::Count(1), ..places(&["n1", "n2"]) };
+    settings.roles.insert("n1".to_owned(), Role::Replica);
+    configure(&mut world, 0, settings);
+    world.run(SECOND * 5);
+    assert_done(&write(&mut world, 1, insert(10)));
+    assert_done(&write(&mut world, 3, insert(11)));
+}
+
+#[test]
+fn shard_is_repaired_from_a_removed_server_that_has_joined_again_with_its_vote() {
+    let mut world = zoned("aaaaa", 5);
+    let log = filled(&mut world, &copies(2));
+    let holders =
+        Vec::from_iter((0..5).filter(|at| voters(&world, 0, log).contains(&world.id(*at))));
+    let tie_breaker = world.shard(holders[0], log).log().membership().incoming.tie_breaker;
+    let (removed, lost) = match Some(world.id(holders[0])) == tie_breaker {
+        true => (holders[0], holders[1]),
+        false => (holders[1], holders[0]),
+    };
+    let other = (0..5).find(|at| !holders.contains(at)).unwrap();
+    // The other copy is still recorded as complete, which permits the removal.
+    holders.iter().for_each(|at| world.kill(*at));
+    world.run(SECOND);
+    let reply = world.call(other, SECOND * 3, remove(&format!("n{removed}")));
+    assert_matches!(reply, CommandReply::Done { .. });
+    world.run(SECOND * 15);
+    world.start(removed);
+    world.run(SECOND * 3);
+    world.start_if_down(removed);
+    let lost = world.config(other).by_name(&format!("n{lost}")).unwrap().0;
+    world.wait(SECOND * 40, |w| status_on(w, other, log, lost).is_none());
+    assert_done(&write(&mut world, other, insert(10)));
+}
