@@ -145,7 +145,7 @@ impl Checks {
             // The first entry is already committed; the log matching check covers this write.
             return Ok(());
         }
-        let config = self.config_ledger(cluster).and_then(|l| l.version(first.version));
+        let config = self.config_ledger(cluster).and_then(|l| l.version_or_first(first.version));
         let shard = config.and_then(|config| config.shard_of(log));
         let bootstrap = shard.and_then(|shard| shard.shard.bootstrap.as_ref());
         if bootstrap.is_none_or(|bootstrap| bootstrap.first != *first) {

@@ -333,6 +333,12 @@ impl Ledger {
         self.history.get(offset)
     }
 
+    /// Like [`Self::version`]. For a version from before a recovery, it returns the first one after that, which
+    /// has inherited the shards that were left alone.
+    pub(crate) fn version_or_first(&self, version: ConfigVersion) -> Option<&Arc<Configuration>> {
+        if self.predates_history(version) { self.history.first() } else { self.version(version) }
+    }
+
     /// The latest committed configuration.
     pub(crate) fn latest(&self) -> Option<&Arc<Configuration>> {
         self.history.last()
