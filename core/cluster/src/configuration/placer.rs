@@ -123,7 +123,8 @@ pub fn plan_placement(
 }
 
 /// The servers to add to a new shard, so that it has its number of copies. It takes servers that are
-/// away only if too few are online.
+/// away only if too few are online, or if the database commits in their zone. A zone that is merely preferred
+/// does not justify that: the shard could not start, and it moves there once a server is available.
 pub(super) fn initial_servers(shard: ShardRef<'_>) -> Vec<NodeId> {
     let prospects = Prospects::default();
     let placer = Placer::new(shard.config, &prospects);
@@ -134,8 +135,11 @@ pub(super) fn initial_servers(shard: ShardRef<'_>) -> Vec<NodeId> {
     online.retain(|node| placement::is_online(shard.config, *node));
     while Some(holders.len()) < shard.wanted_copies() {
         let [online, any] = [&online, &all].map(|it| placer.best_target(shard, &holders, it));
-        let lacks_home = |node| placer.layout(shard, holders.iter().copied().chain([node])).0;
-        let Some(next) = online.into_iter().chain(any).min_by_key(|it| lacks_home(*it)) else {
+        let lacks_voters = |node| match shard.database.settings.commits_in_zone {
+            true => placer.layout(shard, holders.iter().copied().chain([node])).0,
+            false => 0,
+        };
+        let Some(next) = online.into_iter().chain(any).min_by_key(|it| lacks_voters(*it)) else {
             break;
         };
         holders.push(next);

@@ -399,3 +399,15 @@ fn shard_is_repaired_from_a_removed_server_that_has_joined_again_with_its_vote()
     world.wait(SECOND * 40, |w| status_on(w, other, log, lost).is_none());
     assert_done(&write(&mut world, other, insert(10)));
 }
+
+#[test]
+fn new_shard_starts_outside_its_preferred_zone_if_the_only_server_there_has_just_failed() {
+    let mut world = zoned("aab", 3);
+    world.kill(2);
+    let settings = Settings { zone: Some("b".into()), ..copies(1) };
+    create_database(&mut world, 0, "demo", 1, DatabaseRules { settings, ..Default::default() });
+    world.wait(SECOND * 15, |w| !w.config(0).shard("demo", MAIN).unwrap().awaits_start());
+    let (log, home) = (log(&world, 0, "demo"), world.config(0).by_name("n2").unwrap().0);
+    world.start(2);
+    world.wait(SECOND * 15, |w| status_on(w, 0, log, home) == Some(CopyStatus::Online));
+}
