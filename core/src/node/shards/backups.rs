@@ -160,8 +160,11 @@ impl Backups {
                 }
             }
             BackupMessage::Clock { sent, wall } => {
-                // A machine that returns under a new identity must not vote twice.
+                // A machine that returns under a new identity must not vote twice. After a power loss, the
+                // link to its former identity looks open for a while, but both have the same address.
                 self.forget_departed_clocks(&cx.view);
+                let address = |node| Some(cx.cluster_config?.servers.get(&node)?.addresses.node);
+                self.clock.retain_peers(|other| other == peer || address(other) != address(peer));
                 if let Some(settings) =
                     cx.node_config.backup.as_ref().filter(|_| cx.is_server(peer))
                 {

@@ -817,3 +817,21 @@ fn servers_that_start_without_their_data_report_the_cluster_in_their_backup() {
     world.call(0, SECOND * 3, create("first"));
     world.wait(SECOND * 3, |w| !(0..3).any(|at| reports(w, at)));
 }
+
+#[test]
+fn clock_of_a_wiped_server_has_one_vote_while_its_former_link_looks_open() {
+    let mut world = machines(2, &Defaults::default());
+    (0..2).for_each(|at| world[at].config.backup = Some(BackupSettings::default()));
+    start_members(&mut world, &[0, 1], &[0, 1]);
+    world.run(SECOND * 2);
+    world.store.clocks.extend([("n1".to_owned(), DAY), ("new".to_owned(), DAY)]);
+    world.run(SECOND * 2);
+    world.forget_link(1, 0);
+    world.kill(1);
+    world[1].archive_directory(Recovered::fresh(NodeId(77 << 96)));
+    world[1].config.name = Some("new".to_owned());
+    world.start(1);
+    let is_misled = |w: &World| w.status(0).backup.time.unwrap() > TestStore::wall(w.now);
+    assert!(!world.until(SECOND * 3, is_misled));
+    assert_eq!(world.config(0).servers.len(), 3);
+}
