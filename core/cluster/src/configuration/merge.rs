@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use super::cluster::{Absorption, Configuration, Dissolved};
 use super::command::{Applied, server_mut};
+use super::database::{CopyStatus, Shard};
 use super::placement;
 use super::rejection::Rejection;
 use super::server::{Role, ServerStatus};
@@ -99,12 +100,26 @@ pub(super) fn recover(
     }
     config.owner_slots.retain(|node| survivors.contains(node));
     placement::reconcile(config);
+    resume_last_copies(config);
     // Keep only the records with a reservation, because their sources may have dissolved already.
     // Record the old cluster as abandoned, so that its servers without databases can follow.
     config.absorbed.retain(|cluster, _| config.reservations.contains_key(cluster));
     config.absorbed.insert(config.cluster, Absorption::Abandoned);
     config.cluster = cluster;
     Ok(Applied::Changed)
+}
+
+/// Returns the copies of a shard to service if all that have survived are offline. The operator could take
+/// them offline only while another copy served the shard. Without that one, nothing would serve its reads.
+fn resume_last_copies(config: &mut Configuration) {
+    let revised = config.version.next();
+    placement::change_shards(config, |shard| {
+        let is_offline = |status: &CopyStatus| *status == CopyStatus::Offline;
+        (!shard.copies.is_empty() && shard.copies.values().all(is_offline)).then(|| {
+            let copies = shard.copies.keys().map(|node| (*node, CopyStatus::NotAvailable));
+            Shard { copies: copies.collect(), revised, ..shard.clone() }
+        })
+    });
 }
 
 /// Also places a shard on `holders`, before a recovery removes all of its present servers.

@@ -436,3 +436,16 @@ fn restore_is_not_reported_as_committed_because_a_recovery_has_forced_its_entry(
         CommandReply::Failed(CommandError::Shard(RequestError::OutcomeUnknown))
     );
 }
+
+#[test]
+fn offline_copies_return_to_service_if_no_other_survives_the_cluster() {
+    let (mut world, log) = placed(5, &Defaults::default(), &["n0", "n3", "n4"]);
+    for at in [3, 4] {
+        let offline = ConfigCommand::SetOffline { log, node: world.id(at), offline: true };
+        assert_matches!(world.call(0, SECOND, Command::Change(offline)), CommandReply::Done { .. });
+    }
+    lose(&mut world, &[0, 1, 2]);
+    run_recovery(&mut world, 3);
+    assert_eq!(online_count(&world, 3, "demo"), 2);
+    assert_serves(&mut world, "demo", &[3, 4], &rows(0..3));
+}
