@@ -83,8 +83,9 @@ fn two_survivors_of_five_bring_back_every_database_that_either_holds() {
     ["left", "right", "gone"].iter().for_each(|it| assert_writable_with_rows(&nodes[3], it, 1));
     nodes[0].start_with(&["--new-identity"]);
     for (name, holders) in names.iter().zip(holders) {
-        if !holders.contains("n4") && !holders.contains("n5") {
-            assert!(output.contains(&format!("{name}/main has no content")), "{output}");
+        // The last three databases burden n1 and n2, so a copy may have moved to a survivor since.
+        if output.contains(&format!("{name}/main has no content")) {
+            assert!(!holders.contains("n4") && !holders.contains("n5"), "{name}: {output}");
             continue;
         }
         assert_writable_with_rows(&nodes[3], name, 1);
