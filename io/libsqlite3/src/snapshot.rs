@@ -9,7 +9,7 @@
 
 use quorate_sql::{Op, Position, Reply, RequestError};
 
-/// What a statement does, as far as the snapshot is concerned.
+/// The way in which a statement uses the snapshot.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Intent {
     /// It may run whatever has changed.
