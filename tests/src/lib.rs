@@ -59,5 +59,5 @@ pub use pty::Pty;
 pub use resource_usage::{ResourceUsage, peak_resident_kb, resident_kb, system_busy_us};
 pub use seaweedfs::{S3_SECRET, S3_VARIABLES, start_seaweedfs};
 pub use view::{Server, View};
-pub use wait::{Running, StopOnDrop, eventually, holds_for, measure, under_load};
+pub use wait::{Progress, Running, StopOnDrop, eventually, holds_for, measure, under_load};
 pub use watchdog::Watchdog;

@@ -1,8 +1,10 @@
 //! Polling for conditions, and background load.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use crate::SETTLE_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -83,6 +85,33 @@ pub fn under_load<T: Send>(
         drop(guard);
         workers.into_iter().map(|worker| worker.join().expect("the worker finishes")).collect()
     })
+}
+
+/// Counts the requests that the workers of [`under_load`] have completed.
+///
+/// A test that needs load between two faults waits for a number of requests. A fixed pause would
+/// contain few or none on a busy machine.
+#[derive(Default, Debug)]
+pub struct Progress(AtomicUsize);
+
+impl Progress {
+    /// Records one completed request.
+    pub fn record(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Waits until `count` further requests have been completed.
+    ///
+    /// # Panics
+    /// If that takes longer than twice [`SETTLE_TIMEOUT`].
+    #[track_caller]
+    pub fn await_more(&self, count: usize) {
+        let before = self.0.load(Ordering::Relaxed);
+        eventually(&format!("{count} more requests are completed"), 2 * SETTLE_TIMEOUT, || {
+            let completed = self.0.load(Ordering::Relaxed) - before;
+            if completed >= count { Ok(()) } else { Err(format!("{completed} requests")) }
+        });
+    }
 }
 
 /// Sets a stop flag when dropped, including during a panic. `thread::scope` joins all of its

@@ -5,7 +5,9 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_tests::{Lab, Node, Running, SETTLE_TIMEOUT, await_verified, eventually, under_load};
+use quorate_tests::{
+    Lab, Node, Progress, Running, SETTLE_TIMEOUT, await_verified, eventually, under_load,
+};
 use serde_json::Value;
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT)";
@@ -64,23 +66,24 @@ fn merging_three_single_servers_imports_all_databases() {
     for (index, name) in names.iter().enumerate() {
         create_database(&nodes[index], name, 0..20);
     }
+    let writes = names.map(|_| Progress::default());
     let write = |index: usize, running: Running<'_>| -> BTreeSet<i64> {
         let insert = |id: &i64| {
             nodes[index].execute(names[index], &format!("INSERT INTO t VALUES ({id}, 'w')"))
         };
-        (1000..).take_while(|_| running()).filter(|id| insert(id).is_ok()).collect()
+        let acknowledged = (1000..).take_while(|_| running()).filter(|id| insert(id).is_ok());
+        acknowledged.inspect(|_| writes[index].record()).collect()
     };
     let acked = under_load(3, write, || {
         lab.heal();
         lab.await_cluster(&nodes);
-        std::thread::sleep(Duration::from_secs(1));
+        writes.iter().for_each(|writes| writes.await_more(20));
     });
     for (name, acked) in names.iter().zip(&acked) {
         let initial: BTreeSet<i64> = (0..20).collect();
         await_ids(&nodes, name, |local_ids| {
             local_ids.is_superset(&initial) && local_ids.is_superset(acked)
         });
-        assert!(acked.len() > 20, "{name}: only {} writes were acknowledged", acked.len());
         await_verified(&nodes[0], name);
     }
     // Every database is writable through every node.

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use quorate_tests::{
-    CREATE_T, CheckOutput as _, Lab, Node, Piped, Running, SETTLE_TIMEOUT, await_copies_online,
-    await_exact_ids, await_insert, await_verified, connect, create_big_table, eventually, ids,
-    insert, insert_all, list_dir, under_load, url, with_database, with_user,
+    CREATE_T, CheckOutput as _, Lab, Node, Piped, Progress, Running, SETTLE_TIMEOUT,
+    await_copies_online, await_exact_ids, await_insert, await_verified, connect, create_big_table,
+    eventually, ids, insert, insert_all, list_dir, under_load, url, with_database, with_user,
 };
 use serde_json::json;
 
@@ -229,19 +229,26 @@ fn crash_under_load_loses_no_acknowledged_write() {
     let mut nodes = with_database(&lab, 3);
     let (left, right) = nodes.split_at_mut(2);
     let (survivors, victim) = (&left[..], &mut right[0]);
-    let write = |writer: usize, running: Running<'_>| -> Vec<_> {
-        let ids = (writer as i64 * 100_000 + 1..).take_while(|_| running());
+    let writes = Progress::default();
+    let write_one = |id: i64| {
         // Alternate between the two surviving nodes.
-        ids.map(|id| (id, insert(&survivors[usize::from(id % 2 == 0)], id).map(|r| r.0))).collect()
+        let status = insert(&survivors[usize::from(id % 2 == 0)], id).map(|response| response.0);
+        if status == Ok(200) {
+            writes.record();
+        }
+        (id, status)
+    };
+    let write = |writer: usize, running: Running<'_>| -> Vec<_> {
+        (writer as i64 * 100_000 + 1..).take_while(|_| running()).map(write_one).collect()
     };
     let results = under_load(4, write, || {
         for _ in 0..2 {
-            std::thread::sleep(Duration::from_millis(700));
+            writes.await_more(50);
             victim.kill();
-            std::thread::sleep(Duration::from_millis(700));
+            writes.await_more(50);
             victim.start();
         }
-        std::thread::sleep(Duration::from_millis(500));
+        writes.await_more(50);
     });
     let (mut acknowledged, mut unknown) = (BTreeSet::new(), BTreeSet::new());
     for (id, status) in results.concat() {
@@ -251,7 +258,6 @@ fn crash_under_load_loses_no_acknowledged_write() {
             _ => _ = unknown.insert(id),
         }
     }
-    assert!(acknowledged.len() > 100, "{}", acknowledged.len());
     let present = await_no_lost_writes(&nodes[0], &acknowledged);
     assert!(present.difference(&acknowledged).all(|id| unknown.contains(id)));
     await_verified(&nodes[0], "demo");
@@ -267,30 +273,29 @@ fn queries_survive_a_graceful_shutdown_of_their_server() {
     await_exact_ids(&nodes, &(0..50).collect());
     let url = url([&nodes[0]], &format!("token={token}&timeout-ms=60000"));
     // One client runs short queries in a loop, the other a single slow query.
+    let queries = Progress::default();
     let quick = async |running: Running<'_>| {
-        let (client, mut completed) = (connect(&url).await, 0);
+        let client = connect(&url).await;
         while running() {
             let count = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await;
             assert_eq!(count.unwrap(), (50,), "the result must not depend on the server");
-            completed += 1;
+            queries.record();
         }
-        completed
     };
     let count = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
                  WHERE i < 3000000) SELECT count(*) FROM n";
     let slow = async || connect(&url).await.fetch_one::<(i64,)>(count, ()).await;
     let shut_down = || {
+        queries.await_more(10);
         std::thread::scope(|scope| {
             let slow = scope.spawn(|| lab.run_async(1, slow));
             std::thread::sleep(Duration::from_millis(200));
             nodes[0].run_ok(&["stop"]);
             assert_eq!(slow.join().expect("no panic").expect("the query succeeds"), (3_000_000,));
         });
-        std::thread::sleep(Duration::from_millis(300));
+        queries.await_more(10);
     };
-    let completed =
-        under_load(1, |_, running| lab.run_async(1, async || quick(running).await), shut_down)[0];
-    assert!(completed > 10, "{completed}");
+    under_load(1, |_, running| lab.run_async(1, async || quick(running).await), shut_down);
     nodes[0].exit_code();
     insert_all(&nodes[1], 50..60);
     nodes[0].start();
@@ -428,7 +433,8 @@ fn frozen_node_catches_up() {
     let (mut acknowledged, mut uncertain): (BTreeSet<i64>, BTreeSet<i64>) =
         ((0..10).collect(), BTreeSet::new());
     // Stay frozen for longer than the failure detector's timeout.
-    while begin.elapsed() < Duration::from_secs(7) {
+    while begin.elapsed() < Duration::from_secs(7) || acknowledged.len() <= 50 {
+        assert!(begin.elapsed() < 2 * SETTLE_TIMEOUT, "only {} rows", acknowledged.len());
         match insert(&nodes[usize::from(next % 2 == 0)], next) {
             Ok((200, _)) => acknowledged.insert(next),
             _ => uncertain.insert(next),
@@ -436,7 +442,6 @@ fn frozen_node_catches_up() {
         next += 1;
         std::thread::sleep(Duration::from_millis(20));
     }
-    assert!(acknowledged.len() > 50, "{}", acknowledged.len());
     nodes[2].thaw();
     let present = await_no_lost_writes(&nodes[0], &acknowledged);
     assert!(present.difference(&acknowledged).all(|id| uncertain.contains(id)));
