@@ -42,7 +42,11 @@ fn recover(servers: usize) {
         for node in &nodes {
             eventually("status reports the stuck shard", SETTLE_TIMEOUT, || {
                 let (_, output) = node.run(&["status"]);
-                let reported = output.contains("STUCK") && !output.contains("bring back");
+                // A copy remembers across a restart that it is disputed, so the shard is reported
+                // at once. The cause is known only when every copy has replayed its log.
+                let reported = output.contains("STUCK")
+                    && output.contains("no reachable copy can continue")
+                    && !output.contains("bring back");
                 if reported && has_advice(&output) { Ok(()) } else { Err(output) }
             });
         }
