@@ -372,6 +372,18 @@ fn operator_brings_an_offline_copy_back_when_the_last_online_one_is_gone() {
 }
 
 #[test]
+fn operator_finds_other_servers_for_a_new_shard_whose_only_one_is_lost() {
+    let mut rules = DatabaseRules::default();
+    rules.settings.placements = vec![PlacementRule::Server("n2".to_owned())];
+    // The database is created before the loss is noticed.
+    let create = at(6_001, DatabaseRequest::Create(rules).sent_to(0, 1));
+    let plan = scripted(1, vec![at(6_000, Action::Lose { host: 2 }), create]);
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
+    assert_eq!((report.counts["servers-lost"], report.budget_exceeded_by), (1, None));
+}
+
+#[test]
 fn recovery_keeps_the_writes_that_only_one_of_two_survivors_has() {
     for behind in [3, 4] {
         let (from, to, lasts) = (1 << behind, 0b11111 ^ (1 << behind), 5_000_000_000);

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::{
-    AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, QuorumRule,
-    Registration, Role, Server, ServerStatus, Settings, ShardRef,
+    AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, PlacementEntry,
+    QuorumRule, Registration, Role, Server, ServerStatus, Settings, ShardRef,
 };
 use quorate_core::{ClusterId, Command, DatabaseId, LogId, NodeId};
 
@@ -213,13 +213,22 @@ impl World {
 }
 
 /// Removes a server that is gone for good, unless the cluster must do that by itself. Neither can
-/// while the other copies of one of its shards are offline, so those are brought back first.
+/// while one of its shards has no complete copy elsewhere. Offline copies are therefore brought back first,
+/// and a new shard whose rules allow no running server is given others to start on.
 fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
     let lacks_copy = |shard: &ShardRef<'_>| {
         let mut copies = shard.masters().filter(|(node, _)| running.contains(node));
         !copies.any(|(node, _)| shard.shard.copies.get(&node).is_some_and(|it| it.is_complete()))
     };
-    if let Some(change) = config.shards().filter(lacks_copy).find_map(set_online) {
+    let has_nowhere_to_start = |shard: ShardRef<'_>| {
+        shard.awaits_start()
+            && !shard.shard.placements.contains(&PlacementEntry::NewNode)
+            && shard.masters().all(|(node, _)| !running.contains(&node))
+    };
+    let remedy = |shard| {
+        set_online(shard).or_else(|| has_nowhere_to_start(shard).then(|| reset_rules(shard)))
+    };
+    if let Some(change) = config.shards().filter(lacks_copy).find_map(remedy) {
         return Some(Command::Change(change));
     }
     let (node, _) = config.servers.iter().find(|(node, server)| {
@@ -280,17 +289,22 @@ pub(super) fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
     {
         return None;
     }
+    Some(reset_rules(shard))
+}
+
+/// Gives the database of `shard` the default placement, roles and write quorum.
+fn reset_rules(shard: ShardRef<'_>) -> ConfigCommand {
     let Settings { read_quorum, change_feed, .. } = shard.database.settings.clone();
     let others = shard.database.shards.keys().filter(|name| *name != MAIN);
     let rules = DatabaseRules {
         settings: Settings { read_quorum, change_feed, ..Settings::default() },
         shards: others.map(|name| (name.clone(), Default::default())).collect(),
     };
-    Some(ConfigCommand::Configure {
+    ConfigCommand::Configure {
         name: shard.database_name.to_owned(),
         id: shard.database.id,
         rules: Box::new(rules),
         drop: BTreeSet::new(),
         based_on: None,
-    })
+    }
 }
