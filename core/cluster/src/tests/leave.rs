@@ -194,10 +194,15 @@ fn an_offline_dynamic_server_is_removed_as_configured() {
 fn dynamic_server_has_not_left_while_it_is_the_only_voter() {
     let mut world = cluster(1, &dynamic());
     let successor = world.launch("n1", dynamic());
-    world.wait(SECOND * 5, |w| w.config(0).servers.len() == 2);
+    // The removal is accepted because the successor has caught up. It stalls before it has its vote.
+    let id = world.id(successor);
+    world.wait(SECOND * 5, |w| w.config_log(0).membership().announced.is_some());
+    assert!(world.config_log(0).is_caught_up(world.now, id));
     world[successor].sync_latency = SECOND * 60;
-    world.run(SECOND);
     assert_eq!(world.config_log(0).membership().voters(), [world.id(0)].into());
     world.stop(0);
+    world.wait(SECOND, |w| !w.config(0).servers.contains_key(&w.id(0)));
+    // Nobody is left to take the vote over, so the membership needs no further change.
+    world.kill(successor);
     assert_eq!(world.await_stop(SECOND * 12, 0), StopReason::LeftUnacknowledged);
 }

@@ -414,6 +414,8 @@ fn report_of_an_outage_is_not_left_to_a_former_copy_that_is_empty() {
     world.wait(SECOND * 5, |w| w.node(3).shard(log).is_some());
     world.run(SECOND);
     send_configure(&mut world, 0, places(&["n1"]), BTreeMap::new());
-    world.run(SECOND * 10);
+    world.run(SECOND * 2);
+    assert!(codes(&world, 0).contains(&"shard_unserved"), "{:?}", codes(&world, 0));
+    world.run(SECOND * 8);
     assert!(codes(&world, 0).contains(&"shard_no_quorum"), "{:?}", codes(&world, 0));
 }

@@ -45,6 +45,23 @@ fn a_copy_that_is_behind_sends_default_reads_to_the_owner() {
 }
 
 #[test]
+fn a_read_whose_wait_ends_between_two_owners_is_not_stale() {
+    let (mut world, log, owner, follower) = owner_and_follower();
+    let successor = 3 - owner - follower;
+    write_slowly(&mut world, owner, &[follower], SECOND * 6);
+    // Its timeout is too short to wait for an election, and it waits for the copy for half of that.
+    let timeout = SECOND * 19 / 10;
+    let id = world.submit(follower, ("demo", None), Op::Read(DEFAULT), select_all(), timeout);
+    world.run(SECOND * 9 / 10);
+    world[successor].sync_latency = SECOND / 10;
+    world.kill(owner);
+    world.run(SECOND / 10);
+    assert_eq!(world.shard(follower, log).log().leader(), None);
+    world.wait(SECOND, |w| w[follower].sql_replies.contains_key(&id));
+    assert_eq!(row_count(&world[follower].sql_replies[&id]), 1);
+}
+
+#[test]
 fn a_new_owner_that_is_behind_makes_default_reads_wait() {
     let (mut world, log, owner, follower) = owner_and_follower();
     let others = [follower, (follower + 1) % 3];

@@ -386,9 +386,9 @@ fn shard_is_repaired_from_a_removed_server_that_has_joined_again_with_its_vote()
         false => (holders[1], holders[0]),
     };
     let other = (0..5).find(|at| !holders.contains(at)).unwrap();
-    // The other copy is still recorded as complete, which permits the removal.
+    // Once both are away, the configuration shows no complete copy from which to make another.
     holders.iter().for_each(|at| world.kill(*at));
-    world.run(SECOND);
+    world.wait(SECOND * 10, |w| w.config(other).shard_of(log).unwrap().holders().count() == 0);
     let reply = world.call(other, SECOND * 3, remove(&format!("n{removed}")));
     assert_matches!(reply, CommandReply::Done { .. });
     world.run(SECOND * 15);
