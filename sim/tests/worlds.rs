@@ -3,7 +3,7 @@
 mod seeds;
 
 use quorate_core::backup::BackupSettings;
-use quorate_core::configuration::{DatabaseRules, PlacementRule, Registration};
+use quorate_core::configuration::{DatabaseRules, PlacementRule, Registration, Role};
 use quorate_sim::plan::{
     Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan,
     OperatorRequest, PlacementPlan, Plan, Profile, RestoreSource, ScheduledAction, SwapStep,
@@ -378,6 +378,20 @@ fn operator_finds_other_servers_for_a_new_shard_whose_only_one_is_lost() {
     // The database is created before the loss is noticed.
     let create = at(6_001, DatabaseRequest::Create(rules).sent_to(0, 1));
     let plan = scripted(1, vec![at(6_000, Action::Lose { host: 2 }), create]);
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
+    assert_eq!((report.counts["servers-lost"], report.budget_exceeded_by), (1, None));
+}
+
+#[test]
+fn operator_promotes_a_replica_before_removing_the_last_master() {
+    // Each demotion is accepted, because the other has not been committed yet.
+    let demote = |host| {
+        let order = OperatorRequest::SetRole(host, Role::Replica);
+        at(6_000, Action::Request { host: 0, order })
+    };
+    let script = vec![at(4_000, Action::Lose { host: 2 }), demote(0), demote(1)];
+    let plan = Plan { script, ..Plan::fault_free(5, 3, 8_000) };
     let (report, _) = run_plan(plan, Options::default());
     assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
     assert_eq!((report.counts["servers-lost"], report.budget_exceeded_by), (1, None));

@@ -216,6 +216,10 @@ impl World {
 /// while one of its shards has no complete copy elsewhere. Offline copies are therefore brought back first,
 /// and a new shard whose rules allow no running server is given others to start on.
 fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
+    // The last master cannot be removed, and the refusal says to promote another server.
+    if config.masters().all(|(node, _)| !running.contains(&node)) {
+        return Some(Command::SetRole { server: running.first()?.to_string(), role: Role::Master });
+    }
     let lacks_copy = |shard: &ShardRef<'_>| {
         let mut copies = shard.masters().filter(|(node, _)| running.contains(node));
         !copies.any(|(node, _)| shard.shard.copies.get(&node).is_some_and(|it| it.is_complete()))
