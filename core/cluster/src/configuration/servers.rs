@@ -263,9 +263,14 @@ impl Configuration {
         node: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> bool {
+        // A copy that has been placed on the server again is judged like any other. The move may be waiting
+        // for it to vote, and would then never end.
+        let is_dropped = |it: ShardRef<'_>| {
+            it.shard.outgoing.contains(&node) && !it.shard.copies.contains_key(&node)
+        };
         check_master_remains(self, node).is_ok()
             && check_complete_copy_remains(self, node, is_up).is_ok()
-            && !self.shards().any(|it| it.shard.outgoing.contains(&node))
+            && !self.shards().any(is_dropped)
     }
 
     /// Rejects an operator command that would remove the only server known to hold a shard's data,

@@ -344,6 +344,24 @@ fn shard_that_is_created_while_a_server_is_away_survives_the_loss_of_either_othe
 }
 
 #[test]
+fn dynamic_server_is_removed_although_a_move_has_dropped_its_copy_and_added_it_again() {
+    let mut world = cluster(5, &dynamic());
+    let (two, mut three) = (places(&["n1", "n2"]), places(&["n1", "n2", "n3"]));
+    // With a number of copies, a move lasts until every master votes.
+    three.copies = Some(3);
+    three.placements.push(PlacementRule::NewNode);
+    let log = filled(&mut world, &two);
+    let lost = world.id(3);
+    world.kill(3);
+    for settings in [three.clone(), two, three] {
+        send_configure(&mut world, 0, settings, BTreeMap::new());
+    }
+    world.wait(SECOND, |w| w.config(0).shard_of(log).unwrap().shard.outgoing.contains(&lost));
+    world.wait(SECOND * 20, |w| !w.config(0).servers.contains_key(&lost));
+    assert_done(&write(&mut world, 0, insert(10)));
+}
+
+#[test]
 fn dynamic_server_is_not_removed_while_its_vote_has_yet_to_move() {
     let mut world = cluster(5, &dynamic());
     let log = filled(&mut world, &places(&["n1"]));
