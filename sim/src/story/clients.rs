@@ -107,8 +107,11 @@ impl Narrator {
             Some(previous) => {
                 let from = writer.name(previous);
                 client.switched_at = Some(writer.now);
+                let silence = self.servers.downtime(previous, writer.now).map(duration);
+                let cause = silence.map(|it| format!(", because {from} has not answered for {it}"));
+                let cause = cause.unwrap_or_default();
                 writer.tell_jointly(Topic::Client, lane, |who| {
-                    format!("{who} {} from {from} to {to}", who.pick("switches", "switch"))
+                    format!("{who} {} from {from} to {to}{cause}", who.pick("switches", "switch"))
                 });
             }
         }

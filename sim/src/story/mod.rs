@@ -175,7 +175,9 @@ impl Narrator {
         match event {
             TraceEvent::Fault(action) => self.on_action(action),
             TraceEvent::Started(host, node) => self.servers.on_start(host, node),
+            TraceEvent::Stopped(host) => self.servers.on_exit(host, writer.now),
             TraceEvent::Crashed(host) => {
+                self.servers.on_exit(host, writer.now);
                 let (at, victims) = self.announced_crash;
                 if at != writer.now || victims & (1 << host) == 0 {
                     writer.tell_jointly(Topic::Fault, Lane::Host(host), |who| {

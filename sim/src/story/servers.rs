@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_core::configuration::{Configuration, Registration, ServerStatus};
+use quorate_core::configuration::{Configuration, CopyStatus, Registration, ServerStatus};
 use quorate_core::shard::{CopyHash, Verdict};
 use quorate_core::{ClusterEvent, ClusterId, Event, LogId, Node, NodeId, State, StopReason, Term};
 
@@ -29,6 +29,10 @@ struct Process {
 pub(super) struct Servers {
     hosts: BTreeMap<NodeId, usize>,
     processes: BTreeMap<usize, Process>,
+    /// When the process of each host that is down has ended.
+    down_since: BTreeMap<usize, u64>,
+    /// The last coordinator of each cluster.
+    coordinators: BTreeMap<Option<ClusterId>, Lane>,
     /// The newest configuration of each cluster.
     configs: BTreeMap<ClusterId, Arc<Configuration>>,
     /// The last term of each log in which a leader was elected.
@@ -43,6 +47,29 @@ impl Servers {
     pub(super) fn on_start(&mut self, host: usize, node: NodeId) {
         self.hosts.insert(node, host);
         self.processes.remove(&host);
+        self.down_since.remove(&host);
+    }
+
+    pub(super) fn on_exit(&mut self, host: usize, now: u64) {
+        self.down_since.insert(host, now);
+    }
+
+    /// For how many nanoseconds the host of `lane` has been down, if it is.
+    pub(super) fn downtime(&self, lane: Lane, now: u64) -> Option<u64> {
+        let Lane::Host(host) = lane else { return None };
+        self.down_since.get(&host).map(|since| now - since)
+    }
+
+    /// Why the cluster does without the server of `lane`, as a clause that starts with `it`.
+    fn absence(&self, lane: Lane, now: u64) -> String {
+        let is_leaving = |(host, process): (&usize, &Process)| {
+            lane == Lane::Host(*host) && process.state == Some(State::Leaving)
+        };
+        match self.downtime(lane, now) {
+            Some(downtime) => format!("it has been down for {}", duration(downtime)),
+            None if self.processes.iter().any(is_leaving) => "it is shutting down".to_owned(),
+            None => "it has stopped responding".to_owned(),
+        }
     }
 
     /// The lane of the host on which a node last started.
@@ -150,12 +177,21 @@ impl Narrator {
             return;
         }
         let voters = raft.membership().voters();
-        if self.servers.voters.insert(cluster, voters.clone()).is_some_and(|old| old != voters) {
+        let before = self.servers.voters.insert(cluster, voters.clone());
+        if let Some(before) = before.filter(|before| *before != voters) {
             let (lane, count) = (Lane::Host(host), voters.len());
+            let (added, dropped) = (&voters - &before, &before - &voters);
+            let (changed, [singular, plural]) = match added.is_empty() {
+                true => (dropped, ["is no longer a master", "are no longer masters"]),
+                false => (added, ["has caught up", "have caught up"]),
+            };
+            let change = if changed.len() == 1 { singular } else { plural };
+            let changed = self.servers.names(&self.writer, changed.into_iter());
             let names = self.servers.names(&self.writer, voters.into_iter());
             let (cluster, plural) =
                 (self.writer.cluster_of(lane), if count == 1 { "" } else { "s" });
-            let text = format!("{cluster} now has {count} voter{plural}: {names}");
+            let text =
+                format!("{changed} {change}, so {cluster} now has {count} voter{plural}: {names}");
             self.writer.tell(Topic::Membership, vec![lane], text);
         }
     }
@@ -171,9 +207,18 @@ impl Narrator {
             &Event::Cluster(ClusterEvent::Coordinator { node: Some(leader), term })
                 if servers.is_new_term(cluster, LogId::CONFIGURATION, term) =>
             {
-                let (leader, cluster) = (servers.lane(leader), writer.cluster_of(lane));
-                let name = writer.name(leader);
-                let text = format!("{name} is elected coordinator of {cluster} in term {term}");
+                let leader = servers.lane(leader);
+                let cause = match servers.coordinators.insert(cluster, leader) {
+                    None => ", because the cluster is new".to_owned(),
+                    Some(previous) if previous == leader => String::new(),
+                    Some(previous) => match servers.downtime(previous, writer.now) {
+                        Some(_) => format!(", because {} is down", writer.name(previous)),
+                        None => format!(", in place of {}", writer.name(previous)),
+                    },
+                };
+                let (name, cluster) = (writer.name(leader), writer.cluster_of(lane));
+                let text =
+                    format!("{name} is elected coordinator of {cluster} in term {term}{cause}");
                 writer.tell(Topic::Election, vec![leader], text);
             }
             &Event::Owner { log, node: owner, term, takeover }
@@ -181,8 +226,14 @@ impl Narrator {
             {
                 let (owner, shard) = (servers.lane(owner), servers.shard_name(cluster, log));
                 let (name, group) = (writer.name(owner), writer.group_of(owner));
-                let cause =
-                    takeover.map(|(_, reason)| format!(", because {reason}")).unwrap_or_default();
+                let listed = node.configuration().and_then(|config| config.shard_of(log));
+                let cause = match takeover {
+                    Some((_, reason)) => format!(", because {reason}"),
+                    None if listed.is_some_and(|it| it.awaits_start()) => {
+                        ", because the shard is new".to_owned()
+                    }
+                    None => String::new(),
+                };
                 let text =
                     format!("{name} is elected owner of {shard}{group} in term {term}{cause}");
                 writer.tell(Topic::Election, vec![owner], text);
@@ -248,7 +299,9 @@ impl Narrator {
                 format!("{name} learns that it was removed, and asks to join again")
             }
             (_, State::Joining) => format!("{name} discovers {cluster} and asks to join"),
-            (Some(State::Returning), State::Member) => format!("{name} is confirmed as a member"),
+            (Some(State::Returning), State::Member) => {
+                format!("{name} resumes as a member, because {cluster} still lists it")
+            }
             (_, State::Leaving) => format!("{name} begins to shut down"),
             _ => return,
         };
@@ -275,18 +328,28 @@ impl Narrator {
             let (before, after) = (old.servers.get(node), new.servers.get(node));
             let Some(server) = after.or(before) else { continue };
             let kind = format!("{} {}", registration(server.registration), role(server.role));
+            let absence = self.servers.absence(lane, writer.now);
             let text = match (before, after) {
                 (None, _) => format!("{name} is admitted to {cluster} as a {kind}"),
-                (_, None) => format!("{name}, a {kind}, is removed from {cluster}"),
+                (_, None) => {
+                    let cause = match server.registration {
+                        _ if new.expelled.contains_key(node) => " by an operator".to_owned(),
+                        Registration::Dynamic => format!(", because {absence}"),
+                        Registration::Static => String::new(),
+                    };
+                    format!("{name}, a {kind}, is removed from {cluster}{cause}")
+                }
                 (Some(before), _) if before.status != server.status => {
                     match (server.status, server.registration) {
-                        (ServerStatus::Online, _) => format!("{name} is marked ONLINE again"),
+                        (ServerStatus::Online, _) => {
+                            format!("{name} is marked ONLINE, because it responds again")
+                        }
                         (ServerStatus::Away, Registration::Dynamic) => {
-                            format!("{name} is marked AWAY")
+                            format!("{name} is marked AWAY, because {absence}")
                         }
                         (ServerStatus::Away, Registration::Static) => {
                             format!(
-                                "{name} is marked AWAY, and stays a member because it is static"
+                                "{name} is marked AWAY, because {absence}; being static, it stays a member"
                             )
                         }
                     }
@@ -315,9 +378,21 @@ impl Narrator {
                         format!("{who} {} assigned a copy of {name}", who.pick("is", "are"))
                     }),
                     Some(before) if before == status => {}
-                    Some(_) => writer.tell_jointly(Topic::Copy, lane, |who| {
+                    Some(before) => writer.tell_jointly(Topic::Copy, lane, |who| {
                         let (copies, are) = (who.pick("copy", "copies"), who.pick("is", "are"));
-                        format!("the {copies} of {name} on {who} {are} {status}")
+                        let is_away = new.servers[node].status == ServerStatus::Away;
+                        let cause = match status {
+                            CopyStatus::NotAvailable if is_away => who.pick(
+                                ", because its server is away",
+                                ", because their servers are away",
+                            ),
+                            CopyStatus::Online if !before.is_complete() => who.pick(
+                                ", because it has caught up",
+                                ", because they have caught up",
+                            ),
+                            _ => "",
+                        };
+                        format!("the {copies} of {name} on {who} {are} {status}{cause}")
                     }),
                 }
             }

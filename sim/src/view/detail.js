@@ -36,7 +36,8 @@ class Detail {
       const term = messages.term[place] === NONE ? "" : ` term ${messages.term[place]}`;
       return `${this.laneName(messages.from[place])} → ${this.laneName(messages.to[place])} ${this.kindName(id)}${term}${lost}`;
     }
-    if (id[0] === "p") return run.texts[run.points.text[place]];
+    if (id[0] === "p" && run.showsTrace) return run.texts[run.points.text[place]];
+    if (id[0] === "p") return `${this.laneName(run.points.lane[place])}: ${this.kindName(id)}`;
     return run.spans[place].label;
   }
 
@@ -120,9 +121,8 @@ class Detail {
       }
     }
     parts.push(table(rows));
-    const shown = element("pre");
-    shown.append(...this.text(pretty(text)));
-    parts.push(shown, element("h3", { textContent: "Nearby visible events" }), this.around(id));
+    if (run.showsTrace) parts.push(element("pre", {}, ...this.text(pretty(text))));
+    parts.push(element("h3", { textContent: "Nearby visible events" }), this.around(id));
     parts.push(element("h3", { textContent: "Hosts at this time" }), this.hosts(t));
     return parts;
   }

@@ -108,7 +108,8 @@ class View {
       many(run.points.n, "trace points"), many(run.messages.n, "messages"), `hash ${run.hash}`].join(" · ");
     get("command").textContent = run.command;
     get("fail").hidden = !run.failure;
-    get("planned").append(element("pre", { textContent: run.plan }), table(Object.entries(run.counts).map(([name, count]) => [name, count.toLocaleString("en")])));
+    if (run.showsTrace) get("planned").append(element("pre", { textContent: run.plan }));
+    get("planned").append(table(Object.entries(run.counts).map(([name, count]) => [name, count.toLocaleString("en")])));
     get("keys").append(element("h2", { textContent: "Keyboard and mouse" }), table([]), element("form", { method: "dialog" }, element("button", { textContent: "close" })));
     const body = get("keys").querySelector("tbody");
     for (const [key, what] of KEYS) body.append(element("tr", {}, element("td", {}, element("kbd", { textContent: key })), element("td", { textContent: what })));

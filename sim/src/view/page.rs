@@ -93,7 +93,7 @@ pub(crate) fn page(
         violated_at: micros(report.violated_at),
         peace: recording.faults_ended_at.map(micros),
         plan: plan.to_string(),
-        lanes: lane_headers(plan, lanes),
+        lanes: lane_headers(plan, lanes, scenario.is_some()),
         shards: shards(recording).into_values().collect(),
         nodes: recording.nodes.iter().map(|(node, host)| (node.short(), *host)).collect(),
         kinds: EventKind::ALL.iter().map(|(_, name)| *name).collect(),
@@ -114,7 +114,9 @@ pub(crate) fn page(
         .fold(PAGE.to_owned(), |page, (name, part)| page.replacen(&format!("@{name}@"), part, 1))
 }
 
-fn lane_headers(plan: &Plan, lanes: Lanes) -> Vec<LaneHeader> {
+/// The page of a seed calls hosts by number, as its trace does. That of a scenario shows no trace, and calls
+/// them as its story does.
+fn lane_headers(plan: &Plan, lanes: Lanes, is_scenario: bool) -> Vec<LaneHeader> {
     let head = |kind, name: String, title: String| LaneHeader {
         kind,
         server: name.clone(),
@@ -142,6 +144,9 @@ fn lane_headers(plan: &Plan, lanes: Lanes) -> Vec<LaneHeader> {
         let title = format!("{:?} in db{}/{}", app.workload, app.database, app.shard);
         head("failover", format!("client {index}"), title)
     }));
+    for lane in lane_headers.iter_mut().skip(fixed.len()).filter(|_| is_scenario) {
+        (lane.name, lane.title) = (lane.server.clone(), lane.server.clone());
+    }
     debug_assert_eq!(lane_headers.len(), 2 + lanes.hosts + lanes.clients + lanes.failover);
     lane_headers
 }

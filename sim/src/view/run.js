@@ -37,6 +37,8 @@ class Run {
     Object.assign(this, data);
     const { points, messages, spans, states, lives, texts } = data.columns;
     this.texts = texts;
+    // The lines of the trace are Rust's debug output, which is of use only to those who debug a seed.
+    this.showsTrace = data.outline.scenario === null;
     this.points = {
       n: points.t.length, t: times(points.t), lane: Uint16Array.from(points.lane), kind: Uint8Array.from(points.kind),
       shard: Int32Array.from(points.shard), span: Int32Array.from(points.span), text: Uint32Array.from(points.text),
@@ -87,7 +89,8 @@ class Run {
     for (let i = 0; i < t.length; i++) {
       all.push({
         id: i, t: t[i], e: columns.d[i] === NONE ? this.end : t[i] + columns.d[i], lane: columns.lane[i],
-        label: this.texts[columns.label[i]], outcome: columns.outcome[i], shard: columns.shard[i], host: columns.host[i],
+        label: this.showsTrace || columns.outcome[i] === NONE ? this.texts[columns.label[i]] : "request",
+        outcome: columns.outcome[i], shard: columns.shard[i], host: columns.host[i],
         open: columns.d[i] === NONE, row: 0, labelEnd: Infinity,
       });
     }

@@ -11,6 +11,8 @@ import { chromium } from "playwright-core";
 
 const [, , file, directory, name] = process.argv;
 const expected = JSON.parse(readFileSync(0, "utf8"));
+const isScenario = expected.story.length > 0;
+const laneOf = (host) => (isScenario ? `n${host}` : `host ${host}`);
 const address = pathToFileURL(file).href;
 // Guard against an endless loop in the page. Playwright kills the browser when this process exits.
 setTimeout(() => {
@@ -62,7 +64,8 @@ async function checkOutline({ page }) {
   await steps.filter({ hasText: "is elected owner" }).first().click();
   await settled(page);
   assert.ok(!(await isOutline()), "a click on a step leaves the outline");
-  assert.match(await detail(page), /is elected owner[^]*emits Owner[^]*Hosts at this time/);
+  assert.match(await detail(page), /is elected owner[^]*, because [^]*Hosts at this time/);
+  assert.doesNotMatch(await detail(page), /[{}]|\bhost \d|\b[0-9a-f]{8}\b/, "a server has one name, and no debug output is shown");
   assert.ok((await page.evaluate(() => view.lines())) > 0, "messages are drawn");
   await picture(page, "step");
 
@@ -91,7 +94,7 @@ async function checkInitialView({ page }) {
     assert.ok(from <= 0 && to > 1e6, "the whole run is shown");
   }
   const lanes = await page.evaluate(() => view.lanes());
-  for (let host = 0; host < expected.hosts; host++) assert.ok(lanes.includes(`host ${host}`), `host ${host} has a lane`);
+  for (let host = 0; host < expected.hosts; host++) assert.ok(lanes.includes(laneOf(host)), `host ${host} has a lane`);
   const counts = await page.evaluate(() => ({ events: view.events(), messages: view.messages(), shown: view.shown() }));
   assert.equal(counts.shown, counts.events + counts.messages, "at first nothing is hidden");
   assert.ok(counts.shown >= expected.least, `${counts.shown} events are fewer than ${expected.least}`);
@@ -137,16 +140,16 @@ async function checkFilters({ page }, counts) {
   assert.equal(await page.evaluate(() => view.shown()), counts.shown);
   await page.keyboard.press("Escape");
   await page.click("#lanes > summary");
-  await page.locator('#lanes input[data-name="host 1"]').uncheck();
-  assert.ok(!(await page.evaluate(() => view.lanes())).includes("host 1"), "a lane is hidden");
-  await page.locator('#lanes input[data-name="host 1"]').check();
+  await page.locator(`#lanes input[data-name="${laneOf(1)}"]`).uncheck();
+  assert.ok(!(await page.evaluate(() => view.lanes())).includes(laneOf(1)), "a lane is hidden");
+  await page.locator(`#lanes input[data-name="${laneOf(1)}"]`).check();
   await page.click("#lanes > summary");
   await page.fill("#search", "becomes leader in term");
   const found = await page.evaluate(() => view.shown());
   assert.ok(found > 0 && found < counts.shown / 10, `${found} of ${counts.shown} are found`);
   assert.equal(await page.locator("#found").innerText(), `${found.toLocaleString("en")} found`);
   await page.keyboard.press("Enter");
-  assert.match(await detail(page), /becomes leader in term/, "Enter selects the next match");
+  assert.match(await detail(page), isScenario ? /^n\d: elections/ : /becomes leader in term/, "Enter selects the next match");
   await page.keyboard.press("Escape");
   assert.equal(await page.evaluate(() => view.shown()), counts.shown);
 }
@@ -210,7 +213,7 @@ try {
   const began = performance.now();
   const view = await opened("light");
   const opening = performance.now() - began;
-  if (expected.story.length > 0) await checkOutline(view);
+  if (isScenario) await checkOutline(view);
   const counts = await checkInitialView(view);
   await checkZoomAndPan(view);
   await checkFilters(view, counts);

@@ -48,7 +48,7 @@ fn first_server_bootstraps_and_the_others_discover_it() {
         "n1 is admitted *",
         "n2 discovers the cluster and asks to join",
         "n2 is admitted *",
-        "the cluster now has 3 voters: n0, n1 and n2",
+        "n2 has caught up, so the cluster now has 3 voters: n0, n1 and n2",
         "the cluster of group-0 consists of n0, n1 and n2",
     ];
     assert_story(Scenario::Discovery, &[&steps], &["n1 * bootstraps one", "n2 * bootstraps one"]);
@@ -61,7 +61,7 @@ fn joining_server_downloads_the_database_and_clients_learn_of_it() {
         "n2 is assigned a copy of db0/main",
         "n2 asks n* for db0/main, because the local copy is empty *",
         "n2 has downloaded db0/main *",
-        "the copy of db0/main on n2 is ONLINE",
+        "the copy of db0/main on n2 is ONLINE, because it has caught up",
     ];
     let clients = [
         "client* 0 * the layout: n0 and n1 online; *",
@@ -75,18 +75,23 @@ fn joining_server_downloads_the_database_and_clients_learn_of_it() {
 #[test]
 fn clients_switch_without_an_error_when_the_owner_loses_power() {
     let servers = [
-        "n0 is elected owner of db0/main *",
+        "n0 is elected owner of db0/main *, because the shard is new",
         "a power cut takes n0 down for 7 s",
         "n* is elected owner of db0/main *, because the previous owner stopped responding",
-        "n0 is marked AWAY, *",
+        "n0 is marked AWAY, because it has been down for *",
         "client* 0 * the layout: n1 and n2 online; n0 away; *",
         "n0 restarts from its data directory",
-        "n0 is marked ONLINE again",
-        "the copy of db0/main on n0 is ONLINE",
+        "n0 is marked ONLINE, because it responds again",
+        "the copy of db0/main on n0 is ONLINE, because it has caught up",
         NO_REQUEST_FAILS,
     ];
-    let coordinator = ["a power cut *", "n* is elected coordinator *", "n0 restarts *"];
-    let first = ["a power cut *", "client* 0 * from n0 to n*", "the pending * 0 *succeed*"];
+    let coordinator =
+        ["a power cut *", "n* is elected coordinator *, because n0 is down", "n0 restarts *"];
+    let first = [
+        "a power cut *",
+        "client* 0 * from n0 to n*, because n0 has not answered for *",
+        "the pending * 0 *succeed*",
+    ];
     let second = ["a power cut *", "client* 1 switch* from n0 to n*", "n0 restarts *"];
     let steps: [&[&str]; 4] = [&servers, &coordinator, &first, &second];
     assert_story(Scenario::Failover, &steps, &["* downloaded *", "* is removed *"]);
@@ -95,17 +100,17 @@ fn clients_switch_without_an_error_when_the_owner_loses_power() {
 #[test]
 fn dynamic_server_is_removed_and_static_server_is_kept() {
     let steps = [
-        "the cluster now has 4 voters: *",
+        "*the cluster now has 4 voters: *",
         "a power cut takes n3 down *",
-        "n3, a dynamic master, is removed from the cluster",
-        "the cluster now has 3 voters: n0, n1 and n2",
+        "n3, a dynamic master, is removed from the cluster, because it has been down for *",
+        "n3 is no longer a master, so the cluster now has 3 voters: n0, n1 and n2",
         "a power cut takes n2 down *",
-        "n2 is marked AWAY, and stays a member because it is static",
+        "n2 is marked AWAY, because it has been down for *; being static, it stays a member",
         "client* 0 * the layout: n0 and n1 online; n2 away; *",
-        "n2 is marked ONLINE again",
+        "n2 is marked ONLINE, because it responds again",
         "n3 learns that it was removed, and asks to join again",
         "n3 is admitted to the cluster as a dynamic master",
-        "the cluster now has 4 voters: *",
+        "*the cluster now has 4 voters: *",
         NO_REQUEST_FAILS,
     ];
     assert_story(Scenario::Leave, &[&steps], &["n2, * is removed *"]);
