@@ -117,7 +117,7 @@ impl ShardCheck<'_> {
             add(Cause::ShardStuck { details });
         } else if has_outgoing_owner(self.node, self.node.shards, shard)
             || former_copy(self.node, self.node.shards, self.node.copies, shard)
-                .is_some_and(|node| self.has_working_copy(node))
+                .is_some_and(|node| self.has_working_copy(node) && self.is_most_advanced(node))
             || self.is_better_known_elsewhere()
         {
             // The placement does not describe the log yet, so only the owner can judge.
@@ -202,6 +202,14 @@ impl ShardCheck<'_> {
         self.report(node).is_some_and(|it| it.state == CopyState::Healthy && it.applied > Index(0))
     }
 
+    /// Whether no reachable copy that the configuration lists is ahead of the former one on `node`. Only then
+    /// does that one report an outage, and only then may the others leave the report to it.
+    fn is_most_advanced(&self, node: NodeId) -> bool {
+        let applied = |node| self.report(node).map(|it| it.applied);
+        let mut others = self.shard.holders().filter(|it| self.reachable.contains(it));
+        others.all(|other| applied(other).is_some_and(|it| Some(it) <= applied(node)))
+    }
+
     /// Whether this node's configuration is frozen by a damaged log, and a peer with a later one has a
     /// working copy. That peer reports the shard's problems.
     fn is_better_known_elsewhere(&self) -> bool {
@@ -273,14 +281,13 @@ impl ShardCheck<'_> {
     /// voters lack a quorum.
     fn latest_former_replica(&self) -> Option<&Raft> {
         let (local, me) = (self.local()?, self.node.id());
-        let is_behind = |node| self.report(node).is_some_and(|it| it.applied <= local.applied());
-        let mut others = self.shard.holders().filter(|node| self.reachable.contains(node));
         let membership = local.log().membership();
         let lacks_quorum = || {
             local.applied() > Index::ZERO
                 && !Quorum::of(membership).is_met(|voter| self.node.can_vote(voter))
         };
-        ((membership.is_voter(me) || lacks_quorum()) && others.all(is_behind)).then(|| local.log())
+        ((membership.is_voter(me) || lacks_quorum()) && self.is_most_advanced(me))
+            .then(|| local.log())
     }
 
     /// A server gives up its copy only after it has lost its vote. If one of these `voters` has, they are

@@ -406,6 +406,28 @@ fn copy_that_has_missed_a_move_names_the_lost_successors() {
 }
 
 #[test]
+fn report_of_an_outage_is_not_left_to_a_former_copy_that_is_behind() {
+    let with_replica = |names| {
+        let mut settings = places(names);
+        settings.roles.insert("n3".to_owned(), Role::Replica);
+        settings
+    };
+    let mut world = healthy(7, &with_replica(&["n1", "n2", "n3", "n4"]));
+    insert_keys(&mut world, 0, 100..101);
+    world.run(SECOND);
+    world.kill(1);
+    world.run(SECOND);
+    insert_keys(&mut world, 0, 101..102);
+    world.run(SECOND / 2);
+    world.kill(2);
+    world.kill(4);
+    world.start(1);
+    configure(&mut world, 0, with_replica(&["n2", "n3", "n4"]));
+    world.run(SECOND * 3);
+    assert!(codes(&world, 0).contains(&"shard_no_quorum"), "{:?}", codes(&world, 0));
+}
+
+#[test]
 fn report_of_an_outage_is_not_left_to_a_former_copy_that_is_empty() {
     let mut world = healthy(5, &places(&["n1"]));
     let log = log(&world, 0, "demo");
