@@ -15,7 +15,7 @@ const COMMIT_PAGES: u64 = 4;
 /// The sizes of a database as a connection sees it, in bytes.
 pub(super) struct Sizes {
     pub(super) page: u64,
-    file: u64,
+    pub(super) file: u64,
     pub(super) free: u64,
 }
 

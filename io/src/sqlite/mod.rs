@@ -511,7 +511,12 @@ impl SqliteEngine {
 
 impl Engine for SqliteEngine {
     fn file_bytes(&self) -> u64 {
-        std::fs::metadata(&self.path).map_or(0, |file| file.len())
+        // The length of the file leaves out the pages that are still in the WAL, which after a large
+        // transaction may be most of them. It serves only if the copy cannot be read.
+        match footprint::Sizes::read(&self.viewer) {
+            Ok(sizes) => sizes.file,
+            Err(_) => std::fs::metadata(&self.path).map_or(0, |file| file.len()),
+        }
     }
 
     fn position(&self) -> Position {

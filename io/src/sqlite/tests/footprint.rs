@@ -33,6 +33,16 @@ fn only_data_that_does_not_fit_in_free_pages_enlarges_a_copy() {
 }
 
 #[test]
+fn size_of_a_copy_includes_the_pages_in_its_wal() {
+    let copies = Copies::with(&["CREATE TABLE t (v)", INSERT]);
+    let on_disk = copies.dir.path().join("follower.db").metadata().unwrap().len();
+    assert!(on_disk < HUNDRED_PAGES.start, "no checkpoint has run: {on_disk}");
+    for bytes in [copies.owner.file_bytes(), copies.follower.file_bytes()] {
+        assert!(HUNDRED_PAGES.contains(&bytes), "{bytes}");
+    }
+}
+
+#[test]
 fn trimming_empties_the_wal_and_reports_the_free_pages() {
     let mut copies = Copies::with(&["CREATE TABLE t (v)", INSERT]);
     copies.run(&["DROP TABLE t"]);
