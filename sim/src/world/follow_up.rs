@@ -24,8 +24,9 @@ impl World {
     /// Sends the next command for each group of hosts that needs one.
     pub(super) fn follow_up(&mut self) -> CheckResult {
         for host in 0..self.hosts.len() {
-            if self.hosts[host].dir.is_some_and(|dir| self.has_nothing_to_import(dir)) {
-                // Its refusal asks for a restart with `--new-identity`.
+            let is_stranded = |dir| self.has_nothing_to_import(dir) || self.is_forgotten(dir);
+            if self.hosts[host].dir.is_some_and(is_stranded) {
+                // The documented step for both is a restart with `--new-identity`.
                 self.kill(host, false, None)?;
                 self.start_afresh(host);
             }
@@ -66,6 +67,24 @@ impl World {
         target.is_some_and(|it| !it.absorbed.contains_key(&source.cluster))
             && !source.databases.is_empty()
             && source.databases.keys().all(was_dropped)
+    }
+
+    /// Whether a server with databases was removed from a cluster that has dissolved since, and that no
+    /// remaining cluster has a record of. It cannot tell that from the loss of the other servers' disks.
+    fn is_forgotten(&self, dir: DirId) -> bool {
+        let directory = self.disks.get(dir);
+        let cluster = directory.durable.identity.cluster;
+        let Some(former) = cluster.and_then(|it| self.checks.config(it)) else { return false };
+        let holds_copies = directory.durable.logs.values().any(|it| it.live_copy().is_some());
+        let configs = self.checks.ledgers().iter().filter_map(|it| it.config());
+        let mut remaining = configs.filter(|it| it.dissolved_into.is_none());
+        holds_copies
+            && former.dissolved_into.is_some()
+            && !former.servers.contains_key(&directory.node)
+            && !remaining.any(|it| {
+                it.absorbed.contains_key(&former.cluster)
+                    || it.reservations.contains_key(&former.cluster)
+            })
     }
 
     fn next_command(&self, group: Credentials) -> Option<(&Configuration, Command)> {
