@@ -337,6 +337,29 @@ fn budget_allows_the_loss_of_a_minority() {
 }
 
 #[test]
+fn budget_of_a_shard_shrinks_with_its_number_of_copies() {
+    let exceeded_by = |kept: &str| {
+        let mut rules = DatabaseRules::default();
+        rules.settings.placements = vec![PlacementRule::Server(kept.to_owned())];
+        let reduce = at(6_000, DatabaseRequest::Configure(rules, false).sent_to(0, 0));
+        let mut plan =
+            scripted(1, vec![reduce, at(6_000, Action::CorruptCopy { host: 2, which: 0 })]);
+        // Without requests, nothing notices the damage.
+        plan.databases
+            .as_mut()
+            .expect("a database")
+            .clients
+            .iter_mut()
+            .for_each(|it| it.every_ms = 60_000);
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "{kept}: {:?}", report.violation);
+        report.budget_exceeded_by
+    };
+    assert_eq!(exceeded_by("n1"), None);
+    assert_eq!(exceeded_by("n2").as_deref(), Some("a corrupt copy"));
+}
+
+#[test]
 fn cluster_that_has_lost_every_disk_reports_its_former_backup() {
     // Any earlier, the operator would create the database again.
     let wipe = |host| at(14_900, Action::Wipe { host, down: 1_000_000_000 });

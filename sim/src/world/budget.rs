@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::{Configuration, ServerStatus};
+use quorate_core::configuration::{Configuration, ServerStatus, ShardRef};
 use quorate_core::node::ShardName;
 use quorate_core::raft::{Membership, VoterSet};
 use quorate_core::{LogId, NodeId, Standing};
@@ -134,6 +134,22 @@ impl World {
         });
         for log in Vec::from_iter(fragile.map(|shard| shard.shard.log)) {
             self.exceed_budget(log, "a corrupt log");
+        }
+    }
+
+    /// A shard that is configured with one copy survives no damage. An operator may have asked for that since
+    /// the injection, or just before it, while no one could know that one of its copies was damaged.
+    pub(super) fn charge_damage_to_sole_copies(&mut self, config: &Configuration) {
+        let is_exposed = |shard: &ShardRef<'_>| {
+            let (log, copies) = (shard.shard.log, &shard.shard.copies);
+            let mut holders = self.directories().filter(|it| copies.contains_key(&it.node));
+            self.has_lost_or_damaged
+                && shard.wanted_copies().unwrap_or(copies.len()) == 1
+                && copies.len() == 1
+                && holders.any(|it| it.has_intact_copy(log) == Some(false))
+        };
+        for log in Vec::from_iter(config.shards().filter(is_exposed).map(|it| it.shard.log)) {
+            self.exceed_budget(log, "a corrupt copy");
         }
     }
 

@@ -536,6 +536,11 @@ impl World {
                 if let Some(service) = &mut self.service {
                     service.record_servers(config.version, &listed, self.now);
                 }
+                // A node that replays its log reports configurations that are long gone.
+                let committed = self.checks.config(config.cluster);
+                if committed.is_none_or(|it| it.version <= config.version) {
+                    self.charge_damage_to_sole_copies(&config);
+                }
                 self.defer(DeferredCheck::ReportedConfig(config));
             }
             other => {
