@@ -202,7 +202,7 @@ fn dynamic_server_has_not_left_while_it_is_the_only_voter() {
     assert_eq!(world.config_log(0).membership().voters(), [world.id(0)].into());
     world.stop(0);
     world.wait(SECOND, |w| !w.config(0).servers.contains_key(&w.id(0)));
-    // Nobody is left to take the vote over, so the membership needs no further change.
+    // No other server can become a voter now, so the coordinator plans no membership change.
     world.kill(successor);
     assert_eq!(world.await_stop(SECOND * 12, 0), StopReason::LeftUnacknowledged);
 }
