@@ -189,6 +189,7 @@ fn other_samples() -> Vec<Packet> {
             message: quorate_core::backup::BackupMessage::Reports(vec![(log, Default::default())]),
         },
         Packet::Conditions(Vec::new()),
+        Packet::Shards(vec![(LogId(3), None)]),
         Packet::DiskSpace { space: Default::default(), level: Default::default(), answered: 1 },
         Packet::ReclaimSpace { number: 1 },
         Packet::Cluster(ClusterPacket::Challenge),

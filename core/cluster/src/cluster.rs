@@ -297,7 +297,7 @@ impl Cluster {
     fn hear(&mut self, link: LinkId) -> Option<&mut Link> {
         let link = self.links.all.get_mut(&link)?;
         link.last_heard = self.now;
-        let cluster = link.info.as_ref().and_then(|info| info.cluster);
+        let cluster = link.cluster();
         // A peer that has moved to another cluster does not count as alive in this one.
         let foreign = cluster.is_some() && self.raft.is_some() && cluster != self.identity.cluster;
         if link.accepted && !foreign {
@@ -482,7 +482,7 @@ impl Cluster {
         self.health.discount_pause(now, late);
         self.coordinator.discount_pause(now, late);
         for link in self.links.all.values_mut() {
-            link.last_heard = now;
+            link.last_heard = now.min(link.last_heard + late);
         }
         if let Some(raft) = &mut self.raft {
             raft.paused(now);

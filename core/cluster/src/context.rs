@@ -90,6 +90,23 @@ impl<'a> View<'a> {
         node == self.id() || self.links.usable(node).is_some()
     }
 
+    /// Whether `node` is this node, or is connected, was heard from recently and is in no other cluster.
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        let is_recent = |at| self.now.since(at) < self.config.timings.election_max * 2;
+        node == self.id()
+            || self.links.primary_link(node).is_some_and(|link| {
+                let cluster = link.cluster().filter(|_| self.raft.is_some());
+                is_recent(link.last_heard)
+                    && cluster.is_none_or(|it| Some(it) == self.identity.cluster)
+            })
+    }
+
+    /// The usable links to nodes of this cluster, including those that the configuration does not list.
+    pub fn links_within_cluster(&self) -> Vec<LinkId> {
+        let own = self.identity.known_cluster();
+        self.links.matching(|link| link.usable() && own.is_some() && link.cluster() == own)
+    }
+
     /// Whether `node` is this node or a connected peer, and abstains because its log is damaged.
     pub fn is_damaged(&self, node: NodeId) -> bool {
         match node == self.id() {

@@ -136,12 +136,6 @@ impl Cluster {
         self.detector.all()
     }
 
-    /// Whether `node` is this node, or is connected and was heard from recently.
-    #[must_use]
-    pub fn is_reachable(&self, node: NodeId) -> bool {
-        self.detector.is_reachable(view!(self), node)
-    }
-
     /// Whether `node` is reachable, and is neither shutting down nor damaged.
     #[must_use]
     pub fn is_responsive(&self, node: NodeId) -> bool {

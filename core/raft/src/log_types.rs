@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ConfigVersion, Index, NodeId, Term};
 
 /// A set of voters and its tie-breaker.
-#[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct VoterSet {
     /// The voting nodes.
     pub voters: BTreeSet<NodeId>,
@@ -18,7 +18,7 @@ pub struct VoterSet {
 }
 
 /// The members of a log. Has two voter sets during joint consensus, and otherwise one.
-#[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Membership {
     /// The voters; during joint consensus, the new ones.
     pub incoming: VoterSet,

@@ -320,6 +320,7 @@ impl Host for ShardHost {
             // Compare clocks and keys before this node can come to own a shard.
             Notice::PeerInfo(link) => {
                 self.backups.greet(context!(self, cluster), link);
+                self.shards.reports.send(view!(self, cluster), &mut self.out);
                 invite_survivor(context!(self, cluster), link);
             }
             Notice::LinkClosed(link, closed) => {

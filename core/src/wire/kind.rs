@@ -14,7 +14,7 @@ impl PacketKind {
         match variant {
             0 => Self::of_cluster_packet(rest),
             1 | 4 | 12..=14 | 21..=23 => Self::Sql,
-            2 | 3 | 16 => Self::Copies,
+            2 | 3 | 16 | 27 => Self::Copies,
             5 | 6 => Self::Comparisons,
             7 | 8 | 17 => Self::Measures,
             9 | 15 | 18 => Self::Links,
@@ -82,7 +82,9 @@ impl Packet {
             | Self::LocalReaders(_)
             | Self::OwnerQuery { .. }
             | Self::OwnerAnswer { .. } => PacketKind::Sql,
-            Self::Copy { .. } | Self::Copies { .. } | Self::Backups { .. } => PacketKind::Copies,
+            Self::Copy { .. } | Self::Copies { .. } | Self::Backups { .. } | Self::Shards(_) => {
+                PacketKind::Copies
+            }
             Self::Verify { .. } | Self::Verified { .. } => PacketKind::Comparisons,
             Self::StatsRequest { .. } | Self::StatsResponse { .. } | Self::Conditions(_) => {
                 PacketKind::Measures

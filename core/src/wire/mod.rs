@@ -6,6 +6,7 @@
 pub(crate) mod fragments;
 mod kind;
 mod owner;
+mod shard_report;
 mod sleep;
 
 use std::sync::Arc;
@@ -34,9 +35,10 @@ pub use quorate_cluster::wire::{
     MergeMessage, MergeMode, PACKET_BYTES_MAX, Packet as ClusterPacket, PeerInfo, StaleReason,
     Voucher, WITNESSED_MAX, WireError, WitnessReport, decode_announce, encode_announce, group_hash,
 };
+pub use shard_report::ShardReport;
 pub use sleep::SleepMessage;
 
-/// Maximum number of reports in a [`Packet::Copies`].
+/// Maximum number of reports in a [`Packet::Copies`] or [`Packet::Shards`].
 pub const COPIES_MAX: usize = 256;
 
 /// Maximum number of reports in a [`Packet::SqliteVersions`].
@@ -235,6 +237,9 @@ pub enum Packet {
     LocalReaders(LogId),
     /// A message of a recovery.
     Recovery(crate::recovery::RecoveryMessage),
+    /// The reports that have changed since the last such packet on this link, or with `None` have ended;
+    /// at most [`COPIES_MAX`].
+    Shards(Vec<(LogId, Option<ShardReport>)>),
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.
@@ -287,6 +292,7 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
     let within_bounds = match &packet {
         Packet::Cluster(packet) => packet.is_within_bounds(),
         Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
+        Packet::Shards(reports) => reports.len() <= COPIES_MAX,
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
         Packet::OwnerOutcome { outcome, .. } => outcome.is_within_bounds(),
         Packet::Backups { message, .. } => message.is_within_bounds(),

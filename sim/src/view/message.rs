@@ -21,7 +21,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The name and class index of each message kind, indexed by kind number.
-pub(super) const KINDS: [(&str, u8); 54] = [
+pub(super) const KINDS: [(&str, u8); 55] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -76,6 +76,7 @@ pub(super) const KINDS: [(&str, u8); 54] = [
     ("shared heartbeat", 8),
     ("stored?", 7),
     ("stored", 7),
+    ("shard reports", 3),
 ];
 
 /// The kind and key numbers of a message.
@@ -160,6 +161,7 @@ impl From<&Packet> for MessageInfo {
             Packet::OwnerAnswer { log, .. } => with_log(50, log),
             Packet::Sleep { .. } => Self::of(51),
             Packet::Backups { .. } => Self::of(47),
+            Packet::Shards(list) => Self { count: Some(list.len()), ..Self::of(54) },
             Packet::Conditions(list) => Self { count: Some(list.len()), ..Self::of(48) },
         }
     }

@@ -83,13 +83,13 @@ impl FailureDetector {
     /// Whether a reachable server has a shard that lacks a quorum without `node`.
     pub(crate) fn is_missed(&self, cx: &View, node: NodeId) -> bool {
         let mut reporters = self.missed.iter().filter(|(_, missed)| missed.contains(&node));
-        reporters.any(|(reporter, _)| self.is_reachable(cx, *reporter))
+        reporters.any(|(reporter, _)| cx.is_reachable(*reporter))
     }
 
     /// The unreachable dynamic servers that vote in a local shard without a quorum.
     fn missed_voters(&self, cx: &View, replicas: &dyn Replicas) -> BTreeSet<NodeId> {
         let Some(config) = cx.cluster_config else { return BTreeSet::new() };
-        let is_up = |node: NodeId| self.is_reachable(cx, node);
+        let is_up = |node: NodeId| cx.is_reachable(node);
         let is_at_risk = |(node, it): &(&NodeId, &Server)| {
             it.registration == Registration::Dynamic && !is_up(**node)
         };
@@ -142,20 +142,13 @@ impl FailureDetector {
         }
     }
 
-    /// Whether `node` is this node, or is connected and was heard from recently.
-    pub(crate) fn is_reachable(&self, cx: &View, node: NodeId) -> bool {
-        let limit = cx.config.timings.election_max * 2;
-        let recent = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
-        node == cx.id() || recent && cx.links.usable(node).is_some()
-    }
-
     pub(crate) fn unreachable_servers(&self, cx: &View) -> Vec<NodeId> {
         if cx.raft.is_some_and(|raft| raft.leader().is_some()) {
             return Vec::new();
         }
         let servers = cx.cluster_config.into_iter().flat_map(|config| &config.servers);
         let online = servers.filter(|(_, server)| server.status == ServerStatus::Online);
-        online.map(|(id, _)| *id).filter(|id| !self.is_reachable(cx, *id)).collect()
+        online.map(|(id, _)| *id).filter(|id| !cx.is_reachable(*id)).collect()
     }
 
     /// Whether a server is connected, was heard from recently, and is likely to make progress.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use crate::history::WriteMark;
-use crate::ids::{ConfigVersion, LinkId, NodeId, ServerProcess};
+use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId, ServerProcess};
 use crate::time::Time;
 use crate::wire::{Hello, PeerInfo};
 
@@ -58,6 +58,11 @@ impl Link {
     #[inline]
     pub fn usable(&self) -> bool {
         self.accepted && self.welcomed
+    }
+
+    /// The cluster to which the peer says that it belongs.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.info.as_ref()?.cluster
     }
 
     /// The latest state of its directory that the peer has reported on this link.
@@ -131,7 +136,7 @@ impl Links {
         };
     }
 
-    fn primary_link(&self, peer: NodeId) -> Option<&Link> {
+    pub(crate) fn primary_link(&self, peer: NodeId) -> Option<&Link> {
         self.all.get(self.primary.get(&peer)?)
     }
 

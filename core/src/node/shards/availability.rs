@@ -1,71 +1,52 @@
-//! Determines whether a shard's quorum is reachable, and which voters are missing.
+//! Finds the server to ask about a shard, and explains why there is none.
 
 use std::collections::BTreeSet;
 
-use super::registry::ShardRegistry;
-use crate::configuration::{ServerStatus, ShardRef};
 use crate::ids::{LogId, NodeId};
-use crate::node::context::View;
-use crate::node::sync::Copies;
-use crate::raft::Quorum;
+use crate::node::context::Context;
+use crate::raft::{Membership, Quorum};
 use crate::sql::RequestError;
+use crate::time::Time;
 
-/// Whether the reachable nodes are known not to form a quorum of the shard's log.
-pub(crate) fn is_quorum_unreachable(cx: &View, shards: &ShardRegistry, log: LogId) -> bool {
-    let reachable = |node| cx.is_connected(node);
-    if let Some(local) = shards.shard(log).filter(|local| local.log().last_index().0 > 0) {
-        return !Quorum::of(local.log().membership()).is_met(reachable);
-    }
-    let shard = cx.listed_shard(log);
-    let masters: Vec<NodeId> =
-        shard.into_iter().flat_map(ShardRef::masters).map(|(node, _)| node).collect();
-    // Half may be enough with the tie-breaker, which only members of the log know.
-    masters.iter().filter(|node| reachable(**node)).count() * 2 < masters.len()
+/// The peer that should get a request for the owner of `log`. `hint` is from the last redirect, which
+/// may be ahead of the reports.
+///
+/// Without an owner that is a voter, whose replica the request wakes, so that the election does not wait
+/// for its turn. If no voter has reported, it is a server on which the shard is placed.
+pub(crate) fn server_to_ask(cx: &Context, log: LogId, hint: Option<NodeId>) -> Option<NodeId> {
+    let has_route =
+        |it: &NodeId| cx.links.usable(*it).is_some() || cx.links.relay_to(*it).is_some();
+    let known = hint.into_iter().chain(cx.shards.leader(log)).find(has_route);
+    known.or_else(|| cx.shards.reports.owner(cx, log).filter(has_route)).or_else(|| {
+        let voters = voters_or_copies(cx, log).into_iter().filter(has_route);
+        voters.min_by_key(|it| (!cx.links.is_answering(*it), cx.is_damaged(*it)))
+    })
 }
 
-/// Whether the shard is moving away from its owner, which is reachable. That server keeps the shard
-/// until one of the new masters can take over.
-pub(crate) fn has_outgoing_owner(cx: &View, shards: &ShardRegistry, shard: ShardRef<'_>) -> bool {
-    let is_outgoing = |owner| !shard.shard.copies.contains_key(&owner) && cx.is_connected(owner);
-    shards.leader(shard.shard.log).is_some_and(is_outgoing)
+fn voters_or_copies(cx: &Context, log: LogId) -> BTreeSet<NodeId> {
+    let voters = cx.shards.reports.voters(cx, log);
+    voters.map_or_else(|| BTreeSet::from_iter(cx.placed_on(log)), Membership::voters)
 }
 
-/// For a node that knows no owner of a moving shard and reaches none of its masters: the best of the
-/// former copies, unless that is its own. They may still have a quorum.
-pub(crate) fn former_copy(
-    cx: &View,
-    shards: &ShardRegistry,
-    copies: &Copies,
-    shard: ShardRef<'_>,
-) -> Option<NodeId> {
-    let log = shard.shard.log;
-    let has_master = || shard.masters().any(|(node, _)| cx.is_connected(node));
-    if !shard.shard.is_moving || shards.leader(log).is_some() || has_master() {
-        return None;
-    }
-    let servers = shard.config.servers.keys().copied();
-    let former = servers.filter(|it| !shard.shard.copies.contains_key(it) && cx.is_connected(*it));
-    let applied =
-        former.filter_map(|it| Some((copies.report_of(cx, shards, log, it)?.applied, it)));
-    applied.max().map(|(_, node)| node).filter(|node| *node != cx.id())
+/// Whether the connected servers are known to form a quorum of the shard's log.
+pub(crate) fn reaches_quorum(cx: &Context, log: LogId) -> bool {
+    let voters = cx.shards.reports.voters(cx, log);
+    voters.is_some_and(|voters| Quorum::of(voters).is_met(|node| cx.is_connected(node)))
+}
+
+/// Whether a request should give up, because the quorum has been out of reach for longer than an election
+/// takes. `since` is when the request first found it so, and is updated.
+pub(crate) fn has_lost_quorum(cx: &Context, log: LogId, since: &mut Option<Time>) -> bool {
+    let is_lost =
+        !reaches_quorum(cx, log) && unavailability_error(cx, log) != RequestError::TimedOut;
+    *since = since.or(Some(cx.now)).filter(|_| is_lost);
+    since.is_some_and(|since| cx.now.since(since) >= cx.config.timings.election_max * 2)
 }
 
 /// The error for a request that found no server to run it.
-pub(crate) fn unavailability_error(cx: &View, shards: &ShardRegistry, log: LogId) -> RequestError {
-    let Some(config) = cx.cluster_config else { return RequestError::TimedOut };
-    let Some(shard) = config.shard_of(log) else { return RequestError::TimedOut };
-    let local = shards.shard(log).map(|local| local.log().membership());
-    let voters: BTreeSet<NodeId> = match local {
-        Some(membership) => membership.voters(),
-        None => shard.masters().map(|(node, _)| node).collect(),
-    };
-    let reachable = |node: &NodeId| {
-        let listed = config.servers.get(node);
-        *node == cx.id()
-            || listed.is_some_and(|s| s.status == ServerStatus::Online)
-                && cx.links.usable(*node).is_some()
-    };
-    let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(v)).copied().collect();
+pub(crate) fn unavailability_error(cx: &Context, log: LogId) -> RequestError {
+    let voters = voters_or_copies(cx, log);
+    let missing = Vec::from_iter(voters.iter().copied().filter(|it| !cx.is_reachable(*it)));
     if missing.is_empty() {
         return RequestError::TimedOut;
     }

@@ -317,6 +317,7 @@ impl ShardHost {
         if self.shards.next_leader_tasks().is_some_and(|at| cluster.is_due(at)) {
             self.shards.begin_leader_tasks(self.now + self.node_config.timings.heartbeat);
             self.run_leader_tasks(cluster);
+            self.shards.reports.send(view!(self, cluster), &mut self.out);
             cluster.notify_removed_peers(self);
             self.collect_outputs(cluster);
         }

@@ -71,7 +71,7 @@ impl PendingCommand {
     fn timeout(&self, cx: &Context) -> OwnerOutcome {
         match (self.progress, self.task) {
             (Progress::Waiting(_), _) => {
-                availability::unavailability_error(cx, cx.shards, self.shard.log).into()
+                availability::unavailability_error(cx, self.shard.log).into()
             }
             (_, OwnerTask::Compare) => RequestError::TimedOut.into(),
             (_, OwnerTask::Restore(_)) => RequestError::OutcomeUnknown.into(),
@@ -81,21 +81,9 @@ impl PendingCommand {
         }
     }
 
-    /// The link to the presumed owner, or to a master that may know it.
+    /// The link to the owner, or to a server that may know it.
     fn link_to_owner(&self, cx: &Context) -> Option<LinkId> {
-        let shard = cx.listed_shard(self.shard.log)?;
-        let owner = self.owner_hint.or(cx.shards.leader(self.shard.log));
-        let masters = shard.masters().map(|(node, _)| node);
-        let servers = owner.into_iter().chain(shard.candidates()).chain(masters);
-        servers.filter(|node| *node != cx.id()).find_map(|node| cx.links.usable(node))
-    }
-
-    /// Whether the shard's quorum has been unreachable for longer than an election takes.
-    fn has_lost_quorum(&mut self, cx: &Context) -> bool {
-        let is_lost = availability::is_quorum_unreachable(cx, cx.shards, self.shard.log);
-        self.quorum_lost_since = self.quorum_lost_since.or(Some(cx.now)).filter(|_| is_lost);
-        let grace = cx.config.timings.election_max * 2;
-        self.quorum_lost_since.is_some_and(|since| cx.now.since(since) >= grace)
+        cx.links.usable(availability::server_to_ask(cx, self.shard.log, self.owner_hint)?)
     }
 }
 
@@ -163,8 +151,8 @@ impl OwnerCommands {
                 let timeout_ms = (left_ms - left_ms / 16).max(1);
                 cx.send_packet(link, &Packet::OwnerTask { id, log, task, timeout_ms });
                 return true;
-            } else if command.has_lost_quorum(cx) {
-                availability::unavailability_error(cx, cx.shards, log).into()
+            } else if availability::has_lost_quorum(cx, log, &mut command.quorum_lost_since) {
+                availability::unavailability_error(cx, log).into()
             } else {
                 command.progress = Progress::Waiting(cx.now + RETRY_INTERVAL);
                 return true;

@@ -74,9 +74,6 @@ struct PendingSql {
     owner_hint: Option<NodeId>,
     /// The servers whose copies have turned out to be unusable.
     unusable: BTreeSet<NodeId>,
-    /// The servers that have a later configuration and knew no owner, least recently asked first. The
-    /// shard may have left them.
-    wrong_guesses: Vec<NodeId>,
     /// Whether the last attempt went through a relay.
     is_relayed: bool,
     protection: Protection,
@@ -230,7 +227,6 @@ impl SqlRouter {
             next: cx.now,
             owner_hint: None,
             unusable: BTreeSet::new(),
-            wrong_guesses: Vec::new(),
             maybe_applied: false,
             quorum_lost_since: None,
             termination: None,
@@ -326,11 +322,8 @@ impl SqlRouter {
             }
             return;
         }
-        let former_copy =
-            || availability::former_copy(cx, cx.shards, cx.copies, cx.listed_shard(log)?);
-        let needs_owner = op.holder().is_none() && !op.can_use_any_copy();
-        let last_resort = || Route::direct(cx, needs_owner.then(former_copy)??);
-        match (pending.route(cx).or_else(last_resort), op) {
+        let owner = || cx.shards.reports.owner(cx, log).filter(|it| !pending.unusable.contains(it));
+        match (pending.route(cx), op) {
             (Some(route), _) => {
                 if self.protect(cx, id) {
                     self.forward(cx, id, route, deadline);
@@ -341,20 +334,9 @@ impl SqlRouter {
             (None, op) if op.holder().is_some() => {
                 self.fail(cx, id, RequestError::lost(Failover::HolderUnreachable));
             }
-            // No placed copy can serve the read, and an outgoing one serves only as the owner.
-            (None, op)
-                if op.can_use_any_copy()
-                    && cx.listed_shard(log).is_some_and(|shard| {
-                        availability::has_outgoing_owner(cx, cx.shards, shard)
-                            || former_copy().is_some()
-                    }) =>
-            {
-                self.read_at_owner(cx, id);
-            }
-            (None, _) => match self.check_quorum_timeout(cx, id) {
-                Some(error) => self.fail(cx, id, error),
-                None => self.retry_later(cx.now, id),
-            },
+            // The configuration lists no copy that can serve the read. Any other serves only as the owner.
+            (None, op) if op.can_use_any_copy() && owner().is_some() => self.read_at_owner(cx, id),
+            (None, _) => self.await_route(cx, id),
         }
     }
 
@@ -432,23 +414,17 @@ impl SqlRouter {
         }
     }
 
-    /// Fails a request that needs the owner once the shard's quorum has been unreachable for longer
-    /// than an election takes.
-    fn check_quorum_timeout(&mut self, cx: &Context, id: RequestId) -> Option<RequestError> {
-        let pending = self.pending.get_mut(&id)?;
-        let log = pending.log;
-        let lost = !pending.op.can_use_any_copy()
-            && availability::is_quorum_unreachable(cx, cx.shards, log);
-        let (now, grace) = (cx.now, cx.config.timings.election_max * 2);
-        if !lost {
-            pending.quorum_lost_since = None;
-            return None;
+    /// Retries a request that has no server to go to, unless it needs a quorum that is lost.
+    fn await_route(&mut self, cx: &mut Context, id: RequestId) {
+        let Some(PendingSql { log, op, quorum_lost_since, .. }) = self.pending.get_mut(&id) else {
+            return;
+        };
+        if op.can_use_any_copy() || !availability::has_lost_quorum(cx, *log, quorum_lost_since) {
+            return self.retry_later(cx.now, id);
         }
-        let since = *pending.quorum_lost_since.get_or_insert(now);
-        (now.since(since) >= grace).then(|| {
-            sometimes!(QuorumUnreachable);
-            availability::unavailability_error(cx, cx.shards, log)
-        })
+        sometimes!(QuorumUnreachable);
+        let error = availability::unavailability_error(cx, *log);
+        self.fail(cx, id, error);
     }
 
     pub(crate) fn on_shard_response(
@@ -503,9 +479,6 @@ impl SqlRouter {
             (Some(&RequestError::NotOwner { owner }), _) if can_retry => {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
                 pending.owner_hint = owner;
-                if owner.is_none() {
-                    pending.record_wrong_guess(cx);
-                }
                 let shard = cx.listed_shard(pending.log).filter(|_| follows_owner(&pending.op));
                 match new_owner {
                     // An owner that has lost its placement serves only linearizable reads.
@@ -538,7 +511,7 @@ impl SqlRouter {
                 if can_retry
                     && voters > 2
                     && needed <= voters / 2 + 1
-                    && !availability::is_quorum_unreachable(cx, cx.shards, pending.log) =>
+                    && availability::reaches_quorum(cx, pending.log) =>
             {
                 pending.owner_hint = None;
                 self.retry_later(cx.now, id);
@@ -691,7 +664,7 @@ impl SqlRouter {
                 RequestError::Unavailable(reason.to_owned())
             }
             (None, _) if self.awaits_sequence(pending) => RequestError::Busy,
-            (None, _) => availability::unavailability_error(cx, cx.shards, pending.log),
+            (None, _) => availability::unavailability_error(cx, pending.log),
         };
         self.fail(cx, id, error);
     }

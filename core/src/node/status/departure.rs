@@ -145,9 +145,10 @@ impl Inspector<'_> {
 
     fn electorate(&self, shard: ShardRef<'_>) -> Electorate {
         let masters = BTreeSet::from_iter(shard.masters().map(|(id, _)| id));
-        // Only the members of a log know its voters.
-        let voters = self.replica_of(shard).map(|raft| raft.membership().incoming.voters.clone());
-        let (voters, rule) = (voters.unwrap_or_else(|| masters.clone()), shard.write_quorum());
+        // A shard that nobody reports has no quorum to lose.
+        let voters = self.shards.reports.voters(self, shard.shard.log);
+        let voters = voters.map(|it| it.incoming.voters.clone());
+        let (voters, rule) = (voters.unwrap_or_default(), shard.write_quorum());
         let is_awaited = |id: &NodeId| {
             rule != QuorumRule::Majority
                 && shard.database.settings.auto_deploy

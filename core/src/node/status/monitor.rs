@@ -18,10 +18,8 @@ use crate::configuration::Configuration;
 use crate::ids::{LinkId, LogId, NodeId};
 use crate::node::context::{Context, View};
 use crate::node::{Output, State};
-use crate::raft::Raft;
 use crate::time::Time;
 use crate::wire::{self, CONDITIONS_BYTES_MAX, Packet};
-use quorate_cluster::Link;
 
 /// Identifies a condition while its details change.
 type Key = (&'static str, Subject);
@@ -115,12 +113,7 @@ impl Monitor {
         let (links, mut packet) = (cx.links, None);
         self.sent.retain(|link, _| links.all.contains_key(link));
         self.received.retain(|link, _| links.all.contains_key(link));
-        // A node that is behind does not know the servers that joined meanwhile.
-        let is_member = |link: &Link| {
-            let cluster = link.info.as_ref().and_then(|info| info.cluster);
-            cluster.is_some() && cluster == cx.identity.known_cluster()
-        };
-        for link in links.matching(|link| link.usable() && is_member(link)) {
+        for link in cx.links_within_cluster() {
             // A new link starts with an empty list.
             if !self.sent.get(&link).copied().unwrap_or(self.shared.is_empty()) {
                 let encode =
@@ -174,15 +167,11 @@ impl Inspector<'_> {
     /// The list for operators, given `all` that this node's checks have found.
     pub(in crate::node) fn listed_conditions(&self, mut all: Vec<Condition>) -> Vec<Condition> {
         all.retain(|condition| self.monitor.is_listed(self, condition));
-        // A node that needs a relay cannot tell its own broken link from the loss of a leader. Its
-        // requests take the relay, which reports what they find.
+        // A node that needs a relay cannot tell its own broken link from the loss of the coordinator.
         let servers = self.cluster_config.into_iter().flat_map(|config| config.servers.keys());
-        for relay in servers.filter_map(|node| self.links.info(self.links.relay_to(*node)?)) {
-            all.retain(|c| match c.cause {
-                Cause::ShardNoOwner { .. } => false,
-                Cause::NoQuorum { .. } => relay.coordinator.is_none(),
-                _ => true,
-            });
+        let mut relays = servers.filter_map(|node| self.links.info(self.links.relay_to(*node)?));
+        if relays.any(|relay| relay.coordinator.is_some()) {
+            all.retain(|c| !matches!(c.cause, Cause::NoQuorum { .. }));
         }
         self.add_peer_conditions(&mut all);
         self.drop_futile_catch_ups(&mut all);
@@ -235,7 +224,7 @@ impl Inspector<'_> {
     /// Adds what the reachable servers report, unless `all` already has it.
     pub(super) fn add_peer_conditions(&self, all: &mut Vec<Condition>) {
         let (cx, Some(config)) = (&self.view, self.cluster_config) else { return };
-        for peer in self.links.peers().keys().filter(|peer| self.cluster.is_reachable(**peer)) {
+        for peer in self.links.peers().keys().filter(|peer| self.is_reachable(**peer)) {
             let is_server = config.servers.contains_key(peer);
             let reported = self.monitor.of_peer(cx, *peer);
             if reported.is_empty() {
@@ -245,9 +234,8 @@ impl Inspector<'_> {
             let is_credible = |condition: &Condition| {
                 let Some(name) = condition.subject.shard() else { return is_server };
                 let Some(shard) = config.shard(&name.database, &name.shard) else { return false };
-                // A member of the log that knows its owner believes only that: any other server may
-                // be the one cut off.
-                let owner = self.replica_of(shard).and_then(Raft::leader);
+                // Only the owner can say what blocks its shard. Any other server may be cut off from it.
+                let owner = self.shards.reports.owner(cx, shard.shard.log);
                 let is_undisputed = condition.subject.server().is_some()
                     || condition.kind().blocks.is_empty()
                     || owner.is_none();

@@ -74,7 +74,7 @@ impl Inspector<'_> {
 
     /// Whether `node` is reachable and does not abstain, as far as this node knows.
     pub(super) fn can_vote(&self, node: NodeId) -> bool {
-        self.cluster.is_reachable(node) && !self.is_damaged(node)
+        self.is_reachable(node) && !self.is_damaged(node)
     }
 
     fn disk_shortage(&self) -> Option<Cause> {
@@ -218,8 +218,7 @@ impl Inspector<'_> {
         let is_removable = has_coordinator && !found.iter().any(lacks_servers);
         for (node, server) in config.servers.iter().filter(|(node, _)| **node != self.id()) {
             // A link that loses large packets works for a moment whenever it is opened again.
-            let is_direct =
-                self.cluster.is_reachable(*node) && self.links.relay_to(*node).is_none();
+            let is_direct = self.is_reachable(*node) && self.links.relay_to(*node).is_none();
             let cause = match (server.status, is_direct) {
                 (_, true) if self.is_damaged(*node) => Cause::LogDamaged,
                 (ServerStatus::Online, true) => continue,
@@ -277,7 +276,7 @@ impl Inspector<'_> {
                 }
             }
         }
-        late.retain(|node, _| self.cluster.is_reachable(*node));
+        late.retain(|node, _| self.is_reachable(*node));
         for (node, Latency { behind, waiting_us, .. }) in late {
             let (owner, seconds) =
                 (self.server_name(), Duration::from_micros(waiting_us).as_secs());

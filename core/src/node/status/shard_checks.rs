@@ -9,10 +9,9 @@ use super::condition::{Condition, ShardName, Subject};
 use super::gaps::shard_gaps;
 use super::inspector::Inspector;
 use crate::backup::AuditFailure;
-use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
+use crate::configuration::{CopyStatus, ServerStatus, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
-use crate::node::shards::availability::{former_copy, has_outgoing_owner};
-use crate::raft::{Membership, Quorum, Raft};
+use crate::raft::{Membership, Quorum};
 use crate::shard::{Obstacle, Shard};
 use crate::space::SpaceLevel;
 use crate::sql::RequestError;
@@ -22,7 +21,7 @@ impl Inspector<'_> {
     /// Adds the conditions of the shards that are awake, watched or `selected`.
     pub(super) fn check_shards(&self, selected: &[LogId], found: &mut Vec<Condition>) {
         let Some(config) = self.cluster_config else { return };
-        let is_reachable = |node: &NodeId| self.cluster.is_reachable(*node);
+        let is_reachable = |node: &NodeId| self.is_reachable(*node);
         let reachable = config.servers.keys().copied().filter(is_reachable).collect();
         let mut logs = self.shards.awake_logs();
         // A shard that waits to wake may lack an owner, but the first request would elect one.
@@ -34,8 +33,8 @@ impl Inspector<'_> {
         logs.sort_unstable();
         logs.dedup();
         for shard in logs.into_iter().filter_map(|log| config.shard_of(log)) {
-            ShardCheck { node: self, shard, reachable: &reachable }.run(found);
             let log = shard.shard.log;
+            ShardCheck { node: self, shard, log, reachable: &reachable }.run(found);
             let Some(report) = self.backups.report(log) else { continue };
             // A restore rejects the same entry as the copies that made the shard stuck.
             let stuck = self.stuck_shard(log).map(|stuck| {
@@ -86,20 +85,13 @@ impl Inspector<'_> {
             None => Ok(()),
         }
     }
-
-    /// The local replica of the shard's log, if it is a member and so hears from the leader.
-    pub(super) fn replica_of(&self, shard: ShardRef<'_>) -> Option<&Raft> {
-        let (raft, me) = (self.shards.shard(shard.shard.log)?.log(), self.id());
-        // An offline copy may have been excluded from the log without ever receiving that entry.
-        let is_in_service = shard.shard.copies.get(&me).is_some_and(|s| *s != CopyStatus::Offline);
-        (is_in_service && raft.membership().contains(me)).then_some(raft)
-    }
 }
 
 /// The checks of one shard.
 struct ShardCheck<'a> {
     node: &'a Inspector<'a>,
     shard: ShardRef<'a>,
+    log: LogId,
     /// The servers of the configuration that this node can reach.
     reachable: &'a BTreeSet<NodeId>,
 }
@@ -115,22 +107,8 @@ impl ShardCheck<'_> {
             add(Cause::RecoveryFailed { server: self.node.server_name(), reason });
         } else if let Some(details) = self.node.stuck_shard(shard.shard.log) {
             add(Cause::ShardStuck { details });
-        } else if has_outgoing_owner(self.node, self.node.shards, shard)
-            || former_copy(self.node, self.node.shards, self.node.copies, shard)
-                .is_some_and(|node| self.has_working_copy(node) && self.is_most_advanced(node))
-            || self.is_better_known_elsewhere()
-        {
-            // The placement does not describe the log yet, so only the owner can judge.
-            let owner = self.local().filter(|local| local.log().is_leader());
-            owner.and_then(|_| self.ownership()).into_iter().for_each(&mut add);
-        } else if let Some(cause) = self.unserved() {
-            add(cause);
-            // That cause is not shared, and the servers outside the log leave the report to any working copy.
-            if self.has_working_copy(self.node.id()) {
-                self.ownership().into_iter().for_each(&mut add);
-            }
         } else {
-            [self.ownership(), self.no_usable_copy()].into_iter().flatten().for_each(&mut add);
+            [self.unserved(), self.ownership()].into_iter().flatten().for_each(&mut add);
         }
         if let Some(raft) = self.local().map(Shard::log).filter(|raft| raft.is_leader()) {
             shard_gaps(shard, &raft.membership().incoming.voters).into_iter().for_each(&mut add);
@@ -163,7 +141,7 @@ impl ShardCheck<'_> {
     }
 
     fn local(&self) -> Option<&Shard> {
-        self.node.shards.shard(self.shard.shard.log)
+        self.node.shards.shard(self.log)
     }
 
     fn has_coordinator(&self) -> bool {
@@ -172,7 +150,22 @@ impl ShardCheck<'_> {
 
     fn report(&self, node: NodeId) -> Option<CopyReport> {
         let Inspector { copies, shards, .. } = self.node;
-        copies.report_of(self.node, shards, self.shard.shard.log, node)
+        copies.report_of(self.node, shards, self.log, node)
+    }
+
+    /// The latest reported voters, or else the first ones of a log that has never had a leader.
+    fn voters(&self) -> Option<&Membership> {
+        let first = || Some(&self.shard.shard.bootstrap.as_ref().filter(|it| !it.led)?.first);
+        self.node.shards.reports.voters(self.node, self.log).or_else(first)
+    }
+
+    /// Whether `voter` is reachable and undamaged, and has the log. One that does not report it has given
+    /// it up, unless the shard is placed there and may yet be opened.
+    fn can_vote(&self, voter: NodeId) -> bool {
+        let report = self.node.shards.reports.all(self.node, self.log).find(|it| it.0 == voter);
+        let is_placed = || self.shard.shard.copies.contains_key(&voter);
+        self.node.can_vote(voter)
+            && report.map_or_else(is_placed, |(_, it)| it.position.1 > Index::ZERO)
     }
 
     /// Whether the copy on `node` is `ONLINE` and is not known to have failed.
@@ -181,63 +174,31 @@ impl ShardCheck<'_> {
             && self.report(node).is_none_or(|report| report.state == CopyState::Healthy)
     }
 
-    /// The reachable voters that have a working copy, and no coordinator to record it as `ONLINE`.
-    fn unrecorded_copies(&self) -> impl Iterator<Item = NodeId> {
-        let raft = self.node.replica_of(self.shard);
-        let is_unrecorded = move |(node, status): &(&NodeId, &CopyStatus)| {
-            !self.has_coordinator()
-                && **status != CopyStatus::Offline
-                && self.reachable.contains(node)
-                && raft.is_none_or(|raft| raft.membership().is_voter(**node))
-                && self.has_working_copy(**node)
-        };
-        self.shard.shard.copies.iter().filter(is_unrecorded).map(|(node, _)| *node)
+    /// Whether `node` could serve the shard as its owner, whatever the configuration says about its copy.
+    fn could_own(&self, node: NodeId) -> bool {
+        let has_quorum = |it: &&Membership| Quorum::of(it).is_met(|voter| self.can_vote(voter));
+        self.voters().filter(has_quorum).is_some_and(|it| it.is_voter(node))
+            && self.can_vote(node)
+            && self.report(node).is_some_and(|it| it.state == CopyState::Healthy)
     }
 
-    fn has_unrecorded_copy(&self) -> bool {
-        self.unrecorded_copies().next().is_some()
-    }
-
-    fn has_working_copy(&self, node: NodeId) -> bool {
-        self.report(node).is_some_and(|it| it.state == CopyState::Healthy && it.applied > Index(0))
-    }
-
-    /// Whether no reachable copy that the configuration lists is ahead of the former one on `node`. Only then
-    /// does that one report an outage, and only then may the others leave the report to it.
-    fn is_most_advanced(&self, node: NodeId) -> bool {
-        let applied = |node| self.report(node).map(|it| it.applied);
-        let mut others = self.shard.holders().filter(|it| self.reachable.contains(it));
-        others.all(|other| applied(other).is_some_and(|it| Some(it) <= applied(node)))
-    }
-
-    /// Whether this node's configuration is frozen by a damaged log, and a peer with a later one has a
-    /// working copy. That peer reports the shard's problems.
-    fn is_better_known_elsewhere(&self) -> bool {
-        self.node.is_damaged(self.node.id())
-            && self
-                .node
-                .peers_ahead()
-                .any(|link| self.node.can_vote(link.peer) && self.has_working_copy(link.peer))
-    }
-
+    /// Why the shard serves no request, if none of the servers that report it has a copy that works.
     fn unserved(&self) -> Option<Cause> {
-        let all_down = self.shard.holders().all(|node| !self.reachable.contains(&node));
-        (all_down && self.shard.holders().next().is_some() && !self.has_unrecorded_copy())
-            .then(|| Cause::ShardUnserved { servers: self.names(self.shard.holders()) })
-    }
-
-    fn no_usable_copy(&self) -> Option<Cause> {
-        if self.shard.holders().any(|n| self.reachable.contains(&n) && self.has_usable_copy(n))
-            || self.has_unrecorded_copy()
-        {
+        let (shard, mut reports) = (self.shard, self.node.shards.reports.all(self.node, self.log));
+        if reports.any(|(node, _)| self.has_usable_copy(node) || self.could_own(node)) {
             return None;
         }
-        if self.shard.shard.bootstrap.is_some() && self.shard.holders().next().is_none() {
-            return Some(Cause::ShardStarting);
-        }
-        let placed = self.shard.shard.copies.keys().copied();
-        let unreachable = self.names(placed.filter(|node| !self.reachable.contains(node)));
-        Some(Cause::ShardNoUsableCopy { unreachable })
+        let is_down = |node: &NodeId| !self.reachable.contains(node);
+        Some(match shard.holders().next() {
+            Some(_) if shard.holders().all(|node| is_down(&node)) => {
+                Cause::ShardUnserved { servers: self.names(shard.holders()) }
+            }
+            None if shard.shard.bootstrap.is_some() => Cause::ShardStarting,
+            _ => {
+                let unreachable = self.names(shard.shard.copies.keys().copied().filter(is_down));
+                Cause::ShardNoUsableCopy { unreachable }
+            }
+        })
     }
 
     /// Why the shard has no owner, or why this node refuses writes as its owner.
@@ -246,73 +207,29 @@ impl ShardCheck<'_> {
             return self.refusal(local).or_else(|| self.long_wait(local));
         }
         let node = self.node;
-        let Some(raft) = node.replica_of(self.shard).or_else(|| self.latest_former_replica())
-        else {
-            return self.estimated_quorum_loss();
-        };
-        if raft.leader().is_some_and(|leader| node.cluster.is_reachable(leader)) {
+        if node.shards.reports.owner(node, self.log).is_some() {
             return None;
         }
-        let (quorum, voters) = (Quorum::of(raft.membership()), raft.membership().voters());
-        let can_vote = |voter| node.can_vote(voter) && !self.lacks_log(voter);
-        let lost = raft.first_lost().filter(|_| quorum.is_met(can_vote));
-        if quorum.is_met(can_vote) && lost.is_none() {
-            if let Some(voters) = self.missing_successors(&voters) {
-                return Some(Cause::ShardNoQuorum { voters });
-            }
-            // An abstaining node would not hear from an owner.
-            return (!raft.abstains()).then(|| Cause::ShardNoOwner {
-                seen_by: node.server_name(),
-                voters: self.names(voters),
-            });
+        let membership = self.voters()?;
+        let voters = self.missing_voters(membership);
+        if !Quorum::of(membership).is_met(|voter| self.can_vote(voter)) {
+            return Some(Cause::ShardNoQuorum { voters });
         }
-        let voters = self.missing_voters(&voters, &can_vote, |is_up| quorum.is_met(is_up));
-        Some(match lost {
+        // Only a voter can tell a failing election from a shard that waits for its turn to wake.
+        let raft = self.local()?.log();
+        let seen_by = node.server_name();
+        (membership.is_voter(node.id()) && !raft.abstains()).then(|| match raft.first_lost() {
             Some(entry) => {
                 let voters = MissingVoters { may_return: !voters.unreachable.is_empty(), ..voters };
-                Cause::ShardEntryLost { seen_by: node.server_name(), entry: entry.0, voters }
+                Cause::ShardEntryLost { seen_by, entry: entry.0, voters }
             }
-            None => Cause::ShardNoQuorum { voters },
+            None => Cause::ShardNoOwner { seen_by, voters: self.names(membership.voters()) },
         })
     }
 
-    /// The local replica if it has lost its placement, but no reachable copy is ahead of it, so that it has
-    /// the latest membership. One that no longer votes hears from no owner, and can only tell that those
-    /// voters lack a quorum.
-    fn latest_former_replica(&self) -> Option<&Raft> {
-        let (local, me) = (self.local()?, self.node.id());
-        let membership = local.log().membership();
-        let lacks_quorum = || {
-            local.applied() > Index::ZERO
-                && !Quorum::of(membership).is_met(|voter| self.node.can_vote(voter))
-        };
-        ((membership.is_voter(me) || lacks_quorum()) && self.is_most_advanced(me))
-            .then(|| local.log())
-    }
-
-    /// A server gives up its copy only after it has lost its vote. If one of these `voters` has, they are
-    /// outdated, and the masters that have succeeded them are judged instead.
-    fn missing_successors(&self, voters: &BTreeSet<NodeId>) -> Option<MissingVoters> {
-        let has_left = |voter: &NodeId| {
-            !self.shard.shard.copies.contains_key(voter) && self.report(*voter).is_none()
-        };
-        voters.intersection(self.reachable).find(|voter| has_left(voter))?;
-        let masters = BTreeSet::from_iter(self.shard.masters().map(|(node, _)| node));
-        let is_majority = |is_up: &dyn Fn(NodeId) -> bool| {
-            masters.iter().filter(|node| is_up(**node)).count() * 2 > masters.len()
-        };
-        let can_vote = |node| self.node.can_vote(node);
-        (!is_majority(&can_vote)).then(|| self.missing_voters(&masters, &can_vote, is_majority))
-    }
-
-    /// Describes those of the `voters` that cannot vote, and the way out.
-    fn missing_voters(
-        &self,
-        voters: &BTreeSet<NodeId>,
-        can_vote: &dyn Fn(NodeId) -> bool,
-        is_quorum: impl Fn(&dyn Fn(NodeId) -> bool) -> bool,
-    ) -> MissingVoters {
-        let node = self.node;
+    /// Describes the voters that cannot vote, and the way out.
+    fn missing_voters(&self, membership: &Membership) -> MissingVoters {
+        let (node, voters, quorum) = (self.node, membership.voters(), Quorum::of(membership));
         // A server is gone for good if a later configuration has given its name to another node.
         let is_server = |voter: &NodeId| {
             let mut others = node.peers_ahead().filter(|link| link.peer != *voter);
@@ -321,43 +238,16 @@ impl ShardCheck<'_> {
             })
         };
         let is_unreachable = |voter: &NodeId| is_server(voter) && !self.reachable.contains(voter);
-        let missing = || voters.iter().copied().filter(|voter| !can_vote(*voter));
+        let missing = || voters.iter().copied().filter(|voter| !self.can_vote(*voter));
         MissingVoters {
             total: voters.len(),
             unreachable: self.names(missing().filter(is_unreachable)),
             damaged: self.names(missing().filter(|voter| self.reachable.contains(voter))),
             departed: missing().filter(|voter| !is_server(voter)).count(),
-            may_return: is_quorum(&|voter| can_vote(voter) || is_unreachable(&voter)),
+            may_return: quorum.is_met(|voter| self.can_vote(voter) || is_unreachable(&voter)),
             // Recovery is a last resort, and is advised only by a node that is not itself cut off.
             is_recoverable: self.has_coordinator(),
         }
-    }
-
-    /// Whether another server has never received the log, and so does not vote. It has applied
-    /// nothing although its copy works, or it reports no copy and waits to be admitted again.
-    fn lacks_log(&self, voter: NodeId) -> bool {
-        let is_empty = |r: CopyReport| r.state == CopyState::Healthy && r.applied == Index::ZERO;
-        let awaits_admission = || {
-            !self.shard.config.servers.contains_key(&voter)
-                && self.node.links.info(voter).is_some_and(|info| info.seeking)
-        };
-        voter != self.node.id() && self.report(voter).map_or_else(awaits_admission, is_empty)
-    }
-
-    /// The loss of quorum as seen from outside the log, if no member of it can be heard. Only they
-    /// know the voters, which need not include a server that was down when it was placed.
-    fn estimated_quorum_loss(&self) -> Option<Cause> {
-        let can_vote = |node| self.node.can_vote(node);
-        let usable = self.shard.holders().filter(|node| self.has_usable_copy(*node));
-        let mut members = usable.chain(self.unrecorded_copies());
-        let is_heard = |node| node != self.node.id() && can_vote(node);
-        if self.has_quorum(can_vote) || members.any(is_heard) {
-            return None;
-        }
-        let voters = self.initial_membership().map(Membership::voters);
-        let voters = voters.unwrap_or_else(|| self.expected_voters().collect());
-        let voters = self.missing_voters(&voters, &can_vote, |is_up| self.has_quorum(is_up));
-        Some(Cause::ShardNoQuorum { voters })
     }
 
     /// Why the leader `local` refuses writes, if it does.
@@ -437,7 +327,8 @@ impl ShardCheck<'_> {
             Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => return false,
             Some(_) => {}
         }
-        if (self.has_usable_copy(me) || self.unrecorded_copies().any(|node| node == me))
+        // Without a coordinator, no copy can be recorded as `ONLINE`.
+        if (self.has_usable_copy(me) || !self.has_coordinator() && self.could_own(me))
             && self.local().is_some_and(|local| local.copy().has_caught_up())
         {
             return false;
@@ -446,34 +337,7 @@ impl ShardCheck<'_> {
         let is_up = |node: NodeId| {
             shard.config.servers.get(&node).is_some_and(|s| s.status == ServerStatus::Online)
         };
-        self.has_quorum(is_up) && shard.holders().any(|n| n != me && self.has_usable_copy(n))
-    }
-
-    fn has_quorum(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
-        let of_replica = self.node.replica_of(self.shard).map(Raft::membership);
-        match of_replica.or(self.initial_membership()) {
-            Some(membership) => Quorum::of(membership).is_met(is_up),
-            // Half is enough with the tie-breaker, which only members of the log know.
-            None => {
-                let up = self.expected_voters().filter(|node| is_up(*node));
-                up.count() * 2 >= self.expected_voters().count()
-            }
-        }
-    }
-
-    /// The membership of a new log, which cannot change before a leader has been recorded.
-    fn initial_membership(&self) -> Option<&Membership> {
-        let bootstrap = self.shard.shard.bootstrap.as_ref();
-        bootstrap.filter(|bootstrap| !bootstrap.led).map(|bootstrap| &bootstrap.first)
-    }
-
-    /// Estimates the voters from the configuration: the masters, except those that are up and have
-    /// not received a copy.
-    fn expected_voters(&self) -> impl Iterator<Item = NodeId> {
-        let votes = |(node, server): &(NodeId, &Server)| {
-            server.status == ServerStatus::Away
-                || self.shard.shard.copies.get(node) != Some(&CopyStatus::NotAvailable)
-        };
-        self.shard.masters().filter(votes).map(|(node, _)| node)
+        self.voters().is_none_or(|voters| Quorum::of(voters).is_met(is_up))
+            && shard.holders().any(|n| n != me && self.has_usable_copy(n))
     }
 }

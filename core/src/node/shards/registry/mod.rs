@@ -3,6 +3,7 @@
 mod followed;
 mod idle;
 mod led;
+mod reports;
 mod wake_queue;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use quorate_cluster::LogBatch;
 
 use self::idle::IdleShards;
+use self::reports::ShardReports;
 pub(crate) use self::wake_queue::Reason;
 use crate::backup::Stamp;
 use crate::configuration::MAIN;
@@ -42,6 +44,7 @@ pub(crate) struct ShardRegistry {
     earliest_leader_tasks: Time,
     /// The last reported leader and term of each shard.
     owners: BTreeMap<LogId, Leadership>,
+    pub(crate) reports: ShardReports,
     /// The wall-clock time of the current input, if this node backs up its shards.
     wall: Option<Stamp>,
     /// The bytes that each log may retain for the backup. A log gets its limit when it is touched.
@@ -70,6 +73,7 @@ impl ShardRegistry {
 
     /// Adds an idle shard, which wakes soon.
     pub(super) fn insert(&mut self, log: LogId, shard: Shard) {
+        self.reports.observe(log, shard.log());
         let previous = self.all.insert(log, Box::new(shard));
         assert!(previous.is_none(), "the shard is already open");
         self.idle.on_added(self.now);
@@ -81,6 +85,7 @@ impl ShardRegistry {
     pub(super) fn remove(&mut self, log: LogId) -> Shard {
         let closed = self.all.remove(&log).expect("the shard is open");
         self.owners.remove(&log);
+        self.reports.withdraw(log);
         self.touched.remove(log);
         self.awake.remove(&log);
         self.idle.on_removed(log);
@@ -180,6 +185,7 @@ impl ShardRegistry {
         let log = self.touched.pop_first()?;
         let shard = self.all.get_mut(&log).expect("a removed shard is not touched");
         self.idle.on_changed(log, shard.log());
+        self.reports.observe(log, shard.log());
         let leadership = shard.log().leader().map(|leader| (leader, shard.log().term()));
         let change = leadership.and_then(|now| {
             let before = self.owners.insert(log, now);
