@@ -127,8 +127,7 @@ impl Cluster {
         self.links.detours = self.health.detours(view!(self));
         let is_impaired = self.should_be_avoided();
         self.out.extend(self.reported.update_impairment(is_impaired).map(Output::Event));
-        let pace = self.election_pace();
-        self.raft.iter_mut().for_each(|raft| raft.set_pace(pace));
+        self.raft.iter_mut().for_each(|raft| raft.set_paces(self.health.paces()));
         if self.health.has_fitness_changed(view!(self)) {
             host.notify(self, Notice::FitnessChanged);
         }

@@ -31,7 +31,7 @@ pub enum Notice<'a> {
     Paused,
     /// Keepalives have been sent: a time for periodic checks.
     Keepalive,
-    /// The [`Cluster::fitness`] of a server or the [`Cluster::election_pace`] has changed.
+    /// The [`Cluster::fitness`] of a server has changed.
     FitnessChanged,
     /// A new configuration has been applied.
     ConfigChanged {

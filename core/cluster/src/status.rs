@@ -184,10 +184,10 @@ impl Cluster {
         self.health.fitness(view!(self), node)
     }
 
-    /// The factor for [`Raft::set_pace`](crate::raft::Raft::set_pace) that suits this node's links.
+    /// The factors for the timeouts of each peer. They change with the keepalives.
     #[must_use]
-    pub fn election_pace(&self) -> u32 {
-        self.health.election_pace(view!(self))
+    pub fn paces(&self) -> &crate::raft::Paces {
+        self.health.paces()
     }
 
     /// Whether `node` is shutting down.

@@ -221,10 +221,10 @@ impl Raft {
             matches!(&self.role_state, RoleState::PreCandidate { votes, .. } if votes.is_empty());
         let has_priority = (last_term, last_index, self.settings.node)
             > (self.log.last_term(), self.log.last_index(), from);
-        if granted && is_rival && has_priority && self.pace > 1 && self.yielded_in < self.term {
+        if granted && is_rival && has_priority && self.pace() > 1 && self.yielded_in < self.term {
             self.yielded_in = self.term;
             // Its request for a vote is due within a round trip, which is half of a paced timeout.
-            let patience = self.settings.election_min * self.pace * 3 / 4;
+            let patience = self.settings.election_min * self.pace() * 3 / 4;
             self.election_deadline = self.election_deadline.min(now + patience);
             self.reset_role();
         }
@@ -340,7 +340,7 @@ impl Raft {
     /// A [`TransferError`] if the transfer cannot start. Nothing changes.
     pub fn transfer(&mut self, now: Time, to: NodeId) -> Result<(), TransferError> {
         let is_voter = self.log.membership().incoming.voters.contains(&to);
-        let deadline = now + self.settings.election_max * self.pace;
+        let deadline = now + self.settings.election_max * self.pace();
         let RoleState::Leader(leading) = &mut self.role_state else {
             return Err(TransferError::NotLeader);
         };

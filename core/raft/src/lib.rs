@@ -41,6 +41,7 @@ mod log_types;
 #[cfg(feature = "model")]
 mod model;
 mod outbox;
+mod pace;
 mod progress;
 mod quorum;
 mod read;
@@ -74,6 +75,7 @@ pub use latency::Latency;
 #[cfg(feature = "model")]
 pub use model::TimerEvent;
 pub use outbox::Ticket;
+pub use pace::Paces;
 pub use quorum::Quorum;
 pub use read::ReadError;
 pub use sleep::SleepPoint;
@@ -289,8 +291,7 @@ pub struct Raft {
     /// See [`Raft::set_frozen`].
     is_frozen: bool,
     campaigns: u64,
-    /// See [`Raft::set_pace`].
-    pace: u32,
+    paces: Paces,
     /// The last term in which this node gave way to another pre-candidate.
     yielded_in: Term,
 
@@ -353,7 +354,7 @@ impl Raft {
             abstains: damaged,
             is_frozen: false,
             campaigns: 0,
-            pace: 1,
+            paces: Paces::default(),
             yielded_in: Term::default(),
             local_log_count: 1,
             committed_conflict: None,
@@ -709,10 +710,9 @@ impl Raft {
         }
     }
 
-    /// Stretches the timeouts of elections and transfers by `factor`, for links whose round trips
-    /// are too long for them. A running timeout keeps its length.
-    pub fn set_pace(&mut self, factor: u32) {
-        self.pace = factor.max(1);
+    /// Sets the factors that stretch the timeouts. A running timeout keeps its length.
+    pub fn set_paces(&mut self, paces: &Paces) {
+        self.paces.clone_from(paces);
     }
 
     /// Reports that this process was paused, so that missed messages say nothing about its peers. A
@@ -921,9 +921,12 @@ impl Raft {
     /// an election or a pause, even without a response.
     fn counts_as_active(&self, now: Time, member: NodeId) -> bool {
         let is_recent = |p: &Progress| {
-            // The first reply takes a round trip. Later ones follow each other, except around a sleep.
-            let pace = if p.has_responded { self.pace } else { self.election_pace() }.min(2);
-            p.is_asleep || now.since(p.last_active) <= self.settings.election_max * pace
+            let RaftSettings { election_max, heartbeat, .. } = self.settings;
+            let backoff = if p.has_responded { 1 } else { self.backoff().min(2) };
+            // An owner that has been replaced serves stale reads until it notices, so the bound is fixed.
+            let longest = (election_max * 3).saturating_sub(heartbeat * 2);
+            let timeout = longest.min(election_max * self.paces.of(member).max(backoff));
+            p.is_asleep || now.since(p.last_active) <= timeout
         };
         self.is_leader()
             && (member == self.settings.node || self.progress_of(member).is_some_and(is_recent))
@@ -975,14 +978,20 @@ impl Raft {
     fn reset_election(&mut self, now: Time) {
         let spread = self.settings.election_max.saturating_sub(self.settings.election_min);
         let timeout = self.settings.election_min + self.random(spread);
-        self.election_deadline = now + timeout * self.election_pace();
+        let of_leader = self.leader.map_or(1, |leader| self.paces.of(leader));
+        self.election_deadline = now + timeout * self.pace().max(of_leader).max(self.backoff());
     }
 
-    /// The factor by which election timeouts are stretched. It doubles, up to four, with each term that
-    /// has ended without a commit, so that a cluster in which everything is slow still settles.
-    fn election_pace(&self) -> u32 {
+    /// The factor that suits the round trips of an election.
+    fn pace(&self) -> u32 {
+        self.paces.of_quorum(self.settings.node, self.quorum())
+    }
+
+    /// A factor that doubles, up to four, with each term that has ended without a commit. Round trips do
+    /// not show slow disks, which also keep an election from finishing.
+    fn backoff(&self) -> u32 {
         let committed = self.log.term_at(self.commit).unwrap_or_default();
-        self.pace.max(1 << self.term.0.saturating_sub(committed.0 + 1).min(2))
+        1 << self.term.0.saturating_sub(committed.0 + 1).min(2)
     }
 
     fn send(&mut self, to: NodeId, body: Body, barrier: DurabilityBarrier) {

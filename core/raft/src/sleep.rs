@@ -106,26 +106,9 @@ impl Raft {
                 progress.is_asleep = false;
                 progress.last_active = progress.last_active.max(heard(*member));
             }
-            self.await_first_replies();
         } else if self.election_deadline < now {
             // The other voters may wake at the same time.
             self.election_deadline = now + self.random(self.settings.heartbeat / 2);
-        }
-    }
-
-    /// On slow links, postpones the check of a woken leader's quorum, because the first replies need most
-    /// of the time that a member is given. It still comes within three timeouts of the last contact.
-    fn await_first_replies(&mut self) {
-        let RoleState::Leader(leading) = &self.role_state else { return };
-        let is_heard_since = |node, since| {
-            node == self.settings.node
-                || leading.progress.get(&node).is_some_and(|it| it.last_active >= since)
-        };
-        let times = leading.progress.values().map(|it| it.last_active).filter(|_| self.pace > 1);
-        let contact = times.filter(|at| self.quorum_met(|node| is_heard_since(node, *at))).max();
-        let patience = (self.settings.election_max * 3).saturating_sub(self.settings.heartbeat * 2);
-        if let (Some(contact), RoleState::Leader(leading)) = (contact, &mut self.role_state) {
-            leading.check_quorum = leading.check_quorum.max(contact + patience);
         }
     }
 

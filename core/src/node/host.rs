@@ -277,6 +277,7 @@ impl Host for ShardHost {
             Notice::StateChanged => self.shards.wake_all(),
             Notice::Paused => self.shards.on_paused(),
             Notice::Keepalive => {
+                self.shards.set_paces(cluster.paces());
                 // The voucher for a damaged peer needs a confirmed round of every log.
                 let mut infos = cluster.view().links.all.values().filter_map(|it| it.info.as_ref());
                 if infos.any(|info| info.damaged) {

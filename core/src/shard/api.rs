@@ -51,8 +51,6 @@ pub struct ShardPolicy {
     pub preferred: Option<NodeId>,
     /// Whether the cluster has found this server unhealthy.
     pub is_impaired: bool,
-    /// See [`Raft::set_pace`](crate::raft::Raft::set_pace).
-    pub election_pace: u32,
     /// Whether this copy is `ONLINE` and may serve local reads.
     pub online: bool,
     /// See [`ShardRef::awaits_start`](crate::configuration::ShardRef::awaits_start).

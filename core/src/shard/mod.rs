@@ -256,23 +256,16 @@ impl Shard {
         self.env.now = now;
         self.env.policy = policy;
         self.raft.set_local_log_count(self.env.policy.local_shard_count);
-        self.raft.set_pace(self.env.policy.election_pace);
         self.drive();
     }
 
     /// Whether `policy` may give an idle shard work. The health of the servers and the number of shards
     /// change for all shards at once, often under overload. They wake only an owner that should hand over.
     pub(crate) fn must_act_on(&self, policy: &ShardPolicy) -> bool {
-        let ShardPolicy { preferred, is_impaired, election_pace, local_shard_count, .. } =
-            self.env.policy;
+        let ShardPolicy { preferred, is_impaired, local_shard_count, .. } = self.env.policy;
         self.raft.is_leader() && policy.preferred != preferred
-            || ShardPolicy {
-                preferred,
-                is_impaired,
-                election_pace,
-                local_shard_count,
-                ..policy.clone()
-            } != self.env.policy
+            || ShardPolicy { preferred, is_impaired, local_shard_count, ..policy.clone() }
+                != self.env.policy
     }
 
     /// Handles an expired timer.

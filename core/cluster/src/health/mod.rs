@@ -22,6 +22,7 @@ use crate::configuration::{Ailment, Impairment};
 use crate::context::{Context, View};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
 use crate::peers::links::{Detours, Link};
+use crate::raft::Paces;
 use crate::time::Time;
 use crate::wire::{HEARD_MAX, Packet};
 
@@ -33,9 +34,6 @@ const PROBE_BYTES: usize = 1_500;
 /// The padding while either end is impaired by its network. A narrow link would otherwise look
 /// healthy as soon as the shards have moved.
 const BULK_PROBE_BYTES: usize = 16 * 1024;
-
-/// Slow links stretch the election timeouts by at most this factor.
-const PACE_MAX: u32 = 8;
 
 /// How suitable a server is as a leader. The best is first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -64,8 +62,9 @@ pub(crate) struct Health {
     replaced: BTreeSet<NodeId>,
     /// This node's impairment in a peer's configuration, which it may be unable to receive.
     told: (Option<ClusterId>, ConfigVersion, Option<Impairment>),
-    /// The fitness of each server, the election pace and whether the configuration was outdated.
-    published: (BTreeMap<NodeId, Fitness>, u32, bool),
+    /// The fitness of each server, and whether the configuration was outdated.
+    published: (BTreeMap<NodeId, Fitness>, bool),
+    paces: Paces,
 }
 
 impl Health {
@@ -115,7 +114,6 @@ impl Health {
 
         let own = self.gauges.sample(now, log, engines);
         let (mut peers, mut probes) = (Vec::new(), Vec::new());
-        let timing = (interval(cx), Duration::from_millis(self.typical_round_trip_ms().into()));
         for node in config.servers.keys().copied().filter(|node| *node != me) {
             let link = cx.links.usable(node).and_then(|id| Some((id, cx.links.all.get(&id)?)));
             link.into_iter().for_each(|(_, link)| self.observe_process(now, link));
@@ -126,7 +124,7 @@ impl Health {
                 .filter(|it| it.worst_ms >= floor);
             let theirs = theirs.map(|report| report.own);
             let is_busy = own.is_busy || theirs.is_some_and(|theirs| theirs.is_busy);
-            let round_trip = round_trips.sample(now, timing, link, is_busy);
+            let round_trip = round_trips.sample(now, interval(cx), link, is_busy);
             probes.extend(link.map(|(id, _)| (node, id, round_trips.begin_probe(now, id))));
             let own = theirs.filter(|theirs| theirs.worst_ms >= floor);
             let was_replaced = replaced.contains(&node);
@@ -134,6 +132,9 @@ impl Health {
                 peers.push(PeerDelays { node, round_trip, own, return_trip, was_replaced });
             }
         }
+        let linked = self.round_trips.iter().filter(|(node, _)| cx.is_connected(**node));
+        let expected = linked.map(|(node, it)| (*node, it.expected()));
+        self.paces = Paces::new(cx.config.timings.election_min, expected);
         peers.truncate(HEARD_MAX);
         let report = HealthReport { own, peers };
         for (node, link, is_probe) in probes {
@@ -251,28 +252,22 @@ impl Health {
             (true, _) if is_impaired || node != me => Fitness::Slow,
             (_, true) => Fitness::OnProbation,
             _ if node != me && score.is_some_and(Score::delays_failback) => Fitness::OnProbation,
+            // Its round trip exceeds the election timeout, so a handover would stop writes for seconds.
+            _ if self.paces.of(node) > 2 => Fitness::OnProbation,
             _ if self.needs_impaired_peer(cx, node) => Fitness::OnProbation,
             (_, false) => Fitness::Healthy,
         }
     }
 
-    /// The factor by which the minimum election timeout must grow to span two round trips on a typical
-    /// link of this node, as an election does.
-    pub(crate) fn election_pace(&self, cx: &View) -> u32 {
-        let timeout = report::millis(cx.config.timings.election_min).max(1);
-        let election = self.typical_round_trip_ms().saturating_mul(2);
-        election.div_ceil(timeout).min(PACE_MAX).next_power_of_two()
-    }
-
-    fn typical_round_trip_ms(&self) -> u32 {
-        lower_median(self.round_trips.values().filter_map(RoundTrips::latest_ms)).unwrap_or(0)
+    pub(crate) fn paces(&self) -> &Paces {
+        &self.paces
     }
 
     /// Whether anything by which leaders are chosen has changed since the last call.
     pub(crate) fn has_fitness_changed(&mut self, cx: &View) -> bool {
         let all = servers(cx).map(|node| (node, self.fitness(cx, node)));
         let unfit = all.filter(|(_, fitness)| *fitness != Fitness::Healthy).collect();
-        let current = (unfit, self.election_pace(cx), self.later_verdict(cx).is_some());
+        let current = (unfit, self.later_verdict(cx).is_some());
         std::mem::replace(&mut self.published, current) != self.published
     }
 
@@ -285,7 +280,7 @@ impl Health {
             let peers = self.reports.iter().filter(|(peer, _)| is_direct(peer));
             let delays = peers.filter_map(|(peer, (_, report))| {
                 let onward = report.peer(target)?.round_trip?.worst_ms;
-                let first = self.round_trips.get(peer)?.latest_ms().unwrap_or(0);
+                let first = report::millis(self.round_trips.get(peer)?.expected());
                 // A relay also serves reads, and its verdict may not reach this node.
                 let rank = (self.fitness(cx, *peer), first + onward);
                 (onward < report::millis(OVERDUE)).then_some((rank, *peer))

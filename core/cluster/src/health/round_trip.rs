@@ -41,8 +41,9 @@ pub(super) struct RoundTrips {
     pending: Option<Probe>,
     /// The round trip that has ended in this interval.
     answered: Option<Duration>,
-    /// The last one that was no outage.
-    latest: Option<Duration>,
+    /// The longest of the recent ones that were no outage. It rises at once and falls slowly, because the
+    /// delays of an overloaded server come in bursts.
+    expected: Duration,
     shortest: Option<Duration>,
     /// Outlasts the link, because a new one may be just as broken.
     is_overdue: bool,
@@ -78,8 +79,8 @@ impl RoundTrips {
         self.is_overdue || self.incarnation == 0
     }
 
-    pub(super) fn latest_ms(&self) -> Option<u32> {
-        self.latest.map(millis)
+    pub(super) fn expected(&self) -> Duration {
+        self.expected
     }
 
     pub(super) fn discount_pause(&mut self, now: Time) {
@@ -102,17 +103,16 @@ impl RoundTrips {
         if probe.is_exact {
             self.shortest = Some(self.shortest.map_or(took, |known| took.min(known + DRIFT)));
             self.answered = Some(took).filter(|took| *took <= SILENCE_MAX);
-            self.latest = self.answered.or(self.latest);
+            self.expected = self.answered.unwrap_or_default().max(self.expected * 7 / 8);
         }
         std::mem::take(&mut self.is_overdue)
     }
 
-    /// Ends an interval. An answer is overdue only beyond the `typical` round trip of this node's links.
-    /// `is_busy` says that work at either end may delay the answer.
+    /// Ends an interval. `is_busy` says that work at either end may delay the answer.
     pub(super) fn sample(
         &mut self,
         now: Time,
-        (interval, typical): (Duration, Duration),
+        interval: Duration,
         link: Option<(LinkId, &Link)>,
         is_busy: bool,
     ) -> Option<Delay> {
@@ -120,7 +120,7 @@ impl RoundTrips {
         let took = match self.pending.filter(|probe| probe.link == id) {
             Some(probe) => {
                 let waited = now.since(probe.sent);
-                self.is_overdue |= waited >= OVERDUE + typical;
+                self.is_overdue |= waited >= OVERDUE + self.expected;
                 let is_heard = now.since(link.last_heard) < interval;
                 (waited <= SILENCE_MAX || is_heard).then_some(waited)?
             }

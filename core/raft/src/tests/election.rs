@@ -356,13 +356,35 @@ fn election_timeout_grows_with_each_term_that_commits_nothing() {
     }
 }
 
+/// The same factor for all peers.
+fn paces(factor: u32) -> crate::Paces {
+    paces_of(&[A, B, C, D].map(|node| (node, factor)))
+}
+
+fn paces_of(factors: &[(crate::ids::NodeId, u32)]) -> crate::Paces {
+    let timeout = std::time::Duration::from_millis(ELECTION_MIN_MS);
+    crate::Paces::new(timeout, factors.iter().map(|(node, factor)| (*node, timeout * *factor / 2)))
+}
+
+#[test]
+fn follower_waits_longer_for_a_slow_leader_but_not_for_another_slow_voter() {
+    for (of_leader, of_other, role) in [(4, 1, Role::Follower), (1, 4, Role::PreCandidate)] {
+        let mut net = Net::with_leader(&[A, B, C], &[]);
+        net.with(C, |raft, _| raft.set_paces(&paces_of(&[(A, of_leader), (B, of_other)])));
+        net.run(1000);
+        net.advance_clock(ELECTION_MAX_MS);
+        net.tick(C);
+        assert_eq!(net.raft(C).role(), role);
+    }
+}
+
 #[test]
 fn on_slow_links_a_pre_candidate_gives_way_to_a_rival_once() {
     for (pace, first_role) in [(1, Role::PreCandidate), (2, Role::Follower)] {
         let mut net = Net::with_leader(&[A, B, C], &[]);
         net.run(1000);
         net.isolate(A);
-        net.with(C, |raft, _| raft.set_pace(pace));
+        net.with(C, |raft, _| raft.set_paces(&paces(pace)));
         for role in [first_role, Role::PreCandidate] {
             net.campaign(B);
             net.timeout(C);
@@ -378,7 +400,7 @@ fn pre_candidate_that_has_given_way_does_not_wait_a_whole_timeout() {
     let mut net = Net::with_leader(&[A, B, C], &[]);
     net.run(1000);
     net.isolate(A);
-    net.with(C, |raft, _| raft.set_pace(8));
+    net.with(C, |raft, _| raft.set_paces(&paces(8)));
     net.campaign(B);
     net.timeout(C);
     net.deliver_all(B, C);
@@ -394,7 +416,7 @@ fn on_slow_links_a_woken_leader_waits_a_round_trip_for_its_first_replies() {
         let mut net = Net::with_leader(&[A, B, C], &[]);
         net.run(1000);
         net.with(A, |raft, now| {
-            raft.set_pace(pace);
+            raft.set_paces(&paces(pace));
             raft.fall_asleep(now);
             raft.wake(now, |_| now);
         });
@@ -413,7 +435,7 @@ fn waking_on_slow_links_gives_a_silent_member_at_most_three_timeouts_in_all() {
     net.run(1000);
     let mut heard = Time::ZERO;
     net.with(A, |raft, now| {
-        raft.set_pace(4);
+        raft.set_paces(&paces(4));
         raft.fall_asleep(now);
         heard = now;
     });
@@ -436,7 +458,7 @@ fn learner_that_answers_does_not_keep_a_woken_leader_on_slow_links() {
     let mut net = Net::with_leader(&[A, B, C], &[D]);
     net.run(1000);
     net.with(A, |raft, now| {
-        raft.set_pace(4);
+        raft.set_paces(&paces(4));
         raft.fall_asleep(now);
     });
     net.isolate(A);

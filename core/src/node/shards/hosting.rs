@@ -324,8 +324,8 @@ impl ShardHost {
     }
 
     fn run_idle_shards(&mut self, cluster: &mut Cluster) {
-        let (links, pace) = (cluster.view().links, cluster.election_pace());
-        let (heartbeats, revisited) = self.shards.tick_idle_shards(pace, |node| links.usable(node));
+        let links = cluster.view().links;
+        let (heartbeats, revisited) = self.shards.tick_idle_shards(|node| links.usable(node));
         for (link, message) in heartbeats {
             let Some(cluster) = cluster.cluster_id() else { break };
             push_packet(&mut self.out, link, &Packet::Sleep { cluster, message });

@@ -34,9 +34,7 @@ impl PolicyInputs<'_> {
         let eligible = shard.candidates().into_iter().chain(returned);
         let eligible = eligible.filter(|node| self.may_lead(shard, *node));
         // By an outdated order of preference, the successor would hand the shard straight back.
-        // If round trips exceed the election timeout, a handover would stop writes for seconds.
-        let stays = (self.cluster.is_config_outdated() || self.cluster.election_pace() > 2)
-            && shard.shard.owner.is_none();
+        let stays = self.cluster.is_config_outdated() && shard.shard.owner.is_none();
         let rank = |node: &NodeId| (self.rank(shard, *node), stays && *node != self.cx.id());
         let settings = &shard.database.settings;
         let quota_bytes = settings.max_megabytes.map(|size| u64::from(size) * 1_000_000);
@@ -58,7 +56,6 @@ impl PolicyInputs<'_> {
             asynchronous: settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: eligible.min_by_key(rank),
             is_impaired,
-            election_pace: self.cluster.election_pace(),
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
             awaits_start: shard.awaits_start(),
             static_owner: self.static_owner_of(shard),

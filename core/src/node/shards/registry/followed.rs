@@ -91,16 +91,20 @@ impl FollowedSleepers {
     }
 
     /// When the next leader will have been silent for `timeout`.
-    pub(super) fn next(&self, timeout: Duration) -> Option<Time> {
-        Some(self.leaders.values().filter_map(|leader| leader.heard).min()? + timeout)
+    pub(super) fn next(&self, timeout: impl Fn(NodeId) -> Duration) -> Option<Time> {
+        self.leaders.iter().filter_map(|(node, it)| Some(it.heard? + timeout(*node))).min()
     }
 
     /// The shards whose leader has just been silent for `timeout`, each with the time at which that was
     /// last heard.
-    pub(super) fn take_silent(&mut self, now: Time, timeout: Duration) -> Vec<(LogId, Time)> {
+    pub(super) fn take_silent(
+        &mut self,
+        now: Time,
+        timeout: impl Fn(NodeId) -> Duration,
+    ) -> Vec<(LogId, Time)> {
         let mut found = Vec::new();
         for (node, leader) in &mut self.leaders {
-            let Some(heard) = leader.heard.take_if(|heard| now >= *heard + timeout) else {
+            let Some(heard) = leader.heard.take_if(|heard| now >= *heard + timeout(*node)) else {
                 continue;
             };
             let shards = self.shards.iter().filter(|(_, (leader, _))| leader == node);

@@ -16,10 +16,11 @@ use super::ShardRegistry;
 use super::followed::FollowedSleepers;
 use super::led::LedSleepers;
 use super::wake_queue::{Reason, WakeQueue};
+use crate::Timings;
 use crate::ids::{LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::NodeConfig;
-use crate::raft::{Message, Raft, SleepPoint};
+use crate::raft::{Message, Paces, Raft, SleepPoint};
 use crate::shard::Shard;
 use crate::time::Time;
 use crate::wire::SleepMessage;
@@ -49,31 +50,32 @@ pub(super) struct IdleShards {
     revisit_from: Option<LogId>,
     /// Whether to look for idle shards at the end of the current input.
     search_requested: bool,
-    pace: Pace,
-}
-
-/// The settings of the node that concern idle shards.
-#[derive(Clone, Copy, Default, Debug)]
-struct Pace {
-    heartbeat: Duration,
-    election_min: Duration,
-    election_max: Duration,
+    timings: Timings,
+    /// Each log gets these when it is next changed.
+    pub(super) paces: Paces,
 }
 
 impl IdleShards {
     pub(super) fn new(config: &NodeConfig) -> Self {
-        let crate::Timings { heartbeat, election_min, election_max, .. } = config.timings;
         let waking = WakeQueue::new(config.node_limits.woken_shards_max);
-        Self { waking, pace: Pace { heartbeat, election_min, election_max }, ..Self::default() }
+        Self { waking, timings: config.timings.clone(), ..Self::default() }
     }
 
     pub(super) fn next(&self) -> Option<Time> {
-        self.next_tick.into_iter().chain(self.followed.next(self.pace.election_min)).min()
+        let timeout = self.stretched(self.timings.election_min);
+        self.next_tick.into_iter().chain(self.followed.next(timeout)).min()
+    }
+
+    /// For how long each peer may be silent before its shards wake. The bound leaves them time to do so
+    /// before a leader without a quorum has to step down.
+    fn stretched(&self, timeout: Duration) -> impl Fn(NodeId) -> Duration + use<> {
+        let (paces, longest) = (self.paces.clone(), self.timings.election_max * 2);
+        move |peer| longest.min(timeout * paces.of(peer))
     }
 
     /// Notes that a shard has been added.
     pub(super) fn on_added(&mut self, now: Time) {
-        self.next_tick.get_or_insert(now.after_multiple(self.pace.heartbeat));
+        self.next_tick.get_or_insert(now.after_multiple(self.timings.heartbeat));
     }
 
     /// Makes an idle shard active.
@@ -210,15 +212,19 @@ impl ShardRegistry {
 
 /// Heartbeats and failures.
 impl ShardRegistry {
+    pub(crate) fn set_paces(&mut self, paces: &Paces) {
+        self.idle.paces.clone_from(paces);
+    }
+
     /// Notices the peers that have fallen silent. Once per heartbeat interval, returns the shared
-    /// heartbeats to send and the shards to revisit. `election_pace` is as for [`Raft::set_pace`].
+    /// heartbeats to send and the shards to revisit.
     pub(crate) fn tick_idle_shards(
         &mut self,
-        election_pace: u32,
         link_to: impl Fn(NodeId) -> Option<LinkId>,
     ) -> (Vec<(LinkId, SleepMessage)>, Vec<LogId>) {
-        let (now, pace) = (self.now, self.idle.pace);
-        for (log, heard) in self.idle.followed.take_silent(now, pace.election_min) {
+        let (now, heartbeat) = (self.now, self.idle.timings.heartbeat);
+        let timeout = self.idle.stretched(self.idle.timings.election_min);
+        for (log, heard) in self.idle.followed.take_silent(now, timeout) {
             sometimes!(IdleShardPeerSilent);
             self.change_log(log, |raft| raft.leader_fell_silent(heard));
             self.idle.leaderless.push(log);
@@ -226,9 +232,8 @@ impl ShardRegistry {
         if self.idle.next_tick.is_none_or(|at| now < at) {
             return Default::default();
         }
-        self.idle.next_tick = (!self.all.is_empty()).then(|| now.after_multiple(pace.heartbeat));
-        // The first reply to a shared heartbeat takes a round trip.
-        let timeout = pace.election_max * election_pace.clamp(1, 2);
+        self.idle.next_tick = (!self.all.is_empty()).then(|| now.after_multiple(heartbeat));
+        let timeout = self.idle.stretched(self.idle.timings.election_max);
         for (member, log) in self.idle.led.take_silent(now, timeout) {
             sometimes!(IdleShardPeerSilent);
             let heard = self.idle.led.heard(member);
@@ -295,6 +300,7 @@ impl ShardRegistry {
             return point.into_iter().for_each(|_| self.idle.followed.refuse(log, leader));
         };
         let raft = shard.log_mut();
+        raft.set_paces(&self.idle.paces);
         let before = (raft.leader(), raft.commit());
         if before.0 == Some(leader) {
             raft.leader_fell_silent(now);
@@ -321,6 +327,7 @@ impl ShardRegistry {
     /// Changes the replica of a shard without waking it.
     fn change_log(&mut self, log: LogId, change: impl FnOnce(&mut Raft)) {
         if let Some(shard) = self.all.get_mut(&log) {
+            shard.log_mut().set_paces(&self.idle.paces);
             change(shard.log_mut());
         }
     }

@@ -135,10 +135,15 @@ impl LedSleepers {
     }
 
     /// The members that have just been silent for longer than `timeout`, each with one of its shards.
-    pub(super) fn take_silent(&mut self, now: Time, timeout: Duration) -> Vec<(NodeId, LogId)> {
+    pub(super) fn take_silent(
+        &mut self,
+        now: Time,
+        timeout: impl Fn(NodeId) -> Duration,
+    ) -> Vec<(NodeId, LogId)> {
         let mut found = Vec::new();
         for (node, member) in &mut self.members {
-            if now.since(member.heard) > timeout && !std::mem::replace(&mut member.is_silent, true)
+            if now.since(member.heard) > timeout(*node)
+                && !std::mem::replace(&mut member.is_silent, true)
             {
                 found.extend(member.covered.keys().map(|log| (*node, *log)));
             }

@@ -152,6 +152,7 @@ impl ShardRegistry {
         shard.set_wall_clock(self.wall);
         shard.set_backlog_limits(self.backlog);
         shard.set_disks(&self.disks);
+        shard.log_mut().set_paces(&self.idle.paces);
         if shard.is_idle() {
             self.idle.wake(self.now, log, shard);
             self.awake.insert(log);
