@@ -167,11 +167,15 @@ impl Inspector<'_> {
     /// The list for operators, given `all` that this node's checks have found.
     pub(in crate::node) fn listed_conditions(&self, mut all: Vec<Condition>) -> Vec<Condition> {
         all.retain(|condition| self.monitor.is_listed(self, condition));
-        // A node that needs a relay cannot tell its own broken link from the loss of the coordinator.
+        // A node that needs a relay cannot tell its own broken link from the loss of a leader. Its
+        // requests take the relay, which reports what they find.
         let servers = self.cluster_config.into_iter().flat_map(|config| config.servers.keys());
-        let mut relays = servers.filter_map(|node| self.links.info(self.links.relay_to(*node)?));
-        if relays.any(|relay| relay.coordinator.is_some()) {
-            all.retain(|c| !matches!(c.cause, Cause::NoQuorum { .. }));
+        for relay in servers.filter_map(|node| self.links.info(self.links.relay_to(*node)?)) {
+            all.retain(|c| match c.cause {
+                Cause::ShardNoOwner { .. } => false,
+                Cause::NoQuorum { .. } => relay.coordinator.is_none(),
+                _ => true,
+            });
         }
         self.add_peer_conditions(&mut all);
         self.drop_futile_catch_ups(&mut all);

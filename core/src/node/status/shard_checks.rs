@@ -159,13 +159,30 @@ impl ShardCheck<'_> {
         self.node.shards.reports.voters(self.node, self.log).or_else(first)
     }
 
-    /// Whether `voter` is reachable and undamaged, and has the log. One that does not report it has given
-    /// it up, unless the shard is placed there and may yet be opened.
+    /// The masters, if the report of the current voters is missing: it is their servers that the operator
+    /// has to start. A report is outdated if one of its voters has given up the log, which no voter does.
+    fn unreported_voters(&self) -> Option<Membership> {
+        let has_left = |node: &NodeId| self.has_entries(*node).is_none();
+        let is_outdated = |it: &Membership| it.voters().intersection(self.reachable).any(has_left);
+        let mut masters = Membership::default();
+        masters.incoming.voters.extend(self.shard.masters().map(|(node, _)| node));
+        (!masters.voters().is_empty() && self.voters().is_none_or(is_outdated)).then_some(masters)
+    }
+
+    /// Whether the replica on `node` has any entry, or `None` if there is no replica. A placed one that has
+    /// not reported is about to be opened.
+    fn has_entries(&self, node: NodeId) -> Option<bool> {
+        let report = self.node.shards.reports.all(self.node, self.log).find(|it| it.0 == node);
+        let unreported = self.shard.shard.copies.contains_key(&node).then_some(true);
+        report.map(|(_, it)| it.position.1 > Index::ZERO).or(unreported)
+    }
+
     fn can_vote(&self, voter: NodeId) -> bool {
-        let report = self.node.shards.reports.all(self.node, self.log).find(|it| it.0 == voter);
-        let is_placed = || self.shard.shard.copies.contains_key(&voter);
-        self.node.can_vote(voter)
-            && report.map_or_else(is_placed, |(_, it)| it.position.1 > Index::ZERO)
+        self.node.can_vote(voter) && self.has_entries(voter) == Some(true)
+    }
+
+    fn has_quorum(&self, voters: &Membership) -> bool {
+        Quorum::of(voters).is_met(|voter| self.can_vote(voter))
     }
 
     /// Whether the copy on `node` is `ONLINE` and is not known to have failed.
@@ -176,8 +193,7 @@ impl ShardCheck<'_> {
 
     /// Whether `node` could serve the shard as its owner, whatever the configuration says about its copy.
     fn could_own(&self, node: NodeId) -> bool {
-        let has_quorum = |it: &&Membership| Quorum::of(it).is_met(|voter| self.can_vote(voter));
-        self.voters().filter(has_quorum).is_some_and(|it| it.is_voter(node))
+        self.voters().filter(|it| self.has_quorum(it)).is_some_and(|it| it.is_voter(node))
             && self.can_vote(node)
             && self.report(node).is_some_and(|it| it.state == CopyState::Healthy)
     }
@@ -207,19 +223,20 @@ impl ShardCheck<'_> {
             return self.refusal(local).or_else(|| self.long_wait(local));
         }
         let node = self.node;
-        if node.shards.reports.owner(node, self.log).is_some() {
+        let (owner, reported) = (node.shards.reports.owner(node, self.log), self.voters());
+        if owner.is_some_and(|owner| node.is_reachable(owner)) {
             return None;
         }
-        let membership = self.voters()?;
-        let voters = self.missing_voters(membership);
-        if !Quorum::of(membership).is_met(|voter| self.can_vote(voter)) {
-            return Some(Cause::ShardNoQuorum { voters });
+        let unreported = self.unreported_voters();
+        let lost = unreported.iter().chain(reported).find(|it| !self.has_quorum(it));
+        if let (None, Some(lost)) = (owner, lost) {
+            return Some(Cause::ShardNoQuorum { voters: self.missing_voters(lost) });
         }
         // Only a voter can tell a failing election from a shard that waits for its turn to wake.
-        let raft = self.local()?.log();
-        let seen_by = node.server_name();
+        let (membership, raft, seen_by) = (reported?, self.local()?.log(), node.server_name());
         (membership.is_voter(node.id()) && !raft.abstains()).then(|| match raft.first_lost() {
             Some(entry) => {
+                let voters = self.missing_voters(membership);
                 let voters = MissingVoters { may_return: !voters.unreachable.is_empty(), ..voters };
                 Cause::ShardEntryLost { seen_by, entry: entry.0, voters }
             }

@@ -282,7 +282,14 @@ fn a_voter_without_the_log_is_reported_as_missing() {
     world[2].sync_latency = SECOND * 60;
     world.kill(0);
     await_condition(&mut world, 1, "shard_no_owner");
-    report_copy(&mut world, (2, 1), log, (CopyState::Healthy, 0));
+    let empty = crate::wire::ShardReport {
+        owner: None,
+        position: Default::default(),
+        voters: Default::default(),
+    };
+    let bytes =
+        crate::wire::encode_packet(&crate::wire::Packet::Shards(vec![(log, Some(empty))])).into();
+    world.input(1, ClusterInput::Packet { link: world.link_between(1, 2).unwrap(), bytes }.into());
     assert_eq!(missing_voters(&world, 1).damaged, ["n2"]);
 }
 
