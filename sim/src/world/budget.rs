@@ -190,7 +190,7 @@ impl World {
         };
         self.plan.misconfiguration().is_none()
             && !exceeded.iter().any(is_excused)
-            && self.node(host).is_some_and(|node| works(&node.id()))
+            && self.console(host).is_some_and(|it| works(&it.directory.node))
             && lift_restriction(shard).is_none()
             && shard.masters().all(|(node, _)| works(&node) || !shard.is_static_owner(node))
             && has_write_quorum(shard.masters().map(|(node, _)| node).collect())

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_core::engine::Work;
 use quorate_core::node::DirectRead;
 use quorate_core::sql::{Consistency, Op, Request, Statements};
-use quorate_core::{CommandId, Input, LogId, Node, Output};
+use quorate_core::{CommandId, Input, LogId, Output};
 
 use super::fresh_reads::has_linearizable_reads;
 use super::{ProcessId, SimEvent, World};
@@ -41,8 +41,7 @@ impl World {
         let Some(read) = admitted.filter(|_| self.rng.engine.one_in(2)) else {
             return self.deliver(host, Input::Sql { id, request }, false);
         };
-        let shard =
-            self.node(host).and_then(Node::configuration).and_then(|it| it.shard_of(read.log()));
+        let shard = self.config_at(host).and_then(|it| it.shard_of(read.log()));
         let needs_quorum = request.op.consistency().is_some_and(|level| {
             !level.can_use_any_copy()
                 || level.follows_owner() && shard.is_some_and(has_linearizable_reads)
@@ -62,14 +61,14 @@ impl World {
     /// Checks the permit that a node has just published, whether or not a client uses it in time.
     /// Reports `stale-read-permitted` if it admits a default read that may miss an acknowledged write.
     pub(super) fn check_permit(&self, host: usize, log: LogId) -> CheckResult {
-        let Some(node) = self.node(host) else { return Ok(()) };
-        let listed = node.configuration().and_then(|config| config.shard_of(log));
-        let Some((shard, local)) = listed.zip(node.shard(log)) else { return Ok(()) };
+        let listed = self.config_at(host).and_then(|config| config.shard_of(log));
+        let written = self.directory_of(host).and_then(|it| it.written(log));
+        let Some((shard, written)) = listed.zip(written) else { return Ok(()) };
         let cluster = shard.config.cluster;
         let ShardProgress { acknowledged, committed } = self.checks.shard_progress(cluster, log);
         // An owner that has been deposed unawares cannot know the writes of its successor.
         let term = self.checks.shard(cluster, log).and_then(|it| it.committed_term(committed));
-        if !shard.read_your_writes() || term > Some(local.log().term()) {
+        if !shard.read_your_writes() || term > Some(written.hard.term) {
             return Ok(());
         }
         let request = Request {

@@ -9,7 +9,7 @@ use quorate_core::configuration::MAIN;
 use quorate_core::engine::Work;
 use quorate_core::node::{LocalPermit, Watermark};
 use quorate_core::sql::{Consistency, Observation, Op, Reply, RequestError, Response};
-use quorate_core::{Index, Node, Time};
+use quorate_core::{Index, Time};
 
 use super::clients::PendingRequest;
 use super::fresh_reads::has_linearizable_reads;
@@ -117,7 +117,7 @@ impl World {
         let mark = applications.watermarks.get(&database).copied().unwrap_or_default();
         let Some(read) = permit.admit(now, mark, Consistency::AsConfigured) else { return Ok(()) };
         let (cluster, log) = (permit.shard.cluster, permit.shard.log);
-        let listed = self.node(host).and_then(Node::configuration).and_then(|it| it.shard_of(log));
+        let listed = self.config_at(host).and_then(|it| it.shard_of(log));
         let is_allowed = listed.is_some_and(|shard| !has_linearizable_reads(shard))
             && self.open_generation(host, log).is_none_or(|open| open == permit.generation);
         ensure(is_allowed, "local-permit-not-withdrawn", || {

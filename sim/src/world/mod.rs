@@ -10,6 +10,7 @@ mod backups;
 mod budget;
 mod call;
 mod clients;
+mod console;
 mod convergence;
 mod damage;
 mod deadlines;

@@ -128,8 +128,7 @@ impl World {
     }
 
     fn send_probe(&mut self, host: usize, cluster: ClusterId, log: LogId) -> CheckResult {
-        let node = self.hosts[host].node.as_ref();
-        let config = node.and_then(|node| node.configuration());
+        let config = self.config_at(host);
         let Some(shard) = config.and_then(|config| config.shard_of(log)) else {
             return Ok(());
         };

@@ -1,41 +1,44 @@
 //! Checks what the nodes tell balancers and operators once the faults have ended: readiness, the log
 //! and the next steps. A run does not end while one of them misleads.
 
+use quorate_core::LogId;
 use quorate_core::configuration::{Configuration, ShardRef};
-use quorate_core::node::{Cause, ConditionReport, NotReady, ReadyFor, Severity};
-use quorate_core::{LogId, Node, State};
+use quorate_core::node::{Cause, ConditionReport, NotReady, Severity};
 
 use super::World;
+use super::console::Console;
 
 impl World {
     /// Describes each report that contradicts the facts. `is_healthy` says that every shard works.
     pub(super) fn misleading_reports(&self, is_healthy: bool) -> Vec<String> {
-        let problem = |(host, node): (usize, &Node)| {
-            let config = node.configuration().filter(|_| node.state() == State::Member)?;
-            let problem = (self.wrong_readiness(host, node, config, is_healthy))
-                .or_else(|| self.wrong_advice(host, node))
-                .or_else(|| self.wrong_predecessor(node, config))?;
-            Some(format!("host {host} {problem}"))
+        let problem = |server: Console<'_>| {
+            let config = server.configuration().filter(|_| server.is_member())?;
+            let problem = (self.wrong_readiness(server, config, is_healthy))
+                .or_else(|| self.wrong_advice(server))
+                .or_else(|| self.wrong_predecessor(server, config))?;
+            Some(format!("host {} {problem}", server.host))
         };
-        self.running().filter_map(problem).collect()
+        self.consoles().filter_map(problem).collect()
     }
 
     fn wrong_readiness(
         &self,
-        host: usize,
-        node: &Node,
+        server: Console<'_>,
         config: &Configuration,
         is_healthy: bool,
     ) -> Option<String> {
         let accepts_writes = |shard: ShardRef<'_>| {
-            self.probes.has_succeeded(&(host, config.cluster, shard.shard.log))
+            self.probes.has_succeeded(&(server.host, config.cluster, shard.shard.log))
         };
         let has_leader = |shard: ShardRef<'_>| {
-            let members = self.running().filter(|(_, it)| it.cluster() == Some(config.cluster));
-            members.filter_map(|(_, it)| it.shard(shard.shard.log)).any(|it| it.log().is_leader())
+            // A leadership counts only while packets from a quorum bear it out.
+            self.consoles().any(|it| {
+                it.directory.written_log.cluster == Some(config.cluster)
+                    && self.hosts[it.host].leaderships.contains_key(&shard.shard.log)
+            })
         };
         config.databases.keys().filter(|_| self.plan.databases.is_some()).find_map(|name| {
-            let reason = node.readiness(ReadyFor::Write, Some(name)).err()?;
+            let reason = server.write_readiness(name).err()?;
             let is_wrong = match reason {
                 NotReady::NoQuorum(_) => config.shards_of(name).all(accepts_writes),
                 NotReady::CatchingUp(_) => !config.shards_of(name).any(has_leader),
@@ -45,20 +48,20 @@ impl World {
         })
     }
 
-    fn wrong_advice(&self, host: usize, node: &Node) -> Option<String> {
-        let listed = ConditionReport::of_all(&node.conditions());
+    fn wrong_advice(&self, server: Console<'_>) -> Option<String> {
+        let listed = ConditionReport::of_all(&server.conditions());
         let conflict = listed.iter().find(|it| it.code == "log_conflict");
         if conflict.is_some() && listed.iter().any(|it| it.next_step.contains("--unsafe")) {
             return Some(format!("advises a recovery during a conflict: {listed:?}"));
         }
         let urgent = conflict.or(listed.first()).filter(|it| it.severity == Severity::Critical)?;
-        let is_logged = self.hosts[host].logged_conditions.contains(&urgent.code);
+        let is_logged = self.hosts[server.host].logged_conditions.contains(&urgent.code);
         (!is_logged).then(|| format!("has not logged {urgent}"))
     }
 
-    fn wrong_predecessor(&self, node: &Node, config: &Configuration) -> Option<String> {
+    fn wrong_predecessor(&self, server: Console<'_>, config: &Configuration) -> Option<String> {
         let is_named = |it: &Cause| matches!(it, Cause::BackupOfOtherCluster { .. });
-        let is_reported = node.conditions().iter().any(|it| is_named(&it.cause));
+        let is_reported = server.conditions().iter().any(|it| is_named(&it.cause));
         let exists = config.last_log == LogId::CONFIGURATION
             && self.store.other_clusters(config.cluster).next().is_some();
         (is_reported != exists)

@@ -35,8 +35,7 @@ impl World {
 
     /// Whether a host's cluster has the new version. Its node may know that before the ledger does.
     fn is_finalized(&self, host: usize) -> bool {
-        let applied = self.node(host).and_then(|node| node.configuration()).map(AsRef::as_ref);
-        applied
+        self.config_at(host)
             .into_iter()
             .chain(self.committed_config_of(host))
             .any(|it| it.cluster_version == NEW)
@@ -80,10 +79,7 @@ impl World {
                 continue;
             };
             let running = self.disks.get(dir).durable.identity.incarnations.last();
-            let leads = self
-                .node(host)
-                .and_then(|it| it.configuration_log())
-                .is_some_and(|it| it.is_leader());
+            let leads = self.hosts[host].seen.is_leader;
             if running.is_some_and(|it| it.release.versions.newest == OLD) {
                 self.kill(host, false, Some(MS))?;
             } else if leads

@@ -65,8 +65,8 @@ impl World {
     /// if one with changes has been idle for too long.
     pub(super) fn check_workspaces(&mut self, host: usize) -> CheckResult {
         let state = &mut self.hosts[host];
-        let (Some(node), Some(plan)) = (&state.node, &self.plan.databases) else { return Ok(()) };
-        if state.paused || self.stopped[host].is_some() {
+        let Some(plan) = &self.plan.databases else { return Ok(()) };
+        if !state.is_up() || state.paused || self.stopped[host].is_some() {
             return Ok(());
         }
         let now = state.clock.local(self.now);
@@ -76,8 +76,8 @@ impl World {
         let is_behind = state.inbox.iter().any(|input| matches!(input, Input::Engine { .. }));
         let running_for = Duration::from_nanos(self.now - state.resumed_at);
         for (log, engine) in &mut state.engines {
-            let Some(raft) = node.shard(*log).map(|shard| shard.log()) else { continue };
-            let current = raft.is_leader().then_some((raft.term(), engine.open));
+            let seen = state.seen_shards.get(log).filter(|it| it.is_leader);
+            let current = seen.map(|it| (it.term, engine.open));
             for (key, workspace) in &mut engine.workspaces.0 {
                 let Some(idle_since) = &mut workspace.idle_since else { continue };
                 if is_behind {
