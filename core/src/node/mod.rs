@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use quorate_cluster::Cluster;
 
-use self::context::view;
 use self::host::ShardHost;
 use crate::backup::{BackupReport, Stamp};
 use crate::client::Layout;
@@ -100,12 +99,6 @@ impl Node {
     #[must_use]
     pub fn backup_report(&self, log: LogId) -> Option<&BackupReport> {
         self.host.backups.report(log)
-    }
-
-    /// Whether the keys of the continuous backup allow this node to upload to it.
-    #[must_use]
-    pub fn may_upload_backups(&self) -> bool {
-        self.host.backups.may_upload(view!(self.host, self.cluster))
     }
 
     /// The next output, or `None` when all are drained.

@@ -1,21 +1,13 @@
 //! The keys of the continuous backup: hosts whose flags differ, an operator who changes the keys,
 //! and the checks that uploads follow the cluster's setting.
 
-use quorate_core::Node;
 use quorate_core::backup::{BackupCall, BackupOp};
 use quorate_core::configuration::{ConfigCommand, RecipientKeys, RecipientSource};
-use quorate_core::node::{Cause, State};
+use quorate_core::node::Cause;
 
 use super::World;
+use super::console::Console;
 use crate::outcome::{CheckResult, ensure};
-
-/// Whether a node rightly uploads nothing, because it cannot get the cluster to commit its keys.
-pub(super) fn awaits_keys(node: &Node) -> bool {
-    let can_commit = node.state() == State::Member
-        && node.configuration_log().is_some_and(|raft| raft.leader().is_some())
-        && node.configuration().is_some_and(|config| config.servers.contains_key(&node.id()));
-    !node.may_upload_backups() && !can_commit
-}
 
 impl World {
     /// The keys that a host is started with.
@@ -41,8 +33,8 @@ impl World {
             BackupOp::PutManifest(_, manifest) => manifest.cluster,
             _ => return Ok(()),
         };
-        let (used, node) = (&call.recipients, self.hosts[host].node.as_ref());
-        let applied = node.and_then(Node::configuration).map(|it| it.backup_recipients.since);
+        let used = &call.recipients;
+        let applied = self.config_at(host).map(|it| it.backup_recipients.since);
         let ledger = self.checks.config_ledger(cluster);
         let committed = used.since.and_then(|version| ledger?.version(version));
         let is_right = used.since >= applied.flatten()
@@ -57,21 +49,18 @@ impl World {
     /// Describes the nodes that do not say that their keys differ from the cluster's, or the reverse.
     pub(super) fn misreported_keys(&self) -> Vec<String> {
         let has_keys = self.plan.backup.is_some_and(|plan| plan.keys.is_some());
-        let misreports = |(host, node): &(usize, &Node)| {
-            let Some((config, latest)) = node.configuration().zip(node.latest_config()) else {
-                return false;
-            };
-            // A damaged node applies nothing, but may know of later keys from a relayed configuration.
-            let (set, name) = (&latest.backup_recipients, config.name_of(node.id()));
-            let is_named = node.conditions().iter().any(|condition| {
+        let misreports = |server: &Console<'_>| {
+            let cluster = server.directory.written_log.cluster;
+            let Some(config) = cluster.and_then(|it| self.checks.config(it)) else { return false };
+            let (set, name) = (&config.backup_recipients, config.name_of(server.directory.node));
+            let is_named = server.conditions().iter().any(|condition| {
                 matches!(condition.cause, Cause::BackupRecipientsDiffer { .. })
                     && condition.subject.server() == Some(&name)
             });
-            let differs = set.since.is_some() && set.keys != self.backup_keys_of(*host);
-            let has_leader = node.configuration_log().is_some_and(|raft| raft.leader().is_some());
-            has_leader && config.servers.contains_key(&node.id()) && is_named != differs
+            let differs = set.since.is_some() && set.keys != self.backup_keys_of(server.host);
+            config.servers.contains_key(&server.directory.node) && is_named != differs
         };
-        let wrong = self.running().filter(|_| has_keys).filter(misreports);
-        wrong.map(|(host, _)| format!("host {host} misreports the keys of its backup")).collect()
+        let wrong = self.consoles().filter(|_| has_keys).filter(misreports);
+        wrong.map(|it| format!("host {} misreports the keys of its backup", it.host)).collect()
     }
 }

@@ -12,9 +12,8 @@ use quorate_core::backup::{
 };
 
 use quorate_core::engine::Fault;
-use quorate_core::{ClusterId, Index, Input, LogId, Node, Term, WallTime};
+use quorate_core::{ClusterId, Index, Input, LogId, Term, WallTime};
 
-use super::backup_keys::awaits_keys;
 use super::wall_clocks::WrongClockState;
 use super::{ProcessId, SimEvent, World};
 use crate::checks::{Location, ShardKey, StoredManifests, StoredTimeline};
@@ -304,13 +303,12 @@ impl World {
     }
 
     /// Describes the shards with a working owner whose backup has not yet reached the commit index
-    /// that they had when this was first asked. A shard is exempt if its owner has detected that
-    /// its copy is corrupt and no running node has another copy.
+    /// that they had when this was first asked. The cluster is healthy, so no owner is exempt.
     pub(super) fn lagging_backups(&mut self) -> Vec<String> {
         let mut lagging = self.misreported_keys();
         let hosts = self.hosts.iter().filter(|_| self.plan.backup.is_some());
         let nodes = hosts.filter_map(|host| host.node.as_ref());
-        for node in nodes.clone().filter(|node| !awaits_keys(node)) {
+        for node in nodes {
             let Some(cluster) = node.cluster() else { continue };
             let is_coordinator =
                 node.configuration_log().is_some_and(|raft| raft.is_established_leader());
@@ -321,16 +319,7 @@ impl World {
             {
                 lagging.push(format!("the newest manifest of {cluster:?} is not current"));
             }
-            for (log, shard) in
-                node.shards().filter(|(_, s)| s.is_owner() && !s.copy().is_disputed())
-            {
-                let members = nodes.clone().filter(|member| member.cluster() == Some(cluster));
-                let mut copies = members.flat_map(Node::shards).filter(|(id, _)| *id == log);
-                if shard.copy().corruption().is_some()
-                    && !copies.any(|(_, copy)| copy.is_open() && copy.copy().corruption().is_none())
-                {
-                    continue;
-                }
+            for (log, shard) in node.shards().filter(|(_, s)| s.is_owner()) {
                 let target =
                     *self.store.targets.entry((cluster, log)).or_insert(shard.log().commit());
                 let stored = self.store.timelines.entry((cluster, log)).or_default();
@@ -339,7 +328,8 @@ impl World {
                     let ranges = objects.intact().ranges();
                     lagging.push(format!("the backup of {log:?} lacks entry {target}: {ranges:?}"));
                 }
-                let keys = node.latest_config().and_then(|config| config.backup_recipients.id());
+                let keys =
+                    self.checks.config(cluster).and_then(|config| config.backup_recipients.id());
                 if objects.intact().snapshots.last().is_some_and(|newest| newest.keys != keys) {
                     lagging.push(format!("the newest snapshot of {log:?} lacks the keys {keys:?}"));
                 }
