@@ -48,6 +48,8 @@ pub(crate) struct Ledger {
     /// For each committed entry after the base: its term, and the term of the leader that committed
     /// it.
     committed: Vec<(Term, Term)>,
+    /// When each of those entries was committed, in nanoseconds.
+    commit_times: Vec<u64>,
     /// For each advance of the commit index, the voters that had the entry on disk at that time.
     /// Needed to check replies to retries after some of those voters have left.
     holders: BTreeMap<Index, BTreeSet<NodeId>>,
@@ -124,6 +126,7 @@ impl Ledger {
             leaders: BTreeMap::new(),
             entries: BTreeMap::new(),
             committed: Vec::new(),
+            commit_times: Vec::new(),
             holders: BTreeMap::new(),
             base: Index::ZERO,
             base_term: Term::ZERO,
@@ -275,6 +278,23 @@ impl Ledger {
         self.committed.get(offset).map(|(term, _)| *term)
     }
 
+    /// When an entry after the base was committed.
+    pub(crate) fn committed_at(&self, index: Index) -> Option<u64> {
+        let offset = usize::try_from(index.0.checked_sub(self.base.0 + 1)?).ok()?;
+        self.commit_times.get(offset).copied()
+    }
+
+    /// The time of the last commit before `time`, and the term of the leader that made it.
+    pub(crate) fn last_commit_before(&self, time: u64) -> Option<(u64, Term)> {
+        let last = self.commit_times.partition_point(|at| *at < time).checked_sub(1)?;
+        Some((self.commit_times[last], self.committed[last].1))
+    }
+
+    /// The configurations that have been current at or after `time`.
+    pub(crate) fn configs_since(&self, time: u64) -> impl Iterator<Item = &Configuration> {
+        self.history().skip(self.times.partition_point(|at| *at < time).saturating_sub(1))
+    }
+
     /// Records the voters that had entry `to` on disk when it was committed.
     pub(crate) fn record_holders(&mut self, to: Index, holders: BTreeSet<NodeId>) {
         self.holders.insert(to, holders);
@@ -407,6 +427,7 @@ impl Ledger {
             return Err(Violation::new("commit-of-unknown-entry", detail));
         };
         self.committed.push((term, leader_term));
+        self.commit_times.push(now);
         if self.log != LogId::CONFIGURATION {
             return self.content.apply_entry(&written.entry, &self.stages);
         }

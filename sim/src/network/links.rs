@@ -210,6 +210,7 @@ impl Network {
         let mut at = self.bottlenecks.pass(ends, bytes, now) + self.delay(from_host, to_host);
         if !self.fault_free && self.rng.chance(self.plan.retransmit_ppm) {
             at += self.rng.between(200 * MS, 1_000 * MS);
+            self.note_disturbance(from_host, to_host, at);
         }
         if !self.fault_free && PacketKind::of(&packet.bytes).is_low_priority() {
             // Delay low-priority packets so that others can overtake them.

@@ -62,6 +62,8 @@ pub(crate) struct Network {
     pub slow: [u64; HOSTS_MAX],
     /// The limits on bandwidth and packet size.
     pub bottlenecks: bottlenecks::Bottlenecks,
+    /// Until when a fault has blocked or delayed the streams between each pair of hosts.
+    disturbed_until: [[u64; HOSTS_MAX]; HOSTS_MAX],
     /// A sample of earlier datagrams, kept for replay.
     replay_buffer: Vec<Bytes>,
     /// Whether the fault-free phase has begun, in which no more faults are injected.
@@ -89,6 +91,7 @@ impl Network {
             base_delay,
             slow,
             bottlenecks: Default::default(),
+            disturbed_until: Default::default(),
             replay_buffer: Vec::new(),
             fault_free: false,
         }
@@ -104,6 +107,17 @@ impl Network {
     /// Whether a stream between two hosts could be opened: both directions must be open.
     pub(crate) fn can_connect(&self, one: usize, other: usize) -> bool {
         self.partitions.stream_open(one, other) && self.partitions.stream_open(other, one)
+    }
+
+    /// Records that a fault blocks or delays the streams between two hosts.
+    pub(crate) fn note_disturbance(&mut self, one: usize, other: usize, until: u64) {
+        let known = &mut self.disturbed_until[one.min(other)][one.max(other)];
+        *known = until.max(*known);
+    }
+
+    /// Whether a fault has blocked or delayed the streams between two hosts after `since`.
+    pub(crate) fn was_disturbed(&self, one: usize, other: usize, since: u64) -> bool {
+        one != other && self.disturbed_until[one.min(other)][one.max(other)] > since
     }
 
     /// Starts a dial, which reaches its target after a network delay.

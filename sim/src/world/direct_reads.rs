@@ -105,6 +105,7 @@ impl World {
         };
         self.fingerprint.word(0x480 + host as u64);
         self.counts.add(Count::DirectReads);
+        self.hosts[host].queried_at.insert(log, self.now);
         self.execute_output(host, Output::SqlReply { id, response }, false)?;
         self.run_deferred_checks(host)
     }

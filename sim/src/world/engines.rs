@@ -12,6 +12,7 @@ use quorate_core::{ClusterInput, Generation, Index, Input, LogId, Term, Usage};
 
 use super::damage::is_rejection;
 use super::fatal_requests::executed_by;
+use super::fault_record::Trouble;
 use super::outputs::DeferredCheck;
 use super::workspaces::Workspaces;
 use super::{ProcessId, SimEvent, World};
@@ -118,7 +119,11 @@ impl World {
         let hiccup = self.fault_free.is_none() && self.rng.engine.chance(plan.hiccup_ppm);
         let extra = if hiccup { self.rng.engine.below(1_000 * MS) } else { 0 };
         let hang = self.hosts[host].engines_hang_until.saturating_sub(self.now);
-        hang + wait + extra + self.hosts[host].engine_delay
+        let injected = hang + extra + self.hosts[host].engine_delay;
+        if injected > 0 {
+            self.faults.note(host, Trouble::SlowEngine, self.now + injected);
+        }
+        wait + injected
     }
 
     /// For how long a read that `host` begins now will hang.
@@ -228,9 +233,10 @@ impl World {
             return Some(Fault::Full("no space left on device".to_owned()).into());
         }
         if let Some(fault) = self.engine_space_fault((host, log), kind) {
+            self.faults.note(host, Trouble::FailingDisk, self.now);
             return Some(fault.into());
         }
-        if !self.draw_io_failure() {
+        if !self.draw_io_failure(host) {
             return None;
         }
         self.counts.add(Count::EngineFaults);
@@ -391,9 +397,13 @@ impl World {
     }
 
     /// Draws whether an engine call or file operation fails.
-    pub(super) fn draw_io_failure(&mut self) -> bool {
+    pub(super) fn draw_io_failure(&mut self, host: usize) -> bool {
         let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
-        self.fault_free.is_none() && self.rng.engine.chance(ppm)
+        let fails = self.fault_free.is_none() && self.rng.engine.chance(ppm);
+        if fails {
+            self.faults.note(host, Trouble::FailingDisk, self.now);
+        }
+        fails
     }
 
     /// Checks the open copy's content, sessions and shard name against the reference model.
@@ -446,6 +456,7 @@ impl World {
         if self.crash_if_fatal(process.host, executed_by(&call.kind))? {
             return Ok(());
         }
+        self.hosts[process.host].queried_at.insert(log, self.now);
         let fault = match call.kind {
             EngineCallKind::Supervise(_) => {
                 // A slow engine is working, and a hung one is not.
@@ -455,7 +466,9 @@ impl World {
                 return self.deliver(process.host, input, false);
             }
             EngineCallKind::CloseSnapshot(_) => None,
-            _ => self.draw_io_failure().then(|| Fault::Io("disk I/O error".to_owned()).into()),
+            _ => self
+                .draw_io_failure(process.host)
+                .then(|| Fault::Io("disk I/O error".to_owned()).into()),
         };
         let shard = (log, self.open_generation(process.host, log));
         let answer =

@@ -9,6 +9,7 @@ use quorate_core::space::DiskSpace;
 use quorate_core::{Generation, LogId, Node, RecoveredLog};
 
 use super::budget::Loss;
+use super::fault_record::Trouble;
 use super::{PendingCrash, SimEvent, World};
 use crate::checks::damage;
 use crate::counts::Count;
@@ -124,6 +125,7 @@ impl World {
             Action::Jump { host, ahead } => {
                 self.hosts[host].disturb_clock(|clock| clock.jump(self.now, ahead));
                 self.hosts[host].jumped_at = self.now;
+                self.faults.note(host, Trouble::Stopped, self.now);
                 self.reset_timer(host);
             }
             Action::SlowLinks { host, extra, lasts } => {
@@ -138,6 +140,7 @@ impl World {
                 self.network.bottlenecks.limit_size(host, [outbound, inbound], bytes_max, until);
             }
             Action::Reset { host, one_in } => {
+                self.faults.note(host, Trouble::BadLinks, self.now);
                 let process = self.process_of(host);
                 for (link, _) in self.network.links.of_process(process) {
                     if self.network.rng.one_in(one_in) {
@@ -153,6 +156,7 @@ impl World {
             }
             Action::IsolateLeader { .. } => unreachable!("it was converted to a partition above"),
         }
+        self.record_faults();
         Ok(())
     }
 

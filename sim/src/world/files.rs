@@ -137,7 +137,7 @@ impl World {
                 // Archiving can need disk space, because the backups may be on another disk.
                 | CopyCall::Cleanup { .. }
         );
-        let fails = self.draw_io_failure();
+        let fails = self.draw_io_failure(host);
         if self.hosts[host].disk_full && writes {
             Some(Fault::Full("no space left on device".to_owned()))
         } else if let Some(fault) = self.file_space_fault(host, log, call) {

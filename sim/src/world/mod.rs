@@ -20,6 +20,7 @@ mod engines;
 mod event;
 mod failover;
 mod fatal_requests;
+mod fault_record;
 mod faults;
 mod feed;
 mod files;
@@ -137,6 +138,7 @@ pub(crate) struct World {
     probes: Probes,
     recoveries: recovery::Recoveries,
     refusals: refusals::Refusals,
+    faults: fault_record::FaultRecord,
     /// Set in a liveness run.
     service: Option<Service>,
     /// The first fault that exceeded the budget.
@@ -217,6 +219,7 @@ impl World {
             probes: Probes::default(),
             recoveries: recovery::Recoveries::default(),
             refusals: refusals::Refusals::default(),
+            faults: fault_record::FaultRecord::default(),
             service: plan.liveness.map(|liveness| Service::new(liveness, plan.faults_until)),
             budget_exceeded_by: plan.misconfiguration(),
             has_lost_or_damaged: false,
@@ -288,6 +291,7 @@ impl World {
         }
         self.now = self.now.max(at);
         self.checks.now = self.now;
+        self.sample_faults();
         self.fingerprint.word(at);
         if timer < event {
             self.fingerprint.word(host as u64);

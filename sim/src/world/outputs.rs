@@ -24,6 +24,8 @@ use quorate_core::{
 
 use super::clients::AckKind;
 use super::failover::is_failover_request;
+use super::fault_record::Trouble;
+use super::fresh_reads::FreshRead;
 use super::owner_commands::{is_owner_command, restore_as_write};
 use super::{ProcessId, SimEvent, World};
 use crate::checks::copies::OnlineGrant;
@@ -74,8 +76,8 @@ pub(super) enum DeferredCheck {
     /// A session is reported as expired although its time to live cannot have passed.
     SessionExpired(ShardKey, SessionId),
     OnlineRequested(OnlineGrant, Index),
-    /// A default read was served from the first index, after the second was acknowledged.
-    FreshRead(ShardKey, Index, Index),
+    /// A default read was served from this index.
+    FreshRead(FreshRead, Index),
     /// The consumer of a change feed with this index has received a reply.
     FeedReply(usize, quorate_core::sql::Reply),
 }
@@ -346,6 +348,7 @@ impl World {
         let mut wait = self.rng.disk.between(low, high) * 1_000 + self.hosts[host].disk_delay;
         if self.fault_free.is_none() && self.rng.disk.chance(hiccup) {
             wait += self.rng.disk.below(1_000 * MS);
+            self.faults.note(host, Trouble::SlowDisk, self.now + wait);
         }
         let at = (self.now + wait).max(self.hosts[host].disk_busy_until);
         self.hosts[host].disk_busy_until = at;
@@ -673,9 +676,7 @@ impl World {
                 DeferredCheck::SessionReply(shard, key, reply) => {
                     self.checks.check_session_reply(shard, key, &reply)?
                 }
-                DeferredCheck::FreshRead(shard, at, acknowledged) => {
-                    self.checks.check_fresh_read(shard, at, acknowledged)?
-                }
+                DeferredCheck::FreshRead(read, at) => self.check_freshness(&read, at)?,
                 DeferredCheck::FeedReply(consumer, reply) => self.consume(consumer, reply)?,
                 DeferredCheck::NotExecuted(shard, key) => {
                     self.checks.check_not_executed(shard, key)?

@@ -10,6 +10,7 @@ use quorate_core::node::{JoinOptions, SeedSource, SeedSourceKind, SeedSourceStat
 use quorate_core::{Input, Limits, LogId, Node, NodeConfig, NodeId, Recovered, StopReason, Window};
 
 use super::failover::client_address;
+use super::fault_record::Trouble;
 use super::{Host, NEVER, ObservedRaftState, PendingCrash, ProcessId, SimEvent, World};
 use crate::checks::ReportedConfig;
 use crate::counts::Count;
@@ -287,6 +288,7 @@ impl World {
             self.end_storage((host, dir), survive, ending);
         }
         self.close_client_connections(host, power_loss);
+        self.faults.note(host, Trouble::Stopped, self.now);
         let host_state = &mut self.hosts[host];
         host_state.node = None;
         host_state.inbox.clear();
@@ -439,6 +441,7 @@ impl World {
         host_state.witnessing.clear();
         self.due[host] = NEVER;
         self.counts.add(Count::Pauses);
+        self.faults.note(host, Trouble::Stopped, self.now);
         let process = self.process_of(host);
         self.queue.push(self.now + lasts, SimEvent::Resume(process));
         trace_event!(self, TraceEvent::Paused(host), "host {host} pauses for {} ms", lasts / MS);
@@ -501,6 +504,9 @@ impl World {
 
     /// Notes that a host has reached a step of replacing a copy, which is a crash point.
     pub(super) fn reach_swap_step(&mut self, host: usize, step: SwapStep) {
+        if matches!(step, SwapStep::Receiving | SwapStep::Finishing | SwapStep::Placed) {
+            self.faults.note(host, Trouble::Transfer, self.now);
+        }
         self.reach_crash_point(host, CrashPoint::Swap(step));
     }
 

@@ -275,7 +275,7 @@ impl World {
 
     /// Whether a round trip can take as long as the range of the election timeouts, so that
     /// candidates keep colliding.
-    fn may_split_votes(&self) -> bool {
+    pub(super) fn may_split_votes(&self) -> bool {
         let (plan, timings) = (&self.network.plan, Timings::default());
         let delay_us = plan.delay_max_us * u64::from(100 + plan.jitter_percent) / 100;
         Duration::from_micros(2 * delay_us) >= timings.election_max - timings.election_min

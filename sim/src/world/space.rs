@@ -281,7 +281,7 @@ impl World {
         (space.spare() <= written.max(bytes.unwrap_or_default())).then(no_space)
     }
 
-    fn was_tight(&self, host: usize, since: u64) -> bool {
+    pub(super) fn was_tight(&self, host: usize, since: u64) -> bool {
         // A stalled process or disk has not reclaimed what it could.
         let state = &self.hosts[host];
         let is_stalled = state.paused

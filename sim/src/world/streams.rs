@@ -132,6 +132,7 @@ impl World {
             return self.schedule_dial_failure(dialer, addr, DialError::Unreachable, dial_timeout);
         };
         if fails || !self.network.can_connect(dialer.host, target) {
+            self.network.note_disturbance(dialer.host, target, self.now);
             self.trace.record_delivery(
                 self.now,
                 trace_id,
