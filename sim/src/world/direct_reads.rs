@@ -35,6 +35,7 @@ impl World {
         id: CommandId,
         request: Request<Work>,
     ) -> CheckResult {
+        self.note_transaction_step(host, &request);
         let state = &self.hosts[host];
         let admitted = state.permits.admit(&request).filter(|_| !state.paused);
         // The driver may always decline, for example if it has no open connection.

@@ -1,21 +1,27 @@
 //! Checks that a node through which writes keep failing reports a condition that explains it.
 //!
 //! Refusals are judged from the replies to clients and from the ledger. A condition counts only if
-//! it concerns the shard or a server, and if the faults in force bear it out.
+//! it concerns the shard or a server, and if the injected faults, the workload or the committed
+//! configuration bear it out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::configuration::Ailment;
+use quorate_core::configuration::{Ailment, MAIN, ShardRef};
+use quorate_core::engine::Work;
 use quorate_core::node::{Blocked, Cause, Condition, NodeLimits, ShardName, Subject};
-use quorate_core::shard::ShardLimits;
-use quorate_core::sql::{Op, Outcome, Reply, RequestError, SqlErrorKind};
+use quorate_core::raft::Payload;
+use quorate_core::shard::{ShardLimits, WriteWait};
+use quorate_core::sql::{Op, Outcome, Reply, Request, RequestError, SqlErrorKind};
 use quorate_core::{Index, LogId, Timings};
 
 use super::clients::PendingRequest;
+use super::console::Console;
+use super::fault_record::Trouble;
 use super::host::Host;
 use super::{ProcessId, World};
 use crate::checks::ShardKey;
+use crate::clock::millis;
 use crate::counts::Count;
 use crate::liveness::electability::can_elect;
 use crate::network::MS;
@@ -48,6 +54,8 @@ struct Outage {
 pub(crate) struct Refusals {
     outages: BTreeMap<(ProcessId, ShardKey), Outage>,
     next_sample: u64,
+    /// Until when the requests of clients entitle a transaction to the write lock of each shard.
+    lockable_until: BTreeMap<ShardKey, u64>,
 }
 
 /// Whether an error is the shard's failure, and not the answer to this particular request.
@@ -104,7 +112,7 @@ impl World {
                 "writes to {log:?} through host {host} have failed for {} ms, lately with \
                  \"{error}\", but it reports only {:?}",
                 unexplained / MS,
-                self.node(host).map(quorate_core::Node::conditions).unwrap_or_default()
+                self.console(host).map(Console::conditions).unwrap_or_default()
             )
         })
     }
@@ -114,9 +122,24 @@ impl World {
     pub(super) fn note_rejected_writes(&mut self, host: usize, log: LogId, outcomes: &[Outcome]) {
         let mut errors = outcomes.iter().filter_map(Outcome::error);
         if errors.any(|error| error.kind == SqlErrorKind::Statement && !error.is_disk_full())
-            && let Some(cluster) = self.node(host).and_then(quorate_core::Node::cluster)
+            && let Some(cluster) = self.directory_of(host).and_then(|it| it.written_log.cluster)
         {
             self.refusals.outages.retain(|(_, shard), _| *shard != (cluster, log));
+        }
+    }
+
+    /// Notes a request that begins or continues an interactive transaction.
+    pub(super) fn note_transaction_step(&mut self, host: usize, request: &Request<Work>) {
+        if (matches!(request.op, Op::Begin(..)) || request.op.transaction().is_some())
+            && let Some(shard) =
+                self.shard_at(host, &request.database, request.shard.as_deref().unwrap_or(MAIN))
+            && let Some(plan) = &self.plan.databases
+        {
+            let idle = plan.limits.interactive_idle_timeout;
+            // The owner's clock may be a fifth too slow.
+            let until = self.now + millis(request.timeout + idle) * MS / 4 * 5;
+            let known = self.refusals.lockable_until.entry(shard).or_default();
+            *known = until.max(*known);
         }
     }
 
@@ -130,16 +153,17 @@ impl World {
         outages.retain(|(process, (cluster, log)), outage| {
             let host = &self.hosts[process.host];
             // A paused process answers neither writes nor requests for its status.
-            let node = host.node.as_ref().filter(|_| host.boot == process.boot && !host.paused);
-            let Some(node) = node else { return false };
-            let Some(shard) = node.configuration().and_then(|config| config.shard_of(*log)) else {
+            let server =
+                self.console(process.host).filter(|_| host.boot == process.boot && !host.paused);
+            let Some(server) = server else { return false };
+            let Some(shard) = server.configuration().and_then(|config| config.shard_of(*log))
+            else {
                 return false;
             };
-            let name = ShardName::from(shard);
             let behind = self.entries_behind((*cluster, *log));
             let is_catching_up = behind < std::mem::replace(&mut outage.entries_behind, behind);
-            let explains = |it| self.explains(process.host, &name, it, is_catching_up);
-            if node.conditions().iter().any(explains) {
+            let explains = |it| self.explains(server, shard, it, is_catching_up);
+            if server.conditions().iter().any(explains) {
                 outage.unexplained_since = self.now;
                 self.counts.add(Count::RefusalsExplained);
             }
@@ -150,28 +174,37 @@ impl World {
 
     /// By how many entries the logs on the running servers' disks are shorter than the longest, in
     /// total.
-    fn entries_behind(&self, (cluster, log): ShardKey) -> u64 {
-        let members = self.running().filter(|(_, node)| node.cluster() == Some(cluster));
-        let lengths = Vec::from_iter(members.filter_map(|(host, _)| {
-            Some(self.disks.get(self.hosts[host].dir?).written(log)?.last_index().0)
-        }));
+    fn entries_behind(&self, shard: ShardKey) -> u64 {
+        let lengths = Vec::from_iter(self.logs_on_disk(shard).map(|(_, log)| log.last_index().0));
         let longest = lengths.iter().max().unwrap_or(&0);
         lengths.iter().map(|length| longest - length).sum()
     }
 
-    /// Whether `condition`, as listed on `host`, is a true reason why writes to `shard` fail there.
+    /// Whether `condition`, as listed by `server`, is a true reason why writes to `shard` fail there.
     /// `is_catching_up` says that a lagging log of the shard has grown since the last sample.
     fn explains(
         &self,
-        host: usize,
-        shard: &ShardName,
+        server: Console<'_>,
+        shard: ShardRef<'_>,
         condition: &Condition,
         is_catching_up: bool,
     ) -> bool {
         let Condition { subject, cause } = condition;
-        if subject.shard().is_some_and(|other| other != shard) {
+        if subject.shard().is_some_and(|other| *other != ShardName::from(shard)) {
             return false;
         }
+        let key @ (cluster, log) = (shard.config.cluster, shard.shard.log);
+        let (node, since) = (server.directory.node, self.aftermath_start(self.now));
+        let committed = self.checks.config(cluster);
+        let is_unlisted = || {
+            let mut configs = self
+                .checks
+                .config_ledger(cluster)
+                .into_iter()
+                .flat_map(|it| it.configs_since(since));
+            configs.any(|it| !it.servers.contains_key(&node) || it.dissolved_into.is_some())
+                || self.checks.is_abandoned(cluster)
+        };
         let all_cut_off = |names: &[String]| names.iter().all(|name| self.is_cut_off(name));
         match cause {
             Cause::ShardUnserved { servers } => all_cut_off(servers),
@@ -182,7 +215,7 @@ impl World {
                 self.has_bad_network()
                     || self.has_slow_disk()
                     || self.may_split_votes()
-                    || self.needs_stopped_voter(host, shard)
+                    || self.needs_stopped_voter(key)
             }
             Cause::FollowerBehind { .. } => self.has_bad_network() || self.has_slow_disk(),
             Cause::OwnerNotReady { .. } => {
@@ -197,49 +230,129 @@ impl World {
                 self.has_slow_disk() || self.has_bad_engine()
             }
             Cause::ServerUnhealthy { .. } => self.has_bad_network(),
-            Cause::WritesWaiting { .. } => true,
+            Cause::WritesWaiting { behind, .. } => self.explains_wait(key, *behind, is_catching_up),
             // The node itself is out of service.
-            Cause::NotMember { .. } | Cause::Removed { .. } | Cause::JoinRefused { .. } => true,
-            // It has not learned that the shard was dropped.
-            Cause::ConfigurationBehind => {
-                let known = self.node(host).and_then(quorate_core::Node::configuration);
-                known.is_some_and(|known| {
-                    let listed = known.shard(&shard.database, &shard.shard);
-                    let committed = self.checks.config(known.cluster).zip(listed);
-                    committed.is_some_and(|(c, listed)| c.shard_of(listed.shard.log).is_none())
-                })
+            Cause::Removed { .. } => is_unlisted(),
+            Cause::NotMember { .. } | Cause::JoinRefused { .. } => {
+                let running = server.directory.durable.identity.incarnations.last().copied();
+                is_unlisted()
+                    || self.is_asked_to_stop(server.host)
+                    || committed.is_some_and(|it| it.last_incarnation(node) != running)
+                    || self.faults.had(server.host, Trouble::ALL, since)
+                    || self.has_bad_network()
             }
+            // It has not learned that the shard was dropped.
+            Cause::ConfigurationBehind => committed.is_some_and(|it| it.shard_of(log).is_none()),
             // Without a coordinator, a server that should hold the shard cannot learn of it, and the start of
             // a new shard cannot be recorded.
             Cause::NoQuorum { details } => {
-                let config = self.node(host).and_then(quorate_core::Node::configuration);
-                let listed = config.and_then(|c| c.shard(&shard.database, &shard.shard));
-                let is_unaware = |other: &quorate_core::Node| {
-                    listed.is_some_and(|listed| {
-                        listed.shard.copies.contains_key(&other.id())
-                            && other.configuration().is_some_and(|c| c.last_log < listed.shard.log)
-                    })
+                let is_unaware = |other: Console<'_>| {
+                    shard.shard.copies.contains_key(&other.directory.node)
+                        && other.configuration().is_some_and(|it| it.last_log < log)
                 };
-                let committed = listed
-                    .and_then(|it| self.checks.config(it.config.cluster)?.shard_of(it.shard.log));
                 all_cut_off(&details.missing)
-                    && (committed.is_some_and(|it| it.awaits_start())
-                        || self.running().any(|(_, node)| is_unaware(node)))
+                    && (committed
+                        .and_then(|it| it.shard_of(log))
+                        .is_some_and(ShardRef::awaits_start)
+                        || self.consoles().any(is_unaware))
             }
             // It cannot forward the write.
-            Cause::ServerUnreachable { .. } => self.node(host).is_some_and(|node| {
-                let config = node.configuration();
-                let log = config.and_then(|config| config.shard(&shard.database, &shard.shard));
-                let named = subject.server().zip(config).and_then(|(name, c)| c.by_name(name));
-                let owner = self.running().find(|(_, other)| {
-                    let local = log.and_then(|shard| other.shard(shard.shard.log));
-                    other.cluster() == node.cluster() && local.is_some_and(|s| s.log().is_leader())
-                });
-                owner.is_some_and(|(_, owner)| named.is_some_and(|(id, _)| id == owner.id()))
-            }),
+            Cause::ServerUnreachable { .. } => {
+                let named = subject.server().and_then(|name| shard.config.by_name(name));
+                self.logs_on_disk(key).any(|(owner, _)| {
+                    let id = owner.directory.node;
+                    named.is_some_and(|(named, _)| named == id)
+                        && self.hosts[owner.host].leaderships.contains_key(&log)
+                        && (is_unlisted()
+                            || self.faults.had(server.host, Trouble::ALL, since)
+                            || !self.has_served((id, server.host), key, Trouble::ALL, since))
+                })
+            }
             _ => {
                 matches!(subject, Subject::Shard(_))
                     && (condition.blocks(Blocked::Writes) || condition.blocks(Blocked::Inserts))
+                    && self.explains_blockage(server.host, shard, cause)
+            }
+        }
+    }
+
+    /// Whether the workload or a fault makes the writes to a shard wait for what its owner says.
+    fn explains_wait(&self, shard: ShardKey, behind: WriteWait, is_catching_up: bool) -> bool {
+        let since = self.aftermath_start(self.now);
+        let hosts = || self.logs_on_disk(shard).map(|(server, _)| server.host);
+        let troubles = [Trouble::SlowEngine, Trouble::FailingDisk, Trouble::Transfer];
+        let has_slow_engine = hosts().any(|host| self.faults.had(host, &troubles, since));
+        // A large transaction commits many entries before it changes the content.
+        let ledger = self.checks.shard(shard.0, shard.1);
+        let last_commit = ledger.and_then(|it| it.committed_at(it.commit()));
+        let is_committing = last_commit.is_some_and(|at| at + SAMPLE_INTERVAL > self.now);
+        match behind {
+            WriteWait::Transaction => {
+                let mut engines = hosts().filter_map(|host| self.hosts[host].engines.get(&shard.1));
+                self.refusals.lockable_until.get(&shard) > Some(&self.now)
+                    && engines.any(|it| it.transaction.is_some() || !it.calls.is_empty())
+                    || has_slow_engine
+            }
+            WriteWait::Engine => has_slow_engine || is_committing,
+            WriteWait::Replication => {
+                is_catching_up
+                    || is_committing
+                    || self.had_troubled_member(shard, Trouble::ALL, since)
+                    || self.may_await_former_voter(shard, since)
+            }
+        }
+    }
+
+    /// Whether a client may be retrying an old write. That needs the write quorum among the voters
+    /// of its time, of which one no longer serves the shard.
+    fn may_await_former_voter(&self, shard: ShardKey, since: u64) -> bool {
+        let entries =
+            self.checks.shard(shard.0, shard.1).into_iter().flat_map(|it| it.entries.values());
+        let voters = BTreeSet::from_iter(entries.flat_map(|it| match &it.entry.payload {
+            Payload::Membership(membership) => membership.voters(),
+            _ => BTreeSet::new(),
+        }));
+        self.clients.requests.values().any(|it| {
+            it.attempt.is_some()
+                && (it.record.cluster, it.record.log) == shard
+                && voters.iter().any(|voter| {
+                    !self.has_served((*voter, it.process.host), shard, Trouble::ALL, since)
+                })
+        })
+    }
+
+    /// Whether a fault or an operator has brought about `cause`, which `host` lists for a shard.
+    fn explains_blockage(&self, host: usize, shard: ShardRef<'_>, cause: &Cause) -> bool {
+        let key @ (cluster, log) = (shard.config.cluster, shard.shard.log);
+        // These states last until a repair, so every fault since the last write counts.
+        let ledger = self.checks.shard(cluster, log);
+        let written_at = ledger.and_then(|it| it.committed_at(it.content.position().index));
+        let since = self.aftermath_start(written_at.unwrap_or(0));
+        let any_had = |troubles: &[Trouble]| {
+            (0..self.hosts.len()).any(|it| self.faults.had(it, troubles, since))
+        };
+        let has_damage = self.has_damaged_values() || any_had(&[Trouble::Damage]);
+        let is_starting = shard.shard.bootstrap.is_some();
+        match cause {
+            Cause::ShardStarting => is_starting,
+            Cause::ShardAwaitsRestore => shard.shard.awaits_content(),
+            Cause::RecoveryFailed { .. } => is_starting && (has_damage || any_had(Trouble::ALL)),
+            Cause::ShardMoving => self.checks.ledgers().len() > 1,
+            Cause::ShardEntryLost { .. } | Cause::CopiesInDoubt { .. } => has_damage,
+            Cause::ShardOutOfSpace { .. } | Cause::StaticOwnerFull { .. } => {
+                any_had(&[Trouble::FailingDisk])
+            }
+            Cause::ShardStuck { .. } | Cause::OwnerCopyFailing { .. } => {
+                has_damage || any_had(&[Trouble::FailingDisk, Trouble::SlowEngine])
+            }
+            Cause::StaticOwnerAway { owner } if self.is_cut_off(owner) => true,
+            _ => {
+                let owner = shard.shard.owner.as_ref().and_then(|name| shard.config.by_name(name));
+                let mut placed = shard.shard.copies.keys().copied().chain(owner.map(|(id, _)| id));
+                has_damage
+                    || self.faults.had(host, Trouble::ALL, since)
+                    || placed.any(|it| !self.has_served((it, host), key, Trouble::ALL, since))
+                    || self.had_troubled_member(key, Trouble::ALL, since)
             }
         }
     }
@@ -247,17 +360,17 @@ impl World {
     /// Whether the server may be out of reach: the network is at fault, no voting member has the
     /// name, or several clusters may use it.
     fn is_cut_off(&self, name: &str) -> bool {
-        let is_member = |(_, node): &(usize, &quorate_core::Node)| {
-            let listed = node.configuration().and_then(|config| config.servers.get(&node.id()));
-            let abstains = node.configuration_log().is_some_and(|raft| raft.abstains());
-            !abstains
-                && node.state() == quorate_core::State::Member
-                && listed.is_some_and(|s| s.name == name)
+        let is_member = |server: Console<'_>| {
+            let listed =
+                server.configuration().and_then(|it| it.servers.get(&server.directory.node));
+            !server.directory.abstains()
+                && server.is_member()
+                && listed.is_some_and(|it| it.name == name)
         };
-        let clusters = self.running().filter_map(|(_, node)| node.cluster());
+        let clusters = self.consoles().filter_map(|it| it.directory.durable.identity.cluster);
         self.has_bad_network()
-            || !self.running().any(|running| is_member(&running))
-            || std::collections::BTreeSet::from_iter(clusters).len() > 1
+            || !self.consoles().any(is_member)
+            || BTreeSet::from_iter(clusters).len() > 1
     }
 
     /// Whether messages are blocked or delayed, or a process does not read them.
@@ -281,17 +394,10 @@ impl World {
         Duration::from_micros(2 * delay_us) >= timings.election_max - timings.election_min
     }
 
-    /// Whether the running servers cannot elect an owner with the logs that they have. `host` cannot
+    /// Whether the running servers cannot elect an owner with the logs that they have. A node cannot
     /// tell if only a longer log than its own has a membership that needs another server.
-    fn needs_stopped_voter(&self, host: usize, shard: &ShardName) -> bool {
-        let Some(config) = self.node(host).and_then(quorate_core::Node::configuration) else {
-            return false;
-        };
-        let Some(listed) = config.shard(&shard.database, &shard.shard) else { return false };
-        let members = self.running().filter(|(_, node)| node.cluster() == Some(config.cluster));
-        let logs = members.filter_map(|(host, node)| {
-            Some((node.id(), self.disks.get(self.hosts[host].dir?).written(listed.shard.log)?))
-        });
+    fn needs_stopped_voter(&self, shard: ShardKey) -> bool {
+        let logs = self.logs_on_disk(shard).map(|(server, log)| (server.directory.node, log));
         !can_elect(&Vec::from_iter(logs))
     }
 
@@ -309,5 +415,38 @@ impl World {
         let is_bad =
             |h: &Host| h.disk_full || h.engine_delay > 0 || h.engines_hang_until > self.now;
         self.hosts.iter().any(is_bad)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_for_refusals_need_a_fault_or_a_client() {
+        let (mut world, (_, log)) = World::after_calm_run();
+        let explains = |world: &World, cause: &Cause| {
+            let shard = world.config_at(0).and_then(|it| it.shard_of(log)).expect("a shard");
+            let condition =
+                Condition { subject: Subject::Shard(shard.into()), cause: cause.clone() };
+            world.explains(world.console(0).expect("it runs"), shard, &condition, false)
+        };
+        let waiting = |behind| Cause::WritesWaiting { owner: "n0".into(), behind, seconds: 9 };
+        let cases = [
+            (waiting(WriteWait::Transaction), Trouble::SlowEngine),
+            (waiting(WriteWait::Engine), Trouble::SlowEngine),
+            (waiting(WriteWait::Replication), Trouble::SlowDisk),
+            (Cause::NotMember { state: quorate_core::State::Returning }, Trouble::Stopped),
+            (Cause::CopiesInDoubt { owner: "n0".into() }, Trouble::Damage),
+            (Cause::StaticOwnerFull { owner: "n0".into() }, Trouble::FailingDisk),
+            (Cause::ShardNoUsableCopy { unreachable: Vec::new() }, Trouble::Stopped),
+        ];
+        world.now += 20_000 * MS;
+        for (cause, trouble) in cases {
+            world.faults = Default::default();
+            assert!(!explains(&world, &cause), "{cause:?}");
+            world.faults.note(0, trouble, world.now);
+            assert!(explains(&world, &cause), "{cause:?}");
+        }
     }
 }
