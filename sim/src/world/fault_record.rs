@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::{Configuration, CopyStatus};
-use quorate_core::{Command, NodeId, Standing};
+use quorate_core::{Command, LogId, NodeId, Standing};
 
 use super::World;
 use super::console::Console;
@@ -122,6 +122,16 @@ impl World {
                     || directory.abstains()
                     || self.disks.is_ambiguous(directory.node)
                     || directory.durable.logs.iter().any(is_bad))
+    }
+
+    /// Whether anything can have made the copy of a shard on `host` unusable: damage, a missing
+    /// file, or its replacement by a fetched or restored one.
+    pub(super) fn may_have_broken_copy(&self, host: usize, log: LogId) -> bool {
+        let mut ledgers = self.checks.shards().filter(|it| it.log == log);
+        self.has_damaged_values()
+            || self.faults.had(host, &[Trouble::Damage, Trouble::Transfer], 0)
+            || self.directory_of(host).and_then(|it| it.has_intact_copy(log)) != Some(true)
+            || ledgers.any(|it| !it.stages.is_empty())
     }
 
     /// The earliest end of a fault that can still have an effect at `time`. Nodes have to notice that

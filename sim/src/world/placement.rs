@@ -104,8 +104,9 @@ impl World {
         let at =
             copy.and_then(|it| directory.volume.position((origin.log, it))).unwrap_or_default();
         let local = self.node(host).and_then(|node| node.shard(origin.log));
-        let is_whole =
-            local.is_some_and(|it| it.broken().is_none() && it.log().first_lost().is_none());
+        let is_whole = local
+            .is_some_and(|it| it.broken().is_none() && it.log().first_lost().is_none())
+            || !self.may_have_broken_copy(host, origin.log);
         let last =
             directory.written(origin.log).and_then(|it| it.last_content_before(Term(u64::MAX)));
         ensure(!is_whole || last <= Some(at.index), "recovery-lacks-entries", || {

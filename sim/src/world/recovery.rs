@@ -178,7 +178,8 @@ impl World {
         let local = self.node(host).and_then(|node| node.shard(log));
         let is_sound = !directory.has_corrupt_logs()
             && live.is_some_and(|live| directory.volume.is_intact((log, live)))
-            && local.is_none_or(|it| it.broken().is_none() && !it.copy().is_disputed());
+            && (local.is_none_or(|it| it.broken().is_none() && !it.copy().is_disputed())
+                || !self.may_have_broken_copy(host, log));
         match self.checks.shard(cluster, log).zip(directory.durable_log_of(log)) {
             Some((ledger, held)) if is_sound => ledger.last_write_in(held),
             _ => Ok(Position::default()),
