@@ -56,21 +56,45 @@ pub(crate) struct Observation<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    /// The files that may use a node, because they run it, aim faults and requests at it, or compare
+    /// its decisions with the facts. The names are separated by spaces.
+    const USING_NODES: [(&str, &str); 4] = [
+        ("liveness", ""),
+        ("checks", "leadership mod"),
+        (
+            "world",
+            "backups clients console convergence damage deliver engines faults follow_up host \
+             interactive leadership mod operator outputs placement poison process recovery \
+             restores space streams votes wall_clocks",
+        ),
+        ("world/failover", "faults liveness server"),
+    ];
+
     #[test]
     fn checks_cannot_look_into_a_node() {
-        let sources = [
-            include_str!("electability.rs"),
-            include_str!("gaps.rs"),
-            include_str!("healthy.rs"),
-            include_str!("outages.rs"),
-            include_str!("service.rs"),
-        ];
-        let imports = sources
-            .iter()
-            .flat_map(|source| source.lines())
-            .filter(|line| line.starts_with("use "));
-        for word in imports.flat_map(|line| line.split(|c: char| !c.is_alphanumeric())) {
-            assert!(!["Node", "Shard", "Raft", "World"].contains(&word), "{word} is imported");
+        for (directory, exempt) in USING_NODES {
+            let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(directory);
+            let paths = files.read_dir().unwrap().map(|entry| entry.unwrap().path());
+            for path in paths.filter(|it| it.is_file()) {
+                let name = path.file_stem().unwrap().to_str().unwrap();
+                let source = std::fs::read_to_string(&path).unwrap();
+                let source = source.split("mod tests {").next().unwrap();
+                let uses = source.split("\nuse ").skip(1).filter_map(|it| it.split(';').next());
+                let imports =
+                    Vec::from_iter(uses.flat_map(|it| it.split(|c: char| !c.is_alphanumeric())));
+                let accesses =
+                    ["::Node::", ".node(", ".running()", "].node", ".node.as_", ".node else"];
+                let uses_node = ["Node", "Shard", "Raft"].iter().any(|it| imports.contains(it))
+                    || accesses.iter().any(|it| source.contains(it));
+                assert!(
+                    !uses_node || exempt.split(' ').any(|it| it == name),
+                    "{path:?} uses a node"
+                );
+                assert!(!source.contains("marks::") || name == "triggers", "{path:?} uses a mark");
+                assert!(!imports.contains(&"World") || directory.starts_with("world"), "{path:?}");
+            }
         }
     }
 }
