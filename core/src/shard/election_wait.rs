@@ -44,6 +44,11 @@ impl ElectionWait {
         }
     }
 
+    /// Whether the copy has lacked a working owner for less than `wait`.
+    pub(super) fn is_shorter_than(&self, now: Time, wait: Duration) -> bool {
+        self.since.is_some_and(|since| now.since(since) < wait)
+    }
+
     /// Whether an owner may still be elected in time for a read with this `deadline`.
     pub(super) fn expects_owner(&self, now: Time, deadline: Time) -> bool {
         self.since.is_some_and(|since| now.since(since) < ELECTION_WAIT_MAX)

@@ -262,6 +262,10 @@ impl Reads {
             cx.raft.is_leader() && applied < cx.raft.commit() || cx.env.is_new_leader(cx.raft);
         // A handover leaves the shard without an owner for a moment.
         let is_between_owners = cx.raft.leader().is_none() && !self.poll.is_owner_lost(now);
+        // Winning the election must not cut that wait short.
+        let is_taking_over = cx.raft.is_leader()
+            && !cx.raft.is_established_leader()
+            && self.election.is_shorter_than(now, WAIT_MAX);
         let mut has_waiters = false;
         for mut fresh in std::mem::take(&mut self.fresh) {
             if let FreshWait::Answer(_) = fresh.wait {
@@ -285,7 +289,7 @@ impl Reads {
             if let Some(index) = reached {
                 // The copy may be reopened at an earlier position before the read runs.
                 self.wait_for_required(index, fresh.read);
-            } else if !is_late || is_owner_catching_up || is_between_owners {
+            } else if !is_late || is_owner_catching_up || is_between_owners || is_taking_over {
                 has_waiters |= matches!(fresh.wait, FreshWait::Answer(_));
                 self.fresh.push(fresh);
             } else if remote_owner.is_some()

@@ -145,6 +145,36 @@ fn owner_that_is_handing_over_serves_no_default_read() {
 }
 
 #[test]
+fn new_leader_that_cannot_commit_serves_no_default_read_in_its_first_second() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let next = world.other_than(owner);
+    world.write_ok(owner, insert(1));
+    world.with(owner, |shard, now| shard.log_mut().transfer(now, next)).expect("it leads");
+    while !world.shard(next).log().is_leader() {
+        for node in [A, B, C] {
+            world.persist(node);
+            world.deliver(next, node);
+            world.deliver(node, next);
+        }
+    }
+    // The followers answer heartbeats, but their disks hang.
+    let run = |world: &mut World, ms| {
+        for _ in 0..ms / 10 {
+            world.advance(10);
+            for node in [A, B, C] {
+                while world.deliver(next, node) || world.deliver(node, next) {}
+                while world.persist(next) || world.step_engine(next) {}
+            }
+        }
+    };
+    run(&mut world, 500);
+    let timeout = std::time::Duration::from_millis(300);
+    let id = world.send_within(next, select(), Op::Read(Consistency::AsConfigured), timeout);
+    run(&mut world, 400);
+    assert_eq!(world.error(id), RequestError::TimedOut);
+}
+
+#[test]
 fn linearizable_read_requires_a_quorum() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write_and_settle(owner, insert(1));
