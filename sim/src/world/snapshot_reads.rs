@@ -27,7 +27,7 @@ pub(super) struct SnapshotReads {
 #[derive(Debug)]
 enum Expected {
     /// A new snapshot for these statements.
-    Opened(Statements, Option<FreshRead>),
+    Opened(Statements, Option<Box<FreshRead>>),
     /// The same rows as when the snapshot was opened.
     Repeated(Vec<Rows>),
     Closed,
@@ -45,7 +45,10 @@ impl World {
             None => {
                 let level = request.op.consistency().unwrap_or(Consistency::Local);
                 request.op = Op::Begin(TransactionKey(id.0), TransactionMode::ReadOnly(level));
-                Expected::Opened(request.transaction.clone(), self.fresh_read(host, &request))
+                Expected::Opened(
+                    request.transaction.clone(),
+                    self.fresh_read(host, &request).map(Box::new),
+                )
             }
             Some((open, ..)) if self.rng.client.one_in(8) => {
                 self.clients.snapshots.open.remove(&client);
@@ -70,7 +73,7 @@ impl World {
         match (expected, reply) {
             (Expected::Opened(first, fresh), Reply::Began { transaction, rows, .. }) => {
                 open.insert(client, (*transaction, first, rows.clone()));
-                self.expect_fresh(fresh, reply);
+                self.expect_fresh(fresh.map(|it| *it), reply);
             }
             (Expected::Repeated(first), _) if reply.completes_step() => {
                 if first != reply.rows() {
