@@ -176,8 +176,8 @@ impl Archiver {
     }
 
     /// Updates the shard's report, keeping the previous owner's values until this one has its own.
-    pub(crate) fn update_report(&self, now: Time, wall: WallTime, report: &mut BackupReport) {
-        (report.term, report.time, report.uptime) = (self.term, wall, self.uptime(now));
+    pub(crate) fn update_report(&self, now: Time, report: &mut BackupReport) {
+        (report.term, report.uptime) = (self.term, self.uptime(now));
         if let Chain::Open(end) = self.chain {
             report.archived = end.index;
         }
@@ -194,22 +194,39 @@ impl Archiver {
     }
 
     /// Records the commit index at `wall`, and promotes the records whose entries are in the store.
+    /// Returns whether there were any.
     ///
     /// As in a linearizable read, a later heartbeat round must confirm that this node still led.
     /// Otherwise a deposed owner would declare an outdated backup to be current.
-    pub(crate) fn track_commit(&mut self, wall: Stamp, raft: &Raft, candidates_max: usize) {
-        let Some(round) = raft.next_round().filter(|_| raft.term() == self.term) else { return };
+    pub(crate) fn track_commit(&mut self, wall: Stamp, raft: &Raft, candidates_max: usize) -> bool {
+        let Some(round) = raft.next_round().filter(|_| raft.term() == self.term) else {
+            return false;
+        };
         if self.candidates.len() >= candidates_max {
             self.candidates.pop_back();
         }
         self.candidates.push_back((raft.commit(), wall, round));
-        let Chain::Open(end) = self.chain else { return };
+        let Chain::Open(end) = self.chain else { return false };
         let is_valid = |(index, _, round): &mut (Index, Stamp, u64)| {
             *index <= end.index && raft.is_round_confirmed(*round)
         };
+        let count = self.candidates.len();
         while let Some((index, stamp, _)) = self.candidates.pop_front_if(is_valid) {
             self.watermark = Some((index, stamp));
         }
+        self.candidates.len() < count
+    }
+
+    /// Whether nothing is due before `then`, at which the clock will show `wall`, unless the shard wakes.
+    /// If so, drops the future watermarks, which would be old by then.
+    pub(crate) fn rest_until(&mut self, then: Time, wall: Stamp, shard: &Shard) -> bool {
+        let rests = shard.is_idle()
+            && self.watermark.is_some_and(|(index, _)| index == shard.log().commit())
+            && self.is_up_to_date(then, wall, shard)
+            && self.audit_due(then, Lane::Presence).is_none()
+            && self.audit_due(then, Lane::Content).is_none();
+        self.candidates.retain(|_| !rests);
+        rests
     }
 
     /// Starts the listing or the next segment, if one is due.

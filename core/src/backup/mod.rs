@@ -207,6 +207,8 @@ pub struct BackupReport {
     pub term: Term,
     /// When the owner made the report.
     pub time: WallTime,
+    /// Whether the shard was idle then, so that the next report may take [`Self::REST_MAX`] longer.
+    pub is_resting: bool,
     /// The last index in the store. All copies retain the later entries.
     pub archived: Index,
     /// Whether entries were compacted before they were stored, and no snapshot has followed.
@@ -228,6 +230,8 @@ pub struct BackupReport {
 impl BackupReport {
     /// Maximum length of an error message, in bytes.
     pub const ERROR_BYTES_MAX: usize = 400;
+    /// The watermark and the report of an idle shard are renewed at least this often.
+    pub const REST_MAX: Duration = Duration::from_secs(5);
 }
 
 /// A node's view of continuous backup.

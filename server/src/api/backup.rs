@@ -76,7 +76,8 @@ impl BackupView {
         let unreported = BackupReport::default();
         let shards = status.configuration.iter().flat_map(|config| config.shards()).map(|shard| {
             let report = reports.get(&shard.shard.log).copied().unwrap_or(&unreported);
-            let as_of = if now.since(report.time) < REPORT_LIFETIME { report.time } else { now };
+            let lifetime = REPORT_LIFETIME + BackupReport::REST_MAX * u32::from(report.is_resting);
+            let as_of = if now.since(report.time) < lifetime { report.time } else { now };
             let age_ms = |time| u64::try_from(as_of.since(time).as_millis()).unwrap_or(u64::MAX);
             ShardBackupView {
                 database: shard.database_name.to_owned(),

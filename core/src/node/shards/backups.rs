@@ -57,8 +57,14 @@ impl WaitQueue {
 #[derive(Default, Debug)]
 pub(crate) struct Backups {
     archivers: BTreeMap<LogId, Archiver>,
+    /// The shards that each tick visits. The others *rest* until they change or the next renewal. One
+    /// whose watermark is old only because it has rested has the time by which a new one is expected.
+    active: BTreeMap<LogId, Option<Time>>,
+    next_renewal: Time,
     /// The latest report about each shard in the configuration.
     reports: BTreeMap<LogId, BackupReport>,
+    /// The reports of this node that have been updated since it last sent any.
+    unsent: BTreeMap<LogId, BackupReport>,
     calls: Calls,
     overdue: Overdue,
     recipients: RecipientChoice,
@@ -76,6 +82,8 @@ pub(crate) struct Backups {
     next_tick: Option<Time>,
     next_report: Time,
     next_watermarks: Time,
+    /// If the watermarks are to be stored, until when that waits for their renewal.
+    watermarks_due: Option<Time>,
     audits: Audits,
     requests: Vec<SnapshotRequest>,
     /// The driver's wall clock for the next input.
@@ -93,6 +101,11 @@ fn send(cx: &mut Context, link: LinkId, message: BackupMessage) {
     {
         cx.send_packet(link, &Packet::Backups { cluster, message });
     }
+}
+
+fn server_links(view: &View) -> Vec<LinkId> {
+    let servers = view.cluster_config.iter().flat_map(|config| config.servers.keys());
+    servers.filter_map(|server| view.links.usable(*server)).collect()
 }
 
 fn unanswered(settings: BackupSettings) -> String {
@@ -135,12 +148,8 @@ impl Backups {
 
     fn greet_servers(&mut self, cx: &mut Context) {
         self.next_reading = Some(cx.now.after_multiple(READING_INTERVAL));
-        let view = cx.view;
-        self.forget_departed_clocks(&view);
-        let servers = view.cluster_config.iter().flat_map(|config| config.servers.keys());
-        for link in servers.filter_map(|server| view.links.usable(*server)) {
-            self.greet(cx, link);
-        }
+        self.forget_departed_clocks(cx);
+        server_links(cx).into_iter().for_each(|link| self.greet(cx, link));
     }
 
     /// Handles a message from a node of this cluster.
@@ -251,12 +260,18 @@ impl Backups {
         if self.next_tick.is_none_or(|at| at <= cx.now) {
             let interval = settings.interval.min(settings.audit_interval);
             self.next_tick = Some(cx.now.after_multiple(interval / TICKS_PER_INTERVAL));
+            self.find_overdue_calls(cx, settings);
+            self.renew(cx, settings);
             self.follow_ownership(cx, settings);
             self.drive_audits(cx, settings);
-            self.find_overdue_calls(cx, settings);
             self.update_reports(cx, settings, wall);
-            cx.shards.share_backlog_budget(cx.view.id(), settings.backlog_bytes);
-            self.store_watermarks(cx, settings);
+            self.send_reports(cx, settings);
+            cx.shards.share_backlog_budget(
+                cx.view.id(),
+                settings.backlog_bytes,
+                self.active.keys(),
+            );
+            self.store_watermarks(cx);
             self.drive_manifests(cx, settings, wall);
         }
         let has_work = !self.uploads.order.is_empty() || !self.maintenance.order.is_empty();
@@ -299,37 +314,72 @@ impl Backups {
         }
     }
 
+    /// Ends the rest of a shard. Must follow every change to the shard or to its archiver.
+    pub(crate) fn activate(&mut self, view: &View, log: LogId) {
+        if let Some(settings) = &view.node_config.backup {
+            self.active.entry(log).or_insert(Some(view.now + settings.interval));
+        }
+    }
+
+    /// Ends the rest of all archivers when their watermarks are due, or the store fails.
+    fn renew(&mut self, view: &View, settings: BackupSettings) {
+        if view.now < self.next_renewal && self.overdue.is_empty() && self.shared_error().is_none()
+        {
+            return;
+        }
+        if view.now >= self.next_watermarks {
+            self.next_watermarks = view.now + settings.interval * INTERVALS_PER_WATERMARK;
+            self.watermarks_due = Some(view.now + settings.interval);
+        }
+        self.next_renewal = self.next_watermarks.min(view.now + BackupReport::REST_MAX);
+        for log in Vec::from_iter(self.archivers.keys().copied()) {
+            self.activate(view, log);
+        }
+    }
+
+    fn shared_error(&self) -> Option<&String> {
+        self.watermarks.error().or_else(|| self.manifests.as_ref()?.error())
+    }
+
     /// Starts and ends archivers as this node gains and loses shards.
     fn follow_ownership(&mut self, cx: &mut Context, settings: BackupSettings) {
         let Some(cluster) = cx.identity.known_cluster() else { return };
         // Until a restoration has finished, the shards hold nothing that its source lacks.
         let is_restoring = cx.cluster_config.is_some_and(|config| config.restoration.is_some());
-        let mut ended = Vec::new();
-        for log in &Vec::from_iter(cx.shards.logs()) {
-            let Some(shard) = cx.shards.bookkeeping(*log) else { continue };
-            let is_archived = shard.log().is_established_leader() && !is_restoring;
-            let term = is_archived.then(|| shard.log().term());
-            match (self.archivers.get(log).map(Archiver::term), term) {
-                (Some(started), _) if Some(started) != term => ended.push(*log),
+        for log in Vec::from_iter(self.active.keys().copied()) {
+            let Some(shard) = cx.shards.bookkeeping(log) else {
+                self.active.remove(&log);
+                continue;
+            };
+            let leads = shard.log().is_established_leader();
+            let term = (leads && !is_restoring).then(|| shard.log().term());
+            match (self.archivers.get(&log).map(Archiver::term), term) {
+                (Some(started), _) if Some(started) != term => self.finish(cx, log),
                 (None, Some(term)) => {
-                    let (database, name) = cx.shards.name_of(*log);
-                    let timeline = Timeline { database, shard: name, cluster, log: *log };
-                    let uptime = self.reports.get(log).map(|report| report.uptime);
+                    let (database, name) = cx.shards.name_of(log);
+                    let timeline = Timeline { database, shard: name, cluster, log };
+                    let uptime = self.reports.get(&log).map(|report| report.uptime);
                     let uptime = (uptime.unwrap_or_default(), cx.view.now);
-                    self.archivers.insert(*log, Archiver::new(timeline, term, settings, uptime));
+                    self.archivers.insert(log, Archiver::new(timeline, term, settings, uptime));
                 }
-                // Discard a read that completed after its archiver had ended.
-                (None, None) => drop(shard.take_backup_entries()),
+                (None, None) => {
+                    // Discard a read that completed after its archiver had ended.
+                    shard.take_backup_entries();
+                    match leads || shard.backlog_bytes() > 0 {
+                        true => self.active.insert(log, None),
+                        false => self.active.remove(&log),
+                    };
+                }
                 (Some(_), _) => {}
             }
         }
-        ended.into_iter().for_each(|log| self.finish(cx, log));
     }
 
     /// Ends the archiver of a shard, if there is one, and uploads its remaining entries.
     pub(crate) fn finish(&mut self, cx: &mut Context, log: LogId) {
         self.reading.remove(&log);
         let Some(archiver) = self.archivers.remove(&log) else { return };
+        self.activate(cx, log);
         let caller = Caller::Upload(log, archiver.term());
         if let (Some(wall), Some(shard)) = (cx.shards.wall(), cx.shards.shard(log))
             && self.may_upload(cx)
@@ -359,17 +409,19 @@ impl Backups {
     }
 
     fn update_reports(&mut self, cx: &mut Context, settings: BackupSettings, wall: Stamp) {
-        let (now, is_due) = (cx.now, cx.now >= self.next_report);
-        let (mut outgoing, mut advanced) = (Vec::new(), Vec::new());
+        let (now, shared_error) = (cx.now, self.shared_error().cloned());
+        let rest = self.next_renewal.since(now);
         let (keys, obstacle) = (recipients::current(cx).id(), self.recipients.obstacle(cx));
         self.blocked_since = obstacle.and(self.blocked_since.or(Some(now)));
         let has_lasted = |since| now.since(since) > settings.store_patience;
         let obstacle = obstacle.filter(|_| self.blocked_since.is_some_and(has_lasted));
-        for (log, archiver) in &mut self.archivers {
+        self.active.retain(|log, renewal| {
             let watermarks_max = cx.node_config.node_limits.backup_watermarks_max;
-            let Some(shard) = cx.shards.bookkeeping(*log) else { continue };
+            let Some(archiver) = self.archivers.get_mut(log) else { return true };
+            let Some(shard) = cx.shards.bookkeeping(*log) else { return true };
             archiver.note_keys(keys, shard.log().commit());
-            archiver.track_commit(wall, shard.log(), watermarks_max);
+            let is_renewed = archiver.track_commit(wall, shard.log(), watermarks_max);
+            renewal.take_if(|by| is_renewed || *by <= now);
             let is_up_to_date = archiver.is_up_to_date(now, wall, shard);
             if is_up_to_date {
                 archiver.cancel_retries();
@@ -379,23 +431,34 @@ impl Backups {
                 self.maintenance.push(*log);
             }
             let report = self.reports.entry(*log).or_default();
-            if report.term <= archiver.term() {
-                archiver.update_report(now, wall.time, report);
-                let manifest_error = self.manifests.as_ref().and_then(ManifestArchiver::error);
-                let shared_error = self.watermarks.error().or(manifest_error);
-                let hang = self.overdue.affects(*log).then(|| unanswered(settings));
-                let own_error = hang.or(obstacle.map(str::to_owned)).or(report.error.take());
-                report.error = own_error.or_else(|| shared_error.cloned());
-                advanced.extend(shard.set_archived(report.archived).then_some(*log));
-                outgoing.extend(is_due.then(|| (*log, report.clone())));
+            if report.term > archiver.term() {
+                return true;
             }
+            archiver.update_report(now, report);
+            let hang = self.overdue.affects(*log).then(|| unanswered(settings));
+            let own_error = hang.or(obstacle.map(str::to_owned)).or(report.error.take());
+            report.error = own_error.or_else(|| shared_error.clone());
+            let may_rest = is_renewed && report.error.is_none() && rest > settings.interval;
+            let rests = may_rest && archiver.rest_until(now + rest, wall + rest, shard);
+            // A rest is no lag, so the report keeps its time while it has the watermark from before.
+            if renewal.is_none() {
+                (report.time, report.is_resting) = (wall.time, rests);
+            }
+            self.unsent.insert(*log, report.clone());
+            if shard.set_archived(report.archived) {
+                cx.shards.wake_soon(*log);
+            }
+            !rests
+        });
+    }
+
+    fn send_reports(&mut self, cx: &mut Context, settings: BackupSettings) {
+        if cx.now < self.next_report || self.unsent.is_empty() {
+            return;
         }
-        advanced.into_iter().for_each(|log| cx.shards.wake_soon(log));
-        let (Some(config), false) = (cx.cluster_config, outgoing.is_empty()) else { return };
         self.next_report = cx.now + settings.interval;
-        let links = cx.links;
-        let peers = config.servers.keys().filter_map(|node| links.usable(*node));
-        for link in peers {
+        let outgoing = Vec::from_iter(std::mem::take(&mut self.unsent));
+        for link in server_links(cx) {
             for reports in outgoing.chunks(LOGS_MAX).map(<[_]>::to_vec) {
                 send(cx, link, BackupMessage::Reports(reports));
             }
@@ -422,13 +485,14 @@ impl Backups {
         }
     }
 
-    fn store_watermarks(&mut self, cx: &mut Context, settings: BackupSettings) {
-        if cx.now < self.next_watermarks || !self.watermarks.is_ready(cx.now) {
+    fn store_watermarks(&mut self, cx: &mut Context) {
+        let is_renewed = |due| self.active.values().flatten().all(|by| *by > due);
+        if !self.watermarks_due.is_some_and(is_renewed) || !self.watermarks.is_ready(cx.now) {
             return;
         }
         let marks: Vec<_> = self.archivers.values().filter_map(Archiver::watermark).collect();
         if let Some(cluster) = cx.identity.known_cluster().filter(|_| !marks.is_empty()) {
-            self.next_watermarks = cx.now + settings.interval * INTERVALS_PER_WATERMARK;
+            self.watermarks_due = None;
             self.watermarks.begin();
             let op = BackupOp::PutWatermarks(cluster, cx.id(), marks);
             self.call(cx, Caller::Watermarks, op);
@@ -545,6 +609,7 @@ impl Backups {
             Caller::Upload(..) => archiver.on_upload(cx.now, outcome, shard.log()),
             _ => archiver.on_maintenance(cx.now, outcome),
         }
+        self.activate(cx, log);
         self.uploads.push(log);
         self.maintenance.push(log);
     }

@@ -496,6 +496,7 @@ impl ShardHost {
             let deadline = shard.next_timeout();
             let has_started = shard.policy().awaits_start && shard.log().is_established_leader();
             self.shards.set_due(log, deadline);
+            self.backups.activate(view!(self, cluster), log);
             if has_started && !self.duties.has_reported(log) {
                 // The first write waits for this report.
                 self.shards.schedule_leader_tasks(self.now);

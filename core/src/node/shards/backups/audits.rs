@@ -57,7 +57,7 @@ impl Backups {
         ];
         for (lane, running_max) in limits {
             let running = self.audits.running.values().filter(|audit| audit.lane == lane).count();
-            let archivers = self.archivers.iter();
+            let archivers = self.active.keys().filter_map(|log| self.archivers.get_key_value(log));
             let mut due: Vec<(Time, LogId)> = archivers
                 .filter_map(|(log, archiver)| Some((archiver.audit_due(cx.now, lane)?, *log)))
                 .collect();
@@ -135,6 +135,7 @@ impl Backups {
             return;
         };
         self.audits.running.remove(&id);
+        self.activate(cx, log);
         let budget = AuditBudget { settings, shards: self.archivers.len() as u64 };
         if let Some(archiver) = self.archivers.get_mut(&log).filter(|found| found.term() == term)
             && let Some(loss) = archiver.end_audit(cx.now, (cx.id(), lane), outcome, budget)

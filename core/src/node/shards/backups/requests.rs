@@ -37,6 +37,7 @@ impl Backups {
         };
         let ticket = archiver.request_snapshot(shard.log());
         self.requests.push(SnapshotRequest { requester, log, term: archiver.term(), ticket });
+        self.activate(cx, log);
         self.maintenance.push(log);
         Ok(())
     }

@@ -210,16 +210,24 @@ impl ShardRegistry {
         Arc::make_mut(&mut self.disks)
     }
 
-    /// Divides `budget` bytes among the logs of the node `me` that the backup has yet to store, and
+    /// Divides `budget` bytes among the `logs` of the node `me` that the backup has yet to store, and
     /// lets those that exceed their part compact.
-    pub(super) fn share_backlog_budget(&mut self, me: NodeId, budget: u64) {
-        let backlogs = self.all.values().map(|shard| shard.backlog_bytes());
-        let backlogs = backlogs.filter(|bytes| *bytes > 0).collect();
+    pub(super) fn share_backlog_budget<'a>(
+        &mut self,
+        me: NodeId,
+        budget: u64,
+        logs: impl Iterator<Item = &'a LogId>,
+    ) {
+        let logs =
+            Vec::from_iter(logs.filter_map(|it| Some((*it, self.shard(*it)?.backlog_bytes()))));
+        let backlogs = logs.iter().map(|(_, bytes)| *bytes).filter(|bytes| *bytes > 0).collect();
         let reserve = self.disks.get(&me).map(|disk| disk.space.reserve());
         self.backlog = BacklogLimits::new(backlogs, budget, reserve);
         let now = self.now;
-        for log in self.matching(|shard| shard.backlog_bytes() > self.backlog.bytes_max) {
-            if let Some(shard) = self.touch(log) {
+        for (log, bytes) in logs {
+            if bytes > self.backlog.bytes_max
+                && let Some(shard) = self.touch(log)
+            {
                 shard.tick(now);
             }
         }
