@@ -15,12 +15,6 @@ pub(super) struct Workspace {
 }
 
 impl MemoryEngine {
-    /// Whether the workspace `key` exists and has changes.
-    #[must_use]
-    pub fn has_private_changes(&self, key: SnapshotKey) -> bool {
-        self.workspaces.get(&key).is_some_and(|workspace| workspace.open.has_written)
-    }
-
     /// Runs a step in the workspace `key`. See [`PrivateOptions`].
     pub fn step_privately(
         &mut self,
