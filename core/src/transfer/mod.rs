@@ -31,5 +31,5 @@ pub use api::{
     CopyReport, CopyResult, CopyState, StageSelector,
 };
 pub(crate) use donor::{DonorAction, SnapshotDonor};
-pub use plan::{DonorCandidate, SyncNeed, SyncPlan, plan_sync};
+pub use plan::{DonorCandidate, choose_donor};
 pub(crate) use receiver::{ReceiverAction, SnapshotReceiver, TransferGoal};

@@ -1,18 +1,7 @@
-//! Decides whether a copy needs a delta sync or a full sync, and chooses the donor.
+//! Chooses the donor of a full sync.
 
 use crate::ids::{Index, NodeId};
 use crate::time::Time;
-
-/// How far the local copy is behind.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SyncNeed {
-    /// The last applied index.
-    pub applied: Index,
-    /// The known commit index.
-    pub commit: Index,
-    /// If the copy cannot catch up from the log, the lowest acceptable snapshot index.
-    pub full: Option<Index>,
-}
 
 /// Another copy of the shard, considered as a donor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,31 +26,7 @@ pub struct DonorCandidate {
     pub active_transfers: usize,
 }
 
-/// How a copy catches up with the commit index.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SyncPlan {
-    /// The copy has applied all committed entries.
-    UpToDate,
-    /// The copy catches up from the log.
-    Delta {
-        /// The last applied index.
-        from: Index,
-    },
-    /// The copy needs a snapshot, and a donor is available.
-    Full {
-        /// The chosen donor.
-        donor: NodeId,
-        /// The lowest acceptable snapshot index.
-        at_least: Index,
-    },
-    /// The copy needs a snapshot, but no donor is available now.
-    NoDonor {
-        /// The lowest acceptable snapshot index.
-        at_least: Index,
-    },
-}
-
-/// Plans the sync of a copy. `donors` must not include this node.
+/// The best donor that is available now. `donors` must not include this node.
 ///
 /// Among the usable donors that are not in backoff, the preference is, in order:
 ///
@@ -72,24 +37,14 @@ pub enum SyncPlan {
 /// 5. fewest transfers in progress;
 /// 6. highest applied index.
 #[must_use]
-pub fn plan_sync(need: SyncNeed, donors: &[DonorCandidate]) -> SyncPlan {
-    let Some(at_least) = need.full else {
-        return match need.applied >= need.commit {
-            true => SyncPlan::UpToDate,
-            false => SyncPlan::Delta { from: need.applied },
-        };
-    };
+pub fn choose_donor(donors: &[DonorCandidate]) -> Option<NodeId> {
     // A donor that last reported too low an index may have caught up. If not, it refuses the
     // request.
     let rank = |d: &DonorCandidate| {
-        let order =
-            (d.in_backoff, d.backoff_until, d.offline, !d.online, d.is_owner, d.active_transfers);
+        let order = (d.backoff_until, d.offline, !d.online, d.is_owner, d.active_transfers);
         (order, std::cmp::Reverse(d.applied), d.node)
     };
-    match donors.iter().filter(|donor| donor.usable).min_by_key(|donor| rank(donor)) {
-        Some(donor) if !donor.in_backoff => SyncPlan::Full { donor: donor.node, at_least },
-        _ => SyncPlan::NoDonor { at_least },
-    }
+    donors.iter().filter(|d| d.usable && !d.in_backoff).min_by_key(|d| rank(d)).map(|d| d.node)
 }
 
 #[cfg(test)]

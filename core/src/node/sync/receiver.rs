@@ -20,7 +20,7 @@ use crate::raft::Snapshot;
 use crate::time::Time;
 use crate::transfer::{
     CopyCall, CopyMessage, CopyReport, CopyResult, CopyState, DonorCandidate, ReceiverAction,
-    SnapshotReceiver, SyncNeed, SyncPlan, TransferGoal, plan_sync,
+    SnapshotReceiver, TransferGoal, choose_donor,
 };
 
 /// The interval for checking copies and reporting changes to peers.
@@ -454,15 +454,13 @@ impl Receiver {
         cx: &mut Context,
         reports: &Reports,
         shard: ShardRef<'_>,
-        min_index: Index,
+        at_least: Index,
     ) {
         let (now, log) = (cx.now, shard.shard.log);
         if self.is_transfer_blocked(cx, log) {
             return;
         }
         let Some(local) = cx.shards.shard(log) else { return };
-        let commit = local.log().commit();
-        let need = SyncNeed { applied: local.applied(), commit, full: Some(min_index) };
         let generation = local.copy().next_generation();
         let reason =
             local.blocked_reason().unwrap_or_else(|| match local.copy().awaits_full_sync() {
@@ -470,10 +468,7 @@ impl Receiver {
                     .to_owned(),
                 false => "an operator requested a full sync".to_owned(),
             });
-        let SyncPlan::Full { donor, at_least } = plan_sync(need, &self.donors(cx, reports, shard))
-        else {
-            return;
-        };
+        let Some(donor) = choose_donor(&self.donors(cx, reports, shard)) else { return };
         let transfer = cx.rng.next_u64();
         let limits = cx.node_config.shards.unwrap_or_default();
         let goal = TransferGoal::Copy { generation, at_least };

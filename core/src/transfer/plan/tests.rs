@@ -26,11 +26,7 @@ fn ended_at(second: u64) -> Option<Time> {
 }
 
 fn chosen(donors: &[DonorCandidate]) -> u128 {
-    let need = SyncNeed { applied: Index(0), commit: Index(9), full: Some(Index(5)) };
-    match plan_sync(need, donors) {
-        SyncPlan::Full { donor, .. } => donor.0,
-        other => panic!("{other:?}"),
-    }
+    choose_donor(donors).unwrap().0
 }
 
 #[test]
