@@ -305,6 +305,11 @@ impl LogRetention {
         first.is_some_and(|first| first.index <= self.local_compaction_limit(raft, copy))
     }
 
+    /// Whether the log has more than is always retained, so that it may be compacted as it ages.
+    pub(super) fn is_long(&self, raft: &Raft, env: &Environment) -> bool {
+        self.bytes_after(raft, Index::ZERO) >= self.retain_bytes(env)
+    }
+
     /// Whether compaction may be waiting for a short period to end.
     pub(super) fn is_compaction_deferred(
         &self,

@@ -1220,6 +1220,10 @@ impl Shard {
         self.drive();
     }
 
+    pub(crate) fn has_long_log(&self) -> bool {
+        self.retention.is_long(&self.raft, &self.env)
+    }
+
     /// Evicts the log entries of an idle shard from memory, unless the backup still needs them.
     pub(crate) fn release_memory_if_idle(&mut self) {
         let hold = self.retention.backup_hold(&self.env);

@@ -331,8 +331,12 @@ impl ShardHost {
             push_packet(&mut self.out, link, &Packet::Sleep { cluster, message });
         }
         for log in revisited {
-            self.shards.wake_soon(log);
             self.refresh_policies(cluster, &[log]);
+            if self.has_work(cluster, log)
+                || self.shards.shard(log).is_some_and(Shard::has_long_log)
+            {
+                self.shards.wake_soon(log);
+            }
         }
         // If each survivor begins with the shards that it is to own, their candidates rarely meet.
         let mut leaderless = self.shards.take_leaderless();
@@ -392,20 +396,25 @@ impl ShardHost {
         }
     }
 
-    /// Marks the shards as idle for which neither the checks of copies nor the leader's tasks have
-    /// anything to do.
+    /// Marks the shards without any work as idle, if a search was requested.
     pub(crate) fn find_idle_shards(&mut self, cluster: &mut Cluster) {
-        self.shards.find_idle_shards(|shards, log, local| {
-            let cx = view!(self, cluster);
-            let Some(shard) = cx.latest_config().and_then(|config| config.shard_of(log)) else {
-                return true;
-            };
-            !self.copies.is_settled(cx, shards, log)
-                || has_moved_away(cx, shard)
-                || local.log().is_leader()
-                    && (self.duties.has_requests(cx, shards, &self.copies, shard)
-                        || cluster.planned_change(shard, local.log(), false).is_some())
-        });
+        let mut logs = self.shards.take_idle_search();
+        logs.retain(|log| !self.has_work(cluster, *log));
+        self.shards.make_idle(logs);
+    }
+
+    /// Whether a local shard, the checks of its copy or its leader's tasks have anything to do.
+    fn has_work(&self, cluster: &Cluster, log: LogId) -> bool {
+        let (cx, shards) = (view!(self, cluster), &self.shards);
+        let Some(local) = shards.shard(log).filter(|it| it.is_quiescent(self.now)) else {
+            return true;
+        };
+        let Some(shard) = cx.latest_config().and_then(|it| it.shard_of(log)) else { return true };
+        !self.copies.is_settled(cx, shards, log)
+            || has_moved_away(cx, shard)
+            || local.log().is_leader()
+                && (self.duties.has_requests(cx, shards, &self.copies, shard)
+                    || cluster.planned_change(shard, local.log(), false).is_some())
     }
 
     /// Why `before` has lost a shard, as far as this node can tell.

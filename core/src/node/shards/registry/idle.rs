@@ -8,7 +8,7 @@
 //! [`ShardRegistry::touch`] wakes a shard at once, so every request and message does. An event that
 //! concerns many shards uses [`ShardRegistry::wake_soon`]. A component that keeps state about a shard
 //! elsewhere must wake the shard when that state calls for periodic work, and must keep it awake in
-//! `ShardHost::find_idle_shards` until the work is done.
+//! `ShardHost::has_work` until the work is done.
 
 use std::time::Duration;
 
@@ -179,19 +179,15 @@ impl ShardRegistry {
         self.idle.search_requested = true;
     }
 
-    /// Marks the shards without any work as idle, if a search was requested.
-    pub(crate) fn find_idle_shards(
-        &mut self,
-        has_periodic_work: impl Fn(&Self, LogId, &Shard) -> bool,
-    ) {
-        if !std::mem::take(&mut self.idle.search_requested) {
-            return;
-        }
+    /// The awake shards, if a search was requested.
+    pub(crate) fn take_idle_search(&mut self) -> Vec<LogId> {
+        if std::mem::take(&mut self.idle.search_requested) { self.awake_logs() } else { Vec::new() }
+    }
+
+    /// Marks awake shards that have no work as idle.
+    pub(crate) fn make_idle(&mut self, logs: Vec<LogId>) {
         let now = self.now;
-        let found = self.awake_shards().filter(|(log, shard)| {
-            shard.is_quiescent(now) && !has_periodic_work(self, *log, shard)
-        });
-        for log in Vec::from_iter(found.map(|(log, _)| log)) {
+        for log in logs {
             let Some(shard) = self.all.get_mut(&log) else { continue };
             shard.become_idle();
             self.idle.waking.release(log);
