@@ -917,9 +917,11 @@ impl Shard {
         self.copy.trust_report(&self.raft, &self.env, now)
     }
 
-    /// Records that corruption was found in the live copy.
-    pub fn record_corruption(&mut self, fault: Fault) {
-        self.copy.record_corruption(&self.env, fault);
+    /// Records that corruption was found in the generation `live`, unless that has been replaced.
+    pub fn record_corruption(&mut self, live: Generation, fault: Fault) {
+        if self.generation() == Some(live) {
+            self.copy.record_corruption(&self.env, fault);
+        }
     }
 
     /// Marks the copy as broken because it diverged or is corrupt. It stays unusable until a full

@@ -573,10 +573,8 @@ impl Backups {
             (caller, &outcome)
         {
             // Otherwise the snapshot keeps failing until a query happens to read the bad page.
-            if let Some(shard) = cx.shards.touch(log)
-                && shard.generation() == Some(*live)
-            {
-                shard.record_corruption(fault.clone());
+            if let Some(shard) = cx.shards.touch(log) {
+                shard.record_corruption(*live, fault.clone());
             }
             outcome = Err(fault.to_string());
         }

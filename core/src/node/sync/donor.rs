@@ -167,10 +167,8 @@ impl Exports {
     pub(super) fn on_export_answer(&mut self, cx: &mut Context, log: LogId, answer: CopyResult) {
         match answer {
             CopyResult::Damaged { live, fault } => {
-                if let Some(local) = cx.shards.touch(log)
-                    && local.generation() == Some(live)
-                {
-                    local.record_corruption(fault);
+                if let Some(local) = cx.shards.touch(log) {
+                    local.record_corruption(live, fault);
                 }
             }
             CopyResult::Exporting { export } => {
@@ -187,19 +185,15 @@ impl Exports {
                 }
             }
             CopyResult::Read { export, .. } | CopyResult::ExportFailed { export, .. } => {
-                if let CopyResult::ExportFailed { fault: fault @ Fault::Corrupt(_), .. } = &answer {
+                let Some((_, donor)) = self.outgoing.get_mut(&export) else { return };
+                if let CopyResult::ExportFailed { fault: fault @ Fault::Corrupt(_), .. } = &answer
+                    && let Some(live) = donor.live()
+                    && let Some(local) = cx.shards.touch(log)
+                {
                     // Mark the copy now, or it looks healthy until a query hits the bad page.
-                    let live = self.outgoing.get(&export).and_then(|(_, donor)| donor.live());
-                    if live.is_some()
-                        && let Some(local) = cx.shards.touch(log)
-                        && local.generation() == live
-                    {
-                        local.record_corruption(fault.clone());
-                    }
+                    local.record_corruption(live, fault.clone());
                 }
-                if let Some((_, donor)) = self.outgoing.get_mut(&export) {
-                    donor.on_answer(answer);
-                }
+                donor.on_answer(answer);
             }
             _ => unreachable!("not the result of an export"),
         }
