@@ -346,7 +346,6 @@ impl Host for ShardHost {
                 self.pending.forget_peer(peer);
             }
             Notice::Persisted(tickets) => {
-                self.advance_dropped_shards(cluster);
                 for (log, ticket) in tickets {
                     if let Some(shard) = self.shards.touch(*log) {
                         shard.persisted(self.now, *ticket);
@@ -389,7 +388,7 @@ impl Host for ShardHost {
         }
         let cx = context!(self, cluster);
         self.imports.drive(cx);
-        self.copies.dropped.retry_archiving(cx);
+        self.copies.dropped.advance_drops(cx, cx.persist.commit());
         self.run_copies(cluster);
         self.run_owner_tasks(cluster);
         self.local_reads.drive(sql_context!(self, cluster), &mut self.sql);

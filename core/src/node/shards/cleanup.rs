@@ -51,33 +51,11 @@ impl DroppedLogs {
         self.logs.insert(log, DroppedShard { drop_index, name, files });
     }
 
-    /// Records the result of archiving the files of `log`. Returns whether the log is known.
-    pub(super) fn on_archived(
-        &mut self,
-        log: LogId,
-        result: Result<(), Fault>,
-        retry: Time,
-    ) -> bool {
-        let Some(dropped) = self.logs.get_mut(&log) else { return false };
-        dropped.files = result.map_or(ArchiveState::RetryAt(retry), |()| ArchiveState::Done);
-        true
-    }
-
-    fn archive_dropped(&mut self, cx: &mut Context, log: LogId) {
+    /// Records the result of archiving the files of `log`.
+    pub(super) fn on_archived(&mut self, log: LogId, result: Result<(), Fault>, retry: Time) {
         if let Some(dropped) = self.logs.get_mut(&log) {
-            dropped.files = ArchiveState::InFlight;
-            let call =
-                CopyCall::Cleanup { live: None, receiving: false, name: dropped.name.clone() };
-            cx.out.push_back(Output::Copy { log, call });
+            dropped.files = result.map_or(ArchiveState::RetryAt(retry), |()| ArchiveState::Done);
         }
-    }
-
-    pub(crate) fn retry_archiving(&mut self, cx: &mut Context) {
-        let dropped = self.logs.iter();
-        let due =
-            dropped.filter(|(_, d)| matches!(d.files, ArchiveState::RetryAt(at) if at <= cx.now));
-        let due: Vec<LogId> = due.map(|(log, _)| *log).collect();
-        due.into_iter().for_each(|log| self.archive_dropped(cx, log));
     }
 
     pub(crate) fn next_archive_retry(&self) -> Option<Time> {
@@ -89,12 +67,16 @@ impl DroppedLogs {
     }
 
     /// Starts the next step of each drop that the `durable` commit index covers.
-    pub(super) fn advance_drops(&mut self, cx: &mut Context, durable: Index) {
-        let in_state = |files| move |(_, dropped): &(&LogId, &DroppedShard)| dropped.files == files;
-        let pending = self.logs.iter().filter(in_state(ArchiveState::AwaitingDurableDrop));
-        let ready = pending.filter(|(_, dropped)| dropped.drop_index <= durable);
-        let ready: Vec<LogId> = ready.map(|(log, _)| *log).collect();
-        ready.into_iter().for_each(|log| self.archive_dropped(cx, log));
+    pub(crate) fn advance_drops(&mut self, cx: &mut Context, durable: Index) {
+        for (&log, DroppedShard { drop_index, name, files }) in &mut self.logs {
+            if *files == ArchiveState::AwaitingDurableDrop && *drop_index <= durable
+                || matches!(*files, ArchiveState::RetryAt(at) if at <= cx.now)
+            {
+                *files = ArchiveState::InFlight;
+                let call = CopyCall::Cleanup { live: None, receiving: false, name: name.clone() };
+                cx.out.push_back(Output::Copy { log, call });
+            }
+        }
         for (log, _) in self.logs.extract_if(.., |_, dropped| dropped.files == ArchiveState::Done) {
             cx.persist.write(StorageOp::DropLog { log });
         }
@@ -119,7 +101,7 @@ mod tests {
         assert!(matches!(outputs[..], [Output::Copy { call: CopyCall::Cleanup { .. }, .. }]));
         assert!(node.context().persist.is_empty());
 
-        assert!(dropped.on_archived(log, Ok(()), Time::ZERO));
+        dropped.on_archived(log, Ok(()), Time::ZERO);
         dropped.advance_drops(&mut node.context(), Index(5));
         assert!(!node.context().persist.is_empty());
     }

@@ -575,34 +575,23 @@ impl ShardHost {
         self.shards.forget_name(log);
         let drop_index = cluster.view().raft.map(|raft| raft.applied()).unwrap_or_default();
         self.copies.dropped.insert(log, drop_index, name);
-        self.advance_dropped_shards(cluster);
     }
 
     /// Handles the result of a file cleanup, either next to a `live` copy or for a dropped shard.
     pub(crate) fn on_files_cleaned_up(
         &mut self,
-        cluster: &mut Cluster,
         log: LogId,
         live: Option<Generation>,
         result: Result<(), Fault>,
     ) {
         let retry_at = self.now + ARCHIVE_BACKOFF;
-        if let Some(live) = live {
-            if result.is_err() {
-                self.copies.receiver.retry_cleanup(log, live, retry_at);
+        match live {
+            Some(live) if result.is_err() => {
+                self.copies.receiver.retry_cleanup(log, live, retry_at)
             }
-            return;
+            Some(_) => {}
+            None => self.copies.dropped.on_archived(log, result, retry_at),
         }
-        if self.copies.dropped.on_archived(log, result, retry_at) {
-            self.advance_dropped_shards(cluster);
-        }
-    }
-
-    /// Archives the files of shards whose drop is durable, and deletes the logs of those already
-    /// archived.
-    pub(crate) fn advance_dropped_shards(&mut self, cluster: &mut Cluster) {
-        let durable = cluster.persist().commit();
-        self.copies.dropped.advance_drops(context!(self, cluster), durable);
     }
 }
 

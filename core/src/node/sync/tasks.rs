@@ -73,9 +73,7 @@ impl ShardHost {
             CopyResult::Imported { result } => {
                 self.imports.on_imported(context!(self, cluster), &mut self.pending, log, result)
             }
-            CopyResult::CleanedUp { live, result } => {
-                self.on_files_cleaned_up(cluster, log, live, result)
-            }
+            CopyResult::CleanedUp { live, result } => self.on_files_cleaned_up(log, live, result),
             CopyResult::Staged { stage, result } => {
                 let failed = result.err().map(|fault| fault.to_string());
                 self.restores.staging_ended(context!(self, cluster), log, stage, failed);
