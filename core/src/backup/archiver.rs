@@ -236,7 +236,7 @@ impl Archiver {
         wall: WallTime,
         shard: &mut Shard,
     ) -> UploadStep {
-        let fetched = shard.take_backup_entries();
+        let fetched = shard.log_mut().take_backup_entries();
         if !self.upload.is_ready(now) {
             return UploadStep::Idle;
         }
@@ -264,7 +264,7 @@ impl Archiver {
             _ => Vec::new(),
         };
         let Some(segment) = self.seal((now, wall), after, fetched, shard.log()) else {
-            shard.fetch_for_backup(first, self.settings.segment_bytes);
+            shard.log_mut().fetch_for_backup(first, self.settings.segment_bytes);
             return UploadStep::Reading;
         };
         let name = segment.name();

@@ -1086,16 +1086,6 @@ impl Shard {
         self.retention.set_archived(archived)
     }
 
-    /// See [`crate::raft::Raft::fetch_for_backup`].
-    pub(crate) fn fetch_for_backup(&mut self, from: Index, bytes_max: usize) {
-        self.raft.fetch_for_backup(from, bytes_max);
-    }
-
-    /// Takes the result of [`Shard::fetch_for_backup`].
-    pub(crate) fn take_backup_entries(&mut self) -> Option<Result<Vec<Entry>, UnreadableEntry>> {
-        self.raft.take_backup_entries()
-    }
-
     // Sealing
 
     /// Seals or unseals the shard. Sealing ends its log, so that the copy can be moved to another
@@ -1211,7 +1201,7 @@ impl Shard {
         self.drive();
     }
 
-    /// The replica, for the methods that concern its sleep. [`Shard::observe_log`] must follow if its
+    /// The replica, for its sleep and the reads of the backup. [`Shard::observe_log`] must follow if its
     /// leader or commit index may have changed.
     pub(crate) fn log_mut(&mut self) -> &mut Raft {
         &mut self.raft

@@ -226,9 +226,11 @@ impl Backups {
         }
     }
 
-    /// Whether this node was started with other keys than the cluster has set.
+    /// Whether this node backs up, and was started with other keys than the cluster has set.
     pub(crate) fn has_other_recipients(view: &View) -> bool {
-        recipients::differs(view)
+        view.node_config.backup.is_some()
+            && !recipients::is_undecided(view)
+            && recipients::current(view).keys != view.node_config.backup_recipients
     }
 
     /// Whether the keys of the backup allow this node to upload content.
@@ -364,7 +366,7 @@ impl Backups {
                 }
                 (None, None) => {
                     // Discard a read that completed after its archiver had ended.
-                    shard.take_backup_entries();
+                    shard.log_mut().take_backup_entries();
                     match leads || shard.backlog_bytes() > 0 {
                         true => self.active.insert(log, None),
                         false => self.active.remove(&log),

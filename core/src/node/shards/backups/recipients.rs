@@ -8,6 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use super::Backups;
 use crate::configuration::{
     BackupRecipients, ConfigCommand, Configuration, RecipientKeys, RecipientSource,
 };
@@ -35,13 +36,6 @@ pub(super) fn current(view: &View) -> BackupRecipients {
 /// Whether the cluster has yet to make its first setting, as far as this node knows.
 pub(super) fn is_undecided(view: &View) -> bool {
     view.latest_config().is_none_or(|config| config.backup_recipients.since.is_none())
-}
-
-/// Whether this node backs up, and was started with other keys than the cluster has set.
-pub(super) fn differs(view: &View) -> bool {
-    view.node_config.backup.is_some()
-        && !is_undecided(view)
-        && current(view).keys != view.node_config.backup_recipients
 }
 
 impl RecipientChoice {
@@ -84,7 +78,7 @@ impl RecipientChoice {
 
     /// Whether this node's keys have begun to differ from the cluster's since the last call.
     pub(super) fn begins_to_differ(&mut self, view: &View) -> bool {
-        let differed = std::mem::replace(&mut self.differed, differs(view));
+        let differed = std::mem::replace(&mut self.differed, Backups::has_other_recipients(view));
         self.differed && !differed
     }
 
