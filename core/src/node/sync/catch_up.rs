@@ -59,12 +59,8 @@ impl CatchUpRounds {
         let finished =
             now.since(round.since) <= CATCH_UP_ROUND || round.previous_rounds >= rounds_max;
         if !finished {
-            *round = CatchUpRound {
-                term,
-                commit,
-                since: now,
-                previous_rounds: round.previous_rounds + 1,
-            };
+            (round.commit, round.since) = (commit, now);
+            round.previous_rounds += 1;
         }
         finished
     }
