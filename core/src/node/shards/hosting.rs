@@ -28,27 +28,30 @@ use crate::wire::{ClusterPacket, Packet};
 
 impl ShardHost {
     /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped
-    /// shards. If the shards already follow the version `before`, visits only those that changed.
+    /// shards. If the shards already follow the version `before`, wakes only those that have changed
+    /// or to which a change of the servers gives work.
     pub(crate) fn reconcile_shards(
         &mut self,
         cluster: &mut Cluster,
         before: Option<&Configuration>,
     ) {
         let Some(config) = &cluster.configuration().cloned() else { return };
-        let before = before.filter(|before| has_same_servers(before, config));
         let changes = before.map(|before| config.databases.changes_since(&before.databases));
         let last_open = self.shards.last_log();
-        match &changes {
-            Some(changes) => {
-                self.open_shards(cluster, || {
-                    changes.iter().flat_map(|change| config.shards_of(change.name))
-                });
-            }
+        let changed = || changes.iter().flatten().flat_map(|change| config.shards_of(change.name));
+        let is_local = before.is_some_and(|before| has_same_servers(before, config));
+        match before {
+            Some(_) => self.open_shards(cluster, changed),
             None => self.open_placed_shards(cluster, config),
         }
-        let has_drops = changes.is_none_or(|changes| {
-            changes.iter().any(|change| change.dropped_logs().next().is_some())
-        });
+        if before.is_some() && !is_local {
+            self.revisit_shards(cluster, &Vec::from_iter(self.shards.logs()));
+            let absent = config.shards().filter(|it| self.shards.shard(it.shard.log).is_none());
+            let absent = Vec::from_iter(absent);
+            self.open_shards(cluster, || absent.iter().copied());
+        }
+        let has_drops =
+            !is_local || changes.iter().flatten().any(|it| it.dropped_logs().next().is_some());
         let has_unlisted = !self.pending.recovered().is_empty()
             || !self.freezes.closed().is_empty()
             || last_open > before.map(|before| before.last_log);
@@ -330,14 +333,7 @@ impl ShardHost {
             let Some(cluster) = cluster.cluster_id() else { break };
             push_packet(&mut self.out, link, &Packet::Sleep { cluster, message });
         }
-        for log in revisited {
-            self.refresh_policies(cluster, &[log]);
-            if self.has_work(cluster, log)
-                || self.shards.shard(log).is_some_and(Shard::has_long_log)
-            {
-                self.shards.wake_soon(log);
-            }
-        }
+        self.revisit_shards(cluster, &revisited);
         // If each survivor begins with the shards that it is to own, their candidates rarely meet.
         let mut leaderless = self.shards.take_leaderless();
         leaderless.sort_by_cached_key(|log| {
@@ -347,6 +343,17 @@ impl ShardHost {
         });
         leaderless.into_iter().for_each(|log| self.shards.wake_for(log, Reason::Election));
         self.shards.wake_waiting();
+    }
+
+    /// Updates the policies of local shards, and wakes those that have work.
+    fn revisit_shards(&mut self, cluster: &mut Cluster, logs: &[LogId]) {
+        for &log in logs {
+            self.refresh_policies(cluster, &[log]);
+            let is_long = self.shards.shard(log).is_some_and(Shard::has_long_log);
+            if is_long || self.has_work(cluster, log) {
+                self.shards.wake_soon(log);
+            }
+        }
     }
 
     /// For each shard that this node leads: reconciles its membership with the configuration, and
