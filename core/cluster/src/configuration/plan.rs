@@ -163,10 +163,14 @@ pub fn announce_first(
     if next == current || next.voters == current.voters && next.voters.len() % 2 == 1 {
         return Some(change);
     }
+    // Another announcement waits too. A leader that commits alone could otherwise append them faster than
+    // its learners store them, so that the set of those that have caught up would never stop changing.
+    let mut awaited = membership.announced.iter().flat_map(|announced| &announced.voters);
+    if awaited.any(|id| health.is_healthy(*id) && !has_stored(*id)) {
+        return None;
+    }
     if membership.announced.as_ref() == Some(next) {
-        let is_acknowledged =
-            next.voters.iter().all(|id| has_stored(*id) || !health.is_healthy(*id));
-        return is_acknowledged.then_some(change);
+        return Some(change);
     }
     let learners = &(&change.learners | &next.voters) - &current.voters;
     let (announced, version) = (Some(change.voter_set), change.version);

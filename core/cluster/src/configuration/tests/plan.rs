@@ -139,3 +139,18 @@ fn tie_breaker_follows_the_operators_order_of_healthy_voters() {
     let config = after(&config, &role(2, Role::Replica));
     assert!(matches!(refused(&config, &choose(&["b"])), Rejection::TieBreakerIsReplica { .. }));
 }
+
+#[test]
+fn announcement_is_replaced_only_once_its_healthy_voters_have_stored_it() {
+    let config = bootstrapped(3, Defaults::default());
+    let announced = Some(membership(&[1, 2], 1, &[]).incoming);
+    let current = Membership { announced, ..membership(&[1], 1, &[2, 3]) };
+    let health =
+        PeerHealth { reachable: &|_| true, caught_up: &|_| true, keeps_former_voters: false };
+    let next = |stored: &[u128]| {
+        let planned = plan(&config, &current, &health);
+        announce_first(planned, &current, &health, |id| nodes(stored).contains(&id))
+    };
+    assert_eq!(next(&[1]), None);
+    assert_eq!(next(&[1, 2]).unwrap().announced.unwrap().voters, nodes(&[1, 2, 3]));
+}
