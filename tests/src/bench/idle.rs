@@ -34,15 +34,13 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
     let (mut creation_ms, mut cpu_ms) = (Vec::new(), Vec::new());
     for numbers in Vec::from_iter(1..options.databases).chunks(options.databases.div_ceil(10)) {
         let before = ResourceUsage::now(&pids);
-        creation_ms.extend(numbers.iter().map(|number| create(&nodes[0], &format!("db{number}"))));
+        creation_ms.extend(numbers.iter().map(|number| create(&nodes[0], *number, &json!({}))));
         let cpu_us: u64 = ResourceUsage::now(&pids).since(&before).cpu_us.iter().sum();
         cpu_ms.push(cpu_us as f64 / 1000.0 / numbers.len() as f64);
     }
 
     thread::sleep(SETTLE);
-    let before = ResourceUsage::now(&pids);
-    thread::sleep(OBSERVE);
-    let cpu_us = ResourceUsage::now(&pids).since(&before).cpu_us;
+    let cpu_percent = cpu_percent(&pids, OBSERVE);
 
     report::header();
     let (first, last) = (creation_ms.iter().take(TIMED), creation_ms.iter().rev().take(TIMED));
@@ -59,7 +57,6 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
     report::row("open files of a node", pids.iter().map(|pid| count(*pid, "fd")), "", "< 500");
     let memory_mb = pids.iter().map(|pid| resident_kb(*pid) as f64 / 1024.0);
     report::row("memory of a node", memory_mb, "MB", "< 400");
-    let cpu_percent = cpu_us.iter().map(|us| *us as f64 / ms(OBSERVE) / 10.0);
     report::row("CPU of a node", cpu_percent, "%", "< 2.5");
     compare_throughput(lab, &cluster);
     fail_over(&mut cluster.nodes);
@@ -82,12 +79,25 @@ fn compare_throughput(lab: &Lab, crowded: &Quorate) {
     }
 }
 
+/// The share of a core that each process uses during the next `duration`.
+pub(crate) fn cpu_percent(pids: &[u32], duration: Duration) -> Vec<f64> {
+    let before = ResourceUsage::now(pids);
+    thread::sleep(duration);
+    let cpu_us = ResourceUsage::now(pids).since(&before).cpu_us;
+    cpu_us.iter().map(|us| *us as f64 / ms(duration) / 10.0).collect()
+}
+
+/// Creates databases until a new `cluster` has `count`.
+pub(crate) fn fill(cluster: &Quorate, count: usize) {
+    (1..count).for_each(|number| _ = create(&cluster.nodes[0], number, &json!({})));
+}
+
 /// Creates a database and its first table, and returns the time that both took.
-pub(crate) fn create(node: &Node, name: &str) -> f64 {
-    let started = Instant::now();
+pub(crate) fn create(node: &Node, number: usize, settings: &Value) -> f64 {
+    let (name, started) = (&format!("db{number}"), Instant::now());
     // The request fails if the coordinator changes. It may have been applied nevertheless.
     eventually("the database and its table exist", TIMEOUT, || {
-        let created = node.put_database(name, &json!({}));
+        let created = node.put_database(name, settings);
         let table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, text TEXT)";
         node.execute(name, table).map_err(|error| format!("{created:?}; {error}"))
     });

@@ -9,6 +9,7 @@ mod idle;
 mod large;
 mod lifecycle;
 mod overload;
+mod owners;
 mod postgres;
 mod report;
 mod restore;
@@ -61,6 +62,8 @@ enum Command {
     ///
     /// Needs a C compiler and the Debian package bindfs.
     Faults(faults::Options),
+    /// Changes of owner while servers are short of CPU, or one keeps crashing or pausing
+    Owners(owners::Options),
     /// Full sync, delta sync, reads and owner failover with a large database
     Copies(copies::Options),
     /// Write throughput with and without continuous backup, and the backup's lag
@@ -113,6 +116,7 @@ fn main() {
         Command::Overload(options) => in_lab(|lab| overload::run(lab, &options)),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
         Command::Faults(options) => faults::run(&options),
+        Command::Owners(options) => owners::run(&options),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
         Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),
         Command::Restore(options) => restore::run(&options),

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use clap::{Args, ValueEnum};
-use quorate_tests::{Lab, Node, S3_VARIABLES, eventually, start_seaweedfs};
+use quorate_tests::{
+    Lab, Node, ResourceUsage, S3_VARIABLES, eventually, start_seaweedfs, under_load,
+};
 use serde_json::json;
 
 use crate::cluster::Quorate;
@@ -27,9 +29,12 @@ pub(crate) struct Options {
     /// The measurements to run
     #[arg(value_enum, required = true)]
     parts: Vec<Part>,
-    /// The duration of the load before `memory`, and of the count of `backup`
+    /// The duration of the load before `memory`, and of the counts of `backup`, `cpu` and `join`
     #[arg(long, default_value_t = 120)]
     seconds: u64,
+    /// The number of databases in `cpu` [default: 1000] and `join` [default: 10000]
+    #[arg(long)]
+    databases: Option<usize>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -42,6 +47,10 @@ enum Part {
     Backup,
     /// The memory of nodes that are idle again
     Memory,
+    /// The CPU time of a node with idle databases and a backup to a directory
+    Cpu,
+    /// The empty copies that a fourth server receives per second
+    Join,
 }
 
 pub(crate) fn run(options: &Options) {
@@ -57,6 +66,8 @@ pub(crate) fn run(options: &Options) {
             Part::Sites => in_lab(sites),
             Part::Backup => in_lab(|lab| idle_backup(lab, duration)),
             Part::Memory => in_lab(|lab| memory(lab, duration)),
+            Part::Cpu => in_lab(|lab| cpu(lab, options.databases.unwrap_or(1000), duration)),
+            Part::Join => in_lab(|lab| join(lab, options.databases.unwrap_or(10_000), duration)),
         }
     }
 }
@@ -127,7 +138,7 @@ fn idle_backup(lab: &Lab, duration: Duration) {
         .iter_mut()
         .for_each(|node| node.launcher = [&["env".to_owned()], &variables[..]].concat());
     let cluster = Quorate::start_with(lab, nodes);
-    (1..1000).for_each(|number| _ = idle::create(&cluster.nodes[0], &format!("db{number}")));
+    idle::fill(&cluster, 1000);
     thread::sleep(FIRST_AUDITS);
     let count = || REQUESTS.each_ref().map(|count| count.swap(0, Ordering::Relaxed) as f64);
     count();
@@ -137,6 +148,49 @@ fn idle_backup(lab: &Lab, duration: Duration) {
     report::row("PUT and LIST requests a month", [monthly[1]], "million", "");
     let cost = monthly[0] * PRICES[0] + monthly[1] * PRICES[1];
     report::row("their price, without repeated audits", [cost], "USD", "at most 17");
+}
+
+fn cpu(lab: &Lab, databases: usize, duration: Duration) {
+    let cluster =
+        Quorate::start_with(lab, lab.nodes_with(3, ["--backup-to", &lab.path_string("b")]));
+    idle::fill(&cluster, databases);
+    thread::sleep(idle::SETTLE);
+    report::row(
+        "CPU of an idle node with a backup",
+        idle::cpu_percent(&cluster.pids(), duration).iter().map(|percent| percent * 10.0),
+        "ms/s",
+        "",
+    );
+}
+
+fn join(lab: &Lab, databases: usize, duration: Duration) {
+    const CREATORS: usize = 4;
+    let mut cluster = Quorate { nodes: lab.cluster(3) };
+    let first = &cluster.nodes[0];
+    let create = |number| _ = idle::create(first, number, &json!({ "copies": 3 }));
+    under_load(CREATORS, |from, _| (from..databases).step_by(CREATORS).for_each(create), || ());
+    let complete_on = |observer: &Node, name: &str| {
+        thread::sleep(Duration::from_secs(2));
+        let servers =
+            eventually("a status", TIMEOUT, || observer.get("/status")).1["servers"].take();
+        let server = servers.as_array().expect("a list").iter().find(|it| it["name"] == name);
+        let count = |key| server.map_or(0.0, |it| it[key].as_f64().expect("a number"));
+        count("copies") - count("arriving")
+    };
+    while cluster.nodes.iter().any(|node| complete_on(first, &node.name) < databases as f64) {}
+    thread::sleep(idle::SETTLE / 3);
+
+    cluster.nodes.push(lab.node(4));
+    cluster.nodes[3].start();
+    let (before, started, mut copies) = (ResourceUsage::now(&cluster.pids()), Instant::now(), 0.0);
+    // Its share is three quarters, but the last few copies would not show the rate.
+    while started.elapsed() < duration && copies < databases as f64 * 0.7 {
+        copies = complete_on(&cluster.nodes[0], &cluster.nodes[3].name);
+    }
+    let rate = copies / started.elapsed().as_secs_f64();
+    let cpu_us: u64 = ResourceUsage::now(&cluster.pids()).since(&before).cpu_us.iter().sum();
+    report::row("copies that a fourth server receives", [rate], "/s", "");
+    report::row("CPU of all nodes per copy", [cpu_us as f64 / 1000.0 / copies], "ms", "");
 }
 
 fn memory(lab: &Lab, duration: Duration) {

@@ -135,8 +135,7 @@ impl FaultyCluster {
     /// The lines that the servers have logged for changes of owner.
     #[must_use]
     pub fn takeovers(&self) -> Vec<String> {
-        let logs: String = self.nodes.iter().map(Node::log).collect();
-        logs.lines().filter(|it| it.contains("has taken a shard over")).map(str::to_owned).collect()
+        takeovers(&self.nodes)
     }
 
     /// Writes without retries while `foreground` runs: at each healthy server, and through each
@@ -238,6 +237,13 @@ impl FaultyCluster {
             4 * SETTLE_TIMEOUT,
         );
     }
+}
+
+/// The lines that `nodes` have logged for changes of owner.
+#[must_use]
+pub fn takeovers(nodes: &[Node]) -> Vec<String> {
+    let logs: String = nodes.iter().map(Node::log).collect();
+    logs.lines().filter(|it| it.contains("has taken a shard over")).map(str::to_owned).collect()
 }
 
 /// The name of the owner of `demo`, according to `node`.
