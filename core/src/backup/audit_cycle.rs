@@ -37,9 +37,10 @@ pub enum AuditFailure {
 }
 
 /// The two kinds of audits. They run side by side, because reading a large shard takes hours.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) enum Lane {
     /// [`AuditDepth::Probe`] or [`AuditDepth::Names`].
+    #[default]
     Presence,
     /// [`AuditDepth::Content`].
     Content,
@@ -65,7 +66,7 @@ impl AuditBudget {
 }
 
 /// One lane of a shard's audits. At most one is in flight.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub(crate) struct AuditCycle {
     lane: Lane,
     due: Time,
@@ -86,19 +87,7 @@ pub(crate) struct AuditCycle {
 
 impl AuditCycle {
     pub(super) fn new(lane: Lane, due: Time, turn: usize) -> Self {
-        let (running, complaint, failure) = (None, None, None);
-        Self {
-            lane,
-            due,
-            next_listing: due,
-            confirmed: None,
-            running,
-            complaint,
-            failure,
-            failures: 0,
-            declines: 0,
-            turn,
-        }
+        Self { lane, due, next_listing: due, turn, ..Self::default() }
     }
 
     pub(super) fn failure(&self) -> Option<&AuditFailure> {
