@@ -19,7 +19,7 @@ use crate::marks::sometimes;
 use crate::node::context::{context, push_packet, view};
 use crate::node::host::ShardHost;
 use crate::node::sync::restore;
-use crate::node::{Event, NodeLimits, Output, StopReason, TakeoverReason};
+use crate::node::{Event, Output, StopReason, TakeoverReason};
 use crate::raft::{Body, Entry, Message};
 use crate::shard::Shard;
 use crate::storage::{HardState, RecoveredLog, StorageOp};
@@ -456,6 +456,7 @@ impl ShardHost {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
         let cluster_id = cluster.cluster_id().filter(|_| !cluster.is_stopped());
         let writes = cluster.persist().synced();
+        let logs_max = self.node_config.node_limits.packet_logs_max;
         while let Some((log, shard, new_owner)) = self.shards.next_touched() {
             while let Some((to, message)) = shard.next_message() {
                 let (Some(id), Some(link)) = (cluster_id, cluster.view().links.usable(to)) else {
@@ -465,13 +466,7 @@ impl ShardHost {
                     // A large message gets its own packet. Flush earlier messages first to preserve
                     // the order.
                     let earlier = coalesced.remove(&link).unwrap_or_default();
-                    send_coalesced(
-                        &mut self.out,
-                        &self.node_config.node_limits,
-                        (id, writes),
-                        link,
-                        earlier,
-                    );
+                    send_coalesced(&mut self.out, logs_max, (id, writes), link, earlier);
                     push_packet(
                         &mut self.out,
                         link,
@@ -558,13 +553,7 @@ impl ShardHost {
         }
         if let Some(id) = cluster_id {
             for (link, messages) in coalesced {
-                send_coalesced(
-                    &mut self.out,
-                    &self.node_config.node_limits,
-                    (id, writes),
-                    link,
-                    messages,
-                );
+                send_coalesced(&mut self.out, logs_max, (id, writes), link, messages);
             }
         }
         if let Some(reason) = stop_reason {
@@ -614,13 +603,13 @@ type CoalescedMessages = BTreeMap<LinkId, Vec<(LogId, Message)>>;
 
 fn send_coalesced(
     out: &mut VecDeque<Output>,
-    limits: &NodeLimits,
+    logs_max: usize,
     (cluster, writes): (ClusterId, u64),
     link: LinkId,
     mut messages: Vec<(LogId, Message)>,
 ) {
     while !messages.is_empty() {
-        let rest = messages.split_off(messages.len().min(limits.packet_logs_max));
+        let rest = messages.split_off(messages.len().min(logs_max));
         push_packet(out, link, &Packet::Cluster(ClusterPacket::Logs { cluster, messages, writes }));
         messages = rest;
     }
