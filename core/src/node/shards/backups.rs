@@ -445,8 +445,8 @@ impl Backups {
             // A rest is no lag, so the report keeps its time while it has the watermark from before.
             if renewal.is_none() {
                 (report.time, report.is_resting) = (wall.time, rests);
+                self.unsent.insert(*log, report.clone());
             }
-            self.unsent.insert(*log, report.clone());
             if shard.set_archived(report.archived) {
                 cx.shards.wake_soon(*log);
             }

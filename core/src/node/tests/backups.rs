@@ -835,3 +835,34 @@ fn clock_of_a_wiped_server_has_one_vote_while_its_former_link_looks_open() {
     assert!(!world.until(SECOND * 3, is_misled));
     assert_eq!(world.config(0).servers.len(), 3);
 }
+
+#[test]
+fn idle_shard_is_reported_only_with_its_watermark_and_shows_no_lag() {
+    let (mut world, log) = backed_up(3, |_| {});
+    world.run(SECOND * 40);
+    let (owner, mut visits, mut reports) = (owner(&world, log), BTreeSet::new(), BTreeSet::new());
+    for _ in 0..150 {
+        world.run(SECOND / 10);
+        // Each visit updates the uptime.
+        visits.insert(world.node(owner).backup_report(log).unwrap().uptime);
+        let report = world.node((owner + 1) % 3).backup_report(log).unwrap();
+        reports.insert(report.uptime);
+        assert!(report.time.since(report.current_until.unwrap()) < SECOND, "{report:?}");
+        let stored = world.store.watermarks[&world.id(owner)][0];
+        assert!(TestStore::wall(world.now).since(stored.time) < SECOND * 6);
+    }
+    assert!(visits.len() <= 10 && reports.len() <= 4, "{visits:?}, {reports:?}");
+}
+
+#[test]
+fn write_ends_the_rest_of_its_archiver() {
+    let (mut world, log) = backed_up(3, |_| {});
+    let owner = owner(&world, log);
+    for key in 0..3 {
+        world.run(SECOND);
+        world.wait(SECOND * 10, |w| w.node(owner).backup_report(log).unwrap().is_resting);
+        insert_keys(&mut world, owner, key..key + 1);
+        world.run(SECOND / 2);
+        assert_eq!(world.store.keys_at(world.now).0, rows(0..key + 1));
+    }
+}

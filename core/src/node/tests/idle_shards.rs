@@ -234,3 +234,26 @@ fn owner_reports_the_refusals_of_a_shard_that_waits_to_wake() {
     let named = conditions.iter().filter(|it| it.kind().code == "write_quorum_unmet");
     assert_eq!(Some(named.count()), refusing(&world), "{conditions:?}");
 }
+
+#[test]
+fn revisits_wake_no_shard_without_work() {
+    let mut world = idle_cluster();
+    let before = touches(&world);
+    world.run(SECOND * 30);
+    assert_eq!(touches(&world), before);
+}
+
+#[test]
+fn new_server_wakes_no_shard_that_stays_where_it_is() {
+    let mut world = machines(4, &Defaults::default());
+    start_members(&mut world, &[0, 1, 2], &[0, 1, 2]);
+    for number in 0..4 {
+        let rules = DatabaseRules { settings: places(&["n0", "n1", "n2"]), ..Default::default() };
+        create_database(&mut world, 0, &format!("db{number}"), number, rules);
+    }
+    world.run(SECOND * 15);
+    let before = touches(&world);
+    start_members(&mut world, &[3], &[0, 1, 2, 3]);
+    world.run(SECOND * 2);
+    assert_eq!(touches(&world), before);
+}
