@@ -978,8 +978,8 @@ impl Raft {
     fn reset_election(&mut self, now: Time) {
         let spread = self.settings.election_max.saturating_sub(self.settings.election_min);
         let timeout = self.settings.election_min + self.random(spread);
-        let of_leader = self.leader.map_or(1, |leader| self.paces.of(leader));
-        self.election_deadline = now + timeout * self.pace().max(of_leader).max(self.backoff());
+        let pace = self.leader.map_or_else(|| self.pace(), |leader| self.paces.of(leader));
+        self.election_deadline = now + timeout * pace.max(self.backoff());
     }
 
     /// The factor that suits the round trips of an election.

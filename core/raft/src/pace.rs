@@ -32,6 +32,12 @@ impl Paces {
         self.0.as_ref().and_then(|all| all.get(&peer).copied()).unwrap_or(1)
     }
 
+    /// The factor for the slowest peer.
+    #[must_use]
+    pub fn slowest(&self) -> u32 {
+        self.0.iter().flat_map(|all| all.values().copied()).max().unwrap_or(1)
+    }
+
     /// The factor for the fastest quorum that `me` can reach, so that a slow minority delays no election.
     pub(crate) fn of_quorum(&self, me: NodeId, quorum: Quorum<'_>) -> u32 {
         let Some(all) = &self.0 else { return 1 };

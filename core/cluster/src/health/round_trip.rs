@@ -41,7 +41,7 @@ pub(super) struct RoundTrips {
     pending: Option<Probe>,
     /// The round trip that has ended in this interval.
     answered: Option<Duration>,
-    /// The longest of the recent ones that were no outage. It rises at once and falls slowly, because the
+    /// The longest of the recent ones. It rises at once and falls slowly, because the
     /// delays of an overloaded server come in bursts.
     expected: Duration,
     shortest: Option<Duration>,
@@ -100,10 +100,10 @@ impl RoundTrips {
     pub(super) fn on_echo(&mut self, now: Time, link: LinkId) -> bool {
         let Some(probe) = self.pending.take_if(|probe| probe.link == link) else { return false };
         let took = now.since(probe.sent);
+        self.expected = took.min(SILENCE_MAX).max(self.expected * 7 / 8);
         if probe.is_exact {
             self.shortest = Some(self.shortest.map_or(took, |known| took.min(known + DRIFT)));
             self.answered = Some(took).filter(|took| *took <= SILENCE_MAX);
-            self.expected = self.answered.unwrap_or_default().max(self.expected * 7 / 8);
         }
         std::mem::take(&mut self.is_overdue)
     }

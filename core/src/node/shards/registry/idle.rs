@@ -236,7 +236,8 @@ impl ShardRegistry {
             self.change_log(log, |raft| raft.set_member_silent(member, Some(heard)));
             self.wake_soon(log);
         }
-        self.idle.waking.tick();
+        let pace = if self.awake.len() > SHARDS_FREE { self.idle.paces.slowest() } else { 1 };
+        self.idle.waking.tick(self.idle.ticks, pace);
         (self.idle.led.begin_round(link_to), self.revisit())
     }
 

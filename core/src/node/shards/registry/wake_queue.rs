@@ -28,11 +28,13 @@ pub(super) struct WakeQueue {
     /// The shards that have left the queue and are still awake.
     admitted: BTreeSet<LogId>,
     admitted_max: usize,
+    /// The part of `admitted_max` that may be used now.
+    places: usize,
 }
 
 impl WakeQueue {
     pub(super) fn new(admitted_max: usize) -> Self {
-        Self { admitted_max, ..Self::default() }
+        Self { admitted_max, places: admitted_max, ..Self::default() }
     }
 
     /// The number of shards that wait.
@@ -58,7 +60,7 @@ impl WakeQueue {
 
     /// The next shard to wake, if there is a place for it.
     pub(super) fn admit(&mut self) -> Option<LogId> {
-        if self.admitted.len() >= self.admitted_max {
+        if self.admitted.len() >= self.places {
             return None;
         }
         let next = || self.order.iter_mut().find_map(VecDeque::pop_front);
@@ -72,10 +74,33 @@ impl WakeQueue {
         self.admitted.remove(&log);
     }
 
-    /// Call once per heartbeat interval.
-    pub(super) fn tick(&mut self) {
-        for _ in 0..self.admitted_max.div_ceil(EXPIRY_DIVISOR) {
-            self.admitted.pop_first();
+    /// Call once per heartbeat interval, with its number. While answers take `pace` times too long, there
+    /// are that many times fewer places, and they expire later. The shards that cannot finish would
+    /// otherwise pile up, until their heartbeats alone are more than the servers can handle.
+    pub(super) fn tick(&mut self, number: u64, pace: u32) {
+        self.places = self.admitted_max.div_ceil(pace as usize);
+        if number.is_multiple_of(pace.into()) {
+            for _ in 0..self.places.div_ceil(EXPIRY_DIVISOR) {
+                self.admitted.pop_first();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_that_do_not_finish_are_admitted_more_slowly_while_answers_are_late() {
+        for (pace, expected) in [(1, 128 + 2 * 80), (8, 16 + 10)] {
+            let mut queue = WakeQueue::new(128);
+            (0..1000).for_each(|log| queue.push(LogId(log), Reason::Upkeep));
+            for number in 0..=80 {
+                queue.tick(number, pace);
+                while queue.admit().is_some() {}
+            }
+            assert_eq!(1000 - queue.len(), expected);
         }
     }
 }
