@@ -55,3 +55,26 @@ fn write_moves_to_a_new_session_if_the_owner_has_evicted_its_own() {
     }
     assert_eq!(keys(&world, owner, log), rows(0..6));
 }
+
+#[test]
+fn server_without_a_copy_follows_the_reports_until_their_authors_fall_silent() {
+    let mut world = with_database(7, &Defaults::default(), &places(&["n1", "n2", "n3"]));
+    let log = log(&world, 0, "demo");
+    let reported = |world: &World| {
+        let (cx, reports) = (world.node(0).inspector(), &world.node(0).host.shards.reports);
+        (reports.owner(&cx, log), reports.voters(&cx, log).map(|it| it.voters().len()))
+    };
+    world.wait(SECOND * 5, |w| reported(w) == (Some(w.id(1)), Some(3)));
+
+    // The link to the former owner stays open, and its last report says that it leads.
+    world.partition(&[1], &[0, 2, 3, 4, 5, 6]);
+    world.wait(SECOND, |w| (2..4).any(|at| reported(w).0 == Some(w.id(at))));
+    assert_eq!(status_of(&world, 0, 1), Some(ServerStatus::Online));
+    let began = world.now;
+    assert_done(&write(&mut world, 0, insert(1)));
+    assert!(world.now.since(began) < SECOND / 5);
+
+    world.partition(&[2, 3], &[0, 4, 5, 6]);
+    world.run(SECOND * 13 / 10);
+    assert_eq!(reported(&world), (None, None));
+}

@@ -257,3 +257,18 @@ fn new_server_wakes_no_shard_that_stays_where_it_is() {
     world.run(SECOND * 2);
     assert_eq!(touches(&world), before);
 }
+
+#[test]
+fn sleeping_shards_keep_an_owner_that_is_no_later_than_its_round_trips_explain() {
+    let mut world = idle_cluster();
+    // A sudden delay would be a gap in the heartbeats.
+    for latency in [50, 100, 150] {
+        (0..3).for_each(|at| world[at].link_latency = STEP * latency);
+        world.run(SECOND * 3);
+    }
+    let owners = world.node(0).host.shards.owners().clone();
+    world.pause(1, SECOND * 4 / 5);
+    assert!(all_idle(&world, &[0, 2]));
+    world.run(SECOND * 10);
+    assert_eq!(*world.node(0).host.shards.owners(), owners);
+}
