@@ -154,3 +154,19 @@ impl CommitTimer {
         self.executed.remove(&log);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage_meter::MeteredFile as _;
+
+    #[test]
+    fn writes_count_as_work_although_the_system_charges_them_to_no_disk() {
+        // Like a FUSE file system, this device adds nothing to the process's count of disk blocks.
+        let file = std::fs::File::options().write(true).open("/dev/null").unwrap();
+        let (mut meter, block) = (ProcessMeter::default(), vec![0; 1 << 20]);
+        let before = meter.measure().unwrap().disk_bytes;
+        (0..1024).for_each(|_| file.write_metered(&block, 0).unwrap());
+        assert!(meter.measure().unwrap().disk_bytes - before >= 1 << 30);
+    }
+}
