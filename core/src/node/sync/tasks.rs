@@ -33,10 +33,11 @@ impl ShardHost {
         let cx = context!(self, cluster);
         let Copies { receiver, reports, scrubs, .. } = &mut self.copies;
         receiver.begin_transfers(cx, reports);
-        scrubs.run(cx, (receiver, reports), &mut self.verifications);
         receiver.clean_up_copy_files(cx);
         self.restores.sweep_stages(cx);
         self.releases.ask(cx);
+        // The steps above wake shards. One whose report asks for a scrub sleeps again once that is sent.
+        scrubs.run(cx, (receiver, reports), &mut self.verifications);
         self.broadcast_copy_reports(cluster);
         let copies = self.copies.incomplete_copies(view!(self, cluster), &self.shards);
         self.copies.reports.emit_transfer_progress(context!(self, cluster), copies);

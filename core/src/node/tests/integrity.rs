@@ -319,3 +319,15 @@ fn a_shard_that_moves_keeps_the_copies_that_can_decide_its_dispute() {
     world.wait(SECOND * 60, |w| w.shard(kept, log).log().membership().voters().len() == 1);
     assert_done(&write(&mut world, kept, update(1)));
 }
+
+#[test]
+fn sleeping_owner_scrubs_although_no_other_copy_asks_for_it() {
+    let (mut world, log, servers) = filled(3);
+    let owner = servers[0];
+    world.stop(owner);
+    world.wait(SECOND * 5, |w| w[owner].node.is_none());
+    damage(&mut world, owner, log);
+    world[owner].config.shards.as_mut().unwrap().scrub_interval = SECOND;
+    world.start(owner);
+    world.wait(SECOND * 30, |w| w.shard(servers[2], log).copy().last_scrub().is_some());
+}
