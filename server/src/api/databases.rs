@@ -71,8 +71,7 @@ pub(crate) struct DatabaseView {
 /// One shard of a database.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardView {
-    /// The preferred owner, which executes the shard's writes, or the elected one if that server is
-    /// unreachable or lacks disk space.
+    /// The server that executes the shard's writes, or the preferred one while none is elected.
     pub(crate) owner: Option<String>,
     /// The static owner, whether or not it is up.
     #[serde(default, skip_serializing_if = "Option::is_none")]

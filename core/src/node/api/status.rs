@@ -86,6 +86,8 @@ pub struct Status {
     pub own_copies: BTreeMap<LogId, LocalCopyStatus>,
     /// Shards that need an operator because no reachable copy can apply the log.
     pub stuck: Vec<StuckShard>,
+    /// The reported leader of each shard that has one within reach.
+    pub owners: BTreeMap<LogId, NodeId>,
     /// The state of continuous backup.
     pub backup: BackupStatus,
     /// Event counters.

@@ -10,7 +10,7 @@ impl Inspector<'_> {
         let raft = self.raft;
         let config = self.cluster_config;
         let age_ms = |at: &Time| u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
-        let shards = config.into_iter().flat_map(|config| config.shards());
+        let logs = || config.into_iter().flat_map(|config| config.shards()).map(|it| it.shard.log);
         Status {
             process: self.identity.process(),
             node: self.id(),
@@ -51,7 +51,10 @@ impl Inspector<'_> {
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
             copies: self.copies.known_copies(self, self.shards),
             own_copies: self.copies.receiver.local_copy_statuses(self.shards),
-            stuck: shards.filter_map(|shard| self.stuck_shard(shard.shard.log)).collect(),
+            owners: logs()
+                .filter_map(|log| Some((log, self.shards.reports.owner(self, log)?)))
+                .collect(),
+            stuck: logs().filter_map(|log| self.stuck_shard(log)).collect(),
             backup: self.backups.status(self),
             counters: self.cluster.counters(),
         }

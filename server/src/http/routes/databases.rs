@@ -9,7 +9,6 @@ use axum::{Extension, Json};
 use quorate_core::configuration::{
     ConfigCommand, Configuration, DatabaseRules, MAIN, Rejection, ShardRef, UserRole,
 };
-use quorate_core::node::{Cause, Condition};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};
 use serde_json::{Value, json};
@@ -39,7 +38,7 @@ pub(crate) async fn list(
 ) -> Result<Response, Response> {
     let status = app.status().await?;
     let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
-    let mut views = views(&app, &principal, configuration, &status);
+    let mut views = views(&principal, configuration, &status);
     let visible = principal.visibility(Some(configuration));
     views.retain(|view| visible.includes(&view.name));
     Ok(Json(views).into_response())
@@ -52,8 +51,7 @@ pub(crate) async fn show(
 ) -> Result<Response, Response> {
     let status = app.status().await?;
     let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
-    let view =
-        views(&app, &principal, configuration, &status).into_iter().find(|view| view.name == name);
+    let view = views(&principal, configuration, &status).into_iter().find(|view| view.name == name);
     let (Some(mut view), Some(existing)) = (view, configuration.databases.get(&name)) else {
         return Err(not_found(&name));
     };
@@ -70,12 +68,10 @@ pub(super) fn not_found(name: &str) -> Response {
 }
 
 fn views(
-    app: &App,
     principal: &Principal,
     configuration: &Configuration,
     status: &Status,
 ) -> Vec<DatabaseView> {
-    let layout = app.handle.layout();
     let view = |name: &str, id: DatabaseId, awaited_from| DatabaseView {
         name: name.to_owned(),
         id: id.to_string(),
@@ -88,8 +84,7 @@ fn views(
     for shard in configuration.shards() {
         let name = shard.database_name;
         let view = views.entry(name).or_insert_with(|| view(name, shard.database.id, None));
-        let elected = layout.owners.get(&shard.shard.log).map(|(node, _)| *node);
-        view.shards.insert(shard.name.to_owned(), shard_view(shard, elected, status));
+        view.shards.insert(shard.name.to_owned(), shard_view(shard, status));
     }
     // Pending imports reserve their names, so they cannot collide with existing databases.
     for reservation in configuration.reservations.values() {
@@ -101,25 +96,14 @@ fn views(
     views.into_values().collect()
 }
 
-fn shard_view(shard: ShardRef<'_>, elected: Option<NodeId>, status: &Status) -> ShardView {
+fn shard_view(shard: ShardRef<'_>, status: &Status) -> ShardView {
     let (name, unreachable) = (|node| shard.config.name_of(node), &status.unreachable);
     let copies = shard.shard.copies.iter();
     let copies =
         copies.map(|(node, status)| (name(*node), copy_status(*status, *node, unreachable)));
-    // The configuration does not know that a server has yielded its shards for lack of space, nor,
-    // without a coordinator, that it is down.
-    let has_yielded = |node: NodeId| {
-        let is_about_node = |condition: &Condition| {
-            matches!(condition.cause, Cause::DiskLow { .. } | Cause::DiskFull { .. })
-                && condition.subject.server() == Some(&name(node))
-        };
-        shard.shard.owner.is_none()
-            && (unreachable.contains(&node) || status.conditions.iter().any(is_about_node))
-    };
-    let owner = shard.preferred_owner();
-    let owner =
-        owner.map(|preferred| elected.filter(|_| has_yielded(preferred)).unwrap_or(preferred));
-    let caretaker = shard.preferred_leader().filter(|_| owner.is_none());
+    let leader = status.owners.get(&shard.shard.log).copied().or(shard.preferred_leader());
+    let owner = leader.filter(|node| shard.may_own(*node));
+    let caretaker = leader.filter(|_| owner.is_none());
     ShardView {
         owner: owner.map(name),
         static_owner: shard.shard.owner.clone(),
