@@ -88,7 +88,7 @@ Examples:
         #[command(flatten)]
         target: Target,
     },
-    /// Take a copy of a shard offline: it keeps replicating but cannot own the shard or serve reads
+    /// Take a copy of a shard offline: it keeps replicating, and serves only if no online copy can
     #[command(after_help = "\
 Examples:
   quorate server set-offline demo db3

@@ -542,8 +542,8 @@ fn restore_redundancy(awaited: &[String], zone: Option<&str>) -> String {
     match awaited {
         [] => format!("Start {another}, or ask for fewer with `quorate db config`"),
         _ => format!(
-            "Make sure that {} can run and catch up. If a server is lost, start {another}, and \
-             replace the lost one with `quorate db config` if the server list names it",
+            "Make sure that {} can run and catch up, and that no copy there is offline. If a server is lost, \
+             start {another}, and replace the lost one with `quorate db config` if the server list names it",
             awaited.join(", ")
         ),
     }
