@@ -94,7 +94,7 @@ impl ShardHost {
             }
             Packet::ReclaimSpace { number } => self.space.on_request(peer, number),
             Packet::Recovery(message) => self.on_recovery_message(cluster, (link, peer), message),
-            Packet::Shards(reports) => self.shards.reports.receive(link, reports),
+            Packet::Shards(reports) => self.sql.on_reports(context!(self, cluster), link, reports),
             Packet::Conditions(conditions) => self.monitor.on_conditions(link, conditions),
             Packet::Copy { cluster: theirs, .. }
             | Packet::Copies { cluster: theirs, .. }

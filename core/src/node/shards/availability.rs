@@ -28,18 +28,18 @@ fn voters_or_copies(cx: &Context, log: LogId) -> BTreeSet<NodeId> {
     voters.map_or_else(|| BTreeSet::from_iter(cx.placed_on(log)), Membership::voters)
 }
 
-/// Whether the connected servers are known to form a quorum of the shard's log.
+/// Whether the connected servers form a quorum of the shard's log. Without a report, any copy may.
 pub(crate) fn reaches_quorum(cx: &Context, log: LogId) -> bool {
-    let voters = cx.shards.reports.voters(cx, log);
-    voters.is_some_and(|voters| Quorum::of(voters).is_met(|node| cx.is_connected(node)))
+    match cx.shards.reports.voters(cx, log) {
+        Some(voters) => Quorum::of(voters).is_met(|node| cx.is_connected(node)),
+        None => cx.placed_on(log).into_iter().any(|it| cx.links.usable(it).is_some()),
+    }
 }
 
 /// Whether a request should give up, because the quorum has been out of reach for longer than an election
 /// takes. `since` is when the request first found it so, and is updated.
 pub(crate) fn has_lost_quorum(cx: &Context, log: LogId, since: &mut Option<Time>) -> bool {
-    let is_lost =
-        !reaches_quorum(cx, log) && unavailability_error(cx, log) != RequestError::TimedOut;
-    *since = since.or(Some(cx.now)).filter(|_| is_lost);
+    *since = since.or(Some(cx.now)).filter(|_| !reaches_quorum(cx, log));
     since.is_some_and(|since| cx.now.since(since) >= cx.config.timings.election_max * 2)
 }
 

@@ -323,6 +323,7 @@ impl SqlRouter {
             return;
         }
         let owner = || cx.shards.reports.owner(cx, log).filter(|it| !pending.unusable.contains(it));
+        let has_owner = || owner().is_some() || cx.shards.reports.are_behind_relay(cx, log);
         match (pending.route(cx), op) {
             (Some(route), _) => {
                 if self.protect(cx, id) {
@@ -335,7 +336,7 @@ impl SqlRouter {
                 self.fail(cx, id, RequestError::lost(Failover::HolderUnreachable));
             }
             // The configuration lists no copy that can serve the read. Any other serves only as the owner.
-            (None, op) if op.can_use_any_copy() && owner().is_some() => self.read_at_owner(cx, id),
+            (None, op) if op.can_use_any_copy() && has_owner() => self.read_at_owner(cx, id),
             (None, _) => self.await_route(cx, id),
         }
     }
@@ -486,7 +487,8 @@ impl SqlRouter {
                         self.read_at_owner(cx, id);
                     }
                     Some(_) => self.dispatch(cx, id),
-                    None => self.retry_later(cx.now, id),
+                    None if owner.is_some() => self.retry_later(cx.now, id),
+                    None => self.await_route(cx, id),
                 }
             }
             (Some(&RequestError::WouldRunOn(process)), _) => {
@@ -640,21 +642,11 @@ impl SqlRouter {
                 self.last_id += 1;
                 let (id, log, op) = (self.last_id, pending.log, Op::Rollback(transaction));
                 let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
-                let (transaction, caller, may_relay) =
-                    (Statements::default(), None, pending.is_relayed);
-                cx.send_packet(
-                    link,
-                    &Packet::Sql {
-                        id,
-                        log,
-                        op,
-                        transaction,
-                        timeout_ms,
-                        caller,
-                        client: None,
-                        may_relay,
-                    },
-                );
+                let (transaction, caller, client) = Default::default();
+                let may_relay = pending.is_relayed;
+                let packet =
+                    Packet::Sql { id, log, op, transaction, timeout_ms, caller, client, may_relay };
+                cx.send_packet(link, &packet);
                 aborted("the server that runs the transaction did not respond in time")
             }
             (Some(_), op) if op.may_commit() => RequestError::OutcomeUnknown,
@@ -712,6 +704,23 @@ impl SqlRouter {
                 if self.on_unanswered(cx, id, suspect) {
                     self.repeat(cx.now, id);
                 }
+            }
+        }
+    }
+
+    /// Stores a peer's reports. They are how a server without a copy learns of a new owner.
+    pub(crate) fn on_reports(
+        &mut self,
+        cx: &mut Context,
+        link: LinkId,
+        reports: Vec<(LogId, Option<wire::ShardReport>)>,
+    ) {
+        for (log, report) in reports {
+            let before = cx.shards.reports.owner(cx, log);
+            cx.shards.reports.receive(link, log, report);
+            let new = cx.shards.reports.owner(cx, log).filter(|owner| Some(*owner) != before);
+            if let (Some(owner), None) = (new, cx.shards.shard(log)) {
+                self.on_owner_changed(cx, log, owner);
             }
         }
     }
@@ -780,7 +789,7 @@ fn resolve(
     // The session belongs to a dropped database of the same name, or to another cluster.
     if op
         .idempotency_key()
-        .is_some_and(|key| key.log != target.log || is_other_cluster(cx, key.cluster))
+        .is_some_and(|key| key.log != target.log || !serves_cluster(cx, key.cluster))
     {
         return Err(RequestError::SessionExpired);
     }
@@ -913,10 +922,6 @@ fn aborted(reason: &str) -> RequestError {
 
 fn is_online(shard: ShardRef<'_>, node: NodeId) -> bool {
     shard.shard.copies.get(&node) == Some(&crate::configuration::CopyStatus::Online)
-}
-
-fn is_other_cluster(cx: &View, cluster: ClusterId) -> bool {
-    !serves_cluster(cx, cluster)
 }
 
 /// Whether this node serves `cluster`, which it may do before its membership is durable.

@@ -145,7 +145,7 @@ impl Inspector<'_> {
 
     fn electorate(&self, shard: ShardRef<'_>) -> Electorate {
         let masters = BTreeSet::from_iter(shard.masters().map(|(id, _)| id));
-        // A shard that nobody reports has no quorum to lose.
+        // A shard without a report has no quorum to lose.
         let voters = self.shards.reports.voters(self, shard.shard.log);
         let voters = voters.map(|it| it.incoming.voters.clone());
         let (voters, rule) = (voters.unwrap_or_default(), shard.write_quorum());

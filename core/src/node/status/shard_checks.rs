@@ -1,7 +1,5 @@
 //! Finds the conditions of shards and their copies.
 
-use std::collections::BTreeSet;
-
 use quorate_cluster::MergeError;
 
 use super::cause::{Cause, MissingVoters};
@@ -21,8 +19,6 @@ impl Inspector<'_> {
     /// Adds the conditions of the shards that are awake, watched or `selected`.
     pub(super) fn check_shards(&self, selected: &[LogId], found: &mut Vec<Condition>) {
         let Some(config) = self.cluster_config else { return };
-        let is_reachable = |node: &NodeId| self.is_reachable(*node);
-        let reachable = config.servers.keys().copied().filter(is_reachable).collect();
         let mut logs = self.shards.awake_logs();
         // A shard that waits to wake may lack an owner, but the first request would elect one.
         let is_current = |log: &LogId| {
@@ -34,7 +30,7 @@ impl Inspector<'_> {
         logs.dedup();
         for shard in logs.into_iter().filter_map(|log| config.shard_of(log)) {
             let log = shard.shard.log;
-            ShardCheck { node: self, shard, log, reachable: &reachable }.run(found);
+            ShardCheck { node: self, shard, log }.run(found);
             let Some(report) = self.backups.report(log) else { continue };
             // A restore rejects the same entry as the copies that made the shard stuck.
             let stuck = self.stuck_shard(log).map(|stuck| {
@@ -92,8 +88,6 @@ struct ShardCheck<'a> {
     node: &'a Inspector<'a>,
     shard: ShardRef<'a>,
     log: LogId,
-    /// The servers of the configuration that this node can reach.
-    reachable: &'a BTreeSet<NodeId>,
 }
 
 impl ShardCheck<'_> {
@@ -107,7 +101,7 @@ impl ShardCheck<'_> {
             add(Cause::RecoveryFailed { server: self.node.server_name(), reason });
         } else if let Some(details) = self.node.stuck_shard(shard.shard.log) {
             add(Cause::ShardStuck { details });
-        } else {
+        } else if !self.node.shards.reports.are_behind_relay(self.node, self.log) {
             [self.unserved(), self.ownership()].into_iter().flatten().for_each(&mut add);
         }
         if let Some(raft) = self.local().map(Shard::log).filter(|raft| raft.is_leader()) {
@@ -121,7 +115,7 @@ impl ShardCheck<'_> {
             subject: Subject::Copy(shard.into(), shard.config.name_of(node)),
             cause,
         };
-        for node in shard.shard.copies.keys().filter(|node| self.reachable.contains(node)) {
+        for node in shard.shard.copies.keys().filter(|node| self.is_up(node)) {
             found.extend(self.incomplete_copy(*node).map(|cause| on(*node, cause)));
         }
         // Nothing uses or repairs a copy that has lost its placement.
@@ -138,6 +132,10 @@ impl ShardCheck<'_> {
         let mut names = Vec::from_iter(nodes.into_iter().map(|n| self.shard.config.name_of(n)));
         names.sort();
         names
+    }
+
+    fn is_up(&self, node: &NodeId) -> bool {
+        self.shard.config.servers.contains_key(node) && self.node.is_reachable(*node)
     }
 
     fn local(&self) -> Option<&Shard> {
@@ -162,8 +160,8 @@ impl ShardCheck<'_> {
     /// The masters, if the report of the current voters is missing: it is their servers that the operator
     /// has to start. A report is outdated if one of its voters has given up the log, which no voter does.
     fn unreported_voters(&self) -> Option<Membership> {
-        let has_left = |node: &NodeId| self.has_entries(*node).is_none();
-        let is_outdated = |it: &Membership| it.voters().intersection(self.reachable).any(has_left);
+        let has_left = |node: &NodeId| self.is_up(node) && self.has_entries(*node).is_none();
+        let is_outdated = |it: &Membership| it.voters().iter().any(has_left);
         let mut masters = Membership::default();
         masters.incoming.voters.extend(self.shard.masters().map(|(node, _)| node));
         (!masters.voters().is_empty() && self.voters().is_none_or(is_outdated)).then_some(masters)
@@ -204,7 +202,7 @@ impl ShardCheck<'_> {
         if reports.any(|(node, _)| self.has_usable_copy(node) || self.could_own(node)) {
             return None;
         }
-        let is_down = |node: &NodeId| !self.reachable.contains(node);
+        let is_down = |node: &NodeId| !self.is_up(node);
         Some(match shard.holders().next() {
             Some(_) if shard.holders().all(|node| is_down(&node)) => {
                 Cause::ShardUnserved { servers: self.names(shard.holders()) }
@@ -254,12 +252,12 @@ impl ShardCheck<'_> {
                 !others.any(|link| link.hello.as_ref().is_some_and(|it| it.name == server.name))
             })
         };
-        let is_unreachable = |voter: &NodeId| is_server(voter) && !self.reachable.contains(voter);
+        let is_unreachable = |voter: &NodeId| is_server(voter) && !self.is_up(voter);
         let missing = || voters.iter().copied().filter(|voter| !self.can_vote(*voter));
         MissingVoters {
             total: voters.len(),
             unreachable: self.names(missing().filter(is_unreachable)),
-            damaged: self.names(missing().filter(|voter| self.reachable.contains(voter))),
+            damaged: self.names(missing().filter(|voter| self.is_up(voter))),
             departed: missing().filter(|voter| !is_server(voter)).count(),
             may_return: quorum.is_met(|voter| self.can_vote(voter) || is_unreachable(&voter)),
             // Recovery is a last resort, and is advised only by a node that is not itself cut off.

@@ -78,3 +78,40 @@ fn server_without_a_copy_follows_the_reports_until_their_authors_fall_silent() {
     world.run(SECOND * 13 / 10);
     assert_eq!(reported(&world), (None, None));
 }
+
+/// Five servers, of which the first has no copy, once a write has gone through it.
+fn with_copies_on(servers: &[&str]) -> World {
+    let mut world = with_database(5, &Defaults::default(), &places(servers));
+    world.run(SECOND * 3);
+    assert_done(&write(&mut world, 0, insert(0)));
+    world
+}
+
+#[test]
+fn server_without_a_copy_resends_a_write_as_soon_as_another_owner_is_reported() {
+    let mut world = with_copies_on(&["n1", "n2", "n3"]);
+    let id = world.sql(0, "demo", Op::Write, insert(1));
+    world.pause(1, SECOND);
+    assert_done(&world[0].sql_replies[&id]);
+}
+
+#[test]
+fn server_without_a_copy_reports_a_lost_quorum_before_the_timeout() {
+    let mut world = with_copies_on(&["n1", "n2", "n3"]);
+    (1..3).for_each(|at| world.kill(at));
+    world.run(SECOND * 2);
+    let began = world.now;
+    assert_matches!(write(&mut world, 0, insert(1)), Reply::Failed(RequestError::NoQuorum { .. }));
+    assert!(world.now.since(began) < SECOND * 2);
+}
+
+#[test]
+fn only_copy_serves_through_a_relay_without_an_alarm() {
+    let mut world = with_copies_on(&["n1"]);
+    world.cut(0, 1);
+    world.run(SECOND * 5);
+    assert_done(&write(&mut world, 0, insert(1)));
+    assert_done(&world.query(0, "demo", Op::Read(Consistency::AsConfigured), select_all()));
+    let conditions = world.node(0).conditions();
+    assert!(conditions.iter().all(|it| it.subject.shard().is_none()), "{conditions:?}");
+}

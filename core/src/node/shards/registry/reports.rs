@@ -60,6 +60,13 @@ impl ShardReports {
         (latest.position.1 > Index::ZERO).then_some(&latest.voters)
     }
 
+    /// Whether the reports are missing because only a relay reaches the copies. It passes on requests, and
+    /// its own conditions, but no reports.
+    pub(crate) fn are_behind_relay(&self, cx: &View, log: LogId) -> bool {
+        let is_relayed = |node| cx.links.relay_to(node).is_some();
+        self.voters(cx, log).is_none() && cx.placed_on(log).into_iter().any(is_relayed)
+    }
+
     /// Brings the report of a local replica up to date.
     pub(super) fn observe(&mut self, log: LogId, raft: &Raft) {
         let owner = raft.leader().map(|leader| (raft.term(), leader));
@@ -81,15 +88,13 @@ impl ShardReports {
     }
 
     /// Stores what has arrived on `link`, even for shards that this node has not heard of yet.
-    pub(crate) fn receive(&mut self, link: LinkId, reports: Vec<(LogId, Option<ShardReport>)>) {
-        for (log, report) in reports {
-            let report = report.map(|it| ShardReport { voters: self.intern(it.voters), ..it });
-            let known = self.received.entry(link).or_default();
-            known.remove(&log);
-            // During a recovery, a shard has two logs.
-            let has_room = known.len() < 2 * Configuration::LOGS_MAX;
-            known.extend(report.filter(|_| has_room).map(|report| (log, report)));
-        }
+    pub(crate) fn receive(&mut self, link: LinkId, log: LogId, report: Option<ShardReport>) {
+        let report = report.map(|it| ShardReport { voters: self.intern(it.voters), ..it });
+        let known = self.received.entry(link).or_default();
+        known.remove(&log);
+        // During a recovery, a shard has two logs.
+        let has_room = known.len() < 2 * Configuration::LOGS_MAX;
+        known.extend(report.filter(|_| has_room).map(|report| (log, report)));
     }
 
     /// Brings all peers up to date, and forgets the reports of closed links.
