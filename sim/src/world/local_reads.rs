@@ -127,7 +127,7 @@ impl World {
         let (work, open) =
             (Work::new(vec![statement(sql, &[key])]), self.open_generation(host, log));
         let response = self.with_volume(dir, |it, cx| it.read_directly(open, (read, &work), cx));
-        let Some(Response { reply: reply @ Reply::Done { at, .. }, .. }) = response else {
+        let Some(Response { reply: mut reply @ Reply::Done { at, .. }, .. }) = response else {
             return Ok(());
         };
         let applications = &mut self.hosts[host].applications;
@@ -148,6 +148,7 @@ impl World {
                 || format!("host {host} reads {at:?} under {permit:?}, but must see index {index}"),
             )?;
         }
+        self.note_damaged_read(&mut reply);
         let (operation, before) =
             (Operation::ReadKey(key), self.checks.shard_progress(cluster, log));
         self.checks.check_reply(&RequestRecord { cluster, log, operation, before }, &reply)
