@@ -124,13 +124,15 @@ impl World {
             return Some((config, Command::Change(change)));
         }
         let running = BTreeSet::from_iter(directories.iter().map(|directory| directory.node));
+        let members = &running & &main.servers.keys().copied().collect();
         // An importer does not replace a server of its name, as a node without databases would.
         let importers = configs.iter().filter(|it| !it.databases.is_empty());
         let mut holders = importers
             .flat_map(|it| it.servers.values())
             .filter_map(|server| main.by_name(&server.name));
         if let Some((node, _)) = holders.find(|(node, _)| !running.contains(node)) {
-            return Some((main, Command::RemoveServer { server: node.to_string() }));
+            let remove = Command::RemoveServer { server: node.to_string() };
+            return Some((main, prepare_removal(main, &members).unwrap_or(remove)));
         }
         for other in &configs {
             // Only a single server brings its databases along by itself, and only under unused names.
@@ -231,10 +233,19 @@ impl World {
     }
 }
 
-/// Removes a server that is gone for good, unless the cluster must do that by itself. Neither can
-/// while one of its shards has no complete copy elsewhere. Offline copies are therefore brought back first,
-/// and a new shard whose rules allow no running server is given others to start on.
+/// Removes a server that is gone for good, unless the cluster must do that by itself.
 fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
+    let gone = config.servers.iter().find(|(node, server)| {
+        is_kept(config, server) && server.status == ServerStatus::Away && !running.contains(node)
+    });
+    let remove = gone.map(|(node, _)| Command::RemoveServer { server: node.to_string() });
+    prepare_removal(config, running).or(remove)
+}
+
+/// No server can be removed while one of its shards has no complete copy elsewhere. Offline copies are
+/// therefore brought back first, and a new shard whose rules allow no running server is given others to
+/// start on.
+fn prepare_removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
     // The last master cannot be removed, and the refusal says to promote another server.
     if config.masters().all(|(node, _)| !running.contains(&node)) {
         return Some(Command::SetRole { server: running.first()?.to_string(), role: Role::Master });
@@ -251,13 +262,7 @@ fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command
     let remedy = |shard| {
         set_online(shard).or_else(|| has_nowhere_to_start(shard).then(|| reset_rules(shard)))
     };
-    if let Some(change) = config.shards().filter(lacks_copy).find_map(remedy) {
-        return Some(Command::Change(change));
-    }
-    let (node, _) = config.servers.iter().find(|(node, server)| {
-        is_kept(config, server) && server.status == ServerStatus::Away && !running.contains(node)
-    })?;
-    Some(Command::RemoveServer { server: node.to_string() })
+    config.shards().filter(lacks_copy).find_map(remedy).map(Command::Change)
 }
 
 /// Whether the cluster keeps `server` listed while it is down.
@@ -301,12 +306,13 @@ pub(super) fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
     let staying = shard.config.masters().filter(|(_, it)| !it.is_leaving);
     let staying =
         staying.filter(|(_, it)| shard.database.configured_role(it) == Role::Master).count();
+    // A server whose copy has been dropped keeps its vote until another server takes it over.
+    let mut holders = shard.shard.copies.keys().chain(&shard.shard.outgoing);
+    let holds_up_leave = holders.any(|it| shard.config.servers.get(it).is_some_and(|it| it.is_leaving));
     if copies_needed(shard.write_quorum(), masters.len()) <= masters.len()
         && !masters.is_empty()
         && !lacks_server_in_zone(shard)
-        && shard
-            .servers()
-            .all(|(_, server)| !server.is_leaving || shard.wanted_copies() <= Some(staying))
+        && !(holds_up_leave && shard.wanted_copies() > Some(staying))
         && shard.shard.owner.as_ref().is_none_or(|owner| masters.contains(&owner))
         && shard.missing_servers().next().is_none()
     {
