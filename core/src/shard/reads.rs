@@ -173,7 +173,7 @@ impl Reads {
         } else if linearizable {
             self.unconfirmed.push(UnconfirmedRequest::Read(read));
         } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_)) {
-            self.wait_for_required(Index::ZERO, read);
+            self.wait_for(self.required_index(&read), read);
         } else {
             let acknowledged = self.fresh_index(cx.raft, cx.copy);
             let (wait, until) = match (read.consistency, acknowledged) {
@@ -190,11 +190,9 @@ impl Reads {
         }
     }
 
-    /// Queues a read until the copy has `index`, what its token requires, and what this node has
-    /// acknowledged.
-    fn wait_for_required(&mut self, index: Index, read: Read) {
-        let token = read.consistency.at_least().map_or(Index::ZERO, |at| at.index);
-        self.wait_for(index.max(token).max(self.last_acknowledged), read);
+    /// The index that covers the token of `read`, and what this node has acknowledged.
+    fn required_index(&self, read: &Read) -> Index {
+        read.consistency.at_least().map_or(Index::ZERO, |at| at.index).max(self.last_acknowledged)
     }
 
     /// Records that this node has acknowledged the write at `index` to a client.
@@ -288,7 +286,7 @@ impl Reads {
             };
             if let Some(index) = reached {
                 // The copy may be reopened at an earlier position before the read runs.
-                self.wait_for_required(index, fresh.read);
+                self.wait_for(index.max(self.required_index(&fresh.read)), fresh.read);
             } else if !is_late || is_owner_catching_up || is_between_owners || is_taking_over {
                 has_waiters |= matches!(fresh.wait, FreshWait::Answer(_));
                 self.fresh.push(fresh);
@@ -301,9 +299,12 @@ impl Reads {
             } else if fresh.read.transaction.refuses_stale {
                 let reason = "the shard has no working owner, so this server's copy may be stale";
                 self.fail_read(fresh.read.id, RequestError::Unavailable(reason.to_owned()));
+            } else if applied < self.required_index(&fresh.read) {
+                // It cannot run yet, and whatever brings the copy further may be a working owner.
+                self.fresh.push(fresh);
             } else {
                 sometimes!(ReadWithoutOwner);
-                self.wait_for_required(Index::ZERO, fresh.read);
+                self.wait_for(self.required_index(&fresh.read), fresh.read);
             }
         }
         if let Some(owner) = remote_owner {

@@ -146,3 +146,22 @@ fn a_waiting_default_read_moves_to_a_peer_that_reaches_the_owner() {
     let (rows, took) = read(&mut world, follower, Op::Read(DEFAULT));
     assert!(rows == 1 && took < SECOND * 3, "{rows} rows after {took:?}");
 }
+
+#[test]
+fn read_that_finds_an_owner_while_it_waits_for_its_token_is_not_stale() {
+    let (mut world, log, owner, follower) = owner_and_follower();
+    world[follower].config.shards.as_mut().unwrap().apply_max = 1;
+    world.run(SECOND * 5);
+    world.kill(follower);
+    world.partition(&[follower], &[owner, 3 - owner - follower]);
+    world.start(follower);
+    let Reply::Done { at, .. } = write(&mut world, owner, insert(0)) else { panic!() };
+    (1..10).for_each(|key| _ = assert_done(&write(&mut world, owner, insert(key))));
+    assert_eq!(read(&mut world, follower, Op::Read(DEFAULT)).0, 0);
+    world[follower].engine = SECOND / 50;
+    let database = world.node(owner).configuration().unwrap().databases["demo"].id;
+    let since = Consistency::Since(crate::sql::ConsistencyToken { database, log, at });
+    let id = world.submit(follower, ("demo", None), Op::Read(since), select_all(), SECOND * 10);
+    world.heal();
+    assert_eq!(row_count(&await_reply(&mut world, follower, id)), 10);
+}
