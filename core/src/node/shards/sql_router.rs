@@ -203,8 +203,7 @@ impl SqlRouter {
 
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
         let (log, op, mut transaction, timeout) = request;
-        let bytes = op.bytes_with(&transaction);
-        let Some(memory) = self.admit(cx, requester, log, (bytes, &op)) else {
+        let Some(memory) = self.admit(cx, requester, log, (&op, &transaction)) else {
             return self.respond(cx, requester, RequestError::Busy.into());
         };
         self.last_id += 1;
@@ -243,13 +242,18 @@ impl SqlRouter {
         cx: &View,
         requester: SqlRequester,
         log: LogId,
-        (bytes, op): (usize, &Op),
+        (op, work): (&Op, &Work),
     ) -> Option<Reservation> {
+        let bytes = op.bytes_with(work);
         let (limits, is_essential) = (&cx.node_config.node_limits, op.is_essential());
         // Each shard may always have one request, if it is tiny. Otherwise the requests that wait
         // for one shard could starve all others, and two full nodes could wait for each other.
-        // Polls of the feed have a place of their own, or they would keep out the writes that they await.
-        let is_rival = |it: &PendingSql| it.log == log && it.op.polls_feed() == op.polls_feed();
+        // Polls of the feed and confirmations never stop coming, so each kind has a place of its own.
+        let kind = |op: &Op, work: &Work| {
+            (op.polls_feed(), op.is_read_only() && work.statements().is_empty())
+        };
+        let is_rival =
+            |it: &PendingSql| it.log == log && kind(&it.op, &it.transaction) == kind(op, work);
         let is_exempt = || bytes <= TINY_BYTES_MAX && !self.pending.values().any(is_rival);
         let reserve = usize::from(is_essential) * limits.essential_reserve;
         if self.pending.len() >= limits.sql_requests_max + reserve && !is_exempt() {

@@ -369,3 +369,15 @@ fn polls_of_the_feed_do_not_keep_out_a_write() {
     assert_done(&write(&mut world, owner, insert(1)));
     assert!(!world[owner].sql_replies.contains_key(&waiting));
 }
+
+#[test]
+fn confirmations_for_local_reads_do_not_keep_out_a_write() {
+    let (mut world, log, owner, _) = owner_and_follower();
+    world[owner].config.node_limits.sql_requests_max = 1;
+    world.kill(owner);
+    world.start(owner);
+    world.run(SECOND * 30);
+    assert!(world.leads(owner, log));
+    world.sql(owner, "demo", Op::Read(Consistency::Linearizable), Work::default());
+    assert_done(&write(&mut world, owner, insert(1)));
+}
