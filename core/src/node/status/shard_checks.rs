@@ -3,7 +3,7 @@
 use quorate_cluster::MergeError;
 
 use super::cause::{Cause, MissingVoters};
-use super::condition::{Condition, ShardName, Subject};
+use super::condition::{Blocked, Condition, ShardName, Subject};
 use super::gaps::shard_gaps;
 use super::inspector::Inspector;
 use crate::backup::AuditFailure;
@@ -230,9 +230,17 @@ impl ShardCheck<'_> {
         if let (None, Some(lost)) = (owner, lost) {
             return Some(Cause::ShardNoQuorum { voters: self.missing_voters(lost) });
         }
-        // Only a voter can tell a failing election from a shard that waits for its turn to wake.
-        let (membership, raft, seen_by) = (reported?, self.local()?.log(), node.server_name());
-        (membership.is_voter(node.id()) && !raft.abstains()).then(|| match raft.first_lost() {
+        // Only a voter can tell a failing election from a shard that waits for its turn to wake. Other
+        // servers go by what the voters say, because some peer may hear of it only through them.
+        let (membership, seen_by) = (reported?, node.server_name());
+        let raft = self.local().map(Shard::log);
+        let voting = raft.filter(|it| membership.is_voter(node.id()) && !it.abstains());
+        let mut told =
+            membership.voters().into_iter().flat_map(|it| node.monitor.of_peer(node, it));
+        let subject = Subject::Shard(self.shard.into());
+        let is_failing = owner.is_none()
+            && told.any(|it| it.subject == subject && it.blocks(Blocked::LinearizableReads));
+        (voting.is_some() || is_failing).then(|| match voting.and_then(|it| it.first_lost()) {
             Some(entry) => {
                 let voters = self.missing_voters(membership);
                 let voters = MissingVoters { may_return: !voters.unreachable.is_empty(), ..voters };

@@ -115,3 +115,18 @@ fn only_copy_serves_through_a_relay_without_an_alarm() {
     let conditions = world.node(0).conditions();
     assert!(conditions.iter().all(|it| it.subject.shard().is_none()), "{conditions:?}");
 }
+
+#[test]
+fn server_behind_a_relay_names_a_failing_election_for_as_long_as_it_lasts() {
+    let mut world = with_copies_on(&["n1", "n2", "n3"]);
+    let is_named =
+        |world: &World| world.node(0).conditions().iter().any(|it| it.subject.shard().is_some());
+    let among_voters = [(1, 2), (1, 3), (2, 3)];
+    (1..4).for_each(|at| world.cut(0, at));
+    among_voters.iter().for_each(|(a, b)| world.cut(*a, *b));
+    world.run(SECOND * 10);
+    assert!(is_named(&world), "{:?}", world.node(0).conditions());
+    world.heal();
+    (1..4).for_each(|at| world.cut(0, at));
+    world.wait(SECOND * 30, |world| !is_named(world));
+}
