@@ -73,10 +73,13 @@ pub(super) fn stop_reason(cx: &View, replicas: &dyn Replicas) -> Option<StopReas
     })
 }
 
-/// The latest clusters that this machine has left, ending with `last`. Only `last` may have recorded
-/// the earlier dissolutions, and that record ends with it.
+/// The clusters that are known to have dissolved, ending with `last`. Only `last` may have recorded
+/// the earlier ones, and that record ends with it, although their stragglers still need it.
 fn dissolved_clusters(cx: &View, last: ClusterId) -> Vec<ClusterId> {
-    let earlier = &cx.identity.dissolved_from;
+    let own = &cx.identity.dissolved_from;
+    let absorbed = cx.cluster_config.into_iter().flat_map(|config| &config.absorbed);
+    let others = absorbed.filter(|(id, state)| **state == Absorption::Done && !own.contains(id));
+    let earlier = Vec::from_iter(others.map(|(id, _)| id).chain(own).copied());
     [&earlier[earlier.len().saturating_sub(EARLIER_CLUSTERS_MAX)..], &[last]].concat()
 }
 

@@ -49,6 +49,24 @@ fn straggler_follows_although_its_successor_has_dissolved_too() {
 }
 
 #[test]
+fn straggler_follows_two_merges_although_its_former_peers_are_gone() {
+    let (mut world, mut groups) = partitioned_clusters(&[3, 3, 3]);
+    groups.sort_by_key(|group| std::cmp::Reverse(cluster_id(&world, group[0])));
+    let (straggler, last) = (groups[0][2], cluster_id(&world, groups[2][0]));
+    world.kill(straggler);
+    world.heal();
+    world.partition(&[&groups[0][..], &groups[1]].concat(), &groups[2]);
+    run_merging(&mut world, 40);
+    groups[0][..2].iter().for_each(|at| world.kill(*at));
+    world.heal();
+    run_merging(&mut world, 80);
+    assert_eq!(cluster_id(&world, groups[1][0]), last, "{world:?}");
+    world.start(straggler);
+    run_merging(&mut world, 40);
+    assert_eq!(cluster_id(&world, straggler), last, "{world:?}");
+}
+
+#[test]
 fn straggler_follows_a_server_that_bootstrapped_after_the_dissolution() {
     let (mut world, mut groups) = partitioned_clusters(&[3, 3]);
     // The smaller id survives the merge.
