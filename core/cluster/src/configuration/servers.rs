@@ -252,17 +252,8 @@ impl Configuration {
     /// Whether a dynamic server may be removed automatically: another master remains, and each of
     /// its shards has a complete copy elsewhere. A copy that a move has dropped may still be the only one
     /// with the latest writes, so its server stays until the move has ended.
-    #[must_use]
-    pub fn is_auto_removable(&self, node: NodeId) -> bool {
-        self.is_auto_removable_with(node, |_| true)
-    }
-
-    /// The same, counting only the copies on servers for which `is_up` holds.
-    pub(crate) fn is_auto_removable_with(
-        &self,
-        node: NodeId,
-        is_up: impl Fn(NodeId) -> bool,
-    ) -> bool {
+    /// Only the copies on servers for which `is_up` holds count.
+    pub fn is_auto_removable(&self, node: NodeId, is_up: impl Fn(NodeId) -> bool) -> bool {
         // A copy that has been placed on the server again is judged like any other. The move may be waiting
         // for it to vote, and would then never end.
         let is_dropped = |it: ShardRef<'_>| {

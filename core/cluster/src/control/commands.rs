@@ -221,7 +221,7 @@ impl Cluster {
             }
             CoordinatorRequest::Leave => match config.servers.get(&from).map(|s| s.registration) {
                 Some(configuration::Registration::Dynamic) | None
-                    if config.is_auto_removable(from) =>
+                    if config.is_auto_removable(from, |_| true) =>
                 {
                     ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
                 }

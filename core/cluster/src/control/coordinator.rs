@@ -134,7 +134,7 @@ impl CoordinatorState {
         };
         let is_missed = due && detector.is_missed(cx, node);
         sometimes!(is_missed, RemovalDeferred);
-        match due && !is_missed && config.is_auto_removable_with(node, is_up) {
+        match due && !is_missed && config.is_auto_removable(node, is_up) {
             true => Some(remove),
             false => online.then_some(mark_away(node)),
         }

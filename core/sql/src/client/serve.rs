@@ -108,10 +108,4 @@ impl Service {
     pub fn is_in_flight(&self, id: u64) -> bool {
         self.in_flight.contains_key(&id)
     }
-
-    /// The number of requests in flight.
-    #[must_use]
-    pub fn in_flight_count(&self) -> usize {
-        self.in_flight.len()
-    }
 }

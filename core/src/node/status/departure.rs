@@ -118,7 +118,7 @@ impl Inspector<'_> {
                 || config.servers.get(id).is_some_and(|it| it.registration == Registration::Dynamic)
                     && departs(id)
                     && self.can_vote(*id)
-                    && config.is_auto_removable(*id)
+                    && config.is_auto_removable(*id, |_| true)
         };
         let removed = BTreeSet::from_iter(config.servers.keys().copied().filter(leaves_for_good));
         let voters = self.raft?.membership().incoming.voters.clone();

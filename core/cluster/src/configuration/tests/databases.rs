@@ -222,7 +222,7 @@ fn last_complete_copy_cannot_be_removed() {
         for reason in [RemoveReason::Unreachable, RemoveReason::Left] {
             let rejection = refused(&down, &remove(number, reason));
             assert!(matches!(rejection, Rejection::LastCopy { .. }), "{rejection}");
-            assert!(!down.is_auto_removable(node(number)));
+            assert!(!down.is_auto_removable(node(number), |_| true));
         }
     }
     let returned = after(&down, &online(3));

@@ -64,7 +64,7 @@ fn shard_has_no_owner_while_its_only_server_is_away() {
     let europe = shard(&down, "client_europe");
     assert_eq!((europe.preferred_owner(), europe.preferred_leader()), (None, None));
     assert_eq!(shard(&down, "client_usa").preferred_owner(), Some(node(1)));
-    assert!(!down.is_auto_removable(node(2)), "the only holder must not be removed");
+    assert!(!down.is_auto_removable(node(2), |_| true), "the only holder must not be removed");
     // A wiped server takes over the name and placement, but must not initialize the log.
     let wiped = after(&down, &join(9, "europe"));
     let europe = shard(&wiped, "client_europe");

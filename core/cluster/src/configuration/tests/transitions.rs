@@ -288,6 +288,6 @@ fn cluster_cannot_dissolve_into_one_it_has_absorbed() {
 fn last_master_is_not_removed_automatically() {
     let config = cluster(&["a", "b"]);
     let config = after(&config, &ConfigCommand::SetRole { node: node(2), role: Role::Replica });
-    assert!(!config.is_auto_removable(node(1)));
-    assert!(config.is_auto_removable(node(2)));
+    assert!(!config.is_auto_removable(node(1), |_| true));
+    assert!(config.is_auto_removable(node(2), |_| true));
 }

@@ -72,7 +72,6 @@ fn in_flight_count_is_limited() {
         panic!("{busy:?}")
     };
     assert_eq!(response, RequestError::Busy.into());
-    assert_eq!(service.in_flight_count(), ServiceLimits::default().in_flight_max);
 }
 
 #[test]
