@@ -308,7 +308,8 @@ pub(super) fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
         staying.filter(|(_, it)| shard.database.configured_role(it) == Role::Master).count();
     // A server whose copy has been dropped keeps its vote until another server takes it over.
     let mut holders = shard.shard.copies.keys().chain(&shard.shard.outgoing);
-    let holds_up_leave = holders.any(|it| shard.config.servers.get(it).is_some_and(|it| it.is_leaving));
+    let holds_up_leave =
+        holders.any(|it| shard.config.servers.get(it).is_some_and(|it| it.is_leaving));
     if copies_needed(shard.write_quorum(), masters.len()) <= masters.len()
         && !masters.is_empty()
         && !lacks_server_in_zone(shard)
