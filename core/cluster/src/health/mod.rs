@@ -300,15 +300,18 @@ impl Health {
     }
 
     /// Whether `node` would wait for an impaired peer to commit, while another server has a healthy
-    /// majority without either.
+    /// majority. That may include `node`, if both report that their link works.
     fn needs_impaired_peer(&self, cx: &View, node: NodeId) -> bool {
         let reached = |from: NodeId| {
             let peers = self.reports.get(&from).into_iter().flat_map(|(_, report)| &report.peers);
             peers.filter(|peer| peer.round_trip.is_some()).map(|peer| peer.node)
         };
         let is_healthy = |other: &NodeId| *other != node && cx.impairment(*other).is_none();
-        let has_majority =
-            |from| reached(from).filter(is_healthy).count() >= servers(cx).count() / 2;
+        let has_majority = |from| {
+            let is_linked = cx.impairment(node).is_none() && reached(node).any(|it| it == from);
+            let counts = |it: &NodeId| is_healthy(it) || *it == node && is_linked;
+            reached(from).filter(counts).count() >= servers(cx).count() / 2
+        };
         !reached(node).all(|peer| is_healthy(&peer))
             && !has_majority(node)
             && servers(cx).filter(is_healthy).any(has_majority)

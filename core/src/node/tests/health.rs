@@ -400,6 +400,18 @@ fn owner_that_needs_an_impaired_peer_for_its_majority_hands_over() {
 }
 
 #[test]
+fn shard_moves_to_the_only_server_that_reaches_a_healthy_majority() {
+    let (mut world, log, mut others) = with_preferred_owner();
+    let middle = coordinator(&world, 0);
+    others.retain(|at| *at != middle);
+    others[1..].iter().for_each(|at| world[*at].sync_latency = SLOW);
+    world.cut(1, others[0]);
+    keep_writing(&mut world, middle, SECOND * 15);
+    assert!(world.leads(middle, log));
+    assert!(keep_writing(&mut world, middle, SECOND * 5) < SLOW / 10);
+}
+
+#[test]
 fn owner_that_needs_an_impaired_peer_does_not_wait_for_an_unreachable_successor() {
     let (mut world, log, others) = with_preferred_owner();
     let leader = coordinator(&world, 0);
