@@ -1,18 +1,39 @@
 //! Carries out the actions of the lifecycle, which change the node's state and identity.
 
 use crate::cluster::Cluster;
-use crate::context::view;
 use crate::control::requests::Purpose;
 use crate::host::{Host, Notice};
 use crate::ids::{ClusterId, LogId};
-use crate::lifecycle::Action;
 use crate::lifecycle::state::Transition;
+use crate::lifecycle::{Action, Lifecycle, LifecycleContext};
 use crate::persist::AfterPersist;
 use crate::raft::Entry;
+use crate::replicas::Replicas;
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::wire::CoordinatorRequest;
 
 impl Cluster {
+    /// Borrows the lifecycle together with what it may use.
+    pub(super) fn lend<'a>(
+        &'a mut self,
+        replicas: &'a mut dyn Replicas,
+    ) -> (&'a mut Lifecycle, LifecycleContext<'a>) {
+        let Self { lifecycle, node, requests, dialer, .. } = self;
+        let quorum_lost_for = self.reported.quorum_lost_for(node.now);
+        (lifecycle, LifecycleContext { node, replicas, requests, dialer, quorum_lost_for })
+    }
+
+    /// Runs a task of the lifecycle, and carries out the actions that it returns.
+    pub(super) fn run<A: IntoIterator<Item = Action>>(
+        &mut self,
+        host: &mut dyn Host,
+        task: impl FnOnce(&mut Lifecycle, &mut LifecycleContext) -> A,
+    ) {
+        let (lifecycle, cx) = &mut self.lend(host);
+        let actions = task(lifecycle, cx);
+        self.carry_out(host, actions);
+    }
+
     pub(super) fn carry_out(
         &mut self,
         host: &mut dyn Host,
@@ -45,7 +66,7 @@ impl Cluster {
         entries: Vec<Entry>,
     ) {
         self.transition(host, Transition::Bootstrap);
-        self.identity.enter_cluster(cluster, view!(self).name());
+        self.node.identity.enter_cluster(cluster, self.node.view().name());
         let log = LogId::CONFIGURATION;
         // Discard entries left by an earlier bootstrap that crashed.
         self.persist.push(StorageOp::DropLog { log }, None);
@@ -53,23 +74,23 @@ impl Cluster {
         self.persist.push(StorageOp::HardState { log, state }, None);
         // Write the identity last, so that a directory with a cluster id always has the first
         // entries.
-        self.persist.push(self.identity.storage_op(), Some(AfterPersist::Bootstrapped));
+        self.persist.push(self.node.identity.storage_op(), Some(AfterPersist::Bootstrapped));
     }
 
     /// Completes the bootstrap once it is durable. From here on the cluster exists.
     pub(super) fn on_bootstrapped(&mut self, host: &mut dyn Host) {
-        let Some(recovered) = self.lifecycle.finish_bootstrap(self.now) else { return };
-        self.identity.mark_cluster_durable();
+        let Some(recovered) = self.lifecycle.finish_bootstrap(self.node.now) else { return };
+        self.node.identity.mark_cluster_durable();
         self.open_log(recovered);
         self.transition(host, Transition::Bootstrapped);
     }
 
     fn join(&mut self, host: &mut dyn Host, cluster: ClusterId) {
-        self.identity.enter_cluster(cluster, view!(self).name());
+        self.node.identity.enter_cluster(cluster, self.node.view().name());
         // Discard entries left by a bootstrap that crashed. Recovered under this cluster's
         // identity, they would let the node elect itself.
         self.persist.push(StorageOp::DropLog { log: LogId::CONFIGURATION }, None);
-        self.persist.push(self.identity.storage_op(), Some(AfterPersist::Joined));
+        self.persist.push(self.node.identity.storage_op(), Some(AfterPersist::Joined));
         // Open the log now, so that no message from the coordinator is missed. Outgoing messages
         // wait until the identity is durable.
         self.open_log(RecoveredLog::default());

@@ -4,16 +4,16 @@
 //! `context`, and returns whatever another component must act on. The `impl Cluster` blocks connect
 //! the components, and hold the logic that spans several of them, such as the link handshake.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
-use crate::api::{ClusterOptions, Counters, Event, Input, Output, StopReason};
+use crate::api::{ClusterOptions, Event, Input, Output, StopReason};
 use crate::configuration::Configuration;
-use crate::context::{View, context, view};
+use crate::context::LocalNode;
+use crate::context::View;
 use crate::control::coordinator::CoordinatorState;
 use crate::control::requests::Requests;
 use crate::health::Health;
@@ -21,19 +21,18 @@ use crate::history::LOST_WRITES_GAP;
 use crate::host::{Host, Notice};
 use crate::identity::LocalIdentity;
 use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, PersistId};
-use crate::lifecycle::state::{CurrentState, State, Transition};
-use crate::lifecycle::{self, Lifecycle, lifecycle_context};
+use crate::lifecycle::state::{State, Transition};
+use crate::lifecycle::{self, Lifecycle};
 use crate::local_peers::LocalPeers;
 use crate::peers::admission;
 use crate::peers::dialer::Dialer;
 use crate::peers::duplicate_id::DuplicateLinks;
 use crate::peers::failure_detector::FailureDetector;
-use crate::peers::links::{Link, Links};
+use crate::peers::links::Link;
 use crate::peers::witness::Witness;
 use crate::persist::{AfterPersist, PersistQueue};
 use crate::raft::{Raft, RaftSettings, SnapshotData};
 use crate::reported::Reported;
-use crate::schedule::Schedule;
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
 use crate::wire::{self, Packet, PeerInfo, WireError};
@@ -41,29 +40,17 @@ use crate::wire::{self, Packet, PeerInfo, WireError};
 /// One node's part in a cluster. See the crate's documentation for the contract.
 #[derive(Debug)]
 pub struct Cluster {
-    pub(crate) config: ClusterOptions,
-    pub(crate) rng: ChaCha8Rng,
-    pub(crate) now: Time,
-    pub(crate) out: VecDeque<Output>,
+    pub(crate) node: LocalNode,
     pub(crate) stopped: bool,
     /// The stop reason, held back so that [`Output::Stop`] is the last output of the current input.
     pub(crate) stopping: Option<StopReason>,
-    pub(crate) schedule: Schedule,
-    pub(crate) counters: Counters,
 
-    pub(crate) identity: LocalIdentity,
-    pub(crate) state: CurrentState,
     pub(crate) persist: PersistQueue,
     pub(crate) lifecycle: Lifecycle,
 
-    pub(crate) raft: Option<Raft>,
-    pub(crate) cluster_config: Option<Arc<Configuration>>,
-    /// The configuration that peers relayed after this node's removal: see [`View::latest_config`].
-    pub(crate) relayed_config: Option<Arc<Configuration>>,
     pub(crate) coordinator: CoordinatorState,
     pub(crate) requests: Requests,
 
-    pub(crate) links: Links,
     pub(crate) dialer: Dialer,
     pub(crate) detector: FailureDetector,
     pub(crate) health: Health,
@@ -97,24 +84,13 @@ impl Cluster {
         let commit =
             stored.map_or(Index::ZERO, |log| log.hard_state.commit.max(log.snapshot.index));
         let mut cluster = Self {
-            config,
-            rng,
-            now,
-            out: VecDeque::new(),
+            node: LocalNode::new(config, identity, rng, now),
             stopped: false,
             stopping: None,
-            schedule: Schedule::new(now),
-            counters: Counters::default(),
-            identity,
-            state: CurrentState::at_start(member),
             persist: PersistQueue::new(writes, commit),
             lifecycle: Lifecycle::new(now, logs.keys().copied().collect()),
-            raft: None,
-            cluster_config: None,
-            relayed_config: None,
             coordinator: CoordinatorState::default(),
             requests: Requests::default(),
-            links: Links::default(),
             dialer: Dialer::default(),
             detector: FailureDetector::default(),
             health: Health::default(),
@@ -123,8 +99,10 @@ impl Cluster {
             local_peers,
             reported: Reported::default(),
         };
-        cluster.out.push_back(Output::Event(Event::State(cluster.state())));
-        cluster.persist.push(cluster.identity.storage_op(), Some(AfterPersist::IncarnationDurable));
+        cluster.node.emit(Event::State(cluster.state()));
+        cluster
+            .persist
+            .push(cluster.node.identity.storage_op(), Some(AfterPersist::IncarnationDurable));
         if member {
             let mut configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
             // A node abstains in all logs or in none, so that replacing it changes no quorum.
@@ -132,7 +110,7 @@ impl Cluster {
                 logs.values_mut().chain([&mut configuration]).for_each(|log| log.damaged = true);
                 // Apply nothing more: a lost record may have overwritten entries that remain.
                 logs.values_mut().for_each(|log| log.hard_state.commit = Index::ZERO);
-                cluster.out.push_back(Output::Event(Event::Damaged));
+                cluster.node.emit(Event::Damaged);
             }
             host.notify(&mut cluster, Notice::Recovered(logs));
             cluster.open_log(configuration);
@@ -148,7 +126,7 @@ impl Cluster {
         }
         // Periodic work that is almost due shares the wakeup of a timer.
         let slack = match &input {
-            Input::Timer => self.config.timings.heartbeat / 4,
+            Input::Timer => self.node.options.timings.heartbeat / 4,
             _ => Duration::ZERO,
         };
         self.advance_clock(host, now, slack);
@@ -159,28 +137,28 @@ impl Cluster {
     /// The next output, or `None` when all are drained.
     #[inline]
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.out.pop_front()
+        self.node.out.pop_front()
     }
 
     /// When [`Input::Timer`] is due; `None` once stopped.
     #[inline]
     #[must_use]
     pub fn next_timeout(&self) -> Option<Time> {
-        self.schedule.due()
+        self.node.schedule.due()
     }
 
     /// The node id.
     #[inline]
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.identity.node
+        self.node.identity.node
     }
 
     /// The lifecycle state.
     #[inline]
     #[must_use]
     pub fn state(&self) -> State {
-        self.state.into()
+        self.node.state()
     }
 
     /// Whether the node has stopped, and so ignores all inputs.
@@ -194,21 +172,21 @@ impl Cluster {
     #[inline]
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.identity.known_cluster()
+        self.node.identity.known_cluster()
     }
 
     /// The applied cluster configuration.
     #[inline]
     #[must_use]
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
-        self.cluster_config.as_ref()
+        self.node.cluster_config.as_ref()
     }
 
     /// The time, the options, the links and the configuration log.
     #[inline]
     #[must_use]
     pub fn view(&self) -> View<'_> {
-        *view!(self)
+        self.node.view()
     }
 
     /// Begins an input of the host's own at time `now`. [`Cluster::finish_input`] must follow. The
@@ -218,9 +196,9 @@ impl Cluster {
     }
 
     fn advance_clock(&mut self, host: &mut dyn Host, now: Time, slack: Duration) {
-        debug_assert!(self.out.is_empty(), "drain all outputs before the next input");
-        self.now = self.now.max(now);
-        self.schedule.begin_input(self.now, slack);
+        debug_assert!(self.node.out.is_empty(), "drain all outputs before the next input");
+        self.node.now = self.node.now.max(now);
+        self.node.schedule.begin_input(self.node.now, slack);
         self.detect_pause(host);
     }
 
@@ -232,14 +210,15 @@ impl Cluster {
             input,
             Timer | Datagram { .. } | Packet { .. } | Persisted { .. } | StorageProbed | Usage(_)
         ) {
-            self.schedule.mark_dirty();
+            self.node.schedule.mark_dirty();
         }
         match input {
             Input::Timer => {}
             Input::Datagram { from, bytes } => {
-                if self.lifecycle.on_datagram(context!(self), &self.dialer, from, &bytes) {
-                    self.schedule.dial_at(self.now);
-                    self.schedule.mark_dirty();
+                if self.lifecycle.on_datagram(&mut self.node.context(), &self.dialer, from, &bytes)
+                {
+                    self.node.schedule.dial_at(self.node.now);
+                    self.node.schedule.mark_dirty();
                 }
             }
             Input::LinkUp { link, peer, dialed, same_host } => {
@@ -247,27 +226,29 @@ impl Cluster {
             }
             Input::LinkDown { link } => self.on_link_down(host, link),
             Input::DialFailed { addr, error } => {
-                self.dialer.on_dial_failed(context!(self), addr, error)
+                self.dialer.on_dial_failed(&mut self.node.context(), addr, error)
             }
-            Input::PeerRefused { from } => self.dialer.on_peer_refused(context!(self), from),
+            Input::PeerRefused { from } => {
+                self.dialer.on_peer_refused(&mut self.node.context(), from)
+            }
             Input::Packet { link, bytes } => self.on_bytes(host, link, &bytes),
             Input::Persisted { id } => self.on_persisted(host, id),
-            Input::StorageProbed => self.health.gauges().on_storage_probed(self.now),
-            Input::Usage(usage) => self.health.gauges().on_usage(self.now, usage),
+            Input::StorageProbed => self.health.gauges().on_storage_probed(self.node.now),
+            Input::Usage(usage) => self.health.gauges().on_usage(self.node.now, usage),
             Input::StorageFailed { reason } => self.stop(host, StopReason::StorageFailed(reason)),
             Input::AddressesChanged { addresses } => self.on_addresses_changed(addresses),
             Input::Seeds { addrs, sources, join_targets } => {
-                self.config.join.targets = join_targets;
-                self.config.seed_sources = sources;
-                self.config.seeds = addrs;
-                self.schedule.dial_at(self.now);
+                self.node.options.join.targets = join_targets;
+                self.node.options.seed_sources = sources;
+                self.node.options.seeds = addrs;
+                self.node.schedule.dial_at(self.node.now);
             }
             Input::Command { id, command } => self.on_command(host, id, command),
             Input::SpaceChecked { is_sufficient } => {
-                self.lifecycle.on_disk_space_checked(self.now, is_sufficient)
+                self.lifecycle.on_disk_space_checked(self.node.now, is_sufficient)
             }
             Input::ContentChecked { link, log, content } => {
-                self.lifecycle.on_rows_checked(context!(self), link, log, content)
+                self.lifecycle.on_rows_checked(&mut self.node.context(), link, log, content)
             }
         }
     }
@@ -276,7 +257,9 @@ impl Cluster {
         self.health.gauges().on_received(bytes.len());
         if self.duplicates.contains(link) {
             let writes = self.persist.synced();
-            if let Some(reason) = self.duplicates.on_packet(context!(self), writes, link, bytes) {
+            if let Some(reason) =
+                self.duplicates.on_packet(&mut self.node.context(), writes, link, bytes)
+            {
                 self.stop(host, reason);
             }
             return;
@@ -295,21 +278,22 @@ impl Cluster {
     }
 
     fn hear(&mut self, link: LinkId) -> Option<&mut Link> {
-        let link = self.links.all.get_mut(&link)?;
-        link.last_heard = self.now;
+        let link = self.node.links.all.get_mut(&link)?;
+        link.last_heard = self.node.now;
         let cluster = link.cluster();
         // A peer that has moved to another cluster does not count as alive in this one.
-        let foreign = cluster.is_some() && self.raft.is_some() && cluster != self.identity.cluster;
+        let foreign =
+            cluster.is_some() && self.node.raft.is_some() && cluster != self.node.identity.cluster;
         if link.accepted && !foreign {
-            self.detector.record_heard(link.peer, self.now);
+            self.detector.record_heard(link.peer, self.node.now);
         }
         Some(link)
     }
 
     /// Records that an invalid packet has arrived on `link`.
     pub fn reject_packet(&mut self, host: &mut dyn Host, link: LinkId) {
-        let Some(state) = self.links.all.get(&link) else { return };
-        self.counters.packets_bad += 1;
+        let Some(state) = self.node.links.all.get(&link) else { return };
+        self.node.counters.packets_bad += 1;
         // Keep an accepted link, so that its other packets are not lost.
         if !state.accepted {
             self.close(host, link);
@@ -334,16 +318,16 @@ impl Cluster {
             | Packet::Witnessed { .. }
             | Packet::Logs { .. } => true,
             Packet::Raft { .. } => {
-                self.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(peer))
+                self.node.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(peer))
             }
             _ => false,
         };
         if !routine {
             self.wake();
         } else if matches!(packet, Packet::Raft { log: LogId::CONFIGURATION, .. }) {
-            self.schedule.mark_dirty();
+            self.node.schedule.mark_dirty();
         }
-        let own_cluster = self.identity.cluster;
+        let own_cluster = self.node.identity.cluster;
         match packet {
             Packet::Hello(hello) => self.on_hello(host, link, hello),
             Packet::Welcome { incarnation } => self.on_welcome(host, link, incarnation),
@@ -352,19 +336,20 @@ impl Cluster {
             Packet::Challenge => self.on_challenge(),
             Packet::Conflict { log, index } => self.on_conflict(host, link, log, index),
             // All other packets require that the peer's incarnation is durably recorded.
-            _ if !accepted => self.counters.messages_dropped += 1,
+            _ if !accepted => self.node.counters.messages_dropped += 1,
             Packet::PeerInfo(info) => self.on_peer_info(host, link, peer, &info),
             Packet::LocalPeers(peers) => self.on_local_peers(host, link, peers),
             Packet::Merge(message) => {
-                self.lifecycle.on_merge_message(lifecycle_context!(self, host), link, peer, message)
+                let (lifecycle, cx) = &mut self.lend(host);
+                lifecycle.on_merge_message(cx, link, peer, message)
             }
             Packet::RelayedConfig(config) => self.on_relayed_config(host, *config),
-            Packet::Raft { cluster, log, message, .. } => match &mut self.raft {
+            Packet::Raft { cluster, log, message, .. } => match &mut self.node.raft {
                 Some(raft) if Some(cluster) == own_cluster => match log {
-                    LogId::CONFIGURATION => raft.receive(self.now, peer, message),
+                    LogId::CONFIGURATION => raft.receive(self.node.now, peer, message),
                     _ => host.receive(self, log, peer, message),
                 },
-                _ => self.counters.messages_dropped += 1,
+                _ => self.node.counters.messages_dropped += 1,
             },
             Packet::Logs { cluster, .. } if Some(cluster) != own_cluster => {}
             Packet::Logs { messages, .. } => {
@@ -373,14 +358,17 @@ impl Cluster {
                 }
             }
             Packet::Alive { heard, missed } => {
-                self.detector.record_report(peer, &heard, missed, self.now)
+                self.detector.record_report(peer, &heard, missed, self.node.now)
             }
-            Packet::Probe { report, padding } => {
-                self.health.on_probe(context!(self), (link, peer), report, !padding.is_empty())
-            }
+            Packet::Probe { report, padding } => self.health.on_probe(
+                &mut self.node.context(),
+                (link, peer),
+                report,
+                !padding.is_empty(),
+            ),
             Packet::Echo => {
-                if self.health.on_echo(self.now, link, peer) {
-                    self.links.detours = self.health.detours(view!(self));
+                if self.health.on_echo(self.node.now, link, peer) {
+                    self.node.links.detours = self.health.detours(&self.node.view());
                 }
             }
             Packet::Request { id, request } => self.on_peer_request(host, link, peer, id, request),
@@ -390,36 +378,34 @@ impl Cluster {
 
     fn on_peer_info(&mut self, host: &mut dyn Host, link: LinkId, peer: NodeId, info: &PeerInfo) {
         if info.cluster.is_some()
-            && info.cluster == self.identity.cluster
-            && info.cluster_version > self.config.release.versions.newest
+            && info.cluster == self.node.identity.cluster
+            && info.cluster_version > self.node.options.release.versions.newest
         {
             return self.stop(host, StopReason::NewerRelease);
         }
-        let is_server = view!(self).is_server(peer);
-        if let Some(link_state) = self.links.all.get_mut(&link) {
+        let is_server = self.node.view().is_server(peer);
+        if let Some(link_state) = self.node.links.all.get_mut(&link) {
             link_state.info = Some(info.clone());
             if is_server {
-                self.health.observe_process(self.now, link_state);
+                self.health.observe_process(self.node.now, link_state);
             }
         }
         // A shard may follow at once, if this node's probation has ended.
-        if info.cluster == self.identity.cluster
-            && self.health.on_told(view!(self), (info.version, info.your_impairment))
-            && self.health.has_fitness_changed(view!(self))
+        if info.cluster == self.node.identity.cluster
+            && self.health.on_told(&self.node.view(), (info.version, info.your_impairment))
+            && self.health.has_fitness_changed(&self.node.view())
         {
             host.notify(self, Notice::FitnessChanged);
         }
         if info.leaving {
             host.notify(self, Notice::ServerLeaving);
         }
-        self.schedule.dial_at(self.now);
-        admission::report_untrusted(context!(self), link);
-        let action = self.lifecycle.on_peer_info(view!(self), info);
+        self.node.schedule.dial_at(self.node.now);
+        admission::report_untrusted(&mut self.node.context(), link);
+        let action = self.lifecycle.on_peer_info(&self.node.view(), info);
         self.carry_out(host, action);
         if !self.stopped {
-            let cx = lifecycle_context!(self, host);
-            let action = lifecycle::follow_dissolution(cx, peer);
-            self.carry_out(host, action);
+            self.run(host, |_, cx| lifecycle::follow_dissolution(cx, peer));
             self.send_info(host, link);
             host.notify(self, Notice::PeerInfo(link));
         }
@@ -427,7 +413,7 @@ impl Cluster {
 
     fn on_persisted(&mut self, host: &mut dyn Host, id: PersistId) {
         if let Some(issued) = self.persist.waiting_since() {
-            self.health.gauges().on_log_write(self.now, issued);
+            self.health.gauges().on_log_write(self.node.now, issued);
         }
         let (tickets, actions) = self.persist.complete(id);
         // A batch begins with the configuration log, if it has writes of that.
@@ -435,17 +421,17 @@ impl Cluster {
         let (own, hosted) = tickets.split_at(tickets.first().is_some_and(is_own).into());
         host.notify(self, Notice::Persisted(hosted));
         if !actions.is_empty() || !own.is_empty() {
-            self.schedule.mark_dirty();
+            self.node.schedule.mark_dirty();
         }
-        if let (Some(raft), [(_, ticket)]) = (&mut self.raft, own) {
-            raft.persisted(self.now, *ticket);
+        if let (Some(raft), [(_, ticket)]) = (&mut self.node.raft, own) {
+            raft.persisted(self.node.now, *ticket);
         }
         for action in actions {
             match action {
                 AfterPersist::IncarnationDurable => {
-                    self.identity.mark_incarnation_durable();
-                    self.lifecycle.begin_discovery(self.now);
-                    self.schedule.dial_at(self.now);
+                    self.node.identity.mark_incarnation_durable();
+                    self.lifecycle.begin_discovery(self.node.now);
+                    self.node.schedule.dial_at(self.node.now);
                     self.send_hellos();
                     self.review_links(host);
                 }
@@ -455,7 +441,7 @@ impl Cluster {
                 AfterPersist::MarksSaved => self.witness.on_saved(),
                 AfterPersist::ChallengeAnswered => self.send_hellos(),
                 AfterPersist::Bootstrapped => self.on_bootstrapped(host),
-                AfterPersist::Joined => self.identity.mark_cluster_durable(),
+                AfterPersist::Joined => self.node.identity.mark_cluster_durable(),
                 AfterPersist::ShardLogInitialized(log) => {
                     host.notify(self, Notice::LogInitialized(log))
                 }
@@ -466,25 +452,25 @@ impl Cluster {
     /// Detects a pause of the process from a late input, and keeps it from counting as silence of
     /// the peers.
     fn detect_pause(&mut self, host: &mut dyn Host) {
-        let now = self.now;
-        let late = self.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
-        if late <= self.config.timings.pause {
+        let now = self.node.now;
+        let late = self.node.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
+        if late <= self.node.options.timings.pause {
             // Every timer is a little late.
-            if late > self.config.timings.heartbeat / 4 {
+            if late > self.node.options.timings.heartbeat / 4 {
                 self.health.gauges().on_late_timer(late);
             }
             return;
         }
-        self.schedule.mark_dirty();
+        self.node.schedule.mark_dirty();
         let ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
-        self.out.push_back(Output::Event(Event::Paused { ms }));
+        self.node.emit(Event::Paused { ms });
         self.detector.discount_pause(now, late);
         self.health.discount_pause(now, late);
         self.coordinator.discount_pause(now, late);
-        for link in self.links.all.values_mut() {
+        for link in self.node.links.all.values_mut() {
             link.last_heard = now.min(link.last_heard + late);
         }
-        if let Some(raft) = &mut self.raft {
+        if let Some(raft) = &mut self.node.raft {
             raft.paused(now);
         }
         host.notify(self, Notice::Paused);
@@ -494,14 +480,14 @@ impl Cluster {
     }
 
     pub(crate) fn open_log(&mut self, recovered: RecoveredLog) {
-        assert!(self.raft.is_none(), "the configuration log is already open");
-        assert!(self.identity.cluster.is_some(), "a configuration log needs a cluster");
-        self.raft = Some(self.new_raft(LogId::CONFIGURATION, recovered));
+        assert!(self.node.raft.is_none(), "the configuration log is already open");
+        assert!(self.node.identity.cluster.is_some(), "a configuration log needs a cluster");
+        self.node.raft = Some(self.new_raft(LogId::CONFIGURATION, recovered));
     }
 
     /// Creates the Raft instance of a log with this node's settings.
     pub fn new_raft(&mut self, log: LogId, recovered: RecoveredLog) -> Raft {
-        let timings = &self.config.timings;
+        let timings = &self.node.options.timings;
         let settings = RaftSettings {
             node: self.id(),
             log,
@@ -512,28 +498,26 @@ impl Cluster {
             heartbeat: timings.heartbeat,
             election_min: timings.election_min,
             election_max: timings.election_max,
-            limits: self.config.limits,
+            limits: self.node.options.limits,
         };
         let mut seed = [0; 32];
-        self.rng.fill_bytes(&mut seed);
-        Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), self.now)
+        self.node.rng.fill_bytes(&mut seed);
+        Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), self.node.now)
     }
 
     /// [Freezes](Raft::set_frozen) or thaws the configuration log.
     pub fn set_frozen(&mut self, is_frozen: bool) {
-        if let Some(raft) = &mut self.raft {
+        if let Some(raft) = &mut self.node.raft {
             raft.set_frozen(is_frozen);
-            self.schedule.mark_dirty();
+            self.node.schedule.mark_dirty();
         }
     }
 
     /// The only place where the state changes.
     pub(crate) fn transition(&mut self, host: &mut dyn Host, transition: Transition) {
-        let state = self.state.take(transition);
-        assert!(state != State::Member || self.raft.is_some(), "a member needs a log");
-        self.schedule.mark_dirty();
+        self.node.transition(transition);
         host.notify(self, Notice::StateChanged);
-        self.out.push_back(Output::Event(Event::State(state)));
+        self.node.emit(Event::State(self.state()));
     }
 
     /// Stops the node at once. [`Output::Stop`] follows at the end of the current input.
@@ -542,8 +526,8 @@ impl Cluster {
             return;
         }
         if let StopReason::CommittedEntryLost { log, index } = reason {
-            for link in self.links.matching(|link| link.usable()) {
-                self.send_packet(link, &Packet::Conflict { log, index });
+            for link in self.node.links.matching(|link| link.usable()) {
+                self.node.send_packet(link, &Packet::Conflict { log, index });
             }
         }
         self.transition(host, Transition::Stop);

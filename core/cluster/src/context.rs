@@ -13,14 +13,112 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
 use crate::api::{ClusterOptions, CommandReply, Counters, Event, Output};
-use crate::configuration::{Configuration, Impairment, ServerStatus, ShardRef};
+use crate::configuration::{ConfigCommand, Configuration, Impairment, ServerStatus, ShardRef};
 use crate::identity::LocalIdentity;
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
-use crate::lifecycle::state::State;
+use crate::lifecycle::state::{State, Transition};
 use crate::peers::links::Links;
 use crate::raft::Raft;
+use crate::schedule::Schedule;
 use crate::time::Time;
 use crate::wire::{self, Committed, Hello, Packet};
+
+/// The part of a cluster's state that all of its components use. It is one struct, so that it can be
+/// borrowed whole beside any component.
+#[derive(Debug)]
+pub(crate) struct LocalNode {
+    /// The time of the current input.
+    pub now: Time,
+    pub options: ClusterOptions,
+    pub identity: LocalIdentity,
+    /// Private, so that it changes only as [`State::after`] allows.
+    state: State,
+    pub links: Links,
+    /// The local replica of the configuration log, once the node has a cluster.
+    pub raft: Option<Raft>,
+    pub cluster_config: Option<Arc<Configuration>>,
+    /// The configuration that peers relayed after this node's removal: see [`View::latest_config`].
+    pub relayed_config: Option<Arc<Configuration>>,
+    pub out: VecDeque<Output>,
+    pub rng: ChaCha8Rng,
+    pub counters: Counters,
+    pub schedule: Schedule,
+}
+
+impl LocalNode {
+    pub(crate) fn new(
+        options: ClusterOptions,
+        identity: LocalIdentity,
+        rng: ChaCha8Rng,
+        now: Time,
+    ) -> Self {
+        Self {
+            now,
+            options,
+            state: if identity.cluster.is_some() { State::Returning } else { State::Discovering },
+            identity,
+            links: Links::default(),
+            raft: None,
+            cluster_config: None,
+            relayed_config: None,
+            out: VecDeque::new(),
+            rng,
+            counters: Counters::default(),
+            schedule: Schedule::new(now),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn view(&self) -> View<'_> {
+        let Self { now, ref options, ref identity, state, ref links, .. } = *self;
+        let (raft, cluster_config) = (self.raft.as_ref(), self.cluster_config.as_ref());
+        let relayed_config = self.relayed_config.as_ref();
+        View { now, options, identity, state, links, raft, cluster_config, relayed_config }
+    }
+
+    #[inline]
+    pub(crate) fn context(&mut self) -> Context<'_> {
+        // `Self::view` would borrow the mutable fields too.
+        let Self { now, ref options, ref identity, state, ref links, .. } = *self;
+        let (raft, cluster_config) = (self.raft.as_ref(), self.cluster_config.as_ref());
+        let relayed_config = self.relayed_config.as_ref();
+        let view =
+            View { now, options, identity, state, links, raft, cluster_config, relayed_config };
+        Context { view, out: &mut self.out, rng: &mut self.rng, counters: &mut self.counters }
+    }
+
+    pub(crate) fn state(&self) -> State {
+        self.state
+    }
+
+    /// Changes the state.
+    ///
+    /// # Panics
+    /// If `transition` cannot occur in the current state.
+    pub(crate) fn transition(&mut self, transition: Transition) {
+        let Some(next) = self.state.after(transition) else {
+            panic!("{transition:?} cannot occur in the state {:?}", self.state);
+        };
+        assert!(next != State::Member || self.raft.is_some(), "a member needs a log");
+        self.state = next;
+        self.schedule.mark_dirty();
+    }
+
+    pub(crate) fn emit(&mut self, event: Event) {
+        self.out.push_back(Output::Event(event));
+    }
+
+    pub(crate) fn send_packet(&mut self, link: LinkId, packet: &Packet) {
+        self.context().send_packet(link, packet);
+    }
+
+    /// Appends a command to the configuration log if this node leads it.
+    pub(crate) fn propose(&mut self, command: &ConfigCommand) -> Option<(Index, Term)> {
+        let entry = self.raft.as_mut()?.propose(quorate_codec::encode(command).into()).ok()?;
+        self.schedule.mark_dirty();
+        Some(entry)
+    }
+}
 
 /// Read-only access to the time, the settings, the links and the cluster configuration.
 #[derive(Clone, Copy)]
@@ -28,7 +126,7 @@ pub struct View<'a> {
     /// The time of the current input.
     pub now: Time,
     /// The options, with the current addresses and seeds.
-    pub config: &'a ClusterOptions,
+    pub options: &'a ClusterOptions,
     /// This node's id, incarnation and cluster.
     pub identity: &'a LocalIdentity,
     /// The lifecycle state.
@@ -92,7 +190,7 @@ impl<'a> View<'a> {
 
     /// Whether `node` is this node, or is connected, was heard from recently and is in no other cluster.
     pub fn is_reachable(&self, node: NodeId) -> bool {
-        let is_recent = |at| self.now.since(at) < self.config.timings.election_max * 2;
+        let is_recent = |at| self.now.since(at) < self.options.timings.election_max * 2;
         node == self.id()
             || self.links.primary_link(node).is_some_and(|link| {
                 let cluster = link.cluster().filter(|_| self.raft.is_some());
@@ -148,7 +246,7 @@ impl<'a> View<'a> {
     pub fn known_coordinator(&self) -> Option<(NodeId, SocketAddr)> {
         let node = self.raft?.leader()?;
         if node == self.id() {
-            return Some((node, self.config.addresses.node));
+            return Some((node, self.options.addresses.node));
         }
         let advertised = self.links.address(node);
         let listed = self.cluster_config.and_then(|c| c.servers.get(&node));
@@ -168,7 +266,7 @@ impl<'a> View<'a> {
     pub fn name(&self) -> String {
         let previous = || self.identity.name.clone();
         let generated = || format!("node-{}", self.identity.node.short());
-        self.config.name.clone().or_else(previous).unwrap_or_else(generated)
+        self.options.name.clone().or_else(previous).unwrap_or_else(generated)
     }
 
     /// Whether this node is a member and knows a coordinator.
@@ -186,7 +284,7 @@ impl<'a> View<'a> {
             Some(Committed { cluster, term: raft.term_at(index)?, index })
         });
         Hello {
-            zone: self.config.join.zone.clone(),
+            zone: self.options.join.zone.clone(),
             name: self.name(),
             incarnation: self.identity.incarnation(),
             recent: self.identity.incarnations[count.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
@@ -195,7 +293,7 @@ impl<'a> View<'a> {
             last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
             term: raft.map(|r| r.term()).unwrap_or_default(),
             committed,
-            addresses: self.config.addresses,
+            addresses: self.options.addresses,
             your_impairment: Default::default(),
         }
     }
@@ -240,34 +338,3 @@ impl Context<'_> {
         Duration::from_nanos(self.rng.next_u64() % nanos)
     }
 }
-
-/// Borrows a [`View`] from a cluster. Unlike a method, a macro borrows only the fields that it names,
-/// so a component of the same cluster can be borrowed mutably in the same call.
-macro_rules! view {
-    ($node:expr) => {
-        &$crate::context::View {
-            now: $node.now,
-            config: &$node.config,
-            identity: &$node.identity,
-            state: $node.state.into(),
-            links: &$node.links,
-            raft: $node.raft.as_ref(),
-            cluster_config: $node.cluster_config.as_ref(),
-            relayed_config: $node.relayed_config.as_ref(),
-        }
-    };
-}
-
-/// Borrows a [`Context`] from a cluster, like [`view!`].
-macro_rules! context {
-    ($node:expr) => {
-        &mut $crate::context::Context {
-            view: *$crate::context::view!($node),
-            out: &mut $node.out,
-            rng: &mut $node.rng,
-            counters: &mut $node.counters,
-        }
-    };
-}
-
-pub(super) use {context, view};

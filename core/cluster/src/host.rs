@@ -11,7 +11,8 @@ use rand_chacha::ChaCha8Rng;
 use crate::api::Counters;
 use crate::cluster::Cluster;
 use crate::configuration::{ConfigCommand, Configuration};
-use crate::context::{View, view};
+use crate::context::Context;
+use crate::context::View;
 use crate::ids::{LinkId, LogId, NodeId};
 use crate::peers::links::Link;
 use crate::persist::{LogBatch, PersistQueue};
@@ -108,13 +109,8 @@ impl Cluster {
     /// Borrows the parts that the host may use.
     #[inline]
     pub fn share(&mut self) -> Shared<'_> {
-        let view = *view!(self);
-        Shared {
-            view,
-            rng: &mut self.rng,
-            counters: &mut self.counters,
-            persist: &mut self.persist,
-        }
+        let Context { view, rng, counters, .. } = self.node.context();
+        Shared { view, rng, counters, persist: &mut self.persist }
     }
 
     /// The node's storage queue.
@@ -128,13 +124,13 @@ impl Cluster {
     #[inline]
     #[must_use]
     pub fn is_due(&self, at: Time) -> bool {
-        self.schedule.is_due(at)
+        self.node.schedule.is_due(at)
     }
 
     /// Runs all tasks of the lifecycle with the current input, without waiting for their timers.
     pub fn wake(&mut self) {
         self.coordinator.schedule_now();
-        self.schedule.mark_dirty();
+        self.node.schedule.mark_dirty();
     }
 
     /// Asks the coordinator for a change, unless too many requests are pending. There is no reply:
@@ -145,7 +141,7 @@ impl Cluster {
 
     /// Tells removed servers which logs no longer need them.
     pub fn notify_removed_peers(&mut self, replicas: &dyn Replicas) {
-        for link in self.links.matching(|link| !view!(self).is_server(link.peer)) {
+        for link in self.node.links.matching(|link| !self.node.view().is_server(link.peer)) {
             self.send_info(replicas, link);
         }
     }

@@ -7,7 +7,6 @@ use crate::advice;
 use crate::api::{Counters, NoQuorum, Output, RecoveryAdvice};
 use crate::cluster::Cluster;
 use crate::configuration::{Ailment, Impairment, Rejection, ShardRef};
-use crate::context::view;
 use crate::control::coordinator::{is_membership_settled, planned_shard_change};
 use crate::health::Fitness;
 use crate::history::LogConflict;
@@ -27,28 +26,28 @@ impl Cluster {
     /// Emits an event when the quorum is lost or restored, the missing voters change, or the
     /// configuration falls behind or catches up.
     pub(super) fn watch_quorum(&mut self) {
-        self.reported.track_leader(view!(self));
-        self.out.extend(self.reported.update_currency(view!(self)).map(Output::Event));
+        self.reported.track_leader(&self.node.view());
+        self.node.out.extend(self.reported.update_currency(&self.node.view()).map(Output::Event));
         let lost = self.no_quorum();
-        self.out.extend(self.reported.update_quorum(lost).map(Output::Event));
+        self.node.out.extend(self.reported.update_quorum(lost).map(Output::Event));
     }
 
     pub(super) fn send_info(&mut self, replicas: &dyn Replicas, id: LinkId) {
-        let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
-        self.reported.update_checksum(self.cluster_config.as_deref());
+        let Some(link) = self.node.links.all.get(&id).filter(|l| l.usable()) else { return };
+        self.reported.update_checksum(self.node.cluster_config.as_deref());
         let info = self.info_for(replicas, id, link.peer, link.info.as_ref());
         self.relay_config(id);
-        let Some(link) = self.links.all.get_mut(&id) else { return };
+        let Some(link) = self.node.links.all.get_mut(&id) else { return };
         if link.info_sent.as_ref() != Some(&info) {
             link.info_sent = Some(info.clone());
-            self.send_packet(id, &Packet::PeerInfo(info));
+            self.node.send_packet(id, &Packet::PeerInfo(info));
         }
         self.send_local_peers(id);
     }
 
     /// Sends a `PeerInfo` to every peer for which it has changed.
     pub(super) fn send_infos(&mut self, replicas: &dyn Replicas) {
-        for link in self.links.matching(|_| true) {
+        for link in self.node.links.matching(|_| true) {
             self.send_info(replicas, link);
         }
     }
@@ -61,8 +60,8 @@ impl Cluster {
         peer: NodeId,
         peer_info: Option<&PeerInfo>,
     ) -> BTreeSet<LogId> {
-        let cx = view!(self);
-        let local = self.identity.known_cluster();
+        let cx = &self.node.view();
+        let local = self.node.identity.known_cluster();
         let same_cluster = local.is_some() && peer_info.is_some_and(|info| info.cluster == local);
         if !same_cluster || cx.cluster_config.is_none() || cx.is_server(peer) {
             return BTreeSet::new();
@@ -84,17 +83,17 @@ impl Cluster {
         peer: NodeId,
         peer_info: Option<&PeerInfo>,
     ) -> PeerInfo {
-        let cx = view!(self);
+        let cx = &self.node.view();
         let config = cx.cluster_config;
         let other = peer_info.and_then(|info| info.cluster);
         let absorption = other.and_then(|c| config.and_then(|d| d.absorbed.get(&c)));
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         PeerInfo {
-            cluster: self.identity.known_cluster(),
+            cluster: self.node.identity.known_cluster(),
             seeking: cx.is_seeking(),
             version: config.map(|c| c.version).unwrap_or_default(),
             checksum: self.reported.checksum(),
-            cluster_version: self.identity.cluster_version,
+            cluster_version: self.node.identity.cluster_version,
             servers: config.map_or(0, |c| count(c.servers.len())),
             databases: config.map_or(0, |c| count(c.database_count_with_reserved())),
             coordinator: cx.known_coordinator(),
@@ -123,7 +122,7 @@ impl Cluster {
 
     /// The peers whose configuration differs from this node's, although it has the same version.
     pub fn diverged_peers(&self) -> impl Iterator<Item = NodeId> {
-        self.links.all.values().filter_map(|link| {
+        self.node.links.all.values().filter_map(|link| {
             let (own, other) = link.info_sent.as_ref().zip(link.info.as_ref())?;
             let is_comparable = own.cluster? == other.cluster? && own.version == other.version;
             (is_comparable && own.checksum != other.checksum).then_some(link.peer)
@@ -139,19 +138,19 @@ impl Cluster {
     /// Whether `node` is reachable, and is neither shutting down nor damaged.
     #[must_use]
     pub fn is_responsive(&self, node: NodeId) -> bool {
-        self.detector.is_responsive(view!(self), node)
+        self.detector.is_responsive(&self.node.view(), node)
     }
 
     /// The committed verdict that `node` is unhealthy, if any.
     #[must_use]
     pub fn impairment(&self, node: NodeId) -> Option<Impairment> {
-        self.health.impairment(view!(self), node)
+        self.health.impairment(&self.node.view(), node)
     }
 
     /// Whether this node is impaired and still slow, or gets no answer from any of its peers.
     #[must_use]
     pub fn should_be_avoided(&self) -> bool {
-        self.health.should_be_avoided(view!(self))
+        self.health.should_be_avoided(&self.node.view())
     }
 
     /// The longest current wait for a write to the log or for a read from any file.
@@ -169,19 +168,19 @@ impl Cluster {
 
     /// Records for the health rule that `successor` has taken a shard over from a silent `owner`.
     pub fn note_silent_owner(&mut self, owner: NodeId, successor: NodeId) {
-        self.health.on_replaced(view!(self), owner, successor);
+        self.health.on_replaced(&self.node.view(), owner, successor);
     }
 
     /// Whether a peer has applied a later configuration than this node.
     #[must_use]
     pub fn is_config_outdated(&self) -> bool {
-        self.health.later_verdict(view!(self)).is_some()
+        self.health.later_verdict(&self.node.view()).is_some()
     }
 
     /// How suitable `node` is as a leader, as far as its health is concerned.
     #[must_use]
     pub fn fitness(&self, node: NodeId) -> Fitness {
-        self.health.fitness(view!(self), node)
+        self.health.fitness(&self.node.view(), node)
     }
 
     /// The factors for the timeouts of each peer. They change with the keepalives.
@@ -193,14 +192,14 @@ impl Cluster {
     /// Whether `node` is shutting down.
     #[must_use]
     pub fn is_leaving(&self, node: NodeId) -> bool {
-        self.requests.peer_is_leaving(view!(self), node)
+        self.requests.peer_is_leaving(&self.node.view(), node)
     }
 
     /// The servers that are recorded as online but cannot be reached. Empty while there is a
     /// coordinator, which records failed servers as away.
     #[must_use]
     pub fn unreachable_servers(&self) -> Vec<NodeId> {
-        self.detector.unreachable_servers(view!(self))
+        self.detector.unreachable_servers(&self.node.view())
     }
 
     /// The addresses with which a handshake has failed shortly before `now`.
@@ -212,7 +211,7 @@ impl Cluster {
     /// The servers that have committed other entries than this node, and still count.
     #[must_use]
     pub fn log_conflicts(&self) -> Vec<&LogConflict> {
-        self.witness.conflicts(view!(self))
+        self.witness.conflicts(&self.node.view())
     }
 
     /// The clusters that will not merge with this one, each with the obstacle if one is known.
@@ -224,13 +223,13 @@ impl Cluster {
     /// Whether an operator's request to merge this cluster into another is in force on this node.
     #[must_use]
     pub fn is_merge_requested(&self) -> bool {
-        self.lifecycle.is_merge_requested(view!(self).now)
+        self.lifecycle.is_merge_requested(self.node.view().now)
     }
 
     /// Whether the configuration log's membership is committed and needs no further change.
     #[must_use]
     pub fn is_membership_settled(&self) -> bool {
-        is_membership_settled(view!(self), &self.requests)
+        is_membership_settled(&self.node.view(), &self.requests)
     }
 
     /// The next membership change for `raft`, the log of `shard`, which this node leads.
@@ -242,7 +241,7 @@ impl Cluster {
         raft: &Raft,
         keeps_former_voters: bool,
     ) -> Option<MembershipChange> {
-        planned_shard_change(view!(self), &self.requests, shard, raft, keeps_former_voters)
+        planned_shard_change(&self.node.view(), &self.requests, shard, raft, keeps_former_voters)
     }
 
     /// On the coordinator: the copies that it has given up because they made no progress.
@@ -260,10 +259,11 @@ impl Cluster {
     /// election could explain its absence.
     #[must_use]
     pub fn no_quorum(&self) -> Option<NoQuorum> {
-        let cx = view!(self);
+        let cx = &self.node.view();
         let raft = cx.raft?;
-        let limit = self.config.timings.election_max * 2;
-        if self.reported.quorum_lost_for(self.now) < limit || raft.membership().voters().is_empty()
+        let limit = self.node.options.timings.election_max * 2;
+        if self.reported.quorum_lost_for(self.node.now) < limit
+            || raft.membership().voters().is_empty()
         {
             return None;
         }
@@ -276,7 +276,8 @@ impl Cluster {
         let name =
             |node: NodeId| cx.cluster_config.map_or_else(|| node.short(), |c| c.name_of(node));
         let reachable = |node: NodeId| {
-            let heard = self.detector.last_heard(node).is_some_and(|at| self.now.since(at) < limit);
+            let heard =
+                self.detector.last_heard(node).is_some_and(|at| self.node.now.since(at) < limit);
             // The other side of a conflict is heard for a moment whenever it dials again.
             let heard = heard && conflicts.iter().all(|it| it.server != name(node));
             // A node with a corrupt log cannot vote, so it counts as missing.
@@ -308,7 +309,7 @@ impl Cluster {
     /// Why discovery keeps this node from bootstrapping a cluster, if it does.
     #[must_use]
     pub fn bootstrap_blocker(&self) -> Option<BootstrapBlocker> {
-        bootstrap_blocker(view!(self), &self.dialer)
+        bootstrap_blocker(&self.node.view(), &self.dialer)
     }
 
     /// The last rejection of a join request, until one is accepted.
@@ -320,30 +321,33 @@ impl Cluster {
     /// Advice if this node cannot join, because the cluster that it has found has no quorum.
     #[must_use]
     pub fn join_advice(&self) -> Option<RecoveryAdvice> {
-        advice::join_advice(view!(self), self.lifecycle.joining())
+        advice::join_advice(&self.node.view(), self.lifecycle.joining())
     }
 
     /// Whether a merge at start-up is planned, or may still be if a `--join` target responds.
     #[must_use]
     pub fn may_merge_at_startup(&self, has_join_target: bool) -> bool {
-        self.lifecycle.may_merge_at_startup(self.now, has_join_target)
+        self.lifecycle.may_merge_at_startup(self.node.now, has_join_target)
     }
 
     /// Whether an operator has removed this node while it was running.
     #[must_use]
     pub fn was_expelled(&self) -> bool {
-        self.lifecycle.joining().was_expelled(view!(self))
+        self.lifecycle.joining().was_expelled(&self.node.view())
     }
 
     /// After an operator has removed this node: the logs that still need its vote.
     #[must_use]
     pub fn needed_by(&self, replicas: &dyn Replicas) -> Vec<LogId> {
-        self.lifecycle.joining().needed_by(view!(self), replicas)
+        self.lifecycle.joining().needed_by(&self.node.view(), replicas)
     }
 
     /// The event counters.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        Counters { campaigns: self.raft.as_ref().map_or(0, Raft::campaigns), ..self.counters }
+        Counters {
+            campaigns: self.node.raft.as_ref().map_or(0, Raft::campaigns),
+            ..self.node.counters
+        }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use quorate_cluster::{Cluster, membership_is_committed};
 
+use super::NodeConfig;
 use crate::configuration::{CopyStatus, ShardRef};
 use crate::ids::{CommandId, ConfigVersion, Index, NodeId};
 use crate::node::context::{View, push_packet};
@@ -102,26 +103,22 @@ impl Barriers {
 
 /// The state against which a server evaluates the condition of a barrier.
 pub(in crate::node) struct BarrierCheck<'a> {
-    pub cx: &'a View<'a>,
-    pub shards: &'a ShardRegistry,
-    pub copies: &'a Copies,
-    pub cluster: &'a Cluster,
+    cx: View<'a>,
+    shards: &'a ShardRegistry,
+    copies: &'a Copies,
+    cluster: &'a Cluster,
 }
 
-/// Borrows a [`BarrierCheck`] from a node.
-macro_rules! barrier_check {
-    ($node:expr, $cluster:expr) => {
-        &$crate::node::barrier::BarrierCheck {
-            cx: $crate::node::context::view!($node, $cluster),
-            shards: &$node.shards,
-            copies: &$node.copies,
-            cluster: $cluster,
-        }
-    };
-}
-pub(crate) use barrier_check;
+impl<'a> BarrierCheck<'a> {
+    pub(super) fn new(
+        cluster: &'a Cluster,
+        node_config: &'a NodeConfig,
+        shards: &'a ShardRegistry,
+        copies: &'a Copies,
+    ) -> Self {
+        Self { cx: View { cluster: cluster.view(), node_config }, shards, copies, cluster }
+    }
 
-impl BarrierCheck<'_> {
     /// Returns whether the barrier still has to wait for `node`.
     fn poll_server(
         &self,
@@ -186,7 +183,7 @@ impl BarrierCheck<'_> {
         for (node, status) in copies.iter().filter(|(node, _)| self.cluster.is_responsive(**node)) {
             let deployed = shard.database.settings.auto_deploy
                 || local.is_some_and(|local| local.log().membership().contains(*node));
-            let report = self.copies.report_of(cx, self.shards, log, *node);
+            let report = self.copies.report_of(&cx, self.shards, log, *node);
             match (status, report.map(|report| report.state)) {
                 // A full transfer may take hours, during which the other copies serve.
                 (CopyStatus::Online, _) | (_, Some(CopyState::Receiving(_))) => served = true,
@@ -209,6 +206,6 @@ impl BarrierCheck<'_> {
             && !shard.awaits_start()
             && local_ready
             && self.roles_are_settled(shard)
-            && stuck_shard(self.cx, self.shards, self.copies, log).is_none()
+            && stuck_shard(&self.cx, self.shards, self.copies, log).is_none()
     }
 }

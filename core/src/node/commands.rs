@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_cluster::{Cluster, Command as ClusterCommand};
 
-use super::context::{context, view};
 use super::host::ShardHost;
 use super::shards::owner_commands::{Assignment, Completion};
 use super::shards::sql_router::shard_named;
@@ -20,7 +19,7 @@ use crate::{ClusterError, ClusterInput};
 impl ShardHost {
     pub(super) fn on_command(&mut self, cluster: &mut Cluster, id: CommandId, command: Command) {
         if let Err(error) = self.start_command(cluster, id, command) {
-            context!(self, cluster).reply(id, CommandReply::Failed(error));
+            self.common.context(cluster).reply(id, CommandReply::Failed(error));
         }
     }
 
@@ -44,9 +43,12 @@ impl ShardHost {
             Command::Change(command) => pass(ClusterCommand::Change(command.into())),
             Command::RemoveServer { server } => pass(change(server, OperatorChange::Remove)),
             Command::Leave { server } => pass(change(server, OperatorChange::Leave)),
-            Command::AskDonor { donor, log, message } => {
-                self.copies.downloads.ask(context!(self, cluster), id, (donor, log), message)
-            }
+            Command::AskDonor { donor, log, message } => self.copies.downloads.ask(
+                &mut self.common.context(cluster),
+                id,
+                (donor, log),
+                message,
+            ),
             Command::SetRole { server, role } => pass(change(server, OperatorChange::Role(role))),
             Command::SetRegistration { server, registration } => {
                 pass(change(server, OperatorChange::Registration(registration)))
@@ -54,20 +56,20 @@ impl ShardHost {
             // Allowed in every state: it is read-only, and most useful when the cluster is
             // unhealthy.
             Command::CollectStats { timeout, detail } => {
-                self.stats.collect(context!(self, cluster), id, timeout, detail)
+                self.stats.collect(&mut self.common.context(cluster), id, timeout, detail)
             }
             Command::Recover(request) => self.start_recovery(cluster, id, request)?,
             Command::Cancel { server, id: activity } => {
                 if server == self.id {
-                    self.sql.cancel_activity(context!(self, cluster), activity);
+                    self.sql.cancel_activity(&mut self.common.context(cluster), activity);
                 } else if let Some(link) = cluster.view().links.usable(server) {
-                    context!(self, cluster).send_packet(link, &Packet::Cancel(activity));
+                    self.common.context(cluster).send_packet(link, &Packet::Cancel(activity));
                 }
-                let version = view!(self, cluster).config_version();
-                context!(self, cluster).reply(id, CommandReply::Done { version });
+                let version = self.common.view(cluster).config_version();
+                self.common.context(cluster).reply(id, CommandReply::Done { version });
             }
             Command::Barrier { version, scope, timeout } => {
-                self.barriers.start(view!(self, cluster), id, version, scope, timeout)
+                self.barriers.start(&self.common.view(cluster), id, version, scope, timeout)
             }
             // Like SQL requests, these do not need the configuration log.
             Command::Compare { database, shard, timeout } => {
@@ -87,7 +89,7 @@ impl ShardHost {
                 cluster.check_available()?;
                 let mut commands = Vec::new();
                 let shards = self.copies.sync(
-                    context!(self, cluster),
+                    &mut self.common.context(cluster),
                     &mut commands,
                     &database,
                     shard.as_deref(),
@@ -97,7 +99,7 @@ impl ShardHost {
                 for command in commands {
                     cluster.request_change(command);
                 }
-                context!(self, cluster).reply(id, CommandReply::Syncing { shards });
+                self.common.context(cluster).reply(id, CommandReply::Syncing { shards });
             }
             Command::BackupSnapshot { database, shard, timeout } => {
                 cluster.check_available()?;
@@ -123,18 +125,19 @@ impl ShardHost {
         timeout: Duration,
     ) -> Result<(), CommandError> {
         let is_snapshot = task == OwnerTask::BackupSnapshot;
-        let target = match shard_named(view!(self, cluster), &database, shard.as_deref(), false) {
-            Ok(target) => shard_id(target),
-            Err(RequestError::UnknownDatabase { .. }) if is_snapshot => {
-                return Err(Rejection::UnknownDatabase { name: database }.into());
-            }
-            Err(RequestError::UnknownShard { .. }) if is_snapshot => {
-                let shard = shard.unwrap_or_else(|| MAIN.to_owned());
-                return Err(Rejection::UnknownShard { database, shard }.into());
-            }
-            Err(error) => return Err(error.into()),
-        };
-        if self.owner_commands.len() >= self.node_config.cluster_limits.commands_max {
+        let target =
+            match shard_named(&self.common.view(cluster), &database, shard.as_deref(), false) {
+                Ok(target) => shard_id(target),
+                Err(RequestError::UnknownDatabase { .. }) if is_snapshot => {
+                    return Err(Rejection::UnknownDatabase { name: database }.into());
+                }
+                Err(RequestError::UnknownShard { .. }) if is_snapshot => {
+                    let shard = shard.unwrap_or_else(|| MAIN.to_owned());
+                    return Err(Rejection::UnknownShard { database, shard }.into());
+                }
+                Err(error) => return Err(error.into()),
+            };
+        if self.owner_commands.len() >= self.common.node_config.cluster_limits.commands_max {
             return Err(CommandError::Cluster(ClusterError::Busy));
         }
         self.owner_commands.start(self.now, id, (target, task), timeout);
@@ -143,15 +146,17 @@ impl ShardHost {
 
     /// Sends the commands that are due, and advances the tasks of this node.
     pub(crate) fn run_owner_tasks(&mut self, cluster: &mut Cluster) {
-        let has_backups = self.node_config.backup.is_some() || self.backups.has_reports();
-        for assignment in self.owner_commands.drive(context!(self, cluster), has_backups) {
+        let has_backups = self.common.node_config.backup.is_some() || self.backups.has_reports();
+        for assignment in self.owner_commands.drive(&mut self.common.context(cluster), has_backups)
+        {
             self.start_owner_task(cluster, self.id, assignment);
         }
-        for log in self.restores.run_restores(context!(self, cluster)) {
-            let done = self.restores.drive_restore(context!(self, cluster), &self.copies, log);
+        for log in self.restores.run_restores(&mut self.common.context(cluster)) {
+            let done =
+                self.restores.drive_restore(&mut self.common.context(cluster), &self.copies, log);
             self.complete_owner_tasks(cluster, done);
         }
-        let compared = self.verifications.drive(context!(self, cluster));
+        let compared = self.verifications.drive(&mut self.common.context(cluster));
         let stored = self.backups.finished_snapshots();
         self.complete_owner_tasks(cluster, compared.into_iter().chain(stored));
     }
@@ -164,7 +169,7 @@ impl ShardHost {
         assignment: Assignment,
     ) {
         let Assignment { requester, log, task, deadline } = assignment;
-        let cx = context!(self, cluster);
+        let cx = &mut self.common.context(cluster);
         let is_allowed = requester.link.is_none() || cx.is_server(sender);
         let leads = cx.shards.shard(log).is_some_and(|shard| shard.log().is_leader());
         let started = match task {
@@ -196,7 +201,8 @@ impl ShardHost {
             match requester.link {
                 None => self.on_owner_outcome(cluster, (requester, outcome)),
                 Some(link) if cluster.view().links.all.contains_key(&link) => {
-                    context!(self, cluster)
+                    self.common
+                        .context(cluster)
                         .send_packet(link, &Packet::OwnerOutcome { id: requester.id, outcome });
                 }
                 Some(_) => {}
@@ -210,6 +216,6 @@ impl ShardHost {
         cluster: &mut Cluster,
         (requester, outcome): Completion,
     ) {
-        self.owner_commands.on_outcome(context!(self, cluster), requester, outcome);
+        self.owner_commands.on_outcome(&mut self.common.context(cluster), requester, outcome);
     }
 }

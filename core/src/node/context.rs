@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::ops::Deref;
 
-use quorate_cluster::{Counters, PersistQueue, Shared};
+use quorate_cluster::{Cluster, Counters, PersistQueue, Shared};
 use rand_chacha::ChaCha8Rng;
 
 use super::shards::registry::ShardRegistry;
@@ -15,6 +15,27 @@ use crate::ids::{CommandId, LinkId, LogId, NodeId};
 use crate::shard::CopyIdentity;
 use crate::transfer::CopyMessage;
 use crate::wire::{self, Packet};
+
+/// The part of the host's state that all of its components use. It is one struct, so that it can be
+/// borrowed whole beside any component.
+#[derive(Debug)]
+pub(super) struct Common {
+    pub node_config: NodeConfig,
+    pub out: VecDeque<Output>,
+    pub shards: ShardRegistry,
+}
+
+impl Common {
+    #[inline]
+    pub(super) fn view<'a>(&'a self, cluster: &'a Cluster) -> View<'a> {
+        View { cluster: cluster.view(), node_config: &self.node_config }
+    }
+
+    #[inline]
+    pub(super) fn context<'a>(&'a mut self, cluster: &'a mut Cluster) -> Context<'a> {
+        Context::new(cluster.share(), &self.node_config, &mut self.out, &mut self.shards)
+    }
+}
 
 /// Read-only access to the node's settings. Dereferences to the view of its cluster.
 #[derive(Clone, Copy)]
@@ -70,6 +91,10 @@ impl<'a> Context<'a> {
         push_packet(self.out, link, packet);
     }
 
+    pub(super) fn send_shard_reports(&mut self) {
+        self.shards.reports.send(&self.view, self.out);
+    }
+
     pub(super) fn reply(&mut self, id: CommandId, reply: CommandReply) {
         self.out.push_back(Output::Reply { id, reply });
     }
@@ -91,25 +116,3 @@ pub(super) fn push_packet(out: &mut VecDeque<Output>, link: LinkId, packet: &Pac
     let bytes = wire::encode_packet(packet).into();
     out.push_back(Output::Packet { link, bytes });
 }
-
-/// Borrows a [`View`] from a host and its cluster. Unlike a method, a macro borrows only the fields
-/// that it names, so a component of the same host can be borrowed mutably in the same call.
-macro_rules! view {
-    ($host:expr, $cluster:expr) => {
-        &$crate::node::context::View { cluster: $cluster.view(), node_config: &$host.node_config }
-    };
-}
-
-/// Borrows a [`Context`], like [`view!`].
-macro_rules! context {
-    ($host:expr, $cluster:expr) => {
-        &mut $crate::node::context::Context::new(
-            $cluster.share(),
-            &$host.node_config,
-            &mut $host.out,
-            &mut $host.shards,
-        )
-    };
-}
-
-pub(super) use {context, view};

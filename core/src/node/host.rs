@@ -10,8 +10,9 @@ use quorate_cluster::{
     ArrivalProgress, Cluster, Host, LogBatch, Notice, Replica, Replicas, Stall, StopReason,
 };
 
-use super::barrier::{Barriers, barrier_check};
-use super::context::{context, view};
+use super::barrier::BarrierCheck;
+use super::barrier::Barriers;
+use super::context::Common;
 use super::recovery::freezes::Freezes;
 use super::recovery::invite_survivor;
 use super::recovery::surveys::Surveys;
@@ -24,7 +25,7 @@ use super::shards::owner_commands::OwnerCommands;
 use super::shards::pending::PendingLogs;
 use super::shards::registry::ShardRegistry;
 use super::shards::release::Releases;
-use super::shards::sql_router::{SqlRouter, sql_context};
+use super::shards::sql_router::SqlRouter;
 use super::shards::sqlite_versions::SqliteVersions;
 use super::space::SpaceManager;
 use super::status::monitor::Monitor;
@@ -45,14 +46,12 @@ use crate::wire::fragments::Reassembly;
 #[derive(Debug)]
 pub(super) struct ShardHost {
     pub(super) id: NodeId,
-    pub(super) node_config: NodeConfig,
+    pub(super) common: Common,
     pub(super) now: Time,
-    pub(super) out: VecDeque<Output>,
     /// The stop reason, held back so that [`Output::Stop`] is the last output of the current input.
     stopping: Option<StopReason>,
     pub(super) fragments: BTreeMap<LinkId, Reassembly>,
 
-    pub(super) shards: ShardRegistry,
     pub(super) pending: PendingLogs,
     pub(super) imports: Imports,
     pub(super) freezes: Freezes,
@@ -80,12 +79,10 @@ impl ShardHost {
         Self {
             id,
             local_reads: LocalReads::new(&node_config.local_reads),
-            node_config,
+            common: Common { node_config, out: VecDeque::new(), shards },
             now,
-            out: VecDeque::new(),
             stopping: None,
             fragments: BTreeMap::new(),
-            shards,
             pending: PendingLogs::default(),
             imports: Imports::default(),
             freezes: Freezes::default(),
@@ -108,10 +105,10 @@ impl ShardHost {
     }
 
     pub(super) fn begin_input(&mut self, now: Time) {
-        debug_assert!(self.out.is_empty(), "drain all outputs before the next input");
+        debug_assert!(self.common.out.is_empty(), "drain all outputs before the next input");
         self.now = self.now.max(now);
-        let wall = self.backups.begin_input(self.now, self.node_config.backup.as_ref());
-        self.shards.begin_input(self.now, wall);
+        let wall = self.backups.begin_input(self.now, self.common.node_config.backup.as_ref());
+        self.common.shards.begin_input(self.now, wall);
     }
 
     /// Emits the last outputs of an input, which the cluster has finished.
@@ -120,22 +117,22 @@ impl ShardHost {
         let is_serving = !cluster.is_stopped() && cluster.view().accepts_requests();
         let serving = cluster.configuration().filter(|_| is_serving);
         self.update_local_permits(cluster);
-        self.permits.publish(serving, &mut self.out);
+        self.permits.publish(serving, &mut self.common.out);
         if let Some(reason) = self.stopping.take() {
             if matches!(reason, StopReason::Left | StopReason::LeftUnacknowledged) {
-                self.backups.finish_all(context!(self, cluster));
+                self.backups.finish_all(&mut self.common.context(cluster));
             }
-            self.out.push_back(Output::Stop(reason));
+            self.common.out.push_back(Output::Stop(reason));
         }
     }
 
     fn update_local_permits(&mut self, cluster: &Cluster) {
-        if self.node_config.local_reads.is_empty() {
+        if self.common.node_config.local_reads.is_empty() {
             return;
         }
         // A recovery commits entries without a quorum.
         let is_excluded = |log| cluster.is_stopped() || self.freezes.closed().contains(&log);
-        let copies = (view!(self, cluster), &self.shards);
+        let copies = (&self.common.view(cluster), &self.common.shards);
         self.local_reads.update(copies, is_excluded, &mut self.sql, &mut self.permits);
     }
 
@@ -150,7 +147,7 @@ impl ShardHost {
 
     fn forward(&mut self, output: quorate_cluster::Output) {
         use quorate_cluster::Output::*;
-        self.out.push_back(match output {
+        self.common.out.push_back(match output {
             Persist { id, ops } => Output::Persist { id, ops },
             ProbeStorage => Output::ProbeStorage,
             Datagram(bytes) => Output::Datagram { bytes },
@@ -175,11 +172,11 @@ impl ShardHost {
 
 impl Replicas for ShardHost {
     fn logs(&self) -> Vec<LogId> {
-        self.shards.logs().collect()
+        self.common.shards.logs().collect()
     }
 
     fn replica(&self, log: LogId) -> Option<Replica<'_>> {
-        let shard = self.shards.shard(log)?;
+        let shard = self.common.shards.shard(log)?;
         Some(Replica {
             log: shard.log(),
             generation: shard.generation(),
@@ -204,21 +201,21 @@ impl Replicas for ShardHost {
     }
 
     fn is_disk_full(&self) -> bool {
-        self.shards.space_level(self.id) == SpaceLevel::Exhausted
+        self.common.shards.space_level(self.id) == SpaceLevel::Exhausted
     }
 
     fn room(&self, node: NodeId) -> Option<u64> {
-        self.shards.disks().get(&node).map_or(Some(u64::MAX), Disk::room_for_copies)
+        self.common.shards.disks().get(&node).map_or(Some(u64::MAX), Disk::room_for_copies)
     }
 
     fn copy_bytes(&self, log: LogId) -> u64 {
         let others = self.copies.reports.reports_for(log).map(|(_, report)| report.bytes);
-        others.chain(self.shards.shard(log).map(|it| it.copy().bytes())).max().unwrap_or(0)
+        others.chain(self.common.shards.shard(log).map(|it| it.copy().bytes())).max().unwrap_or(0)
     }
 
     fn has_copy(&self, log: LogId, node: NodeId) -> bool {
         let applied = match node == self.id {
-            true => self.shards.shard(log).map(|local| local.applied()),
+            true => self.common.shards.shard(log).map(|local| local.applied()),
             false => self.copies.reports.report(log, node).map(|report| report.applied),
         };
         applied.is_some_and(|index| index.0 > 0)
@@ -226,7 +223,7 @@ impl Replicas for ShardHost {
 
     fn arrival(&self, log: LogId, node: NodeId) -> Option<ArrivalProgress> {
         let report = match node == self.id {
-            true => self.copies.receiver.own_report(self.now, &self.shards, log),
+            true => self.copies.receiver.own_report(self.now, &self.common.shards, log),
             false => self.copies.reports.report(log, node).cloned(),
         };
         let CopyReport { applied, state, trust, .. } = report.unwrap_or_else(CopyReport::absent);
@@ -242,27 +239,27 @@ impl Replicas for ShardHost {
 
     fn stall(&self) -> Stall {
         // A node that starts opens its copies faster than its workers can.
-        let open = self.shards.awake_shards().filter(|(_, shard)| shard.is_open());
+        let open = self.common.shards.awake_shards().filter(|(_, shard)| shard.is_open());
         let stalls = open.map(|(_, shard)| shard.copy().stall(self.now));
         stalls.max_by_key(|stall| (stall.unexplained, stall.total)).unwrap_or_default()
     }
 
     fn hand_over(&mut self, log: LogId, successor: NodeId) {
-        if let Some(shard) = self.shards.touch(log) {
+        if let Some(shard) = self.common.shards.touch(log) {
             shard.transfer_ownership(self.now, successor);
         }
     }
 
     fn seal(&mut self, log: LogId) -> bool {
-        self.shards.touch(log).is_none_or(|shard| {
+        self.common.shards.touch(log).is_none_or(|shard| {
             shard.seal(self.now, true);
             shard.is_sealed()
         })
     }
 
     fn unseal(&mut self) {
-        for log in self.shards.matching(|shard| shard.is_seal_requested()) {
-            if let Some(shard) = self.shards.touch(log) {
+        for log in self.common.shards.matching(|shard| shard.is_seal_requested()) {
+            if let Some(shard) = self.common.shards.touch(log) {
                 shard.seal(self.now, false);
             }
         }
@@ -274,67 +271,74 @@ impl Host for ShardHost {
         self.collect_outputs(cluster);
         match notice {
             Notice::Recovered(logs) => self.pending.set_recovered(logs),
-            Notice::StateChanged => self.shards.wake_all(),
-            Notice::Paused => self.shards.on_paused(),
+            Notice::StateChanged => self.common.shards.wake_all(),
+            Notice::Paused => self.common.shards.on_paused(),
             Notice::Keepalive => {
-                self.shards.set_paces(cluster.paces());
+                self.common.shards.set_paces(cluster.paces());
                 // The voucher for a damaged peer needs a confirmed round of every log.
                 let mut infos = cluster.view().links.all.values().filter_map(|it| it.info.as_ref());
                 if infos.any(|info| info.damaged) {
-                    self.shards.advance_rounds();
+                    self.common.shards.advance_rounds();
                 }
                 if cluster.impairment(self.id).is_some() {
-                    self.sql.redirect_stuck_reads(sql_context!(self, cluster));
+                    self.sql
+                        .redirect_stuck_reads(&mut self.common.context(cluster).with(&self.copies));
                 }
                 let own = self.inspector(cluster).own_conditions(&[]);
                 let listed = self.inspector(cluster).listed_conditions(own.clone());
-                self.monitor.log(context!(self, cluster), &listed);
-                self.monitor.update(context!(self, cluster), own);
+                self.monitor.log(&mut self.common.context(cluster), &listed);
+                self.monitor.update(&mut self.common.context(cluster), own);
             }
             Notice::FitnessChanged => self.refresh_all_policies(cluster),
             Notice::ConfigChanged { before, was_relayed } => {
                 // The shards follow a relayed configuration if there is one, and not `before`.
                 self.reconcile_shards(cluster, before.filter(|_| !was_relayed));
                 if let Some(before) = before {
-                    self.sql.end_revoked(context!(self, cluster), before);
+                    self.sql.end_revoked(&mut self.common.context(cluster), before);
                 }
             }
             Notice::ConfigRelayed(config) => {
                 // The removed node may be an initial voter of a shard that it has not heard of yet.
                 self.open_placed_shards(cluster, config);
-                self.shards.schedule_leader_tasks(self.now);
+                self.common.shards.schedule_leader_tasks(self.now);
             }
             Notice::ServerLeaving => {
                 self.refresh_all_policies(cluster);
-                self.shards.wake_all();
+                self.common.shards.wake_all();
                 // Move the tie-breaker too: the server waits until its shards have a quorum without
                 // it.
-                self.shards.schedule_leader_tasks(self.now);
+                self.common.shards.schedule_leader_tasks(self.now);
             }
-            Notice::LinkAccepted(link) => self.sqlite_versions.send(context!(self, cluster), link),
+            Notice::LinkAccepted(link) => {
+                self.sqlite_versions.send(&mut self.common.context(cluster), link)
+            }
             Notice::LinkUsable(link, peer) => {
-                self.space.send_report(context!(self, cluster), link, 0);
-                self.shards.each_awake_shard(|shard, now| shard.link_open(now, peer));
+                self.space.send_report(&mut self.common.context(cluster), link, 0);
+                self.common.shards.each_awake_shard(|shard, now| shard.link_open(now, peer));
                 self.copies.receiver.on_peer_connected(self.now);
-                self.copies.reports.send_all(context!(self, cluster), peer);
+                self.copies.reports.send_all(&mut self.common.context(cluster), peer);
             }
             // Compare clocks and keys before this node can come to own a shard.
             Notice::PeerInfo(link) => {
-                self.backups.greet(context!(self, cluster), link);
-                self.shards.reports.send(view!(self, cluster), &mut self.out);
-                invite_survivor(context!(self, cluster), link);
+                self.backups.greet(&mut self.common.context(cluster), link);
+                self.common.context(cluster).send_shard_reports();
+                invite_survivor(&mut self.common.context(cluster), link);
             }
             Notice::LinkClosed(link, closed) => {
                 self.fragments.remove(&link);
-                self.verifications.link_down(context!(self, cluster), link);
-                self.sql.link_down(sql_context!(self, cluster), link, closed.suspect());
+                self.verifications.link_down(&mut self.common.context(cluster), link);
+                self.sql.link_down(
+                    &mut self.common.context(cluster).with(&self.copies),
+                    link,
+                    closed.suspect(),
+                );
                 self.stats.link_down(link);
                 self.on_disk_link_down(cluster, closed.peer);
             }
             Notice::PeerLost(peer) => {
-                self.shards.on_peer_lost(peer);
+                self.common.shards.on_peer_lost(peer);
                 self.pending.forget_peer(peer);
-                self.copies.receiver.link_lost(context!(self, cluster), peer);
+                self.copies.receiver.link_lost(&mut self.common.context(cluster), peer);
                 self.restores.link_lost(peer);
                 if !cluster.view().is_server(peer) {
                     // A removed server continues to report for as long as it votes.
@@ -342,12 +346,12 @@ impl Host for ShardHost {
                 }
             }
             Notice::PeerRestarted(peer) => {
-                self.shards.on_peer_restarted(peer);
+                self.common.shards.on_peer_restarted(peer);
                 self.pending.forget_peer(peer);
             }
             Notice::Persisted(tickets) => {
                 for (log, ticket) in tickets {
-                    if let Some(shard) = self.shards.touch(*log) {
+                    if let Some(shard) = self.common.shards.touch(*log) {
                         shard.persisted(self.now, *ticket);
                     }
                 }
@@ -357,15 +361,15 @@ impl Host for ShardHost {
     }
 
     fn receive(&mut self, cluster: &mut Cluster, log: LogId, from: NodeId, message: Message) {
-        if self.shards.shard(log).is_some() {
-            let Some(shard) = self.shards.recipient(log, from, &message) else { return };
+        if self.common.shards.shard(log).is_some() {
+            let Some(shard) = self.common.shards.recipient(log, from, &message) else { return };
             shard.set_unwritten_bytes(cluster.persist().unwritten_bytes());
             return shard.receive(self.now, from, message);
         }
         // This node may be about to initialize the log.
         let is_expected = cluster.configuration().is_some_and(|config| log > config.last_log)
             || self.pending.is_initializing(log);
-        let held_max = self.node_config.node_limits.early_messages_max;
+        let held_max = self.common.node_config.node_limits.early_messages_max;
         if !(is_expected && self.pending.hold(log, from, message, held_max)) {
             cluster.share().counters.messages_dropped += 1;
         }
@@ -380,28 +384,30 @@ impl Host for ShardHost {
         self.collect_outputs(cluster);
         self.run_recovery(cluster);
         self.run_shards(cluster);
-        self.space.drive(context!(self, cluster));
+        self.space.drive(&mut self.common.context(cluster));
         // A recovery commits the entries of a closed log without a quorum. Whatever still waited for that
         // log would take them for real commits, although the recovery may yet continue from another copy.
         for log in Vec::from_iter(self.freezes.closed().iter().copied()) {
             self.end_shard_work(cluster, log);
         }
-        let cx = context!(self, cluster);
+        let cx = &mut self.common.context(cluster);
         self.imports.drive(cx);
         self.copies.dropped.advance_drops(cx, cx.persist.commit());
         self.run_copies(cluster);
         self.run_owner_tasks(cluster);
-        self.local_reads.drive(sql_context!(self, cluster), &mut self.sql);
-        self.sql.drive(sql_context!(self, cluster));
-        if let Some(command) = self.backups.drive(context!(self, cluster)) {
+        self.local_reads.drive(&mut self.common.context(cluster).with(&self.copies), &mut self.sql);
+        self.sql.drive(&mut self.common.context(cluster).with(&self.copies));
+        if let Some(command) = self.backups.drive(&mut self.common.context(cluster)) {
             cluster.request_change(command);
         }
-        self.stats.drive(context!(self, cluster));
-        self.barriers.drive(barrier_check!(self, cluster), &mut self.out);
+        self.stats.drive(&mut self.common.context(cluster));
+        let check =
+            BarrierCheck::new(cluster, &self.common.node_config, &self.common.shards, &self.copies);
+        self.barriers.drive(&check, &mut self.common.out);
     }
 
     fn take_batches(&mut self, batches: &mut Vec<LogBatch>) {
-        self.shards.shard_batches(self.now, batches);
+        self.common.shards.shard_batches(self.now, batches);
     }
 
     fn flush(&mut self, cluster: &mut Cluster) {
@@ -414,11 +420,11 @@ impl Host for ShardHost {
 
     fn next_timeout(&self, cluster: &Cluster) -> Option<Time> {
         let deadlines = [
-            self.imports.next(view!(self, cluster)),
+            self.imports.next(&self.common.view(cluster)),
             self.copies.dropped.next_archive_retry(),
             self.freezes.next(),
             self.surveys.next(),
-            self.shards.next(),
+            self.common.shards.next(),
             self.sql.next(),
             self.local_reads.next(),
             self.owner_commands.next(),
@@ -428,7 +434,7 @@ impl Host for ShardHost {
             self.space.next(),
             self.backups.next(),
             self.barriers.next(),
-            self.copies.next(!self.shards.is_empty()),
+            self.copies.next(!self.common.shards.is_empty()),
         ];
         deadlines.into_iter().flatten().min()
     }

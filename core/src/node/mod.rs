@@ -92,7 +92,7 @@ impl Node {
     /// The time of day with which the latest input labelled entries, if this node backs up.
     #[must_use]
     pub fn time_of_day(&self) -> Option<Stamp> {
-        self.host.shards.wall()
+        self.host.common.shards.wall()
     }
 
     /// The latest report about the continuous backup of the shard with this log.
@@ -103,7 +103,7 @@ impl Node {
 
     /// The next output, or `None` when all are drained.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.host.out.pop_front()
+        self.host.common.out.pop_front()
     }
 
     /// When the [`Timer`](crate::ClusterInput::Timer) input is due; `None` once stopped.
@@ -139,14 +139,14 @@ impl Node {
     /// The local copy of the shard with this log, if any.
     #[must_use]
     pub fn shard(&self, log: LogId) -> Option<&Shard> {
-        self.host.shards.shard(log)
+        self.host.common.shards.shard(log)
     }
 
     /// The cluster layout for clients; `None` until the node has a configuration.
     #[must_use]
     pub fn layout(&self) -> Option<Layout> {
         let config = self.configuration()?;
-        let owners = self.host.shards.owners();
+        let owners = self.host.common.shards.owners();
         let layout = crate::layout::from_config(config, |log| owners.get(&log).copied());
         Some(Layout { is_sender_impaired: self.cluster.should_be_avoided(), ..layout })
     }
@@ -172,18 +172,18 @@ impl Node {
 
     /// The local shard copies, by log.
     pub fn shards(&self) -> impl Iterator<Item = (LogId, &Shard)> {
-        self.host.shards.iter()
+        self.host.common.shards.iter()
     }
 
     /// How short of space this node or a connected peer is.
     #[must_use]
     pub fn space_level(&self, node: NodeId) -> crate::space::SpaceLevel {
-        self.host.shards.space_level(node)
+        self.host.common.shards.space_level(node)
     }
 
     /// Whether a local shard runs no timers, and does not wait for its turn to wake.
     #[must_use]
     pub fn is_shard_dormant(&self, log: LogId) -> bool {
-        !self.host.shards.is_awake(log) && !self.host.shards.is_waiting(log)
+        !self.host.common.shards.is_awake(log) && !self.host.common.shards.is_waiting(log)
     }
 }

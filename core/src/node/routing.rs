@@ -5,11 +5,9 @@ use std::time::Duration;
 use quorate_cluster::Cluster;
 
 use super::Input;
-use super::barrier::barrier_check;
-use super::context::{context, view};
+use super::barrier::BarrierCheck;
 use super::host::ShardHost;
 use super::shards::owner_commands::{Assignment, Requester};
-use super::shards::sql_router::sql_context;
 use crate::engine::Work;
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::shard::Shard;
@@ -22,33 +20,39 @@ impl ShardHost {
         match input {
             Input::Cluster(input) => cluster.process(self, input),
             Input::Command { id, command } => self.on_command(cluster, id, command),
-            Input::Sql { id, request } => self.sql.on_sql(sql_context!(self, cluster), id, request),
-            Input::CancelSql { id } => self.sql.on_cancel(context!(self, cluster), id),
+            Input::Sql { id, request } => {
+                self.sql.on_sql(&mut self.common.context(cluster).with(&self.copies), id, request)
+            }
+            Input::CancelSql { id } => self.sql.on_cancel(&mut self.common.context(cluster), id),
             Input::Engine { log, epoch, answer } => {
-                if let Some(shard) = self.shards.touch(log) {
+                if let Some(shard) = self.common.shards.touch(log) {
                     shard.on_engine_response(self.now, epoch, answer);
                 }
             }
             Input::LogRead { log, id, result } => {
-                if let Some(shard) = self.shards.touch(log) {
+                if let Some(shard) = self.common.shards.touch(log) {
                     shard.log_read(self.now, id, result);
                 }
                 self.backups.on_log_read(log);
             }
             Input::Copy { log, answer } => self.on_copy_answer(cluster, log, answer),
-            Input::Spool { id, reply } => {
-                self.sql.on_shard_response(sql_context!(self, cluster), id, reply.into())
-            }
+            Input::Spool { id, reply } => self.sql.on_shard_response(
+                &mut self.common.context(cluster).with(&self.copies),
+                id,
+                reply.into(),
+            ),
             Input::DiskSpace(space) => self.on_disk_space(cluster, space, false),
             Input::SpaceReclaimed(space) => self.on_disk_space(cluster, space, true),
-            Input::Backup(result) => self.backups.on_result(context!(self, cluster), result),
+            Input::Backup(result) => {
+                self.backups.on_result(&mut self.common.context(cluster), result)
+            }
             Input::Traffic { traffic, load, process } => {
                 let mut stats = self.inspector(cluster).stats(self.now, traffic);
                 (stats.disk, stats.process) = (self.space.measured(), *process);
                 if self.stats.needs_activity() {
-                    stats.activity = self.sql.activity(self.now, &self.shards);
+                    stats.activity = self.sql.activity(self.now, &self.common.shards);
                 }
-                self.stats.on_traffic(context!(self, cluster), &stats, &load);
+                self.stats.on_traffic(&mut self.common.context(cluster), &stats, &load);
             }
         }
     }
@@ -83,7 +87,7 @@ impl ShardHost {
         }
         match packet {
             Packet::SqliteVersions(reports) => {
-                if self.sqlite_versions.on_reports(view!(self, cluster), peer, &reports) {
+                if self.sqlite_versions.on_reports(&self.common.view(cluster), peer, &reports) {
                     self.refresh_all_policies(cluster);
                 }
             }
@@ -94,7 +98,9 @@ impl ShardHost {
             }
             Packet::ReclaimSpace { number } => self.space.on_request(peer, number),
             Packet::Recovery(message) => self.on_recovery_message(cluster, (link, peer), message),
-            Packet::Shards(reports) => self.sql.on_reports(context!(self, cluster), link, reports),
+            Packet::Shards(reports) => {
+                self.sql.on_reports(&mut self.common.context(cluster), link, reports)
+            }
             Packet::Conditions(conditions) => self.monitor.on_conditions(link, conditions),
             Packet::Copy { cluster: theirs, .. }
             | Packet::Copies { cluster: theirs, .. }
@@ -102,8 +108,9 @@ impl ShardHost {
             | Packet::Sleep { cluster: theirs, .. }
                 if Some(theirs) != cluster.view().identity.cluster => {}
             Packet::Sleep { cluster: id, message } => {
-                if let Some(message) = self.shards.on_sleep_message((link, peer), message) {
-                    context!(self, cluster)
+                if let Some(message) = self.common.shards.on_sleep_message((link, peer), message) {
+                    self.common
+                        .context(cluster)
                         .send_packet(link, &Packet::Sleep { cluster: id, message });
                 }
             }
@@ -114,25 +121,26 @@ impl ShardHost {
                 self.on_released(cluster, log, (term, last))
             }
             Packet::Copy { log, message, .. } => self.copies.on_message(
-                context!(self, cluster),
+                &mut self.common.context(cluster),
                 &mut self.restores,
                 peer,
                 log,
                 message,
             ),
             Packet::Copies { copies, .. } => {
-                let busy_flips = self.copies.on_reports(context!(self, cluster), peer, copies);
+                let busy_flips =
+                    self.copies.on_reports(&mut self.common.context(cluster), peer, copies);
                 self.refresh_policies(cluster, &busy_flips);
             }
             Packet::Backups { message, .. } => {
-                self.backups.on_message(context!(self, cluster), (link, peer), message)
+                self.backups.on_message(&mut self.common.context(cluster), (link, peer), message)
             }
             Packet::Sql { id, log, op, transaction, timeout_ms, caller, client, may_relay } => {
                 let mut work = Work::of(&op, transaction, caller);
                 work.client = client;
                 let request = (log, op, work, Duration::from_millis(timeout_ms.into()));
                 self.sql.on_peer_sql(
-                    sql_context!(self, cluster),
+                    &mut self.common.context(cluster).with(&self.copies),
                     (link, peer, id),
                     request,
                     may_relay,
@@ -140,30 +148,37 @@ impl ShardHost {
             }
             Packet::Cluster(_) | Packet::Fragment { .. } => unreachable!("handled before"),
             Packet::SqlProgress { id } => {
-                self.sql.on_peer_progress(context!(self, cluster), link, id)
+                self.sql.on_peer_progress(&mut self.common.context(cluster), link, id)
             }
-            Packet::SqlCancel { id } => self.sql.on_peer_cancel(context!(self, cluster), link, id),
-            Packet::SqlReply { id, response } => {
-                self.sql.on_peer_response(sql_context!(self, cluster), (link, id), response)
+            Packet::SqlCancel { id } => {
+                self.sql.on_peer_cancel(&mut self.common.context(cluster), link, id)
             }
+            Packet::SqlReply { id, response } => self.sql.on_peer_response(
+                &mut self.common.context(cluster).with(&self.copies),
+                (link, id),
+                response,
+            ),
             Packet::OwnerQuery { log, number } => {
-                if let Some(index) = self.shards.shard(log).and_then(Shard::acknowledged_index) {
-                    context!(self, cluster)
+                if let Some(index) =
+                    self.common.shards.shard(log).and_then(Shard::acknowledged_index)
+                {
+                    self.common
+                        .context(cluster)
                         .send_packet(link, &Packet::OwnerAnswer { log, number, index });
                 }
-                if self.shards.shard(log).is_some_and(|it| it.log().has_unannounced_commit())
-                    && let Some(shard) = self.shards.touch(log)
+                if self.common.shards.shard(log).is_some_and(|it| it.log().has_unannounced_commit())
+                    && let Some(shard) = self.common.shards.touch(log)
                 {
                     shard.log_mut().announce_commit();
                 }
             }
             Packet::LocalReaders(log) => {
-                if let Some(shard) = self.shards.touch(log) {
+                if let Some(shard) = self.common.shards.touch(log) {
                     shard.expect_local_reads(self.now + super::LocalPermit::LIFETIME);
                 }
             }
             Packet::OwnerAnswer { log, number, index } => {
-                if let Some(shard) = self.shards.touch(log) {
+                if let Some(shard) = self.common.shards.touch(log) {
                     shard.on_owner_answer(self.now, number, index);
                 }
             }
@@ -177,7 +192,7 @@ impl ShardHost {
             }
             Packet::Verify { log, mark, step } => {
                 self.verifications.on_verify(
-                    context!(self, cluster),
+                    &mut self.common.context(cluster),
                     (link, peer),
                     (log, mark),
                     step,
@@ -187,22 +202,34 @@ impl ShardHost {
                 self.verifications.on_ballot(self.now, (peer, Some(link)), (log, mark), ballot);
             }
             Packet::Barrier { id, version, scope } => {
-                if barrier_check!(self, cluster).holds(version, &scope) {
-                    context!(self, cluster).send_packet(link, &Packet::BarrierReached { id });
+                let check = BarrierCheck::new(
+                    cluster,
+                    &self.common.node_config,
+                    &self.common.shards,
+                    &self.copies,
+                );
+                if check.holds(version, &scope) {
+                    self.common.context(cluster).send_packet(link, &Packet::BarrierReached { id });
                 }
             }
             Packet::BarrierReached { id } => {
                 self.barriers.confirm(self.now, CommandId(id), peer);
             }
             Packet::StatsRequest { id, detail } => {
-                self.stats.on_request(context!(self, cluster), (link, peer), id, detail)
+                self.stats.on_request(&mut self.common.context(cluster), (link, peer), id, detail)
             }
-            Packet::Cancel(id) if view!(self, cluster).is_server(peer) => {
-                self.sql.cancel_activity(context!(self, cluster), id)
+            Packet::Cancel(id) if self.common.view(cluster).is_server(peer) => {
+                self.sql.cancel_activity(&mut self.common.context(cluster), id)
             }
             Packet::Cancel(_) => cluster.share().counters.messages_dropped += 1,
             Packet::StatsResponse { id, stats } => {
-                self.stats.on_response(context!(self, cluster), Some(link), peer, id, *stats);
+                self.stats.on_response(
+                    &mut self.common.context(cluster),
+                    Some(link),
+                    peer,
+                    id,
+                    *stats,
+                );
             }
         }
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_cluster::Cluster;
 
-use super::context::{Context, context};
+use super::context::Context;
 use super::host::ShardHost;
 use super::{Event, Output};
 use crate::ids::{LinkId, NodeId, PersistId};
@@ -233,7 +233,8 @@ impl ShardHost {
         space: DiskSpace,
         ends_pass: bool,
     ) {
-        let has_changed = self.space.on_measured(context!(self, cluster), space, ends_pass);
+        let has_changed =
+            self.space.on_measured(&mut self.common.context(cluster), space, ends_pass);
         self.on_disks_changed(cluster, has_changed, ends_pass);
     }
 
@@ -248,19 +249,19 @@ impl ShardHost {
             return;
         };
         let disk = Disk { server, space, level, answered };
-        let has_changed = self.space.record(context!(self, cluster), peer, disk);
+        let has_changed = self.space.record(&mut self.common.context(cluster), peer, disk);
         self.on_disks_changed(cluster, has_changed, answered > 0);
     }
 
     /// Handles a closed link to `peer`, with which a request or its answer may have been lost.
     pub(super) fn on_disk_link_down(&mut self, cluster: &mut Cluster, peer: NodeId) {
-        if !self.shards.disks().contains_key(&peer) {
+        if !self.common.shards.disks().contains_key(&peer) {
             return;
         }
-        let was_short = self.shards.space_level(peer) > SpaceLevel::Ample;
-        self.space.give_up_requests(context!(self, cluster), peer);
+        let was_short = self.common.shards.space_level(peer) > SpaceLevel::Ample;
+        self.space.give_up_requests(&mut self.common.context(cluster), peer);
         if !cluster.view().links.all.values().any(|link| link.peer == peer) {
-            self.shards.disks_mut().remove(&peer);
+            self.common.shards.disks_mut().remove(&peer);
         }
         self.on_disks_changed(cluster, was_short, true);
     }
@@ -269,7 +270,8 @@ impl ShardHost {
         if has_new_level {
             self.refresh_all_policies(cluster);
         } else if has_answer {
-            let waiting = self.shards.awake_shards().filter(|(_, s)| s.awaits_reclaimed_space());
+            let waiting =
+                self.common.shards.awake_shards().filter(|(_, s)| s.awaits_reclaimed_space());
             let waiting = Vec::from_iter(waiting.map(|(log, _)| log));
             self.refresh_policies(cluster, &waiting);
         }

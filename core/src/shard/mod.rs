@@ -110,23 +110,26 @@ pub use writer::{RestoreState, WriteWait};
 /// How often pending requests are checked for expired deadlines.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Borrows a [`TransactionContext`] from the other fields of a shard.
-macro_rules! transaction_context {
-    ($shard:expr) => {
-        &TransactionContext {
-            now: $shard.env.now,
-            raft: &$shard.raft,
-            limits: &$shard.env.limits,
-            policy: &$shard.env.policy,
-            copy: &$shard.copy,
-            is_sealed: $shard.env.sealed,
-            can_call_engine: $shard.copy.accepts_call(&$shard.env),
-            queued: $shard.writer.queued(),
-            has_writes: $shard.writer.has_pending(),
-            has_other_waiters: $shard.handover.is_transfer_pending()
-                || $shard.writer.is_restore_waiting(),
-        }
-    };
+/// What the transactions of a shard may read of its other components.
+fn transaction_context<'a>(
+    env: &'a Environment,
+    raft: &'a Raft,
+    copy: &'a LocalCopy,
+    writer: &'a Writer,
+    handover: &Handover,
+) -> TransactionContext<'a> {
+    TransactionContext {
+        now: env.now,
+        raft,
+        limits: &env.limits,
+        policy: &env.policy,
+        copy,
+        is_sealed: env.sealed,
+        can_call_engine: copy.accepts_call(env),
+        queued: writer.queued(),
+        has_writes: writer.has_pending(),
+        has_other_waiters: handover.is_transfer_pending() || writer.is_restore_waiting(),
+    }
 }
 
 /// One node's copy of one shard.
@@ -1393,7 +1396,7 @@ impl Shard {
             WriteLock::Free | WriteLock::Batch => {
                 self.writer.is_space_unsettled(&self.raft, &self.env)
                     || self.writer.blocks_transfer()
-                    || self.transactions.has_active(transaction_context!(self))
+                    || self.transactions.has_active(&self.transaction_context())
             }
         };
         let is_stuck = self.env.policy.is_impaired && self.copy.is_stalled(self.env.now);
@@ -1477,7 +1480,7 @@ impl Shard {
 
     fn drive_transactions(&mut self) {
         while !self.transactions.is_empty() {
-            self.transactions.drive(transaction_context!(self));
+            self.lend_transactions(Transactions::drive);
             if !self.run_transaction_actions() {
                 break;
             }
@@ -1488,7 +1491,7 @@ impl Shard {
         if self.transactions.is_empty() {
             None
         } else {
-            self.transactions.next_deadline(transaction_context!(self))
+            self.transactions.next_deadline(&self.transaction_context())
         }
     }
 
@@ -1568,12 +1571,25 @@ impl Shard {
         call(progress, &mut ProgressContext { raft, env, copy, writer, transactions, reads });
     }
 
+    fn transaction_context(&self) -> TransactionContext<'_> {
+        transaction_context(&self.env, &self.raft, &self.copy, &self.writer, &self.handover)
+    }
+
+    /// Calls the transactions, and leaves their actions queued.
+    fn lend_transactions<T>(
+        &mut self,
+        call: impl FnOnce(&mut Transactions, &TransactionContext) -> T,
+    ) -> T {
+        let Self { env, raft, copy, writer, handover, transactions, .. } = self;
+        call(transactions, &transaction_context(env, raft, copy, writer, handover))
+    }
+
     /// Calls the table, and then carries out its actions.
     fn with_transactions<T>(
         &mut self,
         call: impl FnOnce(&mut Transactions, &TransactionContext) -> T,
     ) -> T {
-        let result = call(&mut self.transactions, transaction_context!(self));
+        let result = self.lend_transactions(call);
         self.run_transaction_actions();
         result
     }
@@ -1592,7 +1608,7 @@ impl Shard {
                 Action::Rollback => self.copy.rollback_if(true),
                 Action::Commit(request) => {
                     if self.with_writer(|writer, cx| writer.start_commit(cx, request)) {
-                        self.transactions.start_commit(transaction_context!(self));
+                        self.lend_transactions(Transactions::start_commit);
                     }
                 }
                 Action::Confirm(request) => {

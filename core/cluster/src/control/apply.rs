@@ -6,7 +6,6 @@ use super::config_log::{decode_command, dry_run};
 use crate::api::{Event, Output, StopReason};
 use crate::cluster::Cluster;
 use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
-use crate::context::{context, view};
 use crate::host::{Host, Notice};
 use crate::ids::LogId;
 use crate::raft::{Entry, Payload};
@@ -14,9 +13,9 @@ use crate::raft::{Entry, Payload};
 impl Cluster {
     /// Applies committed entries and compacts the log.
     pub(crate) fn apply_committed(&mut self, host: &mut dyn Host) {
-        let before = self.cluster_config.clone();
-        let was_relayed = self.relayed_config.is_some();
-        let Some(raft) = &mut self.raft else { return };
+        let before = self.node.cluster_config.clone();
+        let was_relayed = self.node.relayed_config.is_some();
+        let Some(raft) = &mut self.node.raft else { return };
         if let Some(index) = raft.committed_conflict() {
             return self
                 .stop(host, StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
@@ -33,7 +32,7 @@ impl Cluster {
                 Err(_) => return self.stop(host, StopReason::NewerRelease),
             }
         }
-        while let Some(entry) = self.raft.as_mut().and_then(|raft| raft.take_committed()) {
+        while let Some(entry) = self.node.raft.as_mut().and_then(|raft| raft.take_committed()) {
             self.apply_entry(host, &entry);
             if self.stopped {
                 return;
@@ -41,26 +40,28 @@ impl Cluster {
         }
         // Notify the host only after all committed entries are applied. Replay after a restart passes
         // through versions that would initialize shards which were dropped later.
-        if let Some(config) = &self.cluster_config
+        if let Some(config) = &self.node.cluster_config
             && Some(config.version) != before.as_ref().map(|before| before.version)
         {
             host.notify(self, Notice::ConfigChanged { before: before.as_deref(), was_relayed });
-            let actions = self.lifecycle.apply_join_options(view!(self));
+            let actions = self.lifecycle.apply_join_options(&self.node.view());
             self.carry_out(host, actions);
         }
-        let Some(raft) = &mut self.raft else { return };
+        let Some(raft) = &mut self.node.raft else { return };
         // A snapshot encodes every shard, so this keeps its cost per entry constant.
-        let shards = self.cluster_config.as_ref().map_or(0, |it| it.databases.shard_count());
-        let interval = self.config.limits.entries_before_snapshot.max(shards as u64 / 8);
+        let shards = self.node.cluster_config.as_ref().map_or(0, |it| it.databases.shard_count());
+        let interval = self.node.options.limits.entries_before_snapshot.max(shards as u64 / 8);
         if raft.applied().0 >= raft.snapshot().index.0 + interval {
-            let data = quorate_codec::encode(&self.cluster_config);
+            let data = quorate_codec::encode(&self.node.cluster_config);
             raft.compact(data.into());
         }
     }
 
     fn set_config(&mut self, config: Option<Configuration>) {
-        self.cluster_config = config.map(Arc::new);
-        self.out.extend(self.cluster_config.clone().map(Event::Configuration).map(Output::Event));
+        self.node.cluster_config = config.map(Arc::new);
+        self.node
+            .out
+            .extend(self.node.cluster_config.clone().map(Event::Configuration).map(Output::Event));
     }
 
     fn apply_entry(&mut self, host: &mut dyn Host, entry: &Entry) {
@@ -72,7 +73,7 @@ impl Cluster {
             Payload::Empty | Payload::Membership(_) => None,
         };
         let changed = outcome == Some(Ok(Applied::Changed));
-        self.requests.resolve_waiters(context!(self), entry.index, entry.term, outcome);
+        self.requests.resolve_waiters(&mut self.node.context(), entry.index, entry.term, outcome);
         if changed {
             self.on_config_changed(host);
         }
@@ -80,7 +81,7 @@ impl Cluster {
 
     /// Applies a command to the configuration, and emits an event if it changed.
     fn apply_command(&mut self, command: &ConfigCommand) -> Result<Applied, Rejection> {
-        let (applied, config) = dry_run(view!(self), command)?;
+        let (applied, config) = dry_run(&self.node.view(), command)?;
         if applied == Applied::Changed {
             self.set_config(config);
         }
@@ -88,17 +89,17 @@ impl Cluster {
     }
 
     fn on_config_changed(&mut self, host: &mut dyn Host) {
-        let Some(config) = self.cluster_config.clone() else { return };
-        if config.cluster_version > self.config.release.versions.newest {
+        let Some(config) = self.node.cluster_config.clone() else { return };
+        if config.cluster_version > self.node.options.release.versions.newest {
             return self.stop(host, StopReason::NewerRelease);
         }
-        if let Some(write) = self.identity.raise_version(config.cluster_version) {
+        if let Some(write) = self.node.identity.raise_version(config.cluster_version) {
             self.persist.push(write, None);
         }
-        self.relayed_config.take_if(|relayed| relayed.version <= config.version);
-        self.schedule.dial_at(self.now);
+        self.node.relayed_config.take_if(|relayed| relayed.version <= config.version);
+        self.node.schedule.dial_at(self.node.now);
         self.review_links(host);
-        let action = self.lifecycle.on_config_changed(view!(self));
+        let action = self.lifecycle.on_config_changed(&self.node.view());
         self.carry_out(host, action);
     }
 }

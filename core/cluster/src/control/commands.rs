@@ -1,6 +1,6 @@
 //! Carries operator commands and other requests to the coordinator, and serves them there.
 
-use super::config_log::{dry_run, encode_command, propose};
+use super::config_log::{dry_run, encode_command};
 use super::coordinator::{is_membership_settled, mark_away, planned_change};
 use super::request_checks::{
     awaits_new_server, is_authorized, reject_after_rollback, reject_below_expected,
@@ -11,18 +11,18 @@ use super::requests::{PendingReply, Purpose, Step, Waiter, deduplication_key};
 use crate::api::{Command, CommandError};
 use crate::cluster::Cluster;
 use crate::configuration::{self, Applied, ConfigCommand, OperatorChange, Rejection, RemoveReason};
-use crate::context::{View, context, view};
+use crate::context::View;
 use crate::host::Host;
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::lifecycle::state::{State, Transition};
-use crate::lifecycle::{self, lifecycle_context};
+use crate::lifecycle::{self};
 use crate::peers::admission;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet, PeerInfo};
 
 impl Cluster {
     pub(crate) fn on_command(&mut self, host: &mut dyn Host, id: CommandId, command: Command) {
         if let Err(error) = self.start_command(host, id, command) {
-            context!(self).reply(id, Err(error));
+            self.node.context().reply(id, Err(error));
         }
     }
 
@@ -36,30 +36,35 @@ impl Cluster {
             Command::AnnounceStop { is_intended } => {
                 self.reported.announce_stop(is_intended);
                 self.send_infos(host);
-                let version = view!(self).config_version();
-                context!(self).reply(id, Ok(version));
+                let version = self.node.view().config_version();
+                self.node.context().reply(id, Ok(version));
             }
             Command::Merge { into } => {
-                let action = self.lifecycle.accept_merge(view!(self), into, self.no_quorum())?;
+                let action =
+                    self.lifecycle.accept_merge(&self.node.view(), into, self.no_quorum())?;
                 self.carry_out(host, action);
-                let action = self.lifecycle.request_merge(lifecycle_context!(self, host), into)?;
+                let (lifecycle, cx) = &mut self.lend(host);
+                let action = lifecycle.request_merge(cx, into)?;
                 self.carry_out(host, [action]);
-                let version = view!(self).config_version();
-                context!(self).reply(id, Ok(version));
+                let version = self.node.view().config_version();
+                self.node.context().reply(id, Ok(version));
             }
             Command::Stop if self.state() == State::Leaving => return Err(CommandError::Stopping),
             Command::Stop => {
-                let actions = self.lifecycle.leave(view!(self), id);
+                let actions = self.lifecycle.leave(&self.node.view(), id);
                 self.carry_out(host, actions);
             }
             Command::ChangeServer { server, change } => {
                 self.check_available()?;
-                let change = server_change(view!(self), server, change)?;
+                let change = server_change(&self.node.view(), server, change)?;
                 self.submit_request(CoordinatorRequest::Change(change), Purpose::Command(id));
             }
             Command::Change(change) => {
                 self.check_available()?;
-                self.cluster_config.iter().try_for_each(|config| config.check_gate(&change))?;
+                self.node
+                    .cluster_config
+                    .iter()
+                    .try_for_each(|config| config.check_gate(&change))?;
                 self.submit_request(CoordinatorRequest::Change(*change), Purpose::Command(id));
             }
         }
@@ -73,65 +78,66 @@ impl Cluster {
     pub fn check_available(&self) -> Result<(), CommandError> {
         match self.state() {
             State::Leaving => Err(CommandError::Stopping),
-            state if self.cluster_config.is_none() || state != State::Member => {
+            state if self.node.cluster_config.is_none() || state != State::Member => {
                 let no_quorum = self.no_quorum().filter(|_| state == State::Returning);
                 Err(no_quorum.map_or(CommandError::NotMember { state }, CommandError::NoQuorum))
             }
-            _ if self.requests.is_full(view!(self)) => Err(CommandError::Busy),
+            _ if self.requests.is_full(&self.node.view()) => Err(CommandError::Busy),
             _ => Ok(()),
         }
     }
 
     pub(crate) fn submit_request(&mut self, request: CoordinatorRequest, purpose: Purpose) {
-        self.requests.submit(view!(self), request, purpose);
-        self.schedule.mark_dirty();
+        self.requests.submit(&self.node.view(), request, purpose);
+        self.node.schedule.mark_dirty();
     }
 
     pub(crate) fn submit_background_request(&mut self, command: ConfigCommand) {
-        if !self.requests.is_full(view!(self)) {
+        if !self.requests.is_full(&self.node.view()) {
             self.submit_request(CoordinatorRequest::Change(command), Purpose::ShardLeaderTask);
         }
     }
 
     /// Sends or retries pending requests, and fails those past their deadline.
     pub(crate) fn drive_requests(&mut self, host: &mut dyn Host) {
-        for id in self.requests.poll(context!(self)) {
-            match self.requests.next_step(view!(self), host, id) {
+        for id in self.requests.poll(&mut self.node.context()) {
+            match self.requests.next_step(&self.node.view(), host, id) {
                 Step::Wait => {}
                 Step::Fail => {
                     let no_quorum = self.no_quorum();
-                    self.requests.fail(context!(self), id, no_quorum);
+                    self.requests.fail(&mut self.node.context(), id, no_quorum);
                 }
                 Step::Send(request) => self.send_pending(host, id, *request),
             }
         }
         if let Some(reply) = self.requests.take_leave_reply() {
-            self.lifecycle.on_left(view!(self), &reply);
+            self.lifecycle.on_left(&self.node.view(), &reply);
         }
     }
 
     fn send_pending(&mut self, host: &mut dyn Host, id: u64, request: CoordinatorRequest) {
         if matches!(request, CoordinatorRequest::Leave)
-            && lifecycle::must_leave_last(view!(self), &self.requests)
+            && lifecycle::must_leave_last(&self.node.view(), &self.requests)
         {
             return;
         }
-        if view!(self).is_coordinator() {
-            self.requests.mark_sent(self.now, id, None);
+        if self.node.view().is_coordinator() {
+            self.requests.mark_sent(self.node.now, id, None);
             self.on_request(host, self.id(), Waiter::Local(id), request);
             return;
         }
         // A removed node hears from no leader, so it uses the coordinator that peers report.
         let reported = || {
-            let removed =
-                |info: &&PeerInfo| self.lifecycle.joining().peer_reports_removal(view!(self), info);
-            self.links.infos().filter(removed).find_map(|info| Some(info.coordinator?.0))
+            let removed = |info: &&PeerInfo| {
+                self.lifecycle.joining().peer_reports_removal(&self.node.view(), info)
+            };
+            self.node.links.infos().filter(removed).find_map(|info| Some(info.coordinator?.0))
         };
-        let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(reported);
-        let link = coordinator.and_then(|node| self.links.usable(node));
+        let coordinator = self.node.raft.as_ref().and_then(|raft| raft.leader()).or_else(reported);
+        let link = coordinator.and_then(|node| self.node.links.usable(node));
         if let Some(link) = link {
-            self.requests.mark_sent(self.now, id, Some(link));
-            self.send_packet(link, &Packet::Request { id, request });
+            self.requests.mark_sent(self.node.now, id, Some(link));
+            self.node.send_packet(link, &Packet::Request { id, request });
         }
     }
 
@@ -144,10 +150,10 @@ impl Cluster {
         response: CoordinatorResponse,
     ) {
         // Request ids are unique, so at most one of the two knows this one.
-        let action =
-            self.lifecycle.on_response(lifecycle_context!(self, host), from, id, &response);
+        let (lifecycle, cx) = &mut self.lend(host);
+        let action = lifecycle.on_response(cx, from, id, &response);
         self.carry_out(host, action);
-        self.requests.on_response(context!(self), Some(link), id, response);
+        self.requests.on_response(&mut self.node.context(), Some(link), id, response);
     }
 
     pub(crate) fn on_peer_request(
@@ -159,11 +165,11 @@ impl Cluster {
         request: CoordinatorRequest,
     ) {
         let waiter = Waiter::Peer { link, id };
-        if !view!(self).is_coordinator() {
-            let coordinator = view!(self).known_coordinator();
+        if !self.node.view().is_coordinator() {
+            let coordinator = self.node.view().known_coordinator();
             return self.respond(waiter, CoordinatorResponse::NotCoordinator { coordinator });
         }
-        if !admission::admits(view!(self), link, &request) {
+        if !admission::admits(&self.node.view(), link, &request) {
             return self.respond(waiter, CoordinatorResponse::Refused(Rejection::DefaultPassword));
         }
         self.on_request(host, from, waiter, request);
@@ -182,7 +188,7 @@ impl Cluster {
     }
 
     fn respond(&mut self, waiter: Waiter, response: CoordinatorResponse) {
-        self.requests.respond(context!(self), waiter, response);
+        self.requests.respond(&mut self.node.context(), waiter, response);
     }
 
     fn serve_request(
@@ -192,11 +198,11 @@ impl Cluster {
         waiter: Waiter,
         request: CoordinatorRequest,
     ) -> Result<(), Rejection> {
-        let Some(config) = &self.cluster_config else {
+        let Some(config) = &self.node.cluster_config else {
             self.respond(waiter, CoordinatorResponse::NotCoordinator { coordinator: None });
             return Ok(());
         };
-        if !is_authorized(view!(self), from, &request) {
+        if !is_authorized(&self.node.view(), from, &request) {
             return Err(Rejection::UnknownServer { server: from.short() });
         }
         let leaver = matches!(request, CoordinatorRequest::Leave).then_some(from);
@@ -209,7 +215,7 @@ impl Cluster {
                     return Err(Rejection::NotReserved { cluster: *source });
                 }
                 let (node, importer_id) = (from, import.map(|it| it.former_node));
-                let incarnation = self.links.hello(from).map(|hello| hello.incarnation);
+                let incarnation = self.node.links.hello(from).map(|hello| hello.incarnation);
                 ConfigCommand::Join {
                     node,
                     name,
@@ -231,7 +237,7 @@ impl Cluster {
             CoordinatorRequest::ReserveImport { cluster, reservation }
             | CoordinatorRequest::Yield { cluster, reservation } => {
                 self.lifecycle.check_import_request(
-                    view!(self),
+                    &self.node.view(),
                     from,
                     cluster,
                     &reservation,
@@ -243,14 +249,15 @@ impl Cluster {
                 if !config.reservations.contains_key(&cluster) =>
             {
                 // There is no reservation to release, so repeated requests need no log entry.
-                self.requests.respond_done(context!(self), waiter);
+                self.requests.respond_done(&mut self.node.context(), waiter);
                 return Ok(());
             }
             CoordinatorRequest::CancelImport { cluster, attempt } => {
                 ConfigCommand::Release { cluster, attempt }
             }
             CoordinatorRequest::Dissolve { into, addresses } => {
-                self.lifecycle.check_dissolve_request(lifecycle_context!(self, host), into)?;
+                let (lifecycle, cx) = &mut self.lend(host);
+                lifecycle.check_dissolve_request(cx, into)?;
                 ConfigCommand::Dissolve { into, addresses }
             }
         };
@@ -265,15 +272,15 @@ impl Cluster {
         command: &ConfigCommand,
     ) -> Result<(), Rejection> {
         let waiter = pending_reply.to;
-        let (applied, after) = dry_run(view!(self), command)?;
+        let (applied, after) = dry_run(&self.node.view(), command)?;
         // Joins and reservations are retried faster than a slow disk commits them. The
         // configuration holds only committed state, so a repeat needs no new entry.
         let retried = matches!(command, ConfigCommand::Join { .. } | ConfigCommand::Reserve { .. });
         if retried && applied == Applied::Unchanged {
-            self.requests.respond_done(context!(self), waiter);
+            self.requests.respond_done(&mut self.node.context(), waiter);
             return Ok(());
         }
-        let (cx, encoded) = (view!(self), encode_command(command));
+        let (cx, encoded) = (&self.node.view(), encode_command(command));
         let is_leaving = |node| self.requests.peer_is_leaving(cx, node);
         reject_below_expected(cx, command)
             .or_else(|| reject_during_merge(command, self.lifecycle.is_giving_way()))
@@ -288,13 +295,13 @@ impl Cluster {
             self.respond(waiter, CoordinatorResponse::NotCoordinator { coordinator: None });
             return Ok(());
         }
-        if !self.requests.may_await_entry(view!(self)) {
+        if !self.requests.may_await_entry(&self.node.view()) {
             self.respond(waiter, CoordinatorResponse::Unknown);
             return Ok(());
         }
         let key = deduplication_key(command);
         let earlier = key.as_ref().and_then(|key| self.requests.find_proposal(cx, key));
-        match earlier.or_else(|| propose(self.raft.as_mut(), &mut self.schedule, encoded)) {
+        match earlier.or_else(|| self.node.propose(command)) {
             Some(entry) => {
                 if let Some(key) = key {
                     self.requests.record_proposal(key, entry);
@@ -308,10 +315,10 @@ impl Cluster {
 
     /// Runs the coordinator's tasks. Cheap when none is due.
     pub(crate) fn coordinate(&mut self, host: &mut dyn Host) {
-        if !self.coordinator.begin_run(view!(self), &self.schedule) {
+        if !self.coordinator.begin_run(&self.node.view(), &self.node.schedule) {
             return;
         }
-        let Some(config) = self.cluster_config.clone() else { return };
+        let Some(config) = self.node.cluster_config.clone() else { return };
         if self.state() == State::Returning && config.servers.contains_key(&self.id()) {
             // The coordinator confirms its own membership.
             self.transition(host, Transition::Confirmed);
@@ -319,45 +326,47 @@ impl Cluster {
         for (node, server) in &config.servers {
             let Self { coordinator, detector, requests, health, .. } = self;
             if let Some(command) = coordinator
-                .reconcile_server(view!(self), detector, requests, (*node, server))
-                .or_else(|| coordinator.reconcile_health(view!(self), health, (*node, server)))
-                && dry_run(view!(self), &command).is_ok()
-                && let Some((index, _)) =
-                    propose(self.raft.as_mut(), &mut self.schedule, encode_command(&command))
+                .reconcile_server(&self.node.view(), detector, requests, (*node, server))
+                .or_else(|| {
+                    coordinator.reconcile_health(&self.node.view(), health, (*node, server))
+                })
+                && dry_run(&self.node.view(), &command).is_ok()
+                && let Some((index, _)) = self.node.propose(&command)
             {
                 self.coordinator.on_proposed(*node, index);
             }
         }
-        let (cx, requests) = (view!(self), &self.requests);
+        let (cx, requests) = (&self.node.view(), &self.requests);
         if let Some(command) = self.coordinator.reconcile_placement(cx, host)
             && let Ok((Applied::Changed, Some(after))) = dry_run(cx, &command)
             && reject_quorum_loss(cx, &command, &after, |it| requests.peer_is_leaving(cx, it))
                 .is_none()
         {
-            propose(self.raft.as_mut(), &mut self.schedule, encode_command(&command));
+            self.node.propose(&command);
         }
-        if let Some(change) = planned_change(view!(self), &self.requests)
-            && let Some(raft) = &mut self.raft
+        if let Some(change) = planned_change(&self.node.view(), &self.requests)
+            && let Some(raft) = &mut self.node.raft
         {
             // Fails while another change is in progress; the next run plans it again.
-            let _ = raft.change(self.now, change);
+            let _ = raft.change(self.node.now, change);
         }
         // Respond to leave requests once the resulting membership changes are committed.
-        let cx = view!(self);
+        let cx = &self.node.view();
         if self.requests.has_leavers()
             && cx.is_coordinator()
             && is_membership_settled(cx, &self.requests)
         {
-            self.requests.release_leavers(context!(self));
+            self.requests.release_leavers(&mut self.node.context());
         }
-        self.lifecycle.coordinate(lifecycle_context!(self, host));
+        let (lifecycle, cx) = &mut self.lend(host);
+        lifecycle.coordinate(cx);
         if let Some(successor) =
-            self.coordinator.choose_successor(view!(self), &self.health, &self.requests)
-            && let Some(raft) = &mut self.raft
+            self.coordinator.choose_successor(&self.node.view(), &self.health, &self.requests)
+            && let Some(raft) = &mut self.node.raft
         {
             // If this fails, the node remains the coordinator and tries again.
-            let _ = raft.transfer(self.now, successor);
-            self.schedule.mark_dirty();
+            let _ = raft.transfer(self.node.now, successor);
+            self.node.schedule.mark_dirty();
         }
     }
 }

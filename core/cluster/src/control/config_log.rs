@@ -7,9 +7,8 @@ use bytes::Bytes;
 use crate::configuration;
 use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
 use crate::context::View;
-use crate::ids::{Index, Term};
-use crate::raft::{Payload, Raft};
-use crate::schedule::Schedule;
+use crate::ids::Index;
+use crate::raft::Payload;
 
 /// Encodes a command as the data of a log entry.
 #[must_use]
@@ -22,17 +21,6 @@ pub fn encode_command(command: &ConfigCommand) -> Bytes {
 #[must_use]
 pub fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
     quorate_codec::decode(data).ok()
-}
-
-/// Appends an encoded command to the configuration log if this node leads it.
-pub(crate) fn propose(
-    raft: Option<&mut Raft>,
-    schedule: &mut Schedule,
-    command: Bytes,
-) -> Option<(Index, Term)> {
-    let entry = raft?.propose(command).ok()?;
-    schedule.mark_dirty();
-    Some(entry)
 }
 
 /// Applies `command` to a copy of the configuration, and returns the outcome and that copy.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use crate::cluster::Cluster;
 use crate::configuration::Configuration;
-use crate::context::view;
 use crate::host::{Host, Notice};
 use crate::ids::LinkId;
 use crate::wire::{Packet, PeerInfo};
@@ -17,11 +16,14 @@ use crate::wire::{Packet, PeerInfo};
 impl Cluster {
     /// Sends the configuration to a removed peer, once per version.
     pub(crate) fn relay_config(&mut self, id: LinkId) {
-        let (Some(config), Some(cluster)) = (&self.cluster_config, self.identity.known_cluster())
+        let (Some(config), Some(cluster)) =
+            (&self.node.cluster_config, self.node.identity.known_cluster())
         else {
             return;
         };
-        let Some(link) = self.links.all.get_mut(&id).filter(|link| link.usable()) else { return };
+        let Some(link) = self.node.links.all.get_mut(&id).filter(|link| link.usable()) else {
+            return;
+        };
         let is_behind =
             |info: &PeerInfo| info.cluster == Some(cluster) && info.version < config.version;
         if config.servers.contains_key(&link.peer)
@@ -32,12 +34,12 @@ impl Cluster {
         }
         link.config_sent = config.version;
         let config = Box::new(Configuration::clone(config));
-        self.send_packet(id, &Packet::RelayedConfig(config));
+        self.node.send_packet(id, &Packet::RelayedConfig(config));
     }
 
     pub(crate) fn on_relayed_config(&mut self, host: &mut dyn Host, config: Configuration) {
-        let known = view!(self).latest_config().map(|known| known.version).unwrap_or_default();
-        if Some(config.cluster) != self.identity.cluster
+        let known = self.node.view().latest_config().map(|known| known.version).unwrap_or_default();
+        if Some(config.cluster) != self.node.identity.cluster
             || config.dissolved_into.is_some()
             || config.version <= known
             || config.servers.contains_key(&self.id())
@@ -45,7 +47,7 @@ impl Cluster {
             return;
         }
         let config = Arc::new(config);
-        self.relayed_config = Some(Arc::clone(&config));
+        self.node.relayed_config = Some(Arc::clone(&config));
         host.notify(self, Notice::ConfigRelayed(&config));
     }
 }

@@ -76,7 +76,7 @@ impl CoordinatorState {
         if !changed && !schedule.is_due(self.next) {
             return false;
         }
-        self.next = cx.now + cx.config.timings.heartbeat;
+        self.next = cx.now + cx.options.timings.heartbeat;
         let applied = cx.raft.map(|raft| raft.applied()).unwrap_or_default();
         self.proposed.retain(|_, index| *index > applied);
         true
@@ -104,7 +104,7 @@ impl CoordinatorState {
             return self.update_server_entry(cx, node, server, &local_hello);
         }
         let config = cx.cluster_config?;
-        let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat);
+        let (now, limit) = (cx.now, cx.options.timings.max_no_heartbeat);
         let (_, since) = self.leader_since?;
         let voters = cx.raft.map(|r| r.membership().voters()).unwrap_or_default();
         let last_heard = |node| {
@@ -148,7 +148,7 @@ impl CoordinatorState {
     ) -> Option<ConfigCommand> {
         let away = self.away_since.iter().filter(|(node, _)| cx.is_server(**node));
         let lost =
-            away.filter(|(_, since)| cx.now.since(**since) >= cx.config.timings.replace_after);
+            away.filter(|(_, since)| cx.now.since(**since) >= cx.options.timings.replace_after);
         self.placing.next_command(cx, replicas, lost.map(|(node, _)| *node).collect())
     }
 
@@ -189,7 +189,7 @@ impl CoordinatorState {
         let successor = better.find_map(best_with)?;
         sometimes!(CoordinatorImpaired);
         // Nothing can be proposed during a transfer, so leave time between two.
-        self.next_transfer = cx.now + cx.config.timings.election_max * 2;
+        self.next_transfer = cx.now + cx.options.timings.election_max * 2;
         Some(successor)
     }
 

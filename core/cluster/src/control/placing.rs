@@ -49,7 +49,7 @@ impl Placing {
         let raft = cx.raft.filter(|raft| raft.applied() == raft.last_index())?;
         let config = cx.cluster_config?;
         let skipped_passes = config.databases.shard_count() / SHARDS_PER_HEARTBEAT;
-        let interval = cx.config.timings.heartbeat * u32::try_from(1 + skipped_passes).ok()?;
+        let interval = cx.options.timings.heartbeat * u32::try_from(1 + skipped_passes).ok()?;
         let elapsed = Some(cx.now.since(self.last_pass)).filter(|elapsed| *elapsed >= interval)?;
         let mut receptive = BTreeMap::new();
         for (node, server) in config.servers.iter().map(|(node, server)| (*node, server)) {
@@ -76,7 +76,7 @@ impl Placing {
             skipped_passes,
         };
         let command = restarts(config).or_else(|| {
-            let (size_of, limits) = (|log| replicas.copy_bytes(log), &cx.config.cluster_limits);
+            let (size_of, limits) = (|log| replicas.copy_bytes(log), &cx.options.cluster_limits);
             let mut steps = plan_placement(config, &prospects, &size_of, limits.arrivals_max);
             steps.truncate(STEPS_MAX);
             sometimes!(!steps.is_empty() && !prospects.lost.is_empty(), LostCopyReplaced);
@@ -100,7 +100,7 @@ impl Placing {
             .flat_map(|shard| shard.expected_arrivals().map(move |node| (shard.shard.log, node)));
         let current =
             copies.filter_map(|(log, node)| Some(((log, node), replicas.arrival(log, node)?)));
-        let timings = &cx.config.timings;
+        let timings = &cx.options.timings;
         let patience = timings.replace_after.max(timings.max_no_heartbeat * PATIENCE_MIN);
         self.arrivals.observe(&current.collect(), elapsed, patience);
     }

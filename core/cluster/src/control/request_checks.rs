@@ -62,7 +62,7 @@ pub(crate) fn reject_during_merge(
 pub(crate) fn reject_after_rollback(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let ConfigCommand::Finalize(version) = *command else { return None };
     let older = cx.cluster_config?.servers.iter().filter(|(node, _)| {
-        let own = (**node == cx.id()).then_some(cx.config.release);
+        let own = (**node == cx.id()).then_some(cx.options.release);
         let release = own.or_else(|| Some(cx.links.hello(**node)?.incarnation.release));
         release.is_some_and(|release| release.versions.newest < version)
     });

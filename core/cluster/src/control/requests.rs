@@ -134,7 +134,7 @@ impl Requests {
 
     /// Whether this node has as many requests pending as it may.
     pub(super) fn is_full(&self, cx: &View) -> bool {
-        self.pending.len() >= cx.config.cluster_limits.commands_max
+        self.pending.len() >= cx.options.cluster_limits.commands_max
     }
 
     /// Takes the coordinator's response to this node's leave request.
@@ -148,7 +148,7 @@ impl Requests {
         if self.next.is_none_or(|next| cx.now < next) {
             return Vec::new();
         }
-        self.next = Some(cx.now + cx.config.timings.retry / 4);
+        self.next = Some(cx.now + cx.options.timings.retry / 4);
         self.pending.keys().copied().collect()
     }
 
@@ -157,7 +157,7 @@ impl Requests {
         if cx.now >= pending.deadline {
             return Step::Fail;
         }
-        if pending.sent.is_some_and(|(_, at)| cx.now.since(at) < cx.config.timings.retry * 6) {
+        if pending.sent.is_some_and(|(_, at)| cx.now.since(at) < cx.options.timings.retry * 6) {
             return Step::Wait;
         }
         let request = &pending.request;
@@ -188,7 +188,7 @@ impl Requests {
 
     /// Whether requesters may wait for one more entry.
     pub(super) fn may_await_entry(&self, cx: &View) -> bool {
-        self.waiters.len() < cx.config.cluster_limits.awaited_entries_max
+        self.waiters.len() < cx.options.cluster_limits.awaited_entries_max
     }
 
     /// Sends `reply` once the entry is applied.
@@ -224,7 +224,7 @@ impl Requests {
 
     pub(super) fn submit(&mut self, cx: &View, request: CoordinatorRequest, purpose: Purpose) {
         let id = self.next_id();
-        let timings = &cx.config.timings;
+        let timings = &cx.options.timings;
         let wait = if purpose == Purpose::Leave { timings.leave } else { timings.retry * 10 };
         let deadline = cx.now + wait;
         let pending = PendingRequest { request, purpose, deadline, sent: None, unresolved: false };

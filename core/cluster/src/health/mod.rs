@@ -134,7 +134,7 @@ impl Health {
         }
         let linked = self.round_trips.iter().filter(|(node, _)| cx.is_connected(**node));
         let expected = linked.map(|(node, it)| (*node, it.expected()));
-        self.paces = Paces::new(cx.config.timings.election_min, expected);
+        self.paces = Paces::new(cx.options.timings.election_min, expected);
         peers.truncate(HEARD_MAX);
         let report = HealthReport { own, peers };
         for (node, link, is_probe) in probes {
@@ -225,7 +225,7 @@ impl Health {
     /// The verdict that the configuration should have on `node`.
     pub(crate) fn verdict(&self, cx: &View, node: NodeId) -> Option<Impairment> {
         let current = cx.impairment(node);
-        let first_probation = cx.config.timings.max_no_heartbeat;
+        let first_probation = cx.options.timings.max_no_heartbeat;
         self.scores.get(&node).map_or(current, |it| it.verdict(cx.now, current, first_probation))
     }
 
@@ -329,7 +329,7 @@ impl Health {
         let is_at_fault = was_replaced && typical().is_some_and(|typical| typical < floor_ms(cx));
         let score = self.scores.entry(node).or_insert_with(|| Score::new(cx.now));
         score.update(
-            (cx.now, &cx.config.timings),
+            (cx.now, &cx.options.timings),
             measure.map(|it| (it, is_slow)),
             cx.impairment(node),
         );
@@ -368,12 +368,12 @@ fn servers<'a>(cx: &View<'a>) -> impl Iterator<Item = NodeId> + use<'a> {
 }
 
 fn interval(cx: &View) -> Duration {
-    cx.config.timings.keepalive_interval()
+    cx.options.timings.keepalive_interval()
 }
 
 /// A delay of less than a heartbeat interval is never ill health.
 fn floor_ms(cx: &View) -> u32 {
-    report::millis(cx.config.timings.heartbeat)
+    report::millis(cx.options.timings.heartbeat)
 }
 
 fn lower_median(values: impl Iterator<Item = u32>) -> Option<u32> {

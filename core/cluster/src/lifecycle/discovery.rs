@@ -91,7 +91,7 @@ impl Discovery {
     fn record_sighting(&mut self, cx: &View, announce: &Announce, address: SocketAddr) {
         let now = cx.now;
         self.sightings.retain(|_, s| now.since(s.last_seen) <= SIGHTING_TTL);
-        if self.sightings.len() >= cx.config.cluster_limits.sightings_max
+        if self.sightings.len() >= cx.options.cluster_limits.sightings_max
             && !self.sightings.contains_key(&announce.node)
         {
             // Nodes that keep announcing would otherwise hide all others forever.
@@ -109,7 +109,7 @@ impl Discovery {
 
     pub(super) fn announce(&mut self, cx: &mut Context) {
         let seeking = cx.is_seeking();
-        let timings = &cx.config.timings;
+        let timings = &cx.options.timings;
         let interval = if seeking { timings.announce_seeking } else { timings.announce_member };
         let jitter = cx.random_duration(interval / 4);
         self.next_announce = cx.now + interval + jitter;
@@ -128,11 +128,11 @@ impl Discovery {
             cx.counters.datagrams_bad += 1;
             return false;
         };
-        if announce.group != wire::group_hash(&cx.config.group) {
+        if announce.group != wire::group_hash(&cx.options.group) {
             cx.counters.datagrams_other_group += 1;
             return false;
         }
-        if !cx.config.multicast {
+        if !cx.options.multicast {
             return false;
         }
         let mut address = announce.address;
@@ -152,7 +152,7 @@ impl Discovery {
         let answer = announce.seeking && !cx.is_seeking();
         let due = self
             .last_answer
-            .is_none_or(|at| cx.now.since(at) >= cx.config.timings.announce_seeking / 4);
+            .is_none_or(|at| cx.now.since(at) >= cx.options.timings.announce_seeking / 4);
         if answer && due {
             self.last_answer = Some(cx.now);
             send_announce(cx);
@@ -170,7 +170,7 @@ impl Discovery {
             // The search starts only now: give the new addresses the full time to answer.
             self.begin(cx.now);
         }
-        let (now, timings) = (cx.now, &cx.config.timings);
+        let (now, timings) = (cx.now, &cx.options.timings);
         let waited = now.since(self.since);
         if cx.state != State::Discovering
             || !cx.identity.incarnation_durable()
@@ -178,7 +178,7 @@ impl Discovery {
         {
             return false;
         }
-        if cx.config.join.role == Some(Role::Replica) {
+        if cx.options.join.role == Some(Role::Replica) {
             return false; // The first server of a cluster is necessarily a master.
         }
         if cx.identity.import.is_some() {
@@ -228,12 +228,12 @@ impl Discovery {
         let command = ConfigCommand::Bootstrap {
             cluster,
             secret: ClusterSecret(cx.random_id()),
-            group: cx.config.group.clone(),
+            group: cx.options.group.clone(),
             node: cx.id(),
             name: cx.name(),
-            addresses: cx.config.addresses,
+            addresses: cx.options.addresses,
             incarnation: cx.identity.incarnation(),
-            defaults: Box::new(cx.config.defaults.clone()),
+            defaults: Box::new(cx.options.defaults.clone()),
             dissolved_from: cx.identity.dissolved_from.clone(),
         };
         let data = encode_command(&command);
@@ -246,15 +246,15 @@ impl Discovery {
 }
 
 fn send_announce(cx: &mut Context) {
-    if !cx.config.multicast || !cx.identity.incarnation_durable() || cx.state == State::Leaving {
+    if !cx.options.multicast || !cx.identity.incarnation_durable() || cx.state == State::Leaving {
         return;
     }
-    let mut address = cx.config.addresses.node;
-    if cx.config.use_announce_source_ip {
+    let mut address = cx.options.addresses.node;
+    if cx.options.use_announce_source_ip {
         address.set_ip(Ipv4Addr::UNSPECIFIED.into());
     }
     let announce = Announce {
-        group: wire::group_hash(&cx.config.group),
+        group: wire::group_hash(&cx.options.group),
         node: cx.id(),
         cluster: cx.identity.known_cluster(),
         address,
@@ -266,36 +266,36 @@ fn send_announce(cx: &mut Context) {
 
 /// Why the discovery sources keep this node from bootstrapping, if they do.
 pub(crate) fn bootstrap_blocker(cx: &View, dialer: &Dialer) -> Option<BootstrapBlocker> {
-    if cx.state != State::Discovering || cx.config.seed_sources.is_empty() {
+    if cx.state != State::Discovering || cx.options.seed_sources.is_empty() {
         return None;
     }
     let is_own =
-        |seed: &SocketAddr| *seed == cx.config.addresses.node || dialer.is_own_address(*seed);
-    let is_listed = cx.config.seeds.iter().any(is_own);
-    BootstrapBlocker::find(&cx.config.seed_sources, !cx.links.peers().is_empty(), is_listed)
+        |seed: &SocketAddr| *seed == cx.options.addresses.node || dialer.is_own_address(*seed);
+    let is_listed = cx.options.seeds.iter().any(is_own);
+    BootstrapBlocker::find(&cx.options.seed_sources, !cx.links.peers().is_empty(), is_listed)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::Fixture;
+    use crate::context::LocalNode;
 
     #[test]
     fn a_lone_node_bootstraps_after_the_wait_unless_it_is_a_replica() {
         let (mut node, mut discovery, dialer) =
-            (Fixture::new(), Discovery::default(), Dialer::default());
+            (LocalNode::fixture(), Discovery::default(), Dialer::default());
         assert!(!discovery.should_bootstrap(&node.context(), &dialer));
-        node.now = discovery.bootstrap_deadline(node.config.timings.bootstrap_wait);
+        node.now = discovery.bootstrap_deadline(node.options.timings.bootstrap_wait);
         assert!(discovery.should_bootstrap(&node.context(), &dialer));
-        node.config.join.role = Some(Role::Replica);
+        node.options.join.role = Some(Role::Replica);
         assert!(!discovery.should_bootstrap(&node.context(), &dialer));
     }
 
     #[test]
     fn full_table_of_sightings_hides_no_cluster() {
-        let (mut node, mut discovery) = (Fixture::new(), Discovery::default());
-        node.config.cluster_limits.sightings_max = 1;
-        let (group, address) = (wire::group_hash("demo"), node.config.addresses.node);
+        let (mut node, mut discovery) = (LocalNode::fixture(), Discovery::default());
+        node.options.cluster_limits.sightings_max = 1;
+        let (group, address) = (wire::group_hash("demo"), node.options.addresses.node);
         let mut seen = Vec::new();
         while node.now.since(Time::ZERO) < SIGHTING_TTL * 2 {
             for (id, cluster) in [(2, None), (3, Some(ClusterId(1)))] {

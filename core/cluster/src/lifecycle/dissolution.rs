@@ -11,7 +11,7 @@ use super::context::LifecycleContext;
 use super::remote::absorption_of;
 use crate::api::{ArchivedShard, StopReason};
 use crate::configuration::{Absorption, ConfigCommand, Configuration};
-use crate::context::{View, view};
+use crate::context::View;
 use crate::control::config_log::unapplied_commands;
 use crate::control::coordinator::membership_is_committed;
 use crate::ids::{ClusterId, NodeId};
@@ -140,19 +140,19 @@ pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<
         // A survivor keeps its identity and its copies, and is about to be sent the new configuration.
         Some(Absorption::Abandoned) if info.you_are_member => return None,
         Some(Absorption::Abandoned)
-            if (is_damaged || !may_hold_databases(view!(cx))) && !may_be_absorbing(cx, into) =>
+            if (is_damaged || !may_hold_databases(&cx.view())) && !may_be_absorbing(cx, into) =>
         {
             false
         }
         _ => return None,
     };
-    let can_follow = !matches!(cx.state, State::Leaving | State::Left | State::Founding);
-    if may_discover_own_import(view!(cx)) {
+    let can_follow = !matches!(cx.state(), State::Leaving | State::Left | State::Founding);
+    if may_discover_own_import(&cx.view()) {
         return None; // If this node holds the databases, its own log will report the dissolution.
     }
     if from != into && can_follow {
         sometimes!(StragglerFollows);
-        return Some(follow_into(view!(cx), (from, into), cx.links.address(peer), committed));
+        return Some(follow_into(&cx.view(), (from, into), cx.links.address(peer), committed));
     }
     None
 }
@@ -188,7 +188,7 @@ fn may_hold_databases(cx: &View) -> bool {
 
 /// Whether this cluster has a leader or had one recently.
 fn had_recent_quorum(cx: &LifecycleContext) -> bool {
-    cx.quorum_lost_for <= cx.config.timings.max_no_heartbeat
+    cx.quorum_lost_for <= cx.options.timings.max_no_heartbeat
 }
 
 /// Whether this cluster is evidently running with databases, whatever a peer claims.
@@ -199,10 +199,10 @@ fn had_recent_quorum(cx: &LifecycleContext) -> bool {
 /// count as running.
 pub(super) fn is_live_with_databases(cx: &LifecycleContext) -> bool {
     let multi_voter = cx.raft.as_ref().is_some_and(|raft| raft.membership().voters().len() > 1);
-    multi_voter && had_recent_quorum(cx) && may_hold_databases(view!(cx))
+    multi_voter && had_recent_quorum(cx) && may_hold_databases(&cx.view())
 }
 
 /// Whether `cluster` may be dissolving into this one.
 fn may_be_absorbing(cx: &LifecycleContext, cluster: ClusterId) -> bool {
-    absorption_of(view!(cx), cluster) == Some(Absorption::Offered) && had_recent_quorum(cx)
+    absorption_of(&cx.view(), cluster) == Some(Absorption::Offered) && had_recent_quorum(cx)
 }

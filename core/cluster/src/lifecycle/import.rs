@@ -22,7 +22,7 @@ use crate::configuration::{
     Absorption, ConfigCommand, Configuration, ImportAttempt, ImportReservation, ImportedDatabase,
     Rejection, ShardRef,
 };
-use crate::context::{View, context, view};
+use crate::context::View;
 use crate::control::config_log::unapplied_commands;
 use crate::ids::{ClusterId, DatabaseId, Index, LinkId, LogId, NodeId, Term};
 use crate::lifecycle::state::State;
@@ -121,18 +121,18 @@ impl ImportSource {
     pub(super) fn drive(&mut self, cx: &mut LifecycleContext, conflicts: &mut Conflicts) {
         let Some(config) = cx.cluster_config.clone() else { return };
         if let Some(entry) = self.dissolve_entry {
-            if view!(cx).is_entry_pending(entry) {
+            if cx.view().is_entry_pending(entry) {
                 return;
             }
             // The dissolution was rejected because the configuration changed after it was proposed.
             self.cancel(cx);
         }
-        let others = remote_clusters(view!(cx));
+        let others = remote_clusters(&cx.view());
         let prepared = conflicts.resolve(cx, &config, &others);
         let plan = conflicts.resolver().plan().cloned();
         let target = match &plan {
             Some(plan) => others.get(&plan.into).copied().filter(|_| prepared),
-            None => self.import_target(view!(cx), &config, &others),
+            None => self.import_target(&cx.view(), &config, &others),
         };
         if target.map(|other| other.cluster) != self.target || plan != self.plan {
             self.cancel(cx);
@@ -189,17 +189,17 @@ impl ImportSource {
         config: &Configuration,
     ) {
         cx.replicas.unseal();
-        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let (now, retry) = (cx.now, cx.options.timings.retry);
         let pending = self.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
         if pending || now < self.next_attempt || resolver.is_comparing(now, other.cluster) {
             return;
         }
         if let Some(import_obstacle) =
-            import_obstacle(view!(cx), cx.replicas, other.cluster, config)
+            import_obstacle(&cx.view(), cx.replicas, other.cluster, config)
         {
             // `MergeInProgress` is transient: the blocking offer will be withdrawn.
             if import_obstacle != Rejection::MergeInProgress {
-                self.note_obstacle(view!(cx), resolver, other.cluster, import_obstacle);
+                self.note_obstacle(&cx.view(), resolver, other.cluster, import_obstacle);
             }
             self.next_attempt = now + retry;
             return;
@@ -209,7 +209,7 @@ impl ImportSource {
             Some(true) => {}
             Some(false) => {
                 if let Some(shard) = config.shards().next() {
-                    self.note_obstacle(view!(cx), resolver, other.cluster, unusable(shard));
+                    self.note_obstacle(&cx.view(), resolver, other.cluster, unusable(shard));
                 }
                 self.next_attempt = now + RESERVATION_BACKOFF;
                 return;
@@ -227,12 +227,12 @@ impl ImportSource {
             None => {
                 let mut databases = config.databases_for_import();
                 for database in &mut databases {
-                    database.id = DatabaseId(context!(cx).random_id());
+                    database.id = DatabaseId(cx.node.context().random_id());
                 }
                 (cx.requests.next_id(), databases)
             }
         };
-        let (importer, name, attempt) = (cx.id(), view!(cx).name(), attempt(view!(cx), id));
+        let (importer, name, attempt) = (cx.id(), cx.view().name(), attempt(&cx.view(), id));
         self.databases.clone_from(&databases);
         let reservation = Box::new(ImportReservation { importer, name, attempt, databases });
         assert_eq!(self.target, Some(other.cluster), "a reservation is requested from the target");
@@ -243,7 +243,7 @@ impl ImportSource {
             Some(_) => CoordinatorRequest::Yield { cluster: config.cluster, reservation },
             None => CoordinatorRequest::ReserveImport { cluster: config.cluster, reservation },
         };
-        cx.send_packet(link, &Packet::Request { id, request });
+        cx.node.send_packet(link, &Packet::Request { id, request });
     }
 
     fn note_obstacle(
@@ -282,7 +282,7 @@ impl ImportSource {
             return None;
         }
         self.disk_space = DiskSpaceCheck::Pending(cx.now);
-        cx.out.push_back(Output::CheckSpace(copies));
+        cx.node.out.push_back(Output::CheckSpace(copies));
         None
     }
 
@@ -302,7 +302,7 @@ impl ImportSource {
     ) -> Option<Action> {
         assert!(self.in_flight.is_some(), "no reservation request is in flight");
         self.in_flight = None;
-        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let (now, retry) = (cx.now, cx.options.timings.retry);
         let to = self.target?;
         match response {
             CoordinatorResponse::Done { cluster, .. } if *cluster == to => {
@@ -317,7 +317,7 @@ impl ImportSource {
             ) => self.on_transient_rejection(cx, resolver, to, rejection),
             CoordinatorResponse::Refused(rejection) => {
                 self.busy_since = None;
-                self.note_obstacle(view!(cx), resolver, to, rejection.clone());
+                self.note_obstacle(&cx.view(), resolver, to, rejection.clone());
                 self.next_attempt = now + RESERVATION_BACKOFF;
             }
             CoordinatorResponse::NotCoordinator { .. } | CoordinatorResponse::Unknown => {
@@ -339,12 +339,12 @@ impl ImportSource {
         target: ClusterId,
         rejection: &Rejection,
     ) {
-        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let (now, retry) = (cx.now, cx.options.timings.retry);
         self.next_attempt = now + retry;
         if now.since(*self.busy_since.get_or_insert(now)) >= BUSY_TIMEOUT {
-            self.note_obstacle(view!(cx), resolver, target, rejection.clone());
+            self.note_obstacle(&cx.view(), resolver, target, rejection.clone());
             // Without jitter, all clusters in a cycle could grant each other reservations at once.
-            let jitter = context!(cx).random_duration(RESERVATION_BACKOFF);
+            let jitter = cx.node.context().random_duration(RESERVATION_BACKOFF);
             self.next_attempt = now + retry + jitter;
         }
     }
@@ -362,7 +362,7 @@ impl ImportSource {
         let archived = self.archived();
         let unchanged = config.without(&archived).matches_import(&self.databases);
         if !unchanged
-            || !is_sole_member(view!(cx), cx.replicas, config)
+            || !is_sole_member(&cx.view(), cx.replicas, config)
             || now.since(since) > SEAL_TIMEOUT
         {
             self.cancel(cx);
@@ -381,7 +381,7 @@ impl ImportSource {
             let seal_id = *self.seal_request_id.get_or_insert(next);
             // `DissolveArchiving` names databases, not shards. It would also archive a shard that an
             // earlier, unapplied command adds, although that shard is not sealed and has no file.
-            let may_change = unapplied_commands(view!(cx)).next().is_some();
+            let may_change = unapplied_commands(&cx.view()).next().is_some();
             if may_change || !resolver.is_confirmed(now, seal_id) {
                 return;
             }
@@ -398,9 +398,9 @@ impl ImportSource {
         assert!(self.reserved_at.is_some(), "dissolving without a reservation");
         assert_eq!(self.target, Some(into), "the reservation is from another cluster");
         assert!(self.dissolve_entry.is_none(), "a dissolution is already proposed");
-        self.dissolve_entry = cx.propose(&command);
+        self.dissolve_entry = cx.node.propose(&command);
         if self.dissolve_entry.is_some() && imports {
-            cx.emit(Event::ImportStarted { into: other.cluster });
+            cx.node.emit(Event::ImportStarted { into: other.cluster });
         }
     }
 
@@ -423,7 +423,7 @@ impl ImportSource {
         if config.database_count_with_reserved() == 0 {
             return; // Without databases, the offer is a plain absorption.
         }
-        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let (now, retry) = (cx.now, cx.options.timings.retry);
         for other in others.values().filter(|other| other.our_status == Some(Absorption::Offered)) {
             let last = self.last_release.get(&other.cluster);
             let throttled = last.is_some_and(|at| now.since(*at) < retry * 2);
@@ -435,9 +435,9 @@ impl ImportSource {
             let id = cx.requests.next_id();
             let request = CoordinatorRequest::CancelImport {
                 cluster: config.cluster,
-                attempt: attempt(view!(cx), id),
+                attempt: attempt(&cx.view(), id),
             };
-            cx.send_packet(link, &Packet::Request { id, request });
+            cx.node.send_packet(link, &Packet::Request { id, request });
         }
     }
 

@@ -8,7 +8,7 @@ use super::discovery::Discovery;
 use super::state::Transition;
 use crate::api::Event;
 use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Server};
-use crate::context::{Context, View, context, view};
+use crate::context::{Context, View};
 use crate::control::config_log::dry_run;
 use crate::control::coordinator::join_command;
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId};
@@ -145,7 +145,7 @@ impl JoinState {
     /// Requests the configured role and registration until they have taken effect. An operator's
     /// later changes are left alone.
     pub(super) fn apply_options(&mut self, cx: &View) -> Vec<Action> {
-        let (node, options) = (cx.id(), &cx.config.join);
+        let (node, options) = (cx.id(), &cx.options.join);
         let Some(config) = cx.cluster_config.filter(|_| cx.state == State::Member) else {
             return Vec::new();
         };
@@ -162,7 +162,7 @@ impl JoinState {
         if role.is_none() && registration.is_none() {
             self.options_applied = Some(server.joined);
         } else if cx.now >= self.options_retry {
-            self.options_retry = cx.now + cx.config.timings.retry;
+            self.options_retry = cx.now + cx.options.timings.retry;
             let changes = role.into_iter().chain(registration.map(OperatorChange::Registration));
             let commands =
                 changes.map(|change| ConfigCommand::Operator { node, name: None, change });
@@ -213,25 +213,25 @@ impl JoinState {
         cx: &mut LifecycleContext,
         discovery: &mut Discovery,
     ) -> Option<Action> {
-        let (now, retry) = (cx.now, cx.config.timings.retry);
-        if cx.state != State::Joining || now < self.next {
+        let (now, retry) = (cx.now, cx.options.timings.retry);
+        if cx.state() != State::Joining || now < self.next {
             return None;
         }
         self.next = now + retry;
-        if view!(cx).is_coordinator() {
+        if cx.view().is_coordinator() {
             // A voter that was removed from the configuration can still be elected coordinator.
-            let command = join_command(cx.id(), &view!(cx).hello());
-            match dry_run(view!(cx), &command) {
-                Ok(_) => _ = cx.propose(&command),
-                Err(rejection) => self.report_join_rejection(context!(cx), &rejection),
+            let command = join_command(cx.id(), &cx.view().hello());
+            match dry_run(&cx.view(), &command) {
+                Ok(_) => _ = cx.node.propose(&command),
+                Err(rejection) => self.report_join_rejection(&mut cx.node.context(), &rejection),
             }
             return None;
         }
         if self.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4) {
             return None;
         }
-        let Some((link, cluster)) = self.join_target(view!(cx)) else {
-            let joinable = |info: &PeerInfo| wants_to_join(view!(cx), info.cluster);
+        let Some((link, cluster)) = self.join_target(&cx.view()) else {
+            let joinable = |info: &PeerInfo| wants_to_join(&cx.view(), info.cluster);
             if cx.identity.cluster.is_none() && !cx.links.infos().any(joinable) {
                 discovery.begin(now);
                 return Some(Action::Transition(Transition::ClusterLost));
@@ -240,14 +240,14 @@ impl JoinState {
         };
         let id = cx.requests.next_id();
         let request = CoordinatorRequest::Join {
-            name: view!(cx).name(),
-            addresses: cx.config.addresses,
+            name: cx.view().name(),
+            addresses: cx.options.addresses,
             dissolved_from: cx.identity.dissolved_from.clone(),
             import: cx.identity.import,
         };
         self.in_flight = Some((id, link, now));
         self.last_cluster = Some(cluster);
-        cx.send_packet(link, &Packet::Request { id, request });
+        cx.node.send_packet(link, &Packet::Request { id, request });
         None
     }
 
@@ -260,12 +260,12 @@ impl JoinState {
     ) -> Option<Action> {
         assert!(self.in_flight.is_some(), "no join request is in flight");
         self.in_flight = None;
-        let retry = cx.config.timings.retry;
+        let retry = cx.options.timings.retry;
         self.next = cx.now + retry;
         let leaderless_responses = std::mem::take(&mut self.leaderless_responses);
         match response {
-            CoordinatorResponse::Done { cluster, version } if cx.state == State::Joining => {
-                return self.on_accepted(view!(cx), *cluster, *version);
+            CoordinatorResponse::Done { cluster, version } if cx.state() == State::Joining => {
+                return self.on_accepted(&cx.view(), *cluster, *version);
             }
             CoordinatorResponse::Done { .. } => {}
             CoordinatorResponse::NotCoordinator { coordinator } => {
@@ -279,8 +279,8 @@ impl JoinState {
                 }
             }
             CoordinatorResponse::Refused(rejection) => {
-                self.record_join_rejection(view!(cx));
-                self.report_join_rejection(context!(cx), rejection);
+                self.record_join_rejection(&cx.view());
+                self.report_join_rejection(&mut cx.node.context(), rejection);
             }
             CoordinatorResponse::Unknown => self.next = cx.now,
         }

@@ -9,7 +9,7 @@ use super::join::JoinState;
 use super::state::Transition;
 use crate::api::{CommandError, CommandReply, StopReason};
 use crate::configuration::{Configuration, Registration, Rejection, Server};
-use crate::context::{View, context, view};
+use crate::context::View;
 use crate::control::coordinator::membership_is_committed;
 use crate::control::requests::Requests;
 use crate::ids::{CommandId, ConfigVersion, LogId, NodeId};
@@ -59,8 +59,8 @@ impl LeaveState {
     pub(super) fn begin(&mut self, cx: &View, command: CommandId) -> [Action; 2] {
         self.command = Some(command);
         let in_cluster = matches!(cx.state, State::Member | State::Returning);
-        self.deadline = cx.now + cx.config.timings.leave;
-        self.drain_until = cx.now + cx.config.timings.drain();
+        self.deadline = cx.now + cx.options.timings.leave;
+        self.drain_until = cx.now + cx.options.timings.drain();
         let config = cx.cluster_config;
         let alone = config.is_none_or(|config| config.servers.keys().all(|node| *node == cx.id()));
         if !in_cluster || alone {
@@ -77,7 +77,7 @@ impl LeaveState {
         cx: &mut LifecycleContext,
         joining: &JoinState,
     ) -> Option<Action> {
-        if cx.state != State::Leaving {
+        if cx.state() != State::Leaving {
             return None;
         }
         if cx.now >= self.deadline {
@@ -99,7 +99,7 @@ impl LeaveState {
             }
             // Peers may have forwarded requests until they learned of the new owner.
             if cx.replicas.has_pending_requests()
-                && cx.now + cx.config.timings.drain() < self.deadline
+                && cx.now + cx.options.timings.drain() < self.deadline
             {
                 return None;
             }
@@ -109,7 +109,7 @@ impl LeaveState {
                 VoteNeed::TimedOut => Some(self.finish(cx, StopReason::LeftUnacknowledged)),
             };
         }
-        let quorum_timed_out = cx.quorum_lost_for >= cx.config.timings.election_max * 3;
+        let quorum_timed_out = cx.quorum_lost_for >= cx.options.timings.election_max * 3;
         if quorum_timed_out {
             return Some(self.finish(cx, StopReason::LeftUnacknowledged));
         }
@@ -117,13 +117,13 @@ impl LeaveState {
             return None;
         }
         let successor = successor(cx);
-        let Some(raft) = cx.raft.as_mut() else {
+        let Some(raft) = cx.node.raft.as_mut() else {
             return Some(self.finish(cx, StopReason::Left));
         };
         if let Some(successor) = successor.filter(|_| raft.is_leader()) {
             // The next leader processes this node's leave request.
             if !raft.is_transferring() {
-                let _ = raft.transfer(cx.now, successor);
+                let _ = raft.transfer(cx.node.now, successor);
             }
             return None;
         }
@@ -152,7 +152,7 @@ impl LeaveState {
     /// After an operator removed this node: whether it can stop, because no log is waiting to
     /// exclude it.
     pub(super) fn is_released(&mut self, cx: &LifecycleContext, joining: &JoinState) -> bool {
-        joining.is_released_from(view!(cx), LogId::CONFIGURATION)
+        joining.is_released_from(&cx.view(), LogId::CONFIGURATION)
             && self.shard_vote_need(cx, joining) != VoteNeed::Needed
     }
 
@@ -183,8 +183,8 @@ impl LeaveState {
         joining: &JoinState,
         raft: &Raft,
     ) -> Option<NodeId> {
-        let removed = self.is_removed(view!(cx), joining);
-        let may_lead = |node: NodeId| !removed || view!(cx).is_server(node);
+        let removed = self.is_removed(&cx.view(), joining);
+        let may_lead = |node: NodeId| !removed || cx.view().is_server(node);
         let stays = |node: NodeId| may_lead(node) && !cx.peer_is_leaving(node);
         let shard_successor = raft.best_successor(cx.now, stays);
         shard_successor.or_else(|| raft.best_successor(cx.now, may_lead).filter(|_| removed))
@@ -195,12 +195,12 @@ impl LeaveState {
     /// servers too.
     fn shard_vote_need(&mut self, cx: &LifecycleContext, joining: &JoinState) -> VoteNeed {
         let me = cx.id();
-        if cx.replicas.is_initializing() || self.awaits_relayed_config(view!(cx), joining) {
+        if cx.replicas.is_initializing() || self.awaits_relayed_config(&cx.view(), joining) {
             self.leaderless_since = None;
             return VoteNeed::Needed;
         }
         let needing = cx.replicas.iter().filter(|(log, replica)| {
-            !view!(cx).is_dropped(*log)
+            !cx.view().is_dropped(*log)
                 && (self.is_vote_needed(cx, joining, *log, replica.log)
                     || self.is_last_source(cx, joining, *log))
         });
@@ -213,16 +213,16 @@ impl LeaveState {
             return if progressing.is_empty() { VoteNeed::NotNeeded } else { VoteNeed::Needed };
         }
         let since = *self.leaderless_since.get_or_insert(cx.now);
-        let in_time = cx.now.since(since) < cx.config.timings.leave;
+        let in_time = cx.now.since(since) < cx.options.timings.leave;
         if in_time { VoteNeed::Needed } else { VoteNeed::TimedOut }
     }
 
     /// Whether this removed node holds the only complete copy of a shard, and a reachable server is
     /// due to receive it. This can hold even after the shard's log has excluded this node.
     fn is_last_source(&self, cx: &LifecycleContext, joining: &JoinState, log: LogId) -> bool {
-        let shard = view!(cx).latest_config().and_then(|config| config.shard_of(log));
+        let shard = cx.view().latest_config().and_then(|config| config.shard_of(log));
         let (Some(shard), Some(local)) =
-            (shard.filter(|_| self.is_removed(view!(cx), joining)), cx.replicas.replica(log))
+            (shard.filter(|_| self.is_removed(&cx.view(), joining)), cx.replicas.replica(log))
         else {
             return false;
         };
@@ -265,18 +265,18 @@ impl LeaveState {
         if raft.is_leader() && self.shard_successor(cx, joining, raft).is_some() {
             return true; // Leadership transfer is still in progress.
         }
-        if self.is_removed(view!(cx), joining) {
-            let is_other_server = |node: NodeId| node != me && view!(cx).is_server(node);
+        if self.is_removed(&cx.view(), joining) {
+            let is_other_server = |node: NodeId| node != me && cx.view().is_server(node);
             // The servers on which the shard is now placed may not be members of the log yet.
-            let shard = view!(cx).latest_config().and_then(|config| config.shard_of(log));
+            let shard = cx.view().latest_config().and_then(|config| config.shard_of(log));
             let placed = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
             let mut others = membership.members().into_iter().chain(placed);
             let has_successor = others.any(|node| is_staying_peer(node) || is_other_server(node));
-            return has_successor && raft.may_vote() && !joining.is_released_from(view!(cx), log);
+            return has_successor && raft.may_vote() && !joining.is_released_from(&cx.view(), log);
         }
         let committed = membership_is_committed(raft);
         let is_removed_peer =
-            |node: &NodeId| !view!(cx).is_server(*node) && cx.links.usable(*node).is_some();
+            |node: &NodeId| !cx.view().is_server(*node) && cx.links.usable(*node).is_some();
         let is_leaving = |node: &NodeId| is_removed_peer(node) && cx.peer_is_leaving(*node);
         if membership.voters().iter().any(is_removed_peer)
             || cx.links.peers().keys().any(is_leaving)
@@ -306,10 +306,10 @@ impl LeaveState {
     }
 
     pub(super) fn finish(&mut self, cx: &mut LifecycleContext, reason: StopReason) -> Action {
-        assert_eq!(cx.state, State::Leaving, "there is no shutdown to finish");
+        assert_eq!(cx.state(), State::Leaving, "there is no shutdown to finish");
         if let Some(id) = self.command.take() {
-            let version = view!(cx).config_version();
-            context!(cx).reply(id, Ok(version));
+            let version = cx.view().config_version();
+            cx.node.context().reply(id, Ok(version));
         }
         Action::Stop(reason)
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::context::LifecycleContext;
 use super::remote::{RemoteCluster, remote_clusters, survives, was_recovered_from};
 use crate::configuration::{Absorption, ConfigCommand, Configuration, Rejection};
-use crate::context::{View, view};
+use crate::context::View;
 use crate::ids::{ClusterId, Index, LinkId, Term};
 use crate::marks::sometimes;
 use crate::time::Time;
@@ -56,14 +56,14 @@ impl MergeState {
     /// Makes, pursues and withdraws absorption offers. Runs on the coordinator. `has_plan` means
     /// that this cluster plans to give way to another.
     pub(super) fn drive(&mut self, cx: &mut LifecycleContext, has_plan: bool) {
-        let others = remote_clusters(view!(cx));
+        let others = remote_clusters(&cx.view());
         // Whether this cluster expects to dissolve into one of the others.
         let outranks =
-            |o: &RemoteCluster| o.coordinator.is_some() && survives(view!(cx), o) == Some(false);
+            |o: &RemoteCluster| o.coordinator.is_some() && survives(&cx.view(), o) == Some(false);
         let dissolving = has_plan || others.values().any(outranks);
         for other in others.values() {
             // A cluster with databases requests a reservation on its own initiative.
-            if survives(view!(cx), other) == Some(true) && other.databases == 0 {
+            if survives(&cx.view(), other) == Some(true) && other.databases == 0 {
                 self.pursue(cx, other, dissolving);
             }
         }
@@ -79,7 +79,7 @@ impl MergeState {
                 let has_leader = other.coordinator.is_some();
                 if has_leader && !dissolving && !self.offers.contains_key(&other.cluster) {
                     let absorb = ConfigCommand::Absorb { cluster: other.cluster };
-                    if cx.propose(&absorb).is_some() {
+                    if cx.node.propose(&absorb).is_some() {
                         self.offer(other.cluster, cx.now).last_seen = cx.now;
                     }
                 }
@@ -95,11 +95,11 @@ impl MergeState {
         other: &RemoteCluster,
         config: &Configuration,
     ) {
-        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let (now, retry) = (cx.now, cx.options.timings.retry);
         let Some(coordinator) = other.coordinator else { return };
         self.offer(other.cluster, now).last_seen = now;
         let Some(offer) = self.offers.get(&other.cluster).copied() else { return };
-        if now < offer.next || self.is_withdrawing(view!(cx), other.cluster) {
+        if now < offer.next || self.is_withdrawing(&cx.view(), other.cluster) {
             return;
         }
         let Some(link) = cx.link_or_dial(coordinator) else { return };
@@ -111,7 +111,7 @@ impl MergeState {
             offer.dissolve_requested_at = Some(now);
             offer.next = now + retry * 2;
         }
-        cx.send_packet(link, &Packet::Request { id, request });
+        cx.node.send_packet(link, &Packet::Request { id, request });
     }
 
     /// Decides whether this cluster may dissolve at the request of `into`.
@@ -132,9 +132,9 @@ impl MergeState {
             self.withdraw(cx, into);
             return Err(Rejection::MergeInProgress);
         }
-        let survives = |other: &RemoteCluster| survives(view!(cx), other) == Some(true);
-        if was_recovered_from(view!(cx), into)
-            && remote_clusters(view!(cx)).get(&into).is_none_or(survives)
+        let survives = |other: &RemoteCluster| survives(&cx.view(), other) == Some(true);
+        if was_recovered_from(&cx.view(), into)
+            && remote_clusters(&cx.view()).get(&into).is_none_or(survives)
         {
             return Err(Rejection::TargetDissolved { into });
         }
@@ -158,12 +158,12 @@ impl MergeState {
         if matches!(response, CoordinatorResponse::Refused(_)) {
             offer.dissolve_requested_at = None;
         }
-        if !view!(cx).is_coordinator() {
+        if !cx.view().is_coordinator() {
             return;
         }
         match response {
             CoordinatorResponse::Done { .. } => {
-                let _ = cx.propose(&ConfigCommand::Absorbed { cluster });
+                let _ = cx.node.propose(&ConfigCommand::Absorbed { cluster });
                 release_reservation(cx, cluster);
             }
             CoordinatorResponse::Refused(Rejection::Dissolved { into })
@@ -171,7 +171,7 @@ impl MergeState {
             {
                 // The cluster had already dissolved, and the first response was lost.
                 sometimes!(DissolveResponseLost);
-                let _ = cx.propose(&ConfigCommand::Absorbed { cluster });
+                let _ = cx.node.propose(&ConfigCommand::Absorbed { cluster });
             }
             // It dissolved into a third cluster, which its servers join.
             CoordinatorResponse::Refused(Rejection::Dissolved { .. }) => self.withdraw(cx, cluster),
@@ -188,11 +188,11 @@ impl MergeState {
     /// Proposes withdrawing an offer, once. The configuration lists the offer until the entry is
     /// applied, which can take long on a slow disk.
     fn withdraw(&mut self, cx: &mut LifecycleContext, cluster: ClusterId) {
-        if self.is_withdrawing(view!(cx), cluster) {
+        if self.is_withdrawing(&cx.view(), cluster) {
             return;
         }
         sometimes!(OfferWithdrawn);
-        let withdrawal = cx.propose(&ConfigCommand::WithdrawAbsorb { cluster });
+        let withdrawal = cx.node.propose(&ConfigCommand::WithdrawAbsorb { cluster });
         self.offer(cluster, cx.now).withdrawal = withdrawal;
     }
 
@@ -210,7 +210,7 @@ impl MergeState {
         dissolving: bool,
     ) {
         let Some(config) = cx.cluster_config.clone() else { return };
-        let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat);
+        let (now, limit) = (cx.now, cx.options.timings.max_no_heartbeat);
         for (cluster, state) in &config.absorbed {
             if let Some(reserved) = config.reservations.get(cluster) {
                 // Only the importing cluster or an operator releases one with databases.
@@ -226,7 +226,7 @@ impl MergeState {
             let offer = *self.offer(*cluster, now);
             let vanished = now.since(offer.last_seen) > limit;
             let outranked =
-                others.get(cluster).is_some_and(|o| survives(view!(cx), o) == Some(false));
+                others.get(cluster).is_some_and(|o| survives(&cx.view(), o) == Some(false));
             // Keep the offer while the other cluster may be dissolving, or each could dissolve into
             // the other.
             let pending = offer.dissolve_requested_at.is_some_and(|at| now.since(at) <= limit);
@@ -255,7 +255,7 @@ impl MergeState {
         let offer = self.offer(cluster, now);
         if others.get(&cluster).is_some_and(|other| other.coordinator.is_some()) {
             offer.last_seen = now;
-        } else if now.since(offer.last_seen) > cx.config.timings.max_no_heartbeat {
+        } else if now.since(offer.last_seen) > cx.options.timings.max_no_heartbeat {
             offer.last_seen = now;
             release_reservation(cx, cluster);
         }
@@ -266,6 +266,6 @@ impl MergeState {
 fn release_reservation(cx: &mut LifecycleContext, cluster: ClusterId) {
     let reserved = cx.cluster_config.as_ref().and_then(|config| config.reservations.get(&cluster));
     if let Some(attempt) = reserved.map(|reservation| reservation.attempt) {
-        let _ = cx.propose(&ConfigCommand::Release { cluster, attempt });
+        let _ = cx.node.propose(&ConfigCommand::Release { cluster, attempt });
     }
 }

@@ -30,7 +30,7 @@ use self::split::Splits;
 use self::state::State;
 use crate::api::{CommandError, CommandReply, MergeError, NoQuorum, StopReason};
 use crate::configuration::{ImportReservation, Rejection};
-use crate::context::{Context, View, view};
+use crate::context::{Context, View};
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::peers::dialer::Dialer;
 use crate::storage::RecoveredLog;
@@ -38,7 +38,7 @@ use crate::time::Time;
 use crate::wire::{Content, CoordinatorResponse, MergeMessage, PeerInfo, Voucher};
 
 pub(super) use self::action::Action;
-pub(super) use self::context::{LifecycleContext, lifecycle_context};
+pub(super) use self::context::LifecycleContext;
 pub(super) use self::discovery::{Discovery, bootstrap_blocker};
 pub(super) use self::dissolution::follow_dissolution;
 pub use self::dissolution::has_pending_dissolution;
@@ -78,7 +78,7 @@ impl Lifecycle {
     pub(super) fn next(&self, cx: &View) -> Option<Time> {
         let of_state = match cx.state {
             State::Discovering => {
-                let decision = self.discovery.bootstrap_deadline(cx.config.timings.bootstrap_wait);
+                let decision = self.discovery.bootstrap_deadline(cx.options.timings.bootstrap_wait);
                 (decision > cx.now).then_some(decision)
             }
             State::Joining => Some(self.joining.next()),
@@ -93,11 +93,12 @@ impl Lifecycle {
     /// Runs the checks that are repeated with every keepalive.
     pub(super) fn on_keepalive(&mut self, cx: &mut LifecycleContext) -> Vec<Action> {
         self.splits.watch(cx, &self.import);
-        let mut actions = self.joining.apply_options(view!(cx));
+        let mut actions = self.joining.apply_options(&cx.view());
         // Tell each damaged peer which logs can do without it.
-        actions
-            .extend(self.vouchers.update(view!(cx), cx.replicas).into_iter().map(Action::SendInfo));
-        let stop = damage::rejoin_if_damaged(view!(cx));
+        actions.extend(
+            self.vouchers.update(&cx.view(), cx.replicas).into_iter().map(Action::SendInfo),
+        );
+        let stop = damage::rejoin_if_damaged(&cx.view());
         actions.extend(stop.or_else(|| dissolution::follow_dissolutions(cx)));
         actions
     }
@@ -223,8 +224,8 @@ impl Lifecycle {
     /// Reacts to this node's removal from the configuration. It stops if an operator removed it
     /// while it was running, and otherwise requests to join again.
     pub(super) fn check_removal(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
-        if !self.joining.was_expelled(view!(cx)) {
-            return self.joining.rejoin_if_removed(view!(cx));
+        if !self.joining.was_expelled(&cx.view()) {
+            return self.joining.rejoin_if_removed(&cx.view());
         }
         // This node's votes are needed until the logs' memberships exclude it. Meanwhile it hands
         // its shards over to remaining servers, if there are any.
@@ -250,14 +251,14 @@ impl Lifecycle {
 
     /// Stops the node of a dissolved cluster when it is due to.
     pub(super) fn stop_if_dissolved(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
-        if !self.dissolution.is_stop_due(view!(cx)) {
+        if !self.dissolution.is_stop_due(&cx.view()) {
             return None;
         }
-        if cx.state == State::Leaving {
+        if cx.state() == State::Leaving {
             // The next start finds the dissolution in the log and continues from there.
             return Some(self.leaving.finish(cx, StopReason::Left));
         }
-        dissolution::stop_reason(view!(cx), cx.replicas).map(Action::Stop)
+        dissolution::stop_reason(&cx.view(), cx.replicas).map(Action::Stop)
     }
 
     /// Checks an operator's request to merge. If it passes, [`Lifecycle::request_merge`] follows.

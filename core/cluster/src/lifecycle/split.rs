@@ -9,7 +9,7 @@ use super::import::ImportSource;
 use super::remote::{RemoteCluster, absorption_of, clusters_on_links, survives, version_conflict};
 use crate::api::Event;
 use crate::configuration::{Absorption, Rejection};
-use crate::context::{View, view};
+use crate::context::View;
 use crate::ids::ClusterId;
 use crate::marks::sometimes;
 
@@ -26,14 +26,14 @@ impl Splits {
 
     /// Emits an event for each newly detected split. Runs on every member.
     pub(super) fn watch(&mut self, cx: &mut LifecycleContext, import: &ImportSource) {
-        let others = clusters_on_links(view!(cx), |_| true);
+        let others = clusters_on_links(&cx.view(), |_| true);
         let split = others.values().filter_map(|other| {
-            let conflict = merge_conflict_with(view!(cx), import, other.cluster)
+            let conflict = merge_conflict_with(&cx.view(), import, other.cluster)
                 .filter(|_| other.databases > 0);
-            let conflict = version_conflict(view!(cx), other).or(conflict);
+            let conflict = version_conflict(&cx.view(), other).or(conflict);
             let conflict = conflict.or_else(|| contradicts_dissolution(cx, other));
-            let split = conflict.is_some() || survives(view!(cx), other).is_none();
-            split.then(|| (other.cluster, conflict.or_else(|| awaited_import(view!(cx)))))
+            let split = conflict.is_some() || survives(&cx.view(), other).is_none();
+            split.then(|| (other.cluster, conflict.or_else(|| awaited_import(&cx.view()))))
         });
         let split: BTreeMap<ClusterId, Option<Rejection>> = match &cx.cluster_config {
             Some(config) if config.database_count_with_reserved() > 0 => split.collect(),
@@ -43,7 +43,7 @@ impl Splits {
             if self.split_with.get(other) != Some(conflict) {
                 sometimes!(SplitSeen);
                 let event = Event::Split { other: *other, conflict: conflict.clone() };
-                cx.emit(event);
+                cx.node.emit(event);
             }
         }
         self.split_with = split;
@@ -61,7 +61,7 @@ fn contradicts_dissolution(cx: &LifecycleContext, other: &RemoteCluster) -> Opti
     let ended = Some(Absorption::Done);
     let local_alive = other.our_status == ended && is_live_with_databases(cx);
     let is_running = other.coordinator.is_some() && other.servers > 1 && other.databases > 0;
-    let remote_alive = absorption_of(view!(cx), other.cluster) == ended && is_running;
+    let remote_alive = absorption_of(&cx.view(), other.cluster) == ended && is_running;
     (local_alive || remote_alive).then_some(Rejection::RecordedAsDissolved)
 }
 

@@ -95,35 +95,6 @@ impl State {
     }
 }
 
-/// A node's current [`State`], which changes only as [`State::after`] allows.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CurrentState(State);
-
-impl From<CurrentState> for State {
-    fn from(current: CurrentState) -> Self {
-        current.0
-    }
-}
-
-impl CurrentState {
-    /// The state of a node that starts on a data directory.
-    pub(crate) fn at_start(has_cluster: bool) -> Self {
-        Self(if has_cluster { State::Returning } else { State::Discovering })
-    }
-
-    /// Returns the new state.
-    ///
-    /// # Panics
-    /// If `transition` cannot occur in the current state.
-    pub(crate) fn take(&mut self, transition: Transition) -> State {
-        let Some(next) = self.0.after(transition) else {
-            panic!("{transition:?} cannot occur in the state {:?}", self.0);
-        };
-        self.0 = next;
-        next
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -149,7 +120,7 @@ mod tests {
 
     #[test]
     fn diagram_shows_exactly_the_reachable_transitions() {
-        let mut pending = Vec::from([false, true].map(|it| CurrentState::at_start(it).0));
+        let mut pending = vec![State::Discovering, State::Returning];
         let mut transitions = BTreeSet::new();
         while let Some(from) = pending.pop() {
             for transition in Transition::ALL {

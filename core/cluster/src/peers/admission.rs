@@ -15,7 +15,7 @@ pub fn is_untrusted(cx: &View, link: LinkId) -> bool {
     let (Some(config), Some(link)) = (cx.cluster_config, cx.links.all.get(&link)) else {
         return false;
     };
-    if !cx.config.default_password || config.users.is_empty() || link.same_host {
+    if !cx.options.default_password || config.users.is_empty() || link.same_host {
         return false;
     }
     // A dynamic server leaves the configuration when it stops, and must be able to return.

@@ -176,7 +176,7 @@ impl Dialer {
         addr: SocketAddr,
         node: Option<NodeId>,
     ) {
-        let dials_max = source.dials_max(&cx.config.cluster_limits);
+        let dials_max = source.dials_max(&cx.options.cluster_limits);
         let has_capacity = self.in_flight.get(&source).is_none_or(|n| *n < dials_max);
         if self.due(cx.now, addr).is_some() && has_capacity && self.lacks_link(cx, addr, node) {
             *self.in_flight.entry(source).or_default() += 1;
@@ -190,7 +190,7 @@ impl Dialer {
 
     /// Whether `addr` may lead to a peer that this node has no link to.
     fn lacks_link(&self, cx: &View, addr: SocketAddr, node: Option<NodeId>) -> bool {
-        if addr == cx.config.addresses.node || addr.port() == 0 {
+        if addr == cx.options.addresses.node || addr.port() == 0 {
             return false;
         }
         let linked = |peer: NodeId| cx.links.has_link(peer);
@@ -205,16 +205,16 @@ impl Dialer {
     }
 
     pub(crate) fn has_untried_seeds(&self, cx: &View) -> bool {
-        let grace = cx.config.timings.redial;
-        let mut seeds = cx.config.seeds.iter();
+        let grace = cx.options.timings.redial;
+        let mut seeds = cx.options.seeds.iter();
         seeds.any(|seed| !self.was_tried(cx.now, *seed, grace) && self.lacks_link(cx, *seed, None))
     }
 
     pub(crate) fn on_dial_failed(&mut self, cx: &mut Context, addr: SocketAddr, error: DialError) {
-        let (now, base) = (cx.now, cx.config.timings.redial);
+        let (now, base) = (cx.now, cx.options.timings.redial);
         let is_member = cx.state == State::Member;
         let jitter = cx.random_duration(base / 2);
-        let seed_count = u32::try_from(cx.config.seeds.len()).unwrap_or(u32::MAX);
+        let seed_count = u32::try_from(cx.options.seeds.len()).unwrap_or(u32::MAX);
         let to_member = self.target(addr).dialing == Some(AddressSource::Member);
         let target = self.finish_dial(addr);
         let wait = if target.backoff.is_zero() { base } else { target.backoff * 2 };
@@ -242,7 +242,7 @@ impl Dialer {
     pub(crate) fn on_peer_refused(&mut self, cx: &mut Context, from: SocketAddr) {
         cx.counters.refused += 1;
         self.refused_peers.retain(|_, at| cx.now.since(*at) < REFUSAL_TTL);
-        if self.refused_peers.len() < cx.config.cluster_limits.refused_peers_max {
+        if self.refused_peers.len() < cx.options.cluster_limits.refused_peers_max {
             self.refused_peers.insert(from, cx.now);
         }
         cx.emit(Event::Refused { peer: from });
@@ -283,7 +283,7 @@ fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
     for (node, sighting) in discovery.dial_candidates(cx.identity.cluster) {
         add(AddressSource::Announcement, sighting, Some(node));
     }
-    for seed in &cx.config.seeds {
+    for seed in &cx.options.seeds {
         add(AddressSource::Seed, *seed, None);
     }
     // If a clone of this data directory runs at the recorded address, the two must decide which one
@@ -305,21 +305,21 @@ fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::Fixture;
+    use crate::context::LocalNode;
 
     #[test]
     fn a_failed_seed_is_dialed_again_after_a_backoff() {
-        let (mut node, mut dialer) = (Fixture::new(), Dialer::default());
+        let (mut node, mut dialer) = (LocalNode::fixture(), Dialer::default());
         let seed = SocketAddr::from(([10, 0, 0, 2], 2434));
-        node.config.seeds = vec![seed];
-        let dials = |dialer: &mut Dialer, node: &mut Fixture| {
+        node.options.seeds = vec![seed];
+        let dials = |dialer: &mut Dialer, node: &mut LocalNode| {
             dialer.dial_missing(&mut node.context(), &Discovery::default());
             node.outputs().len()
         };
         assert_eq!(dials(&mut dialer, &mut node), 1);
         dialer.on_dial_failed(&mut node.context(), seed, DialError::Unreachable);
         assert_eq!(dials(&mut dialer, &mut node), 0);
-        node.now = node.now + node.config.timings.redial * 2;
+        node.now = node.now + node.options.timings.redial * 2;
         assert_eq!(dials(&mut dialer, &mut node), 1);
     }
 }

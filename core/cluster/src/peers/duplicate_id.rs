@@ -52,10 +52,10 @@ impl DuplicateLinks {
         dialed: Option<SocketAddr>,
     ) {
         if let Some(addr) = dialed {
-            dialer.on_duplicate_id(cx.now, addr, cx.config.timings.redial);
+            dialer.on_duplicate_id(cx.now, addr, cx.options.timings.redial);
         }
         if !cx.identity.incarnation_durable()
-            || self.opened.len() >= cx.config.cluster_limits.duplicate_links_max
+            || self.opened.len() >= cx.options.cluster_limits.duplicate_links_max
         {
             cx.out.push_back(Output::Close(link));
             return;
@@ -103,7 +103,7 @@ impl DuplicateLinks {
 
     /// Closes these links periodically, so that the comparison is repeated with the current state.
     pub(crate) fn close_old(&mut self, cx: &mut Context) {
-        let (now, limit) = (cx.now, cx.config.timings.link_timeout());
+        let (now, limit) = (cx.now, cx.options.timings.link_timeout());
         for (link, _) in self.opened.extract_if(.., |_, at| now.since(*at) > limit) {
             cx.out.push_back(Output::Close(link));
         }
@@ -133,14 +133,14 @@ fn stale_compared_to(cx: &View, writes: u64, hello: &Hello) -> Option<StaleReaso
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::Fixture;
+    use crate::context::LocalNode;
 
     #[test]
     fn a_silent_link_to_a_duplicate_is_closed() {
-        let (mut node, mut duplicates) = (Fixture::new(), DuplicateLinks::default());
+        let (mut node, mut duplicates) = (LocalNode::fixture(), DuplicateLinks::default());
         duplicates.on_link_up(&mut node.context(), &mut Dialer::default(), 0, LinkId(1), None);
         assert!(duplicates.contains(LinkId(1)));
-        node.now = node.now + node.config.timings.link_timeout() * 2;
+        node.now = node.now + node.options.timings.link_timeout() * 2;
         duplicates.close_old(&mut node.context());
         assert!(matches!(node.outputs()[..], [Output::Packet(..), Output::Close(_)]));
     }

@@ -113,7 +113,7 @@ impl FailureDetector {
     }
 
     pub(crate) fn send_keepalives(&mut self, cx: &mut Context, replicas: &dyn Replicas) {
-        let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat * 4);
+        let (now, limit) = (cx.now, cx.options.timings.max_no_heartbeat * 4);
         // Forget nodes that are not servers. First-hand entries stay until they are old.
         let keep = |node: &NodeId| cx.cluster_config.is_some_and(|c| c.servers.contains_key(node));
         self.by_me.retain(|node, at| keep(node) || now.since(*at) <= limit);
@@ -153,7 +153,7 @@ impl FailureDetector {
 
     /// Whether a server is connected, was heard from recently, and is likely to make progress.
     pub(crate) fn is_responsive(&self, cx: &View, node: NodeId) -> bool {
-        let limit = cx.config.timings.keepalive_interval() * 4;
+        let limit = cx.options.timings.keepalive_interval() * 4;
         let heard = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
         let active = cx.links.info(node).is_some_and(|info| !info.leaving && !info.damaged);
         node == cx.id() || (heard && active)

@@ -14,7 +14,7 @@
 use super::admission;
 use super::links::{Link, Refusal};
 use crate::cluster::Cluster;
-use crate::context::{View, context, view};
+use crate::context::View;
 use crate::history::{History, LogConflict, WriteMark};
 use crate::host::{Host, Notice};
 use crate::ids::{Incarnation, Index, LinkId, LogId, NodeId};
@@ -27,11 +27,11 @@ impl Cluster {
     /// called whenever this node learns something that may decide either.
     pub(crate) fn review_links(&mut self, host: &mut dyn Host) {
         // A verdict must not precede this node's hello.
-        if !self.identity.incarnation_durable() || self.stopped {
+        if !self.node.identity.incarnation_durable() || self.stopped {
             return;
         }
         self.observe_accepted_links();
-        let open = self.links.all.iter().filter(|(_, link)| link.refusal.is_none());
+        let open = self.node.links.all.iter().filter(|(_, link)| link.refusal.is_none());
         let open = open.filter_map(|(id, l)| Some((l.hello.as_ref()?.incarnation, *id, l.peer)));
         let mut open: Vec<(Incarnation, LinkId, NodeId)> = open.collect();
         // An original has a lower incarnation than its copy, and is heard first.
@@ -41,10 +41,10 @@ impl Cluster {
         }
         for (incarnation, id, peer) in open {
             let is_waiting = |link: &Link| !link.accepted && link.refusal.is_none();
-            if self.links.all.get(&id).is_some_and(is_waiting)
+            if self.node.links.all.get(&id).is_some_and(is_waiting)
                 && !self.must_wait(id, peer, incarnation)
                 && self.witness.record_incarnation(
-                    view!(self),
+                    &self.node.view(),
                     &mut self.persist,
                     (peer, incarnation),
                 )
@@ -56,14 +56,16 @@ impl Cluster {
 
     /// Passes on the write counts that have arrived. Packets update only their link.
     pub(crate) fn observe_accepted_links(&mut self) {
-        for link in self.links.all.values().filter(|link| link.accepted) {
-            self.witness.observe_link(view!(self), link);
+        for link in self.node.links.all.values().filter(|link| link.accepted) {
+            self.witness.observe_link(&self.node.view(), link);
         }
     }
 
     fn check_link(&mut self, host: &mut dyn Host, id: LinkId) {
-        let Some(link @ Link { hello: Some(hello), .. }) = self.links.all.get(&id) else { return };
-        let (cx, peer) = (view!(self), link.peer);
+        let Some(link @ Link { hello: Some(hello), .. }) = self.node.links.all.get(&id) else {
+            return;
+        };
+        let (cx, peer) = (&self.node.view(), link.peer);
         let objection = self.witness.objection(cx, peer, hello);
         let conflict = configuration_conflict(cx, hello);
         let is_later = |other: &Link| {
@@ -72,17 +74,17 @@ impl Cluster {
         };
         if objection.is_none() && conflict.is_none() {
             // What a waiting process has written counts only against a copy that took its place.
-            if !link.accepted && self.links.all.values().any(is_later) {
+            if !link.accepted && self.node.links.all.values().any(is_later) {
                 self.witness.observe_link(cx, link);
             }
             return;
         }
         if let Some(index) = conflict {
-            self.send_packet(id, &Packet::Conflict { log: LogId::CONFIGURATION, index });
+            self.node.send_packet(id, &Packet::Conflict { log: LogId::CONFIGURATION, index });
         }
         if let Some(mark) = objection {
             let (writes, reports) = (self.persist.synced(), vec![WitnessReport::of(peer, mark)]);
-            self.send_packet(id, &Packet::Witnessed { writes, reports });
+            self.node.send_packet(id, &Packet::Witnessed { writes, reports });
             self.refuse(host, id, Refusal::Outdated);
         }
         if let Some(index) = conflict {
@@ -92,22 +94,22 @@ impl Cluster {
 
     /// Whether another incarnation of `peer` may still be running and has precedence.
     fn must_wait(&mut self, id: LinkId, peer: NodeId, incarnation: Incarnation) -> bool {
-        let rival = self.links.all.iter().find_map(|(rival, link)| {
+        let rival = self.node.links.all.iter().find_map(|(rival, link)| {
             let other = link.hello.as_ref()?.incarnation;
             let has_precedence = link.accepted || link.refusal.is_none() && other < incarnation;
             (link.peer == peer && other != incarnation && has_precedence).then_some((other, *rival))
         });
         let Some(rival) = rival else {
-            let mut reporters = self.links.all.values().filter(|link| link.refusal.is_none());
+            let mut reporters = self.node.links.all.values().filter(|link| link.refusal.is_none());
             return reporters
                 .any(|link| link.linked.get(&peer).is_some_and(|n| *n < incarnation.number));
         };
         let (_, earlier) = rival.min((incarnation, id));
-        if let Some(link) = self.links.all.get_mut(&id)
+        if let Some(link) = self.node.links.all.get_mut(&id)
             && !std::mem::replace(&mut link.has_challenged, true)
         {
             sometimes!(IncarnationChallenged);
-            self.send_packet(earlier, &Packet::Challenge);
+            self.node.send_packet(earlier, &Packet::Challenge);
         }
         true
     }
@@ -123,10 +125,10 @@ impl Cluster {
         id: LinkId,
         reports: &[WitnessReport],
     ) {
-        let (me, is_trusted) = (self.id(), !admission::is_untrusted(view!(self), id));
-        let Some(link) = self.links.all.get_mut(&id) else { return };
+        let (me, is_trusted) = (self.id(), !admission::is_untrusted(&self.node.view(), id));
+        let Some(link) = self.node.links.all.get_mut(&id) else { return };
         let refusal = link.refusal;
-        let history = self.identity.history(self.persist.synced());
+        let history = self.node.identity.history(self.persist.synced());
         let own = reports.iter().filter(|report| report.node == me).flat_map(|r| &r.marks);
         // The other side of a split has accepted a copy of this directory, but this side has not.
         let is_from_split = |mark: WriteMark| {
@@ -142,12 +144,15 @@ impl Cluster {
         let others = || reports.iter().filter(|report| report.node != me);
         for report in others() {
             link.linked.remove(&report.node);
-            if link.linked.len() < self.config.cluster_limits.links_max {
+            if link.linked.len() < self.node.options.cluster_limits.links_max {
                 link.linked.extend(report.linked.map(|number| (report.node, number)));
             }
         }
         for report in others() {
-            report.marks.iter().for_each(|m| self.witness.observe(view!(self), report.node, *m));
+            report
+                .marks
+                .iter()
+                .for_each(|m| self.witness.observe(&self.node.view(), report.node, *m));
         }
         self.review_links(host);
     }
@@ -160,15 +165,17 @@ impl Cluster {
         log: LogId,
         index: Index,
     ) {
-        let Some(&Link { peer, refusal, hello: Some(ref hello), .. }) = self.links.all.get(&id)
+        let Some(&Link { peer, refusal, hello: Some(ref hello), .. }) =
+            self.node.links.all.get(&id)
         else {
             return;
         };
         let theirs = hello.committed.map(|committed| committed.cluster);
-        let cluster = self.identity.cluster.filter(|own| theirs.is_none_or(|other| other == *own));
+        let cluster =
+            self.node.identity.cluster.filter(|own| theirs.is_none_or(|other| other == *own));
         // An outdated directory does not speak for its server, which may be running elsewhere.
         if let (Some(cluster), None) = (cluster, refusal)
-            && !admission::is_untrusted(view!(self), id)
+            && !admission::is_untrusted(&self.node.view(), id)
         {
             sometimes!(CommittedEntriesConflict);
             let conflict = LogConflict { cluster, server: hello.name.clone(), log, index };
@@ -180,13 +187,13 @@ impl Cluster {
     /// Tells the peers what this node has learned since the last time.
     pub(crate) fn announce_marks(&mut self) {
         self.observe_accepted_links();
-        self.witness.announce(context!(self), self.persist.synced());
+        self.witness.announce(&mut self.node.context(), self.persist.synced());
     }
 
     /// Handles a peer that has restarted from its durable state.
     pub(crate) fn on_incarnation_persisted(&mut self, host: &mut dyn Host, peer: NodeId) {
         self.witness.on_incarnation_recorded(peer);
-        self.raft.iter_mut().for_each(|raft| raft.restarted(peer));
+        self.node.raft.iter_mut().for_each(|raft| raft.restarted(peer));
         host.notify(self, Notice::PeerRestarted(peer));
         self.review_links(host);
     }

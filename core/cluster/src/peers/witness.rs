@@ -58,7 +58,7 @@ impl Witness {
 
     /// Remembers that the directory of `node` has been in the state `mark`.
     pub(crate) fn observe(&mut self, cx: &View, node: NodeId, mark: WriteMark) {
-        let has_room = self.records.len() < cx.config.cluster_limits.peer_incarnations_max;
+        let has_room = self.records.len() < cx.options.cluster_limits.peer_incarnations_max;
         if (has_room || self.records.contains_key(&node) || cx.is_server(node))
             && self.records.entry(node).or_default().add(mark)
         {
@@ -79,7 +79,7 @@ impl Witness {
         if self.records.get(&peer).is_some_and(|record| record.incarnation == Some(incarnation)) {
             return true;
         }
-        if self.records.len() >= cx.config.cluster_limits.peer_incarnations_max {
+        if self.records.len() >= cx.options.cluster_limits.peer_incarnations_max {
             let is_spare = |node: &&NodeId| !cx.is_server(**node) && !cx.links.has_link(**node);
             let victim = self.records.keys().find(is_spare).copied();
             victim.map(|node| self.records.remove(&node));

@@ -97,7 +97,7 @@ fn databases_do_not_move_between_versions() {
 fn peers_notice_a_configuration_that_was_applied_differently() {
     let mut world = cluster(3, &Defaults::default());
     assert_eq!(world.node(0).diverged_peers().count(), 0);
-    let config = world[2].node.as_mut().unwrap().cluster_config.as_mut().unwrap();
+    let config = world[2].node.as_mut().unwrap().node.cluster_config.as_mut().unwrap();
     Arc::make_mut(config).owner_slots.reverse();
     let names = vec![world.config(0).name_of(world.id(0))];
     assert_eq!(submit(&mut world, 0, ConfigCommand::SetTieBreakers(names)), Ok(()));

@@ -12,7 +12,7 @@ use quorate_cluster::{Cluster, is_untrusted, unapplied_commands};
 use rand_core::Rng as _;
 
 use self::surveys::{Purpose, Reports};
-use super::context::{Context, View, context, view};
+use super::context::{Context, View};
 use super::host::ShardHost;
 use super::{Command, CommandReply, StopReason};
 use crate::configuration::{self, Absorption, Configuration};
@@ -96,21 +96,22 @@ impl ShardHost {
     fn start_survey(&mut self, cluster: &mut Cluster, purpose: Purpose) {
         let wants_configuration = purpose.request.may_replace_cluster;
         let own = self.report(cluster, self.id, purpose.freeze.clone(), wants_configuration);
-        self.surveys.start(context!(self, cluster), purpose, own);
+        self.surveys.start(&mut self.common.context(cluster), purpose, own);
     }
 
     pub(super) fn run_recovery(&mut self, cluster: &mut Cluster) {
         if self.freezes.expire(self.now) {
             self.apply_freezes(cluster);
         }
-        while let Some((purpose, reports)) = self.surveys.take_finished(view!(self, cluster)) {
+        while let Some((purpose, reports)) = self.surveys.take_finished(&self.common.view(cluster))
+        {
             let (id, is_frozen) = (purpose.id, purpose.freeze.is_some());
             if let Err(error) = self.on_surveyed(cluster, purpose, reports) {
                 if is_frozen {
-                    broadcast(context!(self, cluster), &RecoveryMessage::Thaw);
+                    broadcast(&mut self.common.context(cluster), &RecoveryMessage::Thaw);
                     self.thaw(cluster, self.id);
                 }
-                context!(self, cluster).reply(id, CommandReply::Failed(error.into()));
+                self.common.context(cluster).reply(id, CommandReply::Failed(error.into()));
             }
         }
     }
@@ -121,7 +122,7 @@ impl ShardHost {
         Purpose { id, request, freeze }: Purpose,
         reports: Reports,
     ) -> Result<(), RecoveryError> {
-        let cx = context!(self, cluster);
+        let cx = &mut self.common.context(cluster);
         let successor =
             ClusterId(u128::from(cx.rng.next_u64()) << 64 | u128::from(cx.rng.next_u64()));
         let own = (cx.id(), cx.cluster_config.map(AsRef::as_ref));
@@ -170,10 +171,10 @@ impl ShardHost {
     ) {
         match message {
             RecoveryMessage::Successor(snapshot) => self.follow_successor(cluster, snapshot),
-            _ if !fellows(view!(self, cluster)).contains_key(&peer) => {}
+            _ if !fellows(&self.common.view(cluster)).contains_key(&peer) => {}
             RecoveryMessage::Survey { number, freeze, wants_configuration } => {
                 let report = self.report(cluster, peer, freeze, wants_configuration);
-                let cx = context!(self, cluster);
+                let cx = &mut self.common.context(cluster);
                 let Some(mut report) = report else {
                     return send(cx, link, RecoveryMessage::Busy(number));
                 };
@@ -192,7 +193,7 @@ impl ShardHost {
     }
 
     fn follow_successor(&mut self, cluster: &mut Cluster, snapshot: Box<Snapshot>) {
-        if is_own_successor(view!(self, cluster), &snapshot) {
+        if is_own_successor(&self.common.view(cluster), &snapshot) {
             cluster.stop(self, StopReason::Recovered { snapshot });
         }
     }
@@ -210,14 +211,14 @@ impl ShardHost {
             self.apply_freezes(cluster);
         }
         self.open_unlisted_shards(cluster);
-        let cx = view!(self, cluster);
-        let shards = self.shards.iter().map(|(log, shard)| (log, shard.recovery_report()));
+        let cx = &self.common.view(cluster);
+        let shards = self.common.shards.iter().map(|(log, shard)| (log, shard.recovery_report()));
         let own = cx
             .raft
             .map(|it| (LogId::CONFIGURATION, ReplicaReport::new(it, SurvivingCopy::Unusable)));
         Some(Survivor {
             name: cx.name(),
-            addresses: cx.config.addresses,
+            addresses: cx.options.addresses,
             abstains: cx.raft.is_some_and(Raft::abstains),
             has_backup: cx.node_config.backup.is_some(),
             peers: fellows(cx).into_keys().collect(),
@@ -234,10 +235,14 @@ impl ShardHost {
 
     fn apply_freezes(&mut self, cluster: &mut Cluster) {
         cluster.set_frozen(self.freezes.contains(LogId::CONFIGURATION));
-        for log in Vec::from_iter(self.shards.logs()) {
+        for log in Vec::from_iter(self.common.shards.logs()) {
             let is_frozen = self.freezes.contains(log);
-            if self.shards.shard(log).is_some_and(|shard| shard.log().is_frozen() != is_frozen)
-                && let Some(shard) = self.shards.touch(log)
+            if self
+                .common
+                .shards
+                .shard(log)
+                .is_some_and(|shard| shard.log().is_frozen() != is_frozen)
+                && let Some(shard) = self.common.shards.touch(log)
             {
                 shard.log_mut().set_frozen(is_frozen);
                 shard.observe_log(self.now);

@@ -40,7 +40,7 @@ pub(crate) fn reaches_quorum(cx: &Context, log: LogId) -> bool {
 /// takes. `since` is when the request first found it so, and is updated.
 pub(crate) fn has_lost_quorum(cx: &Context, log: LogId, since: &mut Option<Time>) -> bool {
     *since = since.or(Some(cx.now)).filter(|_| !reaches_quorum(cx, log));
-    since.is_some_and(|since| cx.now.since(since) >= cx.config.timings.election_max * 2)
+    since.is_some_and(|since| cx.now.since(since) >= cx.options.timings.election_max * 2)
 }
 
 /// The error for a request that found no server to run it.

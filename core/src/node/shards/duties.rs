@@ -49,7 +49,7 @@ pub(crate) struct ShardDuties {
 impl ShardDuties {
     /// Forgets old requests, so that they can be made again.
     pub(crate) fn expire(&mut self, cx: &mut Context) {
-        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let (now, retry) = (cx.now, cx.options.timings.retry);
         self.last_requested.retain(|_, at| now.since(*at) < retry * REQUEST_HISTORY_RETRIES);
         let is_old =
             |_: &LogId, it: &mut CopyRequest| it.sent.is_some_and(|at| now.since(at) >= retry);
@@ -67,7 +67,7 @@ impl ShardDuties {
         let shards = u32::try_from(cx.shards.backlog()).unwrap_or(u32::MAX);
         // The next run of the leaders' tasks may be a heartbeat interval away.
         let delay =
-            DELAY_MAX.min(DELAY_PER_SHARD * shards).saturating_sub(cx.config.timings.heartbeat);
+            DELAY_MAX.min(DELAY_PER_SHARD * shards).saturating_sub(cx.options.timings.heartbeat);
         if unsent.is_empty() || unsent.len() < UPDATES_MAX && cx.now.since(*since) < delay {
             return None;
         }
@@ -182,7 +182,7 @@ impl ShardDuties {
 
     /// Whether a request may be made now. If so, it counts as made.
     fn is_due(&mut self, cx: &View, key: LeaderRequestKey) -> bool {
-        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let (now, retry) = (cx.now, cx.options.timings.retry);
         let is_due = self.last_requested.get(&key).is_none_or(|at| now.since(*at) >= retry);
         if is_due {
             self.last_requested.insert(key, now);
@@ -241,7 +241,7 @@ fn downgraded_status(state: &CopyState, status: CopyStatus) -> Option<CopyStatus
 /// Pauses writes for at most one election timeout, as in a leadership transfer. Under continuous
 /// writes, a copy with a slower disk or link would otherwise never be fully caught up.
 fn pause_writes_for_copy(cx: &mut Context, log: LogId) {
-    let (now, timings) = (cx.now, &cx.config.timings);
+    let (now, timings) = (cx.now, &cx.options.timings);
     let (until, soon) = (now + timings.election_max, now + timings.heartbeat / 10);
     let Some(local) = cx.shards.touch(log) else { return };
     local.pause_writes(now, until);

@@ -11,12 +11,11 @@ use super::imports::is_uninitialized;
 use super::policy::PolicyInputs;
 use super::registry::Reason;
 use super::release::has_moved_away;
-use super::sql_router::sql_context;
 use crate::configuration::{ConfigCommand, Configuration, ShardRef};
 use crate::engine::Fault;
 use crate::ids::{ClusterId, Generation, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
-use crate::node::context::{context, push_packet, view};
+use crate::node::context::push_packet;
 use crate::node::host::ShardHost;
 use crate::node::sync::restore;
 use crate::node::{Event, Output, StopReason, TakeoverReason};
@@ -37,7 +36,7 @@ impl ShardHost {
     ) {
         let Some(config) = &cluster.configuration().cloned() else { return };
         let changes = before.map(|before| config.databases.changes_since(&before.databases));
-        let last_open = self.shards.last_log();
+        let last_open = self.common.shards.last_log();
         let changed = || changes.iter().flatten().flat_map(|change| config.shards_of(change.name));
         let is_local = before.is_some_and(|before| has_same_servers(before, config));
         match before {
@@ -45,8 +44,9 @@ impl ShardHost {
             None => self.open_placed_shards(cluster, config),
         }
         if before.is_some() && !is_local {
-            self.revisit_shards(cluster, &Vec::from_iter(self.shards.logs()));
-            let absent = config.shards().filter(|it| self.shards.shard(it.shard.log).is_none());
+            self.revisit_shards(cluster, &Vec::from_iter(self.common.shards.logs()));
+            let absent =
+                config.shards().filter(|it| self.common.shards.shard(it.shard.log).is_none());
             let absent = Vec::from_iter(absent);
             self.open_shards(cluster, || absent.iter().copied());
         }
@@ -59,7 +59,7 @@ impl ShardHost {
             self.close_dropped_shards(cluster, config);
         }
         self.pending.drop_unexpected_messages(config.last_log);
-        self.shards.schedule_leader_tasks(self.now);
+        self.common.shards.schedule_leader_tasks(self.now);
     }
 
     /// Forgets everything about shards and servers that `config` no longer lists.
@@ -72,7 +72,7 @@ impl ShardHost {
             config.shards().filter_map(|shard| Some(shard.shard.unfinished_recovery()?.log)),
         );
         let is_obsolete = |log: &LogId| was_dropped(log) && !needed.contains(log);
-        for log in Vec::from_iter(self.shards.logs().filter(is_obsolete)) {
+        for log in Vec::from_iter(self.common.shards.logs().filter(is_obsolete)) {
             self.forget_shard(cluster, log);
         }
         // These shards were dropped while this node was down.
@@ -96,7 +96,7 @@ impl ShardHost {
         cluster: &mut Cluster,
         shards: impl Fn() -> I,
     ) {
-        if self.node_config.shards.is_none() {
+        if self.common.node_config.shards.is_none() {
             return;
         }
         // With a corrupt configuration log, the node cannot know which logs it has initialized or
@@ -104,7 +104,7 @@ impl ShardHost {
         let may_initialize = cluster.view().raft.is_none_or(|raft| !raft.abstains());
         for shard in shards() {
             self.open_placed_shard(cluster, shard, may_initialize);
-            self.shards.wake_soon(shard.shard.log);
+            self.common.shards.wake_soon(shard.shard.log);
         }
         match cluster.view().relayed_config {
             Some(_) => self.refresh_all_policies(cluster),
@@ -135,17 +135,17 @@ impl ShardHost {
         if !is_placed && first.is_none() && !on_disk {
             return;
         }
-        self.shards.set_name(log, shard.database_name, shard.name);
+        self.common.shards.set_name(log, shard.database_name, shard.name);
         if self.pending.recovered().get(&log).is_some_and(|it| it.is_released() && !it.damaged)
             && let Some(stored) = self.pending.take_recovered(log)
         {
-            self.releases.add_recovered(context!(self, cluster), log, stored);
+            self.releases.add_recovered(&mut self.common.context(cluster), log, stored);
         }
         if self.releases.contains(log) {
             let stored = is_placed.then(|| self.releases.take(log)).flatten();
             return stored.into_iter().for_each(|stored| self.open_shard(cluster, log, stored));
         }
-        if self.shards.shard(log).is_some()
+        if self.common.shards.shard(log).is_some()
             || self.pending.is_initializing(log)
             || self.imports.contains(log)
         {
@@ -159,14 +159,14 @@ impl ShardHost {
                     && may_initialize
                     && recovered.as_ref().is_none_or(is_uninitialized) =>
             {
-                self.imports.add(view!(self, cluster), log, first, origin);
+                self.imports.add(&self.common.view(cluster), log, first, origin);
             }
             (Some(recovered), _) => self.open_shard(cluster, log, recovered),
             (None, _) if !may_initialize => {}
             (None, Some(first)) => self.init_shard_log(cluster, log, first),
             (None, None) => {
                 self.open_shard(cluster, log, RecoveredLog::default());
-                self.copies.receiver.await_copy(context!(self, cluster), log);
+                self.copies.receiver.await_copy(&mut self.common.context(cluster), log);
             }
         }
     }
@@ -176,10 +176,10 @@ impl ShardHost {
         if let Some(stored) = self.pending.take_recovered(log) {
             self.open_shard(cluster, log, stored);
         }
-        if self.shards.shard(log).is_some() && self.freezes.close(log) {
-            self.shards.set_name(log, shard.database_name, shard.name);
-            self.copies.receiver.stop_transfer(context!(self, cluster), log);
-            self.shards.touch(log).into_iter().for_each(|local| local.retire(self.now));
+        if self.common.shards.shard(log).is_some() && self.freezes.close(log) {
+            self.common.shards.set_name(log, shard.database_name, shard.name);
+            self.copies.receiver.stop_transfer(&mut self.common.context(cluster), log);
+            self.common.shards.touch(log).into_iter().for_each(|local| local.retire(self.now));
         }
     }
 
@@ -207,17 +207,17 @@ impl ShardHost {
     pub(super) fn close_shard(&mut self, cluster: &mut Cluster, log: LogId) -> Shard {
         self.end_shard_work(cluster, log);
         self.restores.forget_files(log);
-        let shard = self.shards.remove(log);
+        let shard = self.common.shards.remove(log);
         self.permits.set(log, None);
-        self.out.push_back(Output::CloseEngine { log });
+        self.common.out.push_back(Output::CloseEngine { log });
         shard
     }
 
     /// Ends all that this node does with a shard's log for others: the backup, and the requests of clients
     /// and operators. A request that may have been appended gets an unknown outcome.
     pub(crate) fn end_shard_work(&mut self, cluster: &mut Cluster, log: LogId) {
-        self.backups.finish(context!(self, cluster), log);
-        self.sql.on_shard_dropped(context!(self, cluster), log);
+        self.backups.finish(&mut self.common.context(cluster), log);
+        self.sql.on_shard_dropped(&mut self.common.context(cluster), log);
         let ended = [self.restores.give_up(log), self.verifications.forget(log)];
         self.complete_owner_tasks(cluster, ended.into_iter().flatten());
     }
@@ -238,7 +238,7 @@ impl ShardHost {
 
     pub(crate) fn on_shard_log_initialized(&mut self, cluster: &mut Cluster, log: LogId) {
         let Some(config) = cluster.view().latest_config().cloned() else { return };
-        if self.releases.on_durable(context!(self, cluster), log) {
+        if self.releases.on_durable(&mut self.common.context(cluster), log) {
             // The shard may have returned in the meantime.
             return self.open_shards(cluster, || config.shard_of(log).into_iter());
         }
@@ -247,7 +247,7 @@ impl ShardHost {
             self.open_shard(cluster, log, recovered);
             self.refresh_policy(cluster, shard);
             self.copies.receiver.on_log_initialized(log);
-            let Some(local) = self.shards.touch(log) else { return };
+            let Some(local) = self.common.shards.touch(log) else { return };
             sometimes!(!early.is_empty(), MessageBeforeLog);
             for (from, message) in early {
                 local.receive(self.now, from, message);
@@ -276,51 +276,54 @@ impl ShardHost {
 
     fn refresh_policy(&mut self, cluster: &mut Cluster, shard: ShardRef<'_>) {
         let (now, log) = (self.now, shard.shard.log);
-        if self.shards.shard(log).is_none() {
+        if self.common.shards.shard(log).is_none() {
             return;
         }
         let inputs = PolicyInputs {
-            cx: view!(self, cluster),
-            shards: &self.shards,
+            cx: &self.common.view(cluster),
+            shards: &self.common.shards,
             reports: &self.copies.reports,
             cluster,
             sqlite_versions: &self.sqlite_versions,
         };
         let policy = inputs.policy_of(shard);
-        if self.shards.shard(log).is_some_and(|it| !it.is_idle() || it.must_act_on(&policy)) {
-            self.shards.wake_soon(log);
+        if self.common.shards.shard(log).is_some_and(|it| !it.is_idle() || it.must_act_on(&policy))
+        {
+            self.common.shards.wake_soon(log);
         }
         // An idle shard may have to wait for its turn.
-        if let Some(local) = self.shards.bookkeeping(log) {
+        if let Some(local) = self.common.shards.bookkeeping(log) {
             local.set_policy(now, policy);
             self.permits.set(log, local.read_permit());
         }
     }
 
     fn open_shard(&mut self, cluster: &mut Cluster, log: LogId, recovered: RecoveredLog) {
-        let Some(limits) = self.node_config.shards else { return };
+        let Some(limits) = self.common.node_config.shards else { return };
         let copy = recovered.copy_record();
         let mut raft = cluster.new_raft(log, recovered);
         raft.set_frozen(self.freezes.contains(log));
         let mut shard = Shard::new_idle(
             raft,
-            (copy, view!(self, cluster).copy_identity(log)),
+            (copy, self.common.view(cluster).copy_identity(log)),
             limits,
             self.now,
         );
-        if has_pending_dissolution(view!(self, cluster)) {
+        if has_pending_dissolution(&self.common.view(cluster)) {
             shard.seal(self.now, true);
         }
-        self.shards.insert(log, shard);
+        self.common.shards.insert(log, shard);
     }
 
     pub(crate) fn run_shards(&mut self, cluster: &mut Cluster) {
-        self.shards.tick_due(self.now);
+        self.common.shards.tick_due(self.now);
         self.run_idle_shards(cluster);
-        if self.shards.next_leader_tasks().is_some_and(|at| cluster.is_due(at)) {
-            self.shards.begin_leader_tasks(self.now + self.node_config.timings.heartbeat);
+        if self.common.shards.next_leader_tasks().is_some_and(|at| cluster.is_due(at)) {
+            self.common
+                .shards
+                .begin_leader_tasks(self.now + self.common.node_config.timings.heartbeat);
             self.run_leader_tasks(cluster);
-            self.shards.reports.send(view!(self, cluster), &mut self.out);
+            self.common.context(cluster).send_shard_reports();
             cluster.notify_removed_peers(self);
             self.collect_outputs(cluster);
         }
@@ -328,30 +331,31 @@ impl ShardHost {
 
     fn run_idle_shards(&mut self, cluster: &mut Cluster) {
         let links = cluster.view().links;
-        let (heartbeats, revisited) = self.shards.tick_idle_shards(|node| links.usable(node));
+        let (heartbeats, revisited) =
+            self.common.shards.tick_idle_shards(|node| links.usable(node));
         for (link, message) in heartbeats {
             let Some(cluster) = cluster.cluster_id() else { break };
-            push_packet(&mut self.out, link, &Packet::Sleep { cluster, message });
+            push_packet(&mut self.common.out, link, &Packet::Sleep { cluster, message });
         }
         self.revisit_shards(cluster, &revisited);
         // If each survivor begins with the shards that it is to own, their candidates rarely meet.
-        let mut leaderless = self.shards.take_leaderless();
+        let mut leaderless = self.common.shards.take_leaderless();
         leaderless.sort_by_cached_key(|log| {
-            let lost = self.shards.owners().get(log).map(|(node, _)| *node);
+            let lost = self.common.shards.owners().get(log).map(|(node, _)| *node);
             let candidates = cluster.view().listed_shard(*log).map(ShardRef::candidates);
             candidates.into_iter().flatten().find(|node| Some(*node) != lost) != Some(self.id)
         });
-        leaderless.into_iter().for_each(|log| self.shards.wake_for(log, Reason::Election));
-        self.shards.wake_waiting();
+        leaderless.into_iter().for_each(|log| self.common.shards.wake_for(log, Reason::Election));
+        self.common.shards.wake_waiting();
     }
 
     /// Updates the policies of local shards, and wakes those that have work.
     fn revisit_shards(&mut self, cluster: &mut Cluster, logs: &[LogId]) {
         for &log in logs {
             self.refresh_policies(cluster, &[log]);
-            let is_long = self.shards.shard(log).is_some_and(Shard::has_long_log);
+            let is_long = self.common.shards.shard(log).is_some_and(Shard::has_long_log);
             if is_long || self.has_work(cluster, log) {
-                self.shards.wake_soon(log);
+                self.common.shards.wake_soon(log);
             }
         }
     }
@@ -359,38 +363,51 @@ impl ShardHost {
     /// For each shard that this node leads: reconciles its membership with the configuration, and
     /// reports the state of its log and copies to the coordinator.
     fn run_leader_tasks(&mut self, cluster: &mut Cluster) {
-        self.duties.expire(context!(self, cluster));
+        self.duties.expire(&mut self.common.context(cluster));
         let Some(config) = cluster.view().latest_config().cloned() else { return };
         let mut logs = Vec::new();
-        for log in self.shards.awake_logs() {
-            if self.shards.shard(log).is_some_and(|local| local.log().is_established_leader())
+        for log in self.common.shards.awake_logs() {
+            if self
+                .common
+                .shards
+                .shard(log)
+                .is_some_and(|local| local.log().is_established_leader())
                 && let Some(shard) = config.shard_of(log)
             {
-                let keeps_voters = self.copies.is_disputed(&self.shards, shard);
+                let keeps_voters = self.copies.is_disputed(&self.common.shards, shard);
                 if let Some(change) = self
+                    .common
                     .shards
                     .shard(log)
                     .and_then(|it| cluster.planned_change(shard, it.log(), keeps_voters))
-                    && let Some(local) = self.shards.touch(log)
+                    && let Some(local) = self.common.shards.touch(log)
                 {
                     // Fails while another change is in progress; the next run plans it again.
                     let _ = local.change(self.now, change);
                 }
                 if self
+                    .common
                     .shards
                     .shard(log)
                     .is_some_and(|it| it.log().membership().announced.is_some())
                 {
                     // The acknowledgements take one round trip, for which writes may be waiting.
-                    self.shards
-                        .schedule_leader_tasks(self.now + self.node_config.timings.heartbeat / 10);
+                    self.common.shards.schedule_leader_tasks(
+                        self.now + self.common.node_config.timings.heartbeat / 10,
+                    );
                 }
                 let initialized =
-                    self.duties.report_log_initialized(context!(self, cluster), shard);
-                self.duties.update_copy_statuses(context!(self, cluster), &mut self.copies, shard);
+                    self.duties.report_log_initialized(&mut self.common.context(cluster), shard);
+                self.duties.update_copy_statuses(
+                    &mut self.common.context(cluster),
+                    &mut self.copies,
+                    shard,
+                );
                 initialized.into_iter().for_each(|command| cluster.request_change(command));
                 logs.extend(
-                    self.duties.reports_move(context!(self, cluster), shard).then_some(log),
+                    self.duties
+                        .reports_move(&mut self.common.context(cluster), shard)
+                        .then_some(log),
                 );
             }
         }
@@ -398,21 +415,21 @@ impl ShardHost {
             let observed_version = config.version;
             cluster.request_change(ConfigCommand::MovesEnded { logs, observed_version });
         }
-        while let Some(command) = self.duties.take_copy_updates(context!(self, cluster)) {
+        while let Some(command) = self.duties.take_copy_updates(&mut self.common.context(cluster)) {
             cluster.request_change(command);
         }
     }
 
     /// Marks the shards without any work as idle, if a search was requested.
     pub(crate) fn find_idle_shards(&mut self, cluster: &mut Cluster) {
-        let mut logs = self.shards.take_idle_search();
+        let mut logs = self.common.shards.take_idle_search();
         logs.retain(|log| !self.has_work(cluster, *log));
-        self.shards.make_idle(logs);
+        self.common.shards.make_idle(logs);
     }
 
     /// Whether a local shard, the checks of its copy or its leader's tasks have anything to do.
     fn has_work(&self, cluster: &Cluster, log: LogId) -> bool {
-        let (cx, shards) = (view!(self, cluster), &self.shards);
+        let (cx, shards) = (&self.common.view(cluster), &self.common.shards);
         let Some(local) = shards.shard(log).filter(|it| it.is_quiescent(self.now)) else {
             return true;
         };
@@ -428,7 +445,7 @@ impl ShardHost {
     fn takeover_reason(&self, cluster: &Cluster, log: LogId, before: NodeId) -> TakeoverReason {
         let cx = cluster.view();
         // The election timeout began with its last heartbeat, which other packets may have followed.
-        let timings = &cx.config.timings;
+        let timings = &cx.options.timings;
         let is_heard = |at: &Time| cx.now.since(*at) + timings.heartbeat < timings.election_min;
         match cluster.impairment(before) {
             _ if cluster.is_leaving(before) => TakeoverReason::Shutdown,
@@ -441,10 +458,12 @@ impl ShardHost {
             None if let Some(ailment) = cluster.suspicion(before) => {
                 TakeoverReason::Impaired(ailment)
             }
-            None if self.shards.space_level(before) > self.shards.space_level(self.id) => {
+            None if self.common.shards.space_level(before)
+                > self.common.shards.space_level(self.id) =>
+            {
                 TakeoverReason::DiskSpace
             }
-            None if self.shards.shard(log).is_some_and(Shard::is_preferred_owner) => {
+            None if self.common.shards.shard(log).is_some_and(Shard::is_preferred_owner) => {
                 TakeoverReason::Preferred
             }
             None => TakeoverReason::Resigned,
@@ -456,8 +475,8 @@ impl ShardHost {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
         let cluster_id = cluster.cluster_id().filter(|_| !cluster.is_stopped());
         let writes = cluster.persist().synced();
-        let logs_max = self.node_config.node_limits.packet_logs_max;
-        while let Some((log, shard, new_owner)) = self.shards.next_touched() {
+        let logs_max = self.common.node_config.node_limits.packet_logs_max;
+        while let Some((log, shard, new_owner)) = self.common.shards.next_touched() {
             while let Some((to, message)) = shard.next_message() {
                 let (Some(id), Some(link)) = (cluster_id, cluster.view().links.usable(to)) else {
                     continue;
@@ -466,9 +485,9 @@ impl ShardHost {
                     // A large message gets its own packet. Flush earlier messages first to preserve
                     // the order.
                     let earlier = coalesced.remove(&link).unwrap_or_default();
-                    send_coalesced(&mut self.out, logs_max, (id, writes), link, earlier);
+                    send_coalesced(&mut self.common.out, logs_max, (id, writes), link, earlier);
                     push_packet(
-                        &mut self.out,
+                        &mut self.common.out,
                         link,
                         &Packet::Cluster(ClusterPacket::Raft { cluster: id, log, message, writes }),
                     );
@@ -480,20 +499,20 @@ impl ShardHost {
             if let Some((owner, number)) = shard.next_owner_query()
                 && let Some(link) = cluster.view().links.usable(owner)
             {
-                push_packet(&mut self.out, link, &Packet::OwnerQuery { log, number });
+                push_packet(&mut self.common.out, link, &Packet::OwnerQuery { log, number });
             }
             while let Some(call) = shard.next_call() {
-                self.out.push_back(Output::Engine { log, call });
+                self.common.out.push_back(Output::Engine { log, call });
             }
             while let Some(read) = shard.next_read() {
-                self.out.push_back(Output::ReadLog { log, read });
+                self.common.out.push_back(Output::ReadLog { log, read });
             }
             if let Some(index) = shard.log().committed_conflict() {
                 stop_reason = Some(StopReason::CommittedEntryLost { log, index });
             }
 
             if let Some(index) = shard.take_unreadable() {
-                self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
+                self.common.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
             }
             self.permits.set(log, shard.read_permit());
             let install = shard.next_restore_install();
@@ -506,11 +525,11 @@ impl ShardHost {
             let short_of_space = shard.take_reclaim_request(self.space.next_request());
             let deadline = shard.next_timeout();
             let has_started = shard.policy().awaits_start && shard.log().is_established_leader();
-            self.shards.set_due(log, deadline);
-            self.backups.activate(view!(self, cluster), log);
+            self.common.shards.set_due(log, deadline);
+            self.backups.activate(&self.common.view(cluster), log);
             if has_started && !self.duties.has_reported(log) {
                 // The first write waits for this report.
-                self.shards.schedule_leader_tasks(self.now);
+                self.common.shards.schedule_leader_tasks(self.now);
             }
             if let Some(((node, term), before)) = new_owner {
                 let before = before.filter(|before| *before != node && *before != self.id);
@@ -522,38 +541,51 @@ impl ShardHost {
                     self.refresh_policies(cluster, &[log]);
                 }
                 let takeover = takeover.filter(|_| node == self.id);
-                self.out.push_back(Output::Event(Event::Owner { log, node, term, takeover }));
+                self.common.out.push_back(Output::Event(Event::Owner {
+                    log,
+                    node,
+                    term,
+                    takeover,
+                }));
             }
             if let Some(servers) = short_of_space {
-                self.space.send_request(context!(self, cluster), &servers);
+                self.space.send_request(&mut self.common.context(cluster), &servers);
             }
             if let Some(index) = restored {
                 self.backups.on_restored(self.now, log, index);
             }
             for id in progress {
-                self.sql.on_shard_progress(context!(self, cluster), log, id);
+                self.sql.on_shard_progress(&mut self.common.context(cluster), log, id);
             }
             for (id, response) in replies {
-                self.sql.on_shard_response(sql_context!(self, cluster), id, response);
+                self.sql.on_shard_response(
+                    &mut self.common.context(cluster).with(&self.copies),
+                    id,
+                    response,
+                );
             }
             if let Some(((owner, _), _)) = new_owner {
-                self.sql.on_owner_changed(context!(self, cluster), log, owner);
+                self.sql.on_owner_changed(&mut self.common.context(cluster), log, owner);
             }
             if let Some(install) = install {
                 // A snapshot transfer in progress would write to the same generation.
-                self.copies.receiver.stop_transfer(context!(self, cluster), log);
-                restore::install_staged(context!(self, cluster), log, install);
+                self.copies.receiver.stop_transfer(&mut self.common.context(cluster), log);
+                restore::install_staged(&mut self.common.context(cluster), log, install);
             }
             if let Some(stage) = used_stage {
-                self.restores.unstage_locally(context!(self, cluster), log, stage);
+                self.restores.unstage_locally(&mut self.common.context(cluster), log, stage);
             }
             for (mark, ballot) in ballots {
-                self.verifications.on_local_ballot(context!(self, cluster), (log, mark), ballot);
+                self.verifications.on_local_ballot(
+                    &mut self.common.context(cluster),
+                    (log, mark),
+                    ballot,
+                );
             }
         }
         if let Some(id) = cluster_id {
             for (link, messages) in coalesced {
-                send_coalesced(&mut self.out, logs_max, (id, writes), link, messages);
+                send_coalesced(&mut self.common.out, logs_max, (id, writes), link, messages);
             }
         }
         if let Some(reason) = stop_reason {
@@ -566,9 +598,9 @@ impl ShardHost {
 impl ShardHost {
     /// Starts removing all local state of a shard that was dropped.
     pub(crate) fn drop_log(&mut self, cluster: &mut Cluster, log: LogId) {
-        let name = self.shards.name_of(log);
-        self.copies.drop_copies(context!(self, cluster), log);
-        self.shards.forget_name(log);
+        let name = self.common.shards.name_of(log);
+        self.copies.drop_copies(&mut self.common.context(cluster), log);
+        self.common.shards.forget_name(log);
         let drop_index = cluster.view().raft.map(|raft| raft.applied()).unwrap_or_default();
         self.copies.dropped.insert(log, drop_index, name);
     }

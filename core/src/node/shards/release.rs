@@ -15,7 +15,7 @@ use quorate_cluster::Cluster;
 use crate::configuration::{CopyStatus, ShardRef};
 use crate::ids::{Generation, Index, LogId, NodeId, Term};
 use crate::marks::sometimes;
-use crate::node::context::{Context, View, context, view};
+use crate::node::context::{Context, View};
 use crate::node::host::ShardHost;
 use crate::node::{Event, Output, State};
 use crate::storage::RecoveredLog;
@@ -64,7 +64,7 @@ impl Releases {
 
     /// Asks about each awake copy that has lost its placement.
     pub(crate) fn ask(&mut self, cx: &mut Context) {
-        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let (now, retry) = (cx.now, cx.options.timings.retry);
         self.asked.retain(|_, at| now.since(*at) < retry);
         let Some(config) = cx.cluster_config.cloned() else { return };
         for shard in cx.shards.awake_logs().into_iter().filter_map(|log| config.shard_of(log)) {
@@ -90,7 +90,7 @@ pub(super) fn has_moved_away(cx: &View, shard: ShardRef<'_>) -> bool {
 impl ShardHost {
     /// Answers [`CopyMessage::AskRelease`] if this node leads the shard, which needs `peer` no longer.
     pub(crate) fn on_release_asked(&mut self, cluster: &mut Cluster, log: LogId, peer: NodeId) {
-        let cx = context!(self, cluster);
+        let cx = &mut self.common.context(cluster);
         let Some((shard, local)) = cx.listed_shard(log).zip(cx.shards.shard(log)) else { return };
         let raft = local.log();
         let is_online = |node: &NodeId| shard.shard.copies.get(node) == Some(&CopyStatus::Online);
@@ -114,8 +114,10 @@ impl ShardHost {
         log: LogId,
         leader_end: (Term, Index),
     ) {
-        let cx = view!(self, cluster);
-        let Some((shard, local)) = cx.listed_shard(log).zip(self.shards.shard(log)) else { return };
+        let cx = &self.common.view(cluster);
+        let Some((shard, local)) = cx.listed_shard(log).zip(self.common.shards.shard(log)) else {
+            return;
+        };
         let raft = local.log();
         let end = (raft.term_at(raft.last_index()).unwrap_or_default(), raft.last_index());
         // The shard may have returned since, in a configuration that this node has yet to apply.
@@ -127,9 +129,9 @@ impl ShardHost {
         sometimes!(CopyReleased);
         let generation = local.generation().unwrap_or(Generation(1));
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
-        self.copies.withdraw(context!(self, cluster), log);
+        self.copies.withdraw(&mut self.common.context(cluster), log);
         let (stored, mut ops) = self.close_shard(cluster, log).into_log().release(generation);
-        let cx = context!(self, cluster);
+        let cx = &mut self.common.context(cluster);
         let last = ops.pop().expect("a release is always recorded");
         ops.into_iter().for_each(|op| cx.persist.write(op));
         cx.persist.initialize(log, last);

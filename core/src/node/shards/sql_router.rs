@@ -130,16 +130,12 @@ impl<'a> DerefMut for SqlContext<'a, '_> {
     }
 }
 
-/// Borrows a [`SqlContext`] from a node.
-macro_rules! sql_context {
-    ($node:expr, $cluster:expr) => {
-        &mut $crate::node::shards::sql_router::SqlContext {
-            cx: $crate::node::context::context!($node, $cluster),
-            copies: &$node.copies,
-        }
-    };
+impl<'a> Context<'a> {
+    /// Adds what the router needs.
+    pub(crate) fn with<'b>(&'b mut self, copies: &'b Copies) -> SqlContext<'a, 'b> {
+        SqlContext { cx: self, copies }
+    }
 }
-pub(crate) use sql_context;
 
 impl SqlRouter {
     pub(crate) fn next(&self) -> Option<Time> {

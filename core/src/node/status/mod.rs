@@ -33,7 +33,6 @@ use self::condition::Condition;
 use self::departure::{Departure, QuorumLoss};
 use self::inspector::Inspector;
 use self::readiness::{NotReady, ReadyFor};
-use super::context::view;
 use super::host::ShardHost;
 use super::{Node, Status};
 use crate::ids::{Generation, LogId, NodeId};
@@ -78,7 +77,7 @@ impl Node {
     /// The requests and transactions that this node is running.
     #[must_use]
     pub fn activity(&self, now: Time) -> Vec<crate::activity::Activity> {
-        self.host.sql.activity(now, &self.host.shards)
+        self.host.sql.activity(now, &self.host.common.shards)
     }
 
     /// The local copy to read for a backup. A copy that has stopped qualifies only while
@@ -101,14 +100,14 @@ impl Node {
 impl ShardHost {
     pub(super) fn inspector<'a>(&'a self, cluster: &'a Cluster) -> Inspector<'a> {
         Inspector {
-            view: *view!(self, cluster),
+            view: self.common.view(cluster),
             cluster,
             replicas: self,
             backups: &self.backups,
             copies: &self.copies,
             imports: &self.imports,
             monitor: &self.monitor,
-            shards: &self.shards,
+            shards: &self.common.shards,
         }
     }
 }

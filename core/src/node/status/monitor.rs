@@ -32,7 +32,7 @@ const CHECKED_IN_TURN: usize = 128;
 
 /// How long a delayed condition must last before it is listed.
 fn delay(cx: &View) -> Duration {
-    cx.config.timings.election_max * 2
+    cx.options.timings.election_max * 2
 }
 
 fn key(condition: &Condition) -> Key {

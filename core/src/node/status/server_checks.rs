@@ -89,7 +89,7 @@ impl Inspector<'_> {
 
     /// Whether a wait is longer than an election could explain.
     pub(super) fn is_long(&self, waited: Duration) -> bool {
-        waited >= self.config.timings.election_max * 2
+        waited >= self.options.timings.election_max * 2
     }
 
     fn check_membership(&self, own: &mut Vec<Cause>) {
@@ -144,9 +144,9 @@ impl Inspector<'_> {
         let is_unresolved = |source: &SeedSource| {
             source.kind == SeedSourceKind::Join && source.state == SeedSourceState::Pending
         };
-        let has_join_target = self.config.seed_sources.iter().any(is_unresolved)
-            || self.config.join.targets.iter().any(|addr| *addr != self.config.addresses.node);
-        self.config.join.auto_archive
+        let has_join_target = self.options.seed_sources.iter().any(is_unresolved)
+            || self.options.join.targets.iter().any(|addr| *addr != self.options.addresses.node);
+        self.options.join.auto_archive
             && config.never_had_other_members()
             && !config.databases.is_empty()
             && self.cluster.may_merge_at_startup(has_join_target)
@@ -154,7 +154,7 @@ impl Inspector<'_> {
 
     fn check_discovery(&self, own: &mut Vec<Cause>) {
         let blocker = self.cluster.bootstrap_blocker();
-        let failing = self.config.seed_sources.iter().filter_map(|source| match &source.state {
+        let failing = self.options.seed_sources.iter().filter_map(|source| match &source.state {
             SeedSourceState::Ok { .. } => None,
             SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),
             SeedSourceState::Failed { error } => Some(format!("{}: {error}", source.name)),

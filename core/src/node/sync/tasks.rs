@@ -6,7 +6,6 @@ use super::{Copies, reports};
 use crate::ClusterInput;
 use crate::ids::LogId;
 use crate::node::Event;
-use crate::node::context::{context, view};
 use crate::node::host::ShardHost;
 use crate::transfer::CopyResult;
 use crate::wire::Content;
@@ -14,15 +13,15 @@ use crate::wire::Content;
 impl ShardHost {
     /// Advances transfers, starts those that are needed, and reports local copies to peers.
     pub(crate) fn run_copies(&mut self, cluster: &mut Cluster) {
-        self.copies.downloads.expire(context!(self, cluster));
-        if self.shards.is_empty() && self.copies.exports.is_empty() {
+        self.copies.downloads.expire(&mut self.common.context(cluster));
+        if self.common.shards.is_empty() && self.copies.exports.is_empty() {
             return;
         }
-        self.copies.receiver.watch_installed_copies(self.now, &self.shards);
+        self.copies.receiver.watch_installed_copies(self.now, &self.common.shards);
         if cluster.is_due(self.copies.receiver.next_check()) {
             self.check_copies(cluster);
         }
-        let cx = context!(self, cluster);
+        let cx = &mut self.common.context(cluster);
         let Copies { receiver, exports, .. } = &mut self.copies;
         receiver.run_transfers(cx, exports);
         exports.run_exports(cx);
@@ -30,7 +29,7 @@ impl ShardHost {
 
     /// The periodic work: starts transfers and comparisons, removes unused files and sends reports.
     fn check_copies(&mut self, cluster: &mut Cluster) {
-        let cx = context!(self, cluster);
+        let cx = &mut self.common.context(cluster);
         let Copies { receiver, reports, scrubs, .. } = &mut self.copies;
         receiver.begin_transfers(cx, reports);
         receiver.clean_up_copy_files(cx);
@@ -39,9 +38,9 @@ impl ShardHost {
         // The steps above wake shards. One whose report asks for a scrub sleeps again once that is sent.
         scrubs.run(cx, (receiver, reports), &mut self.verifications);
         self.broadcast_copy_reports(cluster);
-        let copies = self.copies.incomplete_copies(view!(self, cluster), &self.shards);
-        self.copies.reports.emit_transfer_progress(context!(self, cluster), copies);
-        self.shards.request_idle_search();
+        let copies = self.copies.incomplete_copies(&self.common.view(cluster), &self.common.shards);
+        self.copies.reports.emit_transfer_progress(&mut self.common.context(cluster), copies);
+        self.common.shards.request_idle_search();
     }
 
     pub(crate) fn on_copy_answer(&mut self, cluster: &mut Cluster, log: LogId, answer: CopyResult) {
@@ -51,14 +50,14 @@ impl ShardHost {
             | CopyResult::Exported { .. }
             | CopyResult::Read { .. }
             | CopyResult::ExportFailed { .. } => {
-                self.copies.exports.on_export_answer(context!(self, cluster), log, answer)
+                self.copies.exports.on_export_answer(&mut self.common.context(cluster), log, answer)
             }
             CopyResult::Receiving { .. }
             | CopyResult::Written { .. }
             | CopyResult::Finished { .. }
             | CopyResult::ReceiveFailed { .. } => {
                 self.copies.receiver.on_answer(self.now, log, &answer);
-                self.restores.staging_answer(context!(self, cluster), log, answer);
+                self.restores.staging_answer(&mut self.common.context(cluster), log, answer);
             }
             CopyResult::RowsChecked { link, result } => {
                 let content = result.unwrap_or(Content::Unknown);
@@ -66,21 +65,29 @@ impl ShardHost {
             }
             CopyResult::SpaceChecked { result } => {
                 if let Err(fault) = &result {
-                    let ((database, shard), reason) = (self.shards.name_of(log), fault.to_string());
-                    context!(self, cluster).emit(Event::ImportFailed { database, shard, reason });
+                    let ((database, shard), reason) =
+                        (self.common.shards.name_of(log), fault.to_string());
+                    self.common.context(cluster).emit(Event::ImportFailed {
+                        database,
+                        shard,
+                        reason,
+                    });
                 }
                 cluster.process(self, ClusterInput::SpaceChecked { is_sufficient: result.is_ok() })
             }
-            CopyResult::Imported { result } => {
-                self.imports.on_imported(context!(self, cluster), &mut self.pending, log, result)
-            }
+            CopyResult::Imported { result } => self.imports.on_imported(
+                &mut self.common.context(cluster),
+                &mut self.pending,
+                log,
+                result,
+            ),
             CopyResult::CleanedUp { live, result } => self.on_files_cleaned_up(log, live, result),
             CopyResult::Staged { stage, result } => {
                 let failed = result.err().map(|fault| fault.to_string());
-                self.restores.staging_ended(context!(self, cluster), log, stage, failed);
+                self.restores.staging_ended(&mut self.common.context(cluster), log, stage, failed);
             }
             CopyResult::Installed { stage, result } => {
-                if let Some(shard) = self.shards.touch(log) {
+                if let Some(shard) = self.common.shards.touch(log) {
                     shard.on_restore_installed(self.now, stage, result);
                 }
             }
@@ -92,11 +99,12 @@ impl ShardHost {
     fn broadcast_copy_reports(&mut self, cluster: &mut Cluster) {
         let Some(id) = cluster.cluster_id() else { return };
         let Copies { receiver, reports, .. } = &mut self.copies;
-        let report = |log: LogId| Some((log, receiver.own_report(self.now, &self.shards, log)?));
-        let own = self.shards.awake_logs().into_iter().filter_map(report);
+        let report =
+            |log: LogId| Some((log, receiver.own_report(self.now, &self.common.shards, log)?));
+        let own = self.common.shards.awake_logs().into_iter().filter_map(report);
         let (updates, busy_flips) = reports.update_own(self.now, own);
         // The preferred owner depends on which copies are busy.
         self.refresh_policies(cluster, &busy_flips);
-        reports::send_reports(context!(self, cluster), id, &updates, None);
+        reports::send_reports(&mut self.common.context(cluster), id, &updates, None);
     }
 }

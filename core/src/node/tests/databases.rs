@@ -733,7 +733,7 @@ fn comparisons_that_fail_to_start_leave_no_waiters() {
     // The successor hears nothing, so the leadership transfer stays in progress.
     world.block(owner, (owner + 1) % 3);
     let (now, node) = (world.now, world[owner].node.as_mut().unwrap());
-    node.host.shards.touch(log).unwrap().transfer_ownership(now, to);
+    node.host.common.shards.touch(log).unwrap().transfer_ownership(now, to);
     for _ in 0..40 {
         world.command(owner, compare_demo());
         world.run(SECOND / 1000);

@@ -29,7 +29,7 @@ impl Fixture {
 
     pub(in crate::node) fn context(&mut self) -> Context<'_> {
         let mut shared = self.cluster.share();
-        (shared.view.now, shared.view.config) = (self.now, &self.config);
+        (shared.view.now, shared.view.options) = (self.now, &self.config);
         Context::new(shared, &self.config, &mut self.out, &mut self.shards)
     }
 

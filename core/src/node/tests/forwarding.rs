@@ -61,7 +61,7 @@ fn server_without_a_copy_follows_the_reports_until_their_authors_fall_silent() {
     let mut world = with_database(7, &Defaults::default(), &places(&["n1", "n2", "n3"]));
     let log = log(&world, 0, "demo");
     let reported = |world: &World| {
-        let (cx, reports) = (world.node(0).inspector(), &world.node(0).host.shards.reports);
+        let (cx, reports) = (world.node(0).inspector(), &world.node(0).host.common.shards.reports);
         (reports.owner(&cx, log), reports.voters(&cx, log).map(|it| it.voters().len()))
     };
     world.wait(SECOND * 5, |w| reported(w) == (Some(w.id(1)), Some(3)));

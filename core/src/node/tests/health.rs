@@ -145,7 +145,7 @@ fn shard_keeps_its_owner_through_sleep_when_a_round_trip_exceeds_the_election_ti
     let before = term(&world, owner, log);
     for key in 1..4 {
         assert_done(&write(&mut world, owner, insert(key)));
-        world.wait(SECOND * 30, |w| !w.node(owner).host.shards.is_awake(log));
+        world.wait(SECOND * 30, |w| !w.node(owner).host.common.shards.is_awake(log));
         world.run(SECOND * 5);
     }
     assert_eq!(term(&world, owner, log), before);

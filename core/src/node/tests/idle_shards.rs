@@ -8,11 +8,11 @@ use crate::raft::{Body, Message};
 const DATABASES: usize = 30;
 
 fn awake(world: &World, at: usize) -> usize {
-    world.node(at).host.shards.awake_logs().len()
+    world.node(at).host.common.shards.awake_logs().len()
 }
 
 fn touches(world: &World) -> usize {
-    (0..3).map(|at| world.node(at).host.shards.touches()).sum()
+    (0..3).map(|at| world.node(at).host.common.shards.touches()).sum()
 }
 
 fn all_idle(world: &World, nodes: &[usize]) -> bool {
@@ -50,7 +50,7 @@ fn idle_cluster_with(woken_shards_max: usize) -> World {
 #[test]
 fn idle_shards_keep_their_owners_with_almost_no_visits() {
     let mut world = idle_cluster();
-    let owners = world.node(0).host.shards.owners().clone();
+    let owners = world.node(0).host.common.shards.owners().clone();
     let (before, calls) = (touches(&world), world.engine_calls);
     // Long enough to revisit every shard. Each visit of an awake shard is a touch, and without the
     // idle state there are at least ten per second.
@@ -58,7 +58,7 @@ fn idle_shards_keep_their_owners_with_almost_no_visits() {
     let per_copy = (touches(&world) - before) / (3 * DATABASES);
     assert!(per_copy <= 15, "{per_copy} visits per copy");
     assert_eq!(world.engine_calls, calls, "an engine call would reopen the copy's file");
-    assert_eq!(*world.node(0).host.shards.owners(), owners);
+    assert_eq!(*world.node(0).host.common.shards.owners(), owners);
     assert!(world.node(0).shards().all(|(_, shard)| shard.log().window_bytes() == 0));
     assert_done(&insert_into(&mut world, 1, "db7", 1));
     await_keys_everywhere(&mut world, "db7", MAIN, &[1]);
@@ -74,7 +74,8 @@ fn creating_a_database_waits_for_no_timer_and_wakes_no_other() {
         let started = world.now;
         create_numbered(&mut world, number);
         let log = log(&world, 0, &format!("db{number}"));
-        world.wait(SECOND, |w| (0..3).all(|at| w.node(at).host.shards.leader(log).is_some()));
+        world
+            .wait(SECOND, |w| (0..3).all(|at| w.node(at).host.common.shards.leader(log).is_some()));
         let took = world.now.since(started);
         assert!(took < Timings::default().heartbeat, "creation took {took:?}");
         assert!((0..3).all(|at| awake(&world, at) < DATABASES / 3));
@@ -109,7 +110,7 @@ fn idle_shards_replace_a_silent_owner_within_the_election_timeout() {
 }
 
 fn led_by(world: &World, at: usize) -> Vec<LogId> {
-    world.node(at).host.shards.matching(|shard| shard.log().is_leader())
+    world.node(at).host.common.shards.matching(|shard| shard.log().is_leader())
 }
 
 #[test]
@@ -117,7 +118,7 @@ fn requested_shard_is_elected_before_those_that_wait_for_their_turn() {
     reaches!(ShardWaitsToWake);
     let mut world = idle_cluster_with(1);
     let orphans = led_by(&world, 0);
-    let name = world.node(1).host.shards.name_of(*orphans.last().unwrap()).0;
+    let name = world.node(1).host.common.shards.name_of(*orphans.last().unwrap()).0;
     world.kill(0);
     assert_done(&insert_into(&mut world, 1, &name, 1));
     let elected =
@@ -146,13 +147,13 @@ fn sleeping_owner_that_has_lost_its_followers_confirms_no_round() {
     let mut world = idle_cluster();
     let log = led_by(&world, 0)[0];
     let is_confirmed_within = |world: &mut World, time| {
-        let shards = &mut world[0].node.as_mut().unwrap().host.shards;
+        let shards = &mut world[0].node.as_mut().unwrap().host.common.shards;
         let round = shards.bookkeeping(log).unwrap().log().next_round().unwrap();
         for _ in 0..2 {
-            world[0].node.as_mut().unwrap().host.shards.advance_rounds();
+            world[0].node.as_mut().unwrap().host.common.shards.advance_rounds();
             world.run(time / 2);
         }
-        let shard = world[0].node.as_mut().unwrap().host.shards.bookkeeping(log).unwrap();
+        let shard = world[0].node.as_mut().unwrap().host.common.shards.bookkeeping(log).unwrap();
         assert!(shard.is_idle());
         shard.log().is_round_confirmed(round)
     };
@@ -199,7 +200,7 @@ fn follower_in_a_later_term_wakes_its_sleeping_leader() {
     let log = led_by(&world, 0)[0];
     let (now, from, term) = (world.now, world.id(2), world.shard(0, log).log().term().next());
     let body = Body::HeartbeatReply { round: 0 };
-    let follower = world[1].node.as_mut().unwrap().host.shards.touch(log).unwrap();
+    let follower = world[1].node.as_mut().unwrap().host.common.shards.touch(log).unwrap();
     follower.receive(now, from, Message { term, body });
     world.input(1, Input::Cluster(ClusterInput::Timer));
     // Sooner than the follower's election timeout.
@@ -227,7 +228,7 @@ fn owner_reports_the_refusals_of_a_shard_that_waits_to_wake() {
         let (node, logs) = (w.node(0), (1..=4).map(LogId));
         let refuses = |log: &LogId| node.shard(*log).unwrap().write_rejection().is_some();
         let logs = Vec::from_iter(logs.filter(refuses));
-        logs.iter().any(|log| node.host.shards.is_waiting(*log)).then_some(logs.len())
+        logs.iter().any(|log| node.host.common.shards.is_waiting(*log)).then_some(logs.len())
     };
     assert!(world.until(SECOND * 10, |w| refusing(w).is_some()));
     let conditions = world.node(0).conditions();
@@ -266,9 +267,9 @@ fn sleeping_shards_keep_an_owner_that_is_no_later_than_its_round_trips_explain()
         (0..3).for_each(|at| world[at].link_latency = STEP * latency);
         world.run(SECOND * 3);
     }
-    let owners = world.node(0).host.shards.owners().clone();
+    let owners = world.node(0).host.common.shards.owners().clone();
     world.pause(1, SECOND * 4 / 5);
     assert!(all_idle(&world, &[0, 2]));
     world.run(SECOND * 10);
-    assert_eq!(*world.node(0).host.shards.owners(), owners);
+    assert_eq!(*world.node(0).host.common.shards.owners(), owners);
 }

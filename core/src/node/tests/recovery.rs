@@ -125,7 +125,7 @@ fn write_at_a_returning_server_does_not_wait_for_the_former_log() {
 fn later_term_wins_over_a_longer_log() {
     let (mut world, log) = placed(7, &Defaults::default(), &["n0", "n1", "n2", "n3", "n4"]);
     world.partition(&[0], &[1, 2, 3, 4, 5, 6]);
-    let stale = world[0].node.as_mut().unwrap().host.shards.touch(log).unwrap().log_mut();
+    let stale = world[0].node.as_mut().unwrap().host.common.shards.touch(log).unwrap().log_mut();
     let crate::raft::Payload::Data(data) = stale.entry(stale.last_index()).unwrap().payload.clone()
     else {
         panic!("the last entry is a write");

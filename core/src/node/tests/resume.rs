@@ -304,7 +304,7 @@ fn resumed_transaction_ignores_the_result_from_its_previous_workspace() {
     db.world.cut(db.owner, third);
     let (now, successor) = (db.world.now, db.world.id(third));
     let node = db.world[db.owner].node.as_mut().unwrap();
-    node.host.shards.touch(db.log).unwrap().transfer_ownership(now, successor);
+    node.host.common.shards.touch(db.log).unwrap().transfer_ownership(now, successor);
     db.world.input(db.owner, Input::Cluster(ClusterInput::Timer));
     let txn = began(&db.reply(request));
     assert_eq!(db.workspaces(), 1);

@@ -475,7 +475,7 @@ impl World {
     /// Marks a machine's copy as diverged from the others.
     pub(super) fn mark_diverged(&mut self, number: usize, log: LogId) {
         let node = self.machines[number].node.as_mut().expect("the node is running");
-        let local = node.host.shards.touch(log).unwrap();
+        let local = node.host.common.shards.touch(log).unwrap();
         let (at, reason) = (local.position(), "the copy has diverged".to_owned());
         local.mark_untrusted(crate::engine::Fault::Conflict { at, reason });
         self.input(number, Input::Cluster(ClusterInput::Timer));

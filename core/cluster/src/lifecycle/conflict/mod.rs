@@ -30,7 +30,7 @@ use crate::configuration::{
     Absorption, ConfigCommand, Configuration, CopyStatus, CopyUpdate, Rejection, RemoveReason,
     ServerStatus,
 };
-use crate::context::{Context, View, view};
+use crate::context::{Context, View};
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
 use crate::lifecycle::state::State;
 use crate::peers::admission;
@@ -111,7 +111,7 @@ impl Conflicts {
         into: ClusterId,
     ) -> Result<Action, MergeError> {
         self.resolver.request(cx.now, into)?;
-        if let Some((leader, _)) = view!(cx).known_coordinator() {
+        if let Some((leader, _)) = cx.view().known_coordinator() {
             send_merge(cx, leader, MergeMessage::RequestLeadership);
         }
         Ok(Action::RunCoordinator)
@@ -125,7 +125,7 @@ impl Conflicts {
         message: MergeMessage,
     ) {
         let Some(config) =
-            cx.cluster_config.clone().filter(|_| !admission::is_untrusted(view!(cx), link))
+            cx.cluster_config.clone().filter(|_| !admission::is_untrusted(&cx.view(), link))
         else {
             return;
         };
@@ -144,7 +144,7 @@ impl Conflicts {
             MergeMessage::Readmit { version } => {
                 if version == config.version
                     && cluster != config.cluster
-                    && view!(cx).is_coordinator()
+                    && cx.view().is_coordinator()
                 {
                     let command = if config.servers.contains_key(&from) {
                         // The sender left by `recover --unsafe`, and its old entry blocks its name.
@@ -157,12 +157,12 @@ impl Conflicts {
                 }
             }
             MergeMessage::RequestLeadership => {
-                if view!(cx).is_coordinator()
+                if cx.view().is_coordinator()
                     && self.resolver.requested(cx.now).is_none()
-                    && let Some(raft) = cx.raft.as_mut()
+                    && let Some(raft) = cx.node.raft.as_mut()
                 {
                     // Refused unless the sender is a voter of this cluster.
-                    let _ = raft.transfer(cx.now, from);
+                    let _ = raft.transfer(cx.node.now, from);
                 }
             }
         }
@@ -178,7 +178,7 @@ impl Conflicts {
         check_rows: bool,
     ) {
         let Some(config) = cx.cluster_config.clone() else { return };
-        if view!(cx).known_coordinator().is_none() || self.inspections.is_busy(link) {
+        if cx.view().known_coordinator().is_none() || self.inspections.is_busy(link) {
             return;
         }
         let mut pending = BTreeMap::new();
@@ -190,12 +190,12 @@ impl Conflicts {
                         cx.replicas.replica(log).and_then(|replica| replica.generation)
                 {
                     pending.insert(log, index);
-                    cx.out.push_back(Output::CheckContent { link, log, live });
+                    cx.node.out.push_back(Output::CheckContent { link, log, live });
                 }
             }
         }
         if let Some(response) = self.inspections.begin(link, id, summary, pending) {
-            cx.send_packet(link, &Packet::Merge(response));
+            cx.node.send_packet(link, &Packet::Merge(response));
         }
     }
 
@@ -224,7 +224,7 @@ impl Conflicts {
         let all_online = config.servers.values().all(|s| s.status == ServerStatus::Online);
         let mode = if resolver.requested(cx.now) == Some(other) {
             MergeMode::Requested
-        } else if !cx.config.join.auto_archive || (config.servers.len() > 1 && !all_online) {
+        } else if !cx.options.join.auto_archive || (config.servers.len() > 1 && !all_online) {
             MergeMode::Disabled
         } else if config.never_had_other_members() && resolver.met_during_startup(cx.now, other) {
             MergeMode::Starting { targeted: self.is_join_target(cx, other) }
@@ -257,7 +257,7 @@ impl Conflicts {
     fn is_join_target(&self, cx: &LifecycleContext, cluster: ClusterId) -> bool {
         let peers = cx.links.peers();
         let mut members = peers.iter().filter(|(_, (_, info))| info.cluster == Some(cluster));
-        let targets = &cx.config.join.targets;
+        let targets = &cx.options.join.targets;
         let listed = self.resolver.summary(cluster).map(|summary| &summary.servers);
         listed.into_iter().flatten().any(|(.., address)| targets.contains(address))
             || members.any(|(peer, _)| {
@@ -280,7 +280,7 @@ impl Conflicts {
         let is_candidate = |other: &&RemoteCluster| {
             let ended = has_ended(other.our_status)
                 || has_ended(config.absorbed.get(&other.cluster).copied());
-            cx.state == State::Member
+            cx.state() == State::Member
                 && other.databases > 0
                 && other.coordinator.is_some()
                 && !config.reservations.contains_key(&other.cluster)
@@ -382,7 +382,7 @@ impl Conflicts {
             }
         } else {
             let have_started = config.shards().all(|it| !it.awaits_start());
-            return Ok(have_started && is_sole_member(view!(cx), cx.replicas, config));
+            return Ok(have_started && is_sole_member(&cx.view(), cx.replicas, config));
         };
         self.propose_step(cx, config, &step)?;
         Ok(false)
@@ -395,9 +395,9 @@ impl Conflicts {
         config: &Configuration,
         command: &ConfigCommand,
     ) -> Result<(), Rejection> {
-        if self.resolver.proposal.is_none_or(|entry| !view!(cx).is_entry_pending(entry)) {
+        if self.resolver.proposal.is_none_or(|entry| !cx.view().is_entry_pending(entry)) {
             configuration::apply(&mut Some(config.clone()), command)?;
-            self.resolver.proposal = cx.propose(command);
+            self.resolver.proposal = cx.node.propose(command);
         }
         Ok(())
     }
@@ -407,7 +407,7 @@ impl Conflicts {
 fn send_merge(cx: &mut LifecycleContext, peer: NodeId, message: MergeMessage) -> bool {
     let link = cx.links.usable(peer);
     if let Some(link) = link {
-        cx.send_packet(link, &Packet::Merge(message));
+        cx.node.send_packet(link, &Packet::Merge(message));
     }
     link.is_some()
 }
