@@ -363,7 +363,12 @@ impl From<Transition> for Count {
             Transition::Confirmed => Self::ReturnsConfirmed,
             Transition::Removed => Self::RemovalsNoticed,
             Transition::Shutdown => Self::ShutdownsBegun,
-            Transition::Stop => Self::NodesStopped,
+            Transition::Stopped
+            | Transition::Expelled
+            | Transition::Merged
+            | Transition::Damaged
+            | Transition::Recovered
+            | Transition::Failed => Self::NodesStopped,
         }
     }
 }

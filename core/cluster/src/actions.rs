@@ -79,7 +79,9 @@ impl Cluster {
 
     /// Completes the bootstrap once it is durable. From here on the cluster exists.
     pub(super) fn on_bootstrapped(&mut self, host: &mut dyn Host) {
-        let Some(recovered) = self.lifecycle.finish_bootstrap(self.node.now) else { return };
+        let Some(recovered) = self.lifecycle.discovery.finish_bootstrap(self.node.now) else {
+            return;
+        };
         self.node.identity.mark_cluster_durable();
         self.open_log(recovered);
         self.transition(host, Transition::Bootstrapped);

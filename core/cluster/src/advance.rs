@@ -58,7 +58,7 @@ impl Cluster {
         let has_leader = self.node.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
         let stays = !self.lifecycle.has_dissolved()
             && !self.coordinator.inputs_changed(&self.node.view())
-            && !self.lifecycle.joining().was_expelled(&self.node.view());
+            && !self.lifecycle.standing(&self.node.view()).is_expelled();
         let idle = is_member && has_leader && self.reported.has_quorum() && stays;
         self.node.schedule.set_cluster_due(self.cluster_due(), idle);
     }
@@ -102,12 +102,12 @@ impl Cluster {
             self.run(host, Lifecycle::on_keepalive);
             host.notify(self, Notice::Keepalive);
         }
-        if self.node.schedule.is_due(self.lifecycle.discovery().next()) {
-            self.lifecycle.announce(&mut self.node.context());
+        if self.node.schedule.is_due(self.lifecycle.discovery.next()) {
+            self.lifecycle.discovery.announce(&mut self.node.context());
         }
         if self.node.schedule.dial_is_due() {
             let missing =
-                self.dialer.dial_missing(&mut self.node.context(), self.lifecycle.discovery());
+                self.dialer.dial_missing(&mut self.node.context(), &self.lifecycle.discovery);
             // A fully connected member can poll slowly, because any disconnect triggers a dial
             // immediately.
             let fully_connected = self.state() == State::Member && !missing;
@@ -115,9 +115,10 @@ impl Cluster {
                 now + self.node.options.timings.redial * if fully_connected { 10 } else { 1 },
             );
         }
-        let action = self.lifecycle.check_for_cluster(&self.node.view());
+        let action = self.lifecycle.joining.check_for_cluster(&self.node.view());
         self.carry_out(host, action);
-        let action = self.lifecycle.maybe_bootstrap(&mut self.node.context(), &self.dialer);
+        let action =
+            self.lifecycle.discovery.maybe_bootstrap(&mut self.node.context(), &self.dialer);
         self.carry_out(host, action);
         self.run(host, Lifecycle::request_join);
     }
@@ -159,7 +160,7 @@ impl Cluster {
             return;
         }
         self.watch_quorum();
-        if self.reported.info_changed(&self.node.view(), self.lifecycle.import_conflicts()) {
+        if self.reported.info_changed(&self.node.view(), self.lifecycle.import.conflicts()) {
             self.send_infos(host);
         }
     }

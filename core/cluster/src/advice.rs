@@ -7,12 +7,13 @@ use crate::configuration::Absorption;
 use crate::context::View;
 use crate::ids::NodeId;
 use crate::lifecycle::JoinState;
+use crate::lifecycle::Standing;
 use crate::lifecycle::state::State;
 
 /// Advice from a member that cannot reach the voters in `missing`.
 pub(crate) fn recovery_advice(
     cx: &View,
-    joining: &JoinState,
+    standing: &Standing,
     missing: &[NodeId],
 ) -> Option<RecoveryAdvice> {
     let config = cx.latest_config().filter(|_| !missing.is_empty())?;
@@ -25,10 +26,11 @@ pub(crate) fn recovery_advice(
         Some((_, info)) => {
             info.cluster == Some(config.cluster) && (info.damaged || !missing.contains(node))
         }
-        None => *node == cx.id() && !joining.is_known_removed(cx),
+        None => *node == cx.id() && !matches!(standing, Standing::Removed { .. }),
     };
     let mut survivors: Vec<NodeId> = config.servers.keys().copied().filter(is_survivor).collect();
-    let damaged: Vec<NodeId> = survivors.iter().copied().filter(|n| cx.is_damaged(*n)).collect();
+    let damaged: Vec<NodeId> =
+        survivors.iter().copied().filter(|n| cx.peer(*n).is_damaged).collect();
     // A damaged server is the last resort, because it may not know the users.
     if damaged.len() < survivors.len() {
         survivors.retain(|node| !damaged.contains(node));

@@ -215,8 +215,12 @@ impl Cluster {
         match input {
             Input::Timer => {}
             Input::Datagram { from, bytes } => {
-                if self.lifecycle.on_datagram(&mut self.node.context(), &self.dialer, from, &bytes)
-                {
+                if self.lifecycle.discovery.on_datagram(
+                    &mut self.node.context(),
+                    &self.dialer,
+                    from,
+                    &bytes,
+                ) {
                     self.node.schedule.dial_at(self.node.now);
                     self.node.schedule.mark_dirty();
                 }
@@ -245,11 +249,12 @@ impl Cluster {
             }
             Input::Command { id, command } => self.on_command(host, id, command),
             Input::SpaceChecked { is_sufficient } => {
-                self.lifecycle.on_disk_space_checked(self.node.now, is_sufficient)
+                self.lifecycle.import.on_disk_space_checked(self.node.now, is_sufficient)
             }
-            Input::ContentChecked { link, log, content } => {
-                self.lifecycle.on_rows_checked(&mut self.node.context(), link, log, content)
-            }
+            Input::ContentChecked { link, log, content } => self
+                .lifecycle
+                .conflicts
+                .on_rows_checked(&mut self.node.context(), link, log, content),
         }
     }
 
@@ -341,7 +346,7 @@ impl Cluster {
             Packet::LocalPeers(peers) => self.on_local_peers(host, link, peers),
             Packet::Merge(message) => {
                 let (lifecycle, cx) = &mut self.lend(host);
-                lifecycle.on_merge_message(cx, link, peer, message)
+                lifecycle.conflicts.on_message(cx, link, peer, message)
             }
             Packet::RelayedConfig(config) => self.on_relayed_config(host, *config),
             Packet::Raft { cluster, log, message, .. } => match &mut self.node.raft {
@@ -430,7 +435,7 @@ impl Cluster {
             match action {
                 AfterPersist::IncarnationDurable => {
                     self.node.identity.mark_incarnation_durable();
-                    self.lifecycle.begin_discovery(self.node.now);
+                    self.lifecycle.discovery.begin(self.node.now);
                     self.node.schedule.dial_at(self.node.now);
                     self.send_hellos();
                     self.review_links(host);
@@ -475,7 +480,7 @@ impl Cluster {
         }
         host.notify(self, Notice::Paused);
         if self.state() == State::Discovering {
-            self.lifecycle.begin_discovery(now);
+            self.lifecycle.discovery.begin(now);
         }
     }
 
@@ -530,7 +535,7 @@ impl Cluster {
                 self.node.send_packet(link, &Packet::Conflict { log, index });
             }
         }
-        self.transition(host, Transition::Stop);
+        self.transition(host, reason.transition());
         self.stopped = true;
         self.stopping = Some(reason);
     }

@@ -15,7 +15,7 @@ use rand_core::Rng as _;
 use crate::api::{ClusterOptions, CommandReply, Counters, Event, Output};
 use crate::configuration::{ConfigCommand, Configuration, Impairment, ServerStatus, ShardRef};
 use crate::identity::LocalIdentity;
-use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
+use crate::ids::{ClusterId, CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::lifecycle::state::{State, Transition};
 use crate::peers::links::Links;
 use crate::raft::Raft;
@@ -31,7 +31,7 @@ pub(crate) struct LocalNode {
     pub now: Time,
     pub options: ClusterOptions,
     pub identity: LocalIdentity,
-    /// Private, so that it changes only as [`State::after`] allows.
+    /// Private, so that it changes only as [`State::TABLE`] allows.
     state: State,
     pub links: Links,
     /// The local replica of the configuration log, once the node has a cluster.
@@ -183,34 +183,15 @@ impl<'a> View<'a> {
         self.listed_shard(log).iter().flat_map(|shard| shard.shard.copies.keys()).copied().collect()
     }
 
-    /// Whether `node` is this node or has a usable link to it.
-    pub fn is_connected(&self, node: NodeId) -> bool {
-        node == self.id() || self.links.usable(node).is_some()
-    }
-
-    /// Whether `node` is this node, or is connected, was heard from recently and is in no other cluster.
-    pub fn is_reachable(&self, node: NodeId) -> bool {
-        let is_recent = |at| self.now.since(at) < self.options.timings.election_max * 2;
-        node == self.id()
-            || self.links.primary_link(node).is_some_and(|link| {
-                let cluster = link.cluster().filter(|_| self.raft.is_some());
-                is_recent(link.last_heard)
-                    && cluster.is_none_or(|it| Some(it) == self.identity.cluster)
-            })
-    }
-
     /// The usable links to nodes of this cluster, including those that the configuration does not list.
     pub fn links_within_cluster(&self) -> Vec<LinkId> {
         let own = self.identity.known_cluster();
         self.links.matching(|link| link.usable() && own.is_some() && link.cluster() == own)
     }
 
-    /// Whether `node` is this node or a connected peer, and abstains because its log is damaged.
-    pub fn is_damaged(&self, node: NodeId) -> bool {
-        match node == self.id() {
-            true => self.raft.is_some_and(|raft| raft.abstains()),
-            false => self.links.info(node).is_some_and(|info| info.damaged),
-        }
+    /// Whether a peer that reports `cluster` is in the same one as this node.
+    pub(crate) fn is_own_cluster(&self, cluster: Option<ClusterId>) -> bool {
+        cluster.is_some() && cluster == self.identity.cluster
     }
 
     /// Whether the latest known configuration lists `node`.

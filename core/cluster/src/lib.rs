@@ -2,7 +2,7 @@
 //!
 //! Nodes discover each other, bootstrap or join a cluster, and keep its [`configuration`] in a Raft
 //! log. The leader of that log, the *coordinator*, removes a dynamic server that leaves or becomes
-//! unreachable, and records a static one as away. Clusters that meet merge. [`State::after`] is the
+//! unreachable, and records a static one as away. Clusters that meet merge. [`State::TABLE`] is the
 //! table of a node's transitions, and `examples/lifecycle.rs` runs a whole cluster in memory.
 //!
 //! This crate uses no sockets, files, clocks, threads or OS randomness, and executes no SQL.
@@ -71,5 +71,7 @@ pub use local_peers::{LocalAccess, LocalPeers};
 pub use peers::admission::is_untrusted;
 pub use peers::links::{Link, Links};
 pub use peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
+pub use peers::status::PeerStatus;
 pub use persist::{LogBatch, PersistQueue};
 pub use replicas::{ArrivalProgress, Replica, Replicas};
+pub use status::{Diagnostics, ServerHealth};

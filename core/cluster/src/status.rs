@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use crate::advice;
 use crate::api::{Counters, NoQuorum, Output, RecoveryAdvice};
@@ -106,8 +107,8 @@ impl Cluster {
             your_cluster: absorption.copied(),
             damaged: cx.raft.is_some_and(|raft| raft.abstains()),
             import_conflict: other
-                .and_then(|cluster| self.lifecycle.import_conflict_with(cluster).cloned()),
-            voucher: self.lifecycle.voucher(link),
+                .and_then(|cluster| self.lifecycle.import.rejection_from(cluster).cloned()),
+            voucher: self.lifecycle.vouchers.get(link),
         }
     }
 }
@@ -121,7 +122,7 @@ impl Cluster {
     }
 
     /// The peers whose configuration differs from this node's, although it has the same version.
-    pub fn diverged_peers(&self) -> impl Iterator<Item = NodeId> {
+    fn diverged_peers(&self) -> impl Iterator<Item = NodeId> {
         self.node.links.all.values().filter_map(|link| {
             let (own, other) = link.info_sent.as_ref().zip(link.info.as_ref())?;
             let is_comparable = own.cluster? == other.cluster? && own.version == other.version;
@@ -129,41 +130,10 @@ impl Cluster {
         })
     }
 
-    /// When each peer was last heard from.
-    #[must_use]
-    pub fn last_heard(&self) -> &BTreeMap<NodeId, Time> {
-        self.detector.all()
-    }
-
-    /// Whether `node` is reachable, and is neither shutting down nor damaged.
-    #[must_use]
-    pub fn is_responsive(&self, node: NodeId) -> bool {
-        self.detector.is_responsive(&self.node.view(), node)
-    }
-
-    /// The committed verdict that `node` is unhealthy, if any.
-    #[must_use]
-    pub fn impairment(&self, node: NodeId) -> Option<Impairment> {
-        self.health.impairment(&self.node.view(), node)
-    }
-
     /// Whether this node is impaired and still slow, or gets no answer from any of its peers.
     #[must_use]
     pub fn should_be_avoided(&self) -> bool {
         self.health.should_be_avoided(&self.node.view())
-    }
-
-    /// The longest current wait for a write to the log or for a read from any file.
-    #[must_use]
-    pub fn storage_wait(&self, now: crate::time::Time) -> std::time::Duration {
-        let write = self.persist.waiting_since().map(|since| now.since(since));
-        write.unwrap_or_default().max(self.health.read_wait())
-    }
-
-    /// Why this node takes `node` to be slow, even before there is a verdict.
-    #[must_use]
-    pub fn suspicion(&self, node: NodeId) -> Option<Ailment> {
-        self.health.suspicion(node)
     }
 
     /// Records for the health rule that `successor` has taken a shard over from a silent `owner`.
@@ -177,12 +147,6 @@ impl Cluster {
         self.health.later_verdict(&self.node.view()).is_some()
     }
 
-    /// How suitable `node` is as a leader, as far as its health is concerned.
-    #[must_use]
-    pub fn fitness(&self, node: NodeId) -> Fitness {
-        self.health.fitness(&self.node.view(), node)
-    }
-
     /// The factors for the timeouts of each peer. They change with the keepalives.
     #[must_use]
     pub fn paces(&self) -> &crate::raft::Paces {
@@ -191,39 +155,8 @@ impl Cluster {
 
     /// Whether `node` is shutting down.
     #[must_use]
-    pub fn is_leaving(&self, node: NodeId) -> bool {
-        self.requests.peer_is_leaving(&self.node.view(), node)
-    }
-
-    /// The servers that are recorded as online but cannot be reached. Empty while there is a
-    /// coordinator, which records failed servers as away.
-    #[must_use]
-    pub fn unreachable_servers(&self) -> Vec<NodeId> {
-        self.detector.unreachable_servers(&self.node.view())
-    }
-
-    /// The addresses with which a handshake has failed shortly before `now`.
-    #[must_use]
-    pub fn refused_addresses(&self, now: Time) -> Vec<SocketAddr> {
-        self.dialer.refused(now)
-    }
-
-    /// The servers that have committed other entries than this node, and still count.
-    #[must_use]
-    pub fn log_conflicts(&self) -> Vec<&LogConflict> {
-        self.witness.conflicts(&self.node.view())
-    }
-
-    /// The clusters that will not merge with this one, each with the obstacle if one is known.
-    #[must_use]
-    pub fn splits(&self) -> &BTreeMap<ClusterId, Option<Rejection>> {
-        self.lifecycle.splits()
-    }
-
-    /// Whether an operator's request to merge this cluster into another is in force on this node.
-    #[must_use]
-    pub fn is_merge_requested(&self) -> bool {
-        self.lifecycle.is_merge_requested(self.node.view().now)
+    pub fn is_shutting_down(&self, node: NodeId) -> bool {
+        self.requests.is_shutting_down(&self.node.view(), node)
     }
 
     /// Whether the configuration log's membership is committed and needs no further change.
@@ -244,21 +177,9 @@ impl Cluster {
         planned_shard_change(&self.node.view(), &self.requests, shard, raft, keeps_former_voters)
     }
 
-    /// On the coordinator: the copies that it has given up because they made no progress.
-    pub fn stalled_copies(&self) -> impl Iterator<Item = (LogId, NodeId)> {
-        self.coordinator.placing().stalled_copies()
-    }
-
-    /// Whether this node is the coordinator, and has no copy left that it could move or wait for.
-    #[must_use]
-    pub fn is_placement_at_rest(&self) -> bool {
-        self.coordinator.placing().is_at_rest()
-    }
-
     /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
     /// election could explain its absence.
-    #[must_use]
-    pub fn no_quorum(&self) -> Option<NoQuorum> {
+    pub(crate) fn no_quorum(&self) -> Option<NoQuorum> {
         let cx = &self.node.view();
         let raft = cx.raft?;
         let limit = self.node.options.timings.election_max * 2;
@@ -267,12 +188,11 @@ impl Cluster {
         {
             return None;
         }
-        if self.lifecycle.joining().was_expelled(cx)
-            && self.lifecycle.joining().is_released_from(cx, LogId::CONFIGURATION)
-        {
+        let standing = self.lifecycle.standing(cx);
+        if standing.is_expelled() && standing.is_released_from(LogId::CONFIGURATION) {
             return None; // The cluster continues without this node, which no longer hears from the leader.
         }
-        let (me, conflicts) = (self.id(), self.log_conflicts());
+        let (me, conflicts) = (self.id(), self.witness.conflicts(cx));
         let name =
             |node: NodeId| cx.cluster_config.map_or_else(|| node.short(), |c| c.name_of(node));
         let reachable = |node: NodeId| {
@@ -281,7 +201,7 @@ impl Cluster {
             // The other side of a conflict is heard for a moment whenever it dials again.
             let heard = heard && conflicts.iter().all(|it| it.server != name(node));
             // A node with a corrupt log cannot vote, so it counts as missing.
-            (node == me || heard) && !cx.is_damaged(node)
+            (node == me || heard) && !cx.peer(node).is_damaged
         };
         let voters = raft.membership().voters();
         let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(**v)).copied().collect();
@@ -290,7 +210,7 @@ impl Cluster {
             Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == back)
         };
         let tie = tie.filter(|tie| missing.iter().all(|node| enough(*node) == (node == tie)));
-        let advice = advice::recovery_advice(cx, self.lifecycle.joining(), &missing).map(Box::new);
+        let advice = advice::recovery_advice(cx, &standing, &missing).map(Box::new);
         // In a conflict, each side would name itself. The operator has to choose one first.
         let advice = advice.filter(|_| conflicts.is_empty());
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
@@ -304,50 +224,101 @@ impl Cluster {
     }
 }
 
-/// This node's own membership.
-impl Cluster {
+/// What the health rule knows of one server.
+#[derive(Clone, Copy, Debug)]
+pub struct ServerHealth {
+    /// The committed verdict that it is unhealthy, if any.
+    pub impairment: Option<Impairment>,
+    /// Why this node takes it to be slow, even before there is a verdict.
+    pub suspicion: Option<Ailment>,
+    /// How suitable it is as a leader.
+    pub fitness: Fitness,
+    /// When this node last heard from it, on any link.
+    pub last_heard: Option<Time>,
+}
+
+/// The facts from which the host explains the lifecycle to an operator. They decide nothing.
+#[derive(Debug)]
+pub struct Diagnostics<'a> {
     /// Why discovery keeps this node from bootstrapping a cluster, if it does.
-    #[must_use]
-    pub fn bootstrap_blocker(&self) -> Option<BootstrapBlocker> {
-        bootstrap_blocker(&self.node.view(), &self.dialer)
-    }
-
+    pub bootstrap_blocker: Option<BootstrapBlocker>,
     /// The last rejection of a join request, until one is accepted.
-    #[must_use]
-    pub fn join_refusal(&self) -> Option<&Rejection> {
-        self.lifecycle.joining().refused()
+    pub join_refusal: Option<&'a Rejection>,
+    /// Set if this node cannot join, because the cluster that it has found has no quorum.
+    pub join_advice: Option<RecoveryAdvice>,
+    /// Set if an operator has removed this running node: the logs that still need its vote.
+    pub needed_by: Option<Vec<LogId>>,
+    /// Set if there has been no coordinator for longer than an ordinary election takes.
+    pub no_quorum: Option<NoQuorum>,
+    /// When each peer was last heard from.
+    pub last_heard: &'a BTreeMap<NodeId, Time>,
+    /// The servers that are recorded as online but cannot be reached. Empty while there is a
+    /// coordinator, which records failed servers as away.
+    pub unreachable_servers: Vec<NodeId>,
+    /// The addresses with which a handshake has failed lately.
+    pub refused_addresses: Vec<SocketAddr>,
+    /// The peers whose configuration differs from this node's, although it has the same version.
+    pub diverged_peers: Vec<NodeId>,
+    /// The servers that have committed other entries than this node, and still count.
+    pub log_conflicts: Vec<&'a LogConflict>,
+    /// The clusters that will not merge with this one, each with the obstacle if one is known.
+    pub splits: &'a BTreeMap<ClusterId, Option<Rejection>>,
+    /// Whether an operator's request to merge this cluster into another is in force on this node.
+    pub is_merge_requested: bool,
+    /// On the coordinator: the copies that it has given up because they made no progress.
+    pub stalled_copies: Vec<(LogId, NodeId)>,
+    /// Whether this node is the coordinator, and has no copy left that it could move or wait for.
+    pub is_placement_at_rest: bool,
+    /// The longest current wait for a write to the log or for a read from any file.
+    pub storage_wait: Duration,
+    /// How often rare events have occurred since the node started.
+    pub counters: Counters,
+}
+
+impl Cluster {
+    /// The health of `node`, which may be this node.
+    pub fn health(&self, node: NodeId) -> ServerHealth {
+        ServerHealth {
+            impairment: self.health.impairment(&self.node.view(), node),
+            suspicion: self.health.suspicion(node),
+            fitness: self.health.fitness(&self.node.view(), node),
+            last_heard: self.detector.last_heard(node),
+        }
     }
 
-    /// Advice if this node cannot join, because the cluster that it has found has no quorum.
-    #[must_use]
-    pub fn join_advice(&self) -> Option<RecoveryAdvice> {
-        advice::join_advice(&self.node.view(), self.lifecycle.joining())
+    /// The diagnostics as of the latest input.
+    pub fn diagnostics(&self, replicas: &dyn Replicas) -> Diagnostics<'_> {
+        let (cx, placing) = (&self.node.view(), self.coordinator.placing());
+        let standing = self.lifecycle.standing(cx);
+        let needs_vote = |(log, raft): (LogId, &Raft)| {
+            let is_done = cx.is_dropped(log) || standing.is_released_from(log);
+            (raft.membership().is_voter(cx.id()) && !is_done).then_some(log)
+        };
+        let needed_by = || replicas.all_logs(cx.raft).filter_map(needs_vote).collect();
+        let write_wait = cx.now.since(self.persist.waiting_since().unwrap_or(cx.now));
+        let campaigns = cx.raft.map_or(0, Raft::campaigns);
+        Diagnostics {
+            bootstrap_blocker: bootstrap_blocker(cx, &self.dialer),
+            join_refusal: self.lifecycle.joining.refused(),
+            join_advice: advice::join_advice(cx, &self.lifecycle.joining),
+            needed_by: standing.is_expelled().then(needed_by),
+            no_quorum: self.no_quorum(),
+            last_heard: self.detector.all(),
+            unreachable_servers: self.detector.unreachable_servers(cx),
+            refused_addresses: self.dialer.refused(cx.now),
+            diverged_peers: self.diverged_peers().collect(),
+            log_conflicts: self.witness.conflicts(cx),
+            splits: self.lifecycle.splits.all(),
+            is_merge_requested: self.lifecycle.is_merge_requested(cx.now),
+            stalled_copies: placing.stalled_copies().collect(),
+            is_placement_at_rest: placing.is_at_rest(),
+            storage_wait: write_wait.max(self.health.read_wait()),
+            counters: Counters { campaigns, ..self.node.counters },
+        }
     }
 
-    /// Whether a merge at start-up is planned, or may still be if a `--join` target responds.
-    #[must_use]
+    /// Whether a merge at start-up is planned, or may still be if a join target responds.
     pub fn may_merge_at_startup(&self, has_join_target: bool) -> bool {
         self.lifecycle.may_merge_at_startup(self.node.now, has_join_target)
-    }
-
-    /// Whether an operator has removed this node while it was running.
-    #[must_use]
-    pub fn was_expelled(&self) -> bool {
-        self.lifecycle.joining().was_expelled(&self.node.view())
-    }
-
-    /// After an operator has removed this node: the logs that still need its vote.
-    #[must_use]
-    pub fn needed_by(&self, replicas: &dyn Replicas) -> Vec<LogId> {
-        self.lifecycle.joining().needed_by(&self.node.view(), replicas)
-    }
-
-    /// The event counters.
-    #[must_use]
-    pub fn counters(&self) -> Counters {
-        Counters {
-            campaigns: self.node.raft.as_ref().map_or(0, Raft::campaigns),
-            ..self.node.counters
-        }
     }
 }

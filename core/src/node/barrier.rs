@@ -128,7 +128,7 @@ impl<'a> BarrierCheck<'a> {
         version: ConfigVersion,
         scope: &BarrierScope,
     ) -> bool {
-        if !self.cx.is_server(node) || !self.cluster.is_responsive(node) {
+        if !self.cx.is_server(node) || !self.cx.peer(node).is_responsive {
             return false;
         }
         if node == self.cx.id() {
@@ -171,7 +171,7 @@ impl<'a> BarrierCheck<'a> {
     fn is_expected_leader(&self, shard: ShardRef<'_>, leader: NodeId) -> bool {
         shard
             .preferred_leader()
-            .is_none_or(|node| node == leader || !self.cluster.is_responsive(node))
+            .is_none_or(|node| node == leader || !self.cx.peer(node).is_responsive)
     }
 
     /// Whether requests at this node succeed and, if given, observe `entry`.
@@ -180,7 +180,7 @@ impl<'a> BarrierCheck<'a> {
         let local = self.shards.shard(log);
         let mut served = false;
         let cx = self.cx;
-        for (node, status) in copies.iter().filter(|(node, _)| self.cluster.is_responsive(**node)) {
+        for (node, status) in copies.iter().filter(|(node, _)| self.cx.peer(**node).is_responsive) {
             let deployed = shard.database.settings.auto_deploy
                 || local.is_some_and(|local| local.log().membership().contains(*node));
             let report = self.copies.report_of(&cx, self.shards, log, *node);

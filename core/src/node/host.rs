@@ -280,7 +280,7 @@ impl Host for ShardHost {
                 if infos.any(|info| info.damaged) {
                     self.common.shards.advance_rounds();
                 }
-                if cluster.impairment(self.id).is_some() {
+                if cluster.health(self.id).impairment.is_some() {
                     self.sql
                         .redirect_stuck_reads(&mut self.common.context(cluster).with(&self.copies));
                 }

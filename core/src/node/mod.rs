@@ -35,9 +35,8 @@ pub use quorate_cluster::{
 };
 
 pub use self::api::*;
-pub use self::shards::direct_reads::{DirectRead, PermitUpdate, ReadPermits};
-pub use self::shards::local_reads::{LocalPermit, Watermark};
-pub use self::shards::stuck::{StuckCopy, StuckShard};
+pub use self::shards::direct_reads::{DirectRead, ReadPermits};
+pub use self::shards::local_reads::Watermark;
 pub use self::status::cause::{Cause, MissingVoters};
 pub use self::status::condition::{
     Blocked, Condition, ConditionKind, ConditionReport, Severity, ShardName, Subject,

@@ -558,10 +558,12 @@ impl World {
                 match other {
                     Event::Cluster(ClusterEvent::State(state)) => {
                         let before = self.hosts[host].state.replace(state);
-                        let leads_here = |it: &Transition| {
-                            before.and_then(|from| from.after(*it)) == Some(state)
-                        };
-                        if let Some(transition) = Transition::ALL.into_iter().find(leads_here) {
+                        let mut rows =
+                            quorate_core::node::State::TABLE.iter().filter(|(.., to)| *to == state);
+                        if let Some(before) = before
+                            && let Some(&(_, transition, _)) =
+                                rows.find(|row| row.0.contains(&before))
+                        {
                             self.counts.add(transition.into());
                         }
                     }

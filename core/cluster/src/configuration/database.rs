@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::server::{Role, Server};
 
-use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId};
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId};
 use crate::raft::Membership;
 pub use crate::raft::shards::{CopyStatus, MAIN};
 
@@ -275,7 +275,7 @@ pub struct ImportOrigin {
     /// The shard's log in the source cluster.
     pub log: LogId,
     /// The content, if this is a recovery.
-    pub recovered: Option<super::RecoveredContent>,
+    pub recovered: Option<RecoveredContent>,
 }
 
 /// The bootstrap state of a shard's log.
@@ -322,4 +322,16 @@ impl Default for FeedSettings {
     fn default() -> Self {
         Self { tables: Vec::new(), max_age_seconds: 24 * 3600, max_bytes: 1_000_000_000 }
     }
+}
+
+/// The initial content of the new log of a recovered shard.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum RecoveredContent {
+    /// The survivor's copy of the former log, which must reach at least this entry.
+    Copy(Index),
+    /// Nothing yet. No server opens the new log until an operator has uploaded a file, so the shard
+    /// acknowledges no write that the file would replace.
+    Awaited,
+    /// The file with this number that was uploaded to the survivor.
+    Upload(u64),
 }

@@ -54,52 +54,16 @@ impl DatabaseChange<'_> {
     }
 }
 
+/// Reads go straight to the map by name. Changes do not, because they also update the indexes.
+impl std::ops::Deref for DatabaseMap {
+    type Target = OrdMap<String, Arc<Database>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.by_name
+    }
+}
+
 impl DatabaseMap {
-    /// The database with this name.
-    #[must_use]
-    pub fn get(&self, name: &str) -> Option<&Arc<Database>> {
-        self.by_name.get(name)
-    }
-
-    /// The same, with the stored name.
-    #[must_use]
-    pub fn get_key_value(&self, name: &str) -> Option<(&String, &Arc<Database>)> {
-        self.by_name.get_key_value(name)
-    }
-
-    /// Whether there is a database with this name.
-    #[must_use]
-    pub fn contains_key(&self, name: &str) -> bool {
-        self.by_name.contains_key(name)
-    }
-
-    /// The names and the databases.
-    pub fn iter(&self) -> impl Iterator<Item = (&String, &Arc<Database>)> {
-        self.by_name.iter()
-    }
-
-    /// The names.
-    pub fn keys(&self) -> impl Iterator<Item = &String> {
-        self.by_name.keys()
-    }
-
-    /// The databases.
-    pub fn values(&self) -> impl Iterator<Item = &Arc<Database>> {
-        self.by_name.values()
-    }
-
-    /// The number of databases.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.by_name.len()
-    }
-
-    /// Whether there is no database.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.by_name.is_empty()
-    }
-
     /// The number of shards in all databases.
     #[must_use]
     pub fn shard_count(&self) -> usize {
@@ -267,7 +231,7 @@ mod tests {
 
                 let (old, new) = (&before.databases, &config.databases);
                 let mut differing = Vec::from_iter(old.keys().chain(new.keys()).map(String::as_str));
-                differing.retain(|name| old.get(name) != new.get(name));
+                differing.retain(|name| old.get(*name) != new.get(*name));
                 differing.sort_unstable();
                 differing.dedup();
                 let changed = new.changes_since(old).into_iter().map(|change| change.name);

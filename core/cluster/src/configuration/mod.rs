@@ -46,7 +46,8 @@ pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved, Pr
 pub use command::{Applied, ConfigCommand, CopyUpdate, OperatorChange, RemoveReason};
 pub use database::{
     CopyStatus, Database, ExecutionMode, FeedSettings, IGNORED_SHARD_NAMES, ImportOrigin, MAIN,
-    PlacementEntry, PlacementRule, QuorumRule, Settings, Shard, ShardBootstrap, WILDCARD,
+    PlacementEntry, PlacementRule, QuorumRule, RecoveredContent, Settings, Shard, ShardBootstrap,
+    WILDCARD,
 };
 pub use database_map::{DatabaseChange, DatabaseMap};
 pub use dispatch::apply;
@@ -64,7 +65,7 @@ pub use reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 pub use restoration::{Credentials, Restoration, RestorationStep};
 pub use rules::{DatabaseRules, ShardRules};
 pub use server::{Addresses, Ailment, Impairment, Registration, Role, Server, ServerStatus};
-pub use shard_recovery::{RecoveredContent, ShardRecovery};
+pub use shard_recovery::ShardRecovery;
 pub use signing::{PublicKey, SignedTokens, SigningChange};
 pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};
 pub use users::check_user_name;

@@ -11,23 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::Configuration;
 use super::command::Applied;
-use super::database::{CopyStatus, ImportOrigin, PlacementEntry, Settings, Shard};
+use super::database::{
+    CopyStatus, ImportOrigin, PlacementEntry, RecoveredContent, Settings, Shard,
+};
 use super::rejection::Rejection;
 use super::server::Role;
 use super::{placement, servers};
-use crate::ids::{Index, LogId, NodeId};
-
-/// The initial content of the new log of a recovered shard.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum RecoveredContent {
-    /// The survivor's copy of the former log, which must reach at least this entry.
-    Copy(Index),
-    /// Nothing yet. No server opens the new log until an operator has uploaded a file, so the shard
-    /// acknowledges no write that the file would replace.
-    Awaited,
-    /// The file with this number that was uploaded to the survivor.
-    Upload(u64),
-}
+use crate::ids::{LogId, NodeId};
 
 /// The recovery of one shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -44,7 +44,7 @@ impl Cluster {
             && Some(config.version) != before.as_ref().map(|before| before.version)
         {
             host.notify(self, Notice::ConfigChanged { before: before.as_deref(), was_relayed });
-            let actions = self.lifecycle.apply_join_options(&self.node.view());
+            let actions = self.lifecycle.joining.apply_options(&self.node.view());
             self.carry_out(host, actions);
         }
         let Some(raft) = &mut self.node.raft else { return };

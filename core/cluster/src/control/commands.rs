@@ -40,18 +40,21 @@ impl Cluster {
                 self.node.context().reply(id, Ok(version));
             }
             Command::Merge { into } => {
-                let action =
-                    self.lifecycle.accept_merge(&self.node.view(), into, self.no_quorum())?;
+                let action = self.lifecycle.conflicts.accept_merge(
+                    &self.node.view(),
+                    into,
+                    self.no_quorum(),
+                )?;
                 self.carry_out(host, action);
                 let (lifecycle, cx) = &mut self.lend(host);
-                let action = lifecycle.request_merge(cx, into)?;
+                let action = lifecycle.conflicts.request_merge(cx, into)?;
                 self.carry_out(host, [action]);
                 let version = self.node.view().config_version();
                 self.node.context().reply(id, Ok(version));
             }
             Command::Stop if self.state() == State::Leaving => return Err(CommandError::Stopping),
             Command::Stop => {
-                let actions = self.lifecycle.leave(&self.node.view(), id);
+                let actions = self.lifecycle.leaving.begin(&self.node.view(), id);
                 self.carry_out(host, actions);
             }
             Command::ChangeServer { server, change } => {
@@ -129,7 +132,7 @@ impl Cluster {
         // A removed node hears from no leader, so it uses the coordinator that peers report.
         let reported = || {
             let removed = |info: &&PeerInfo| {
-                self.lifecycle.joining().peer_reports_removal(&self.node.view(), info)
+                self.lifecycle.joining.tenure.is_missing_at(&self.node.view(), info)
             };
             self.node.links.infos().filter(removed).find_map(|info| Some(info.coordinator?.0))
         };
@@ -257,7 +260,7 @@ impl Cluster {
             }
             CoordinatorRequest::Dissolve { into, addresses } => {
                 let (lifecycle, cx) = &mut self.lend(host);
-                lifecycle.check_dissolve_request(cx, into)?;
+                lifecycle.merge.check_dissolve_request(cx, into)?;
                 ConfigCommand::Dissolve { into, addresses }
             }
         };
@@ -281,7 +284,7 @@ impl Cluster {
             return Ok(());
         }
         let (cx, encoded) = (&self.node.view(), encode_command(command));
-        let is_leaving = |node| self.requests.peer_is_leaving(cx, node);
+        let is_leaving = |node| self.requests.is_shutting_down(cx, node);
         reject_below_expected(cx, command)
             .or_else(|| reject_during_merge(command, self.lifecycle.is_giving_way()))
             .or_else(|| reject_after_rollback(cx, command))
@@ -339,7 +342,7 @@ impl Cluster {
         let (cx, requests) = (&self.node.view(), &self.requests);
         if let Some(command) = self.coordinator.reconcile_placement(cx, host)
             && let Ok((Applied::Changed, Some(after))) = dry_run(cx, &command)
-            && reject_quorum_loss(cx, &command, &after, |it| requests.peer_is_leaving(cx, it))
+            && reject_quorum_loss(cx, &command, &after, |it| requests.is_shutting_down(cx, it))
                 .is_none()
         {
             self.node.propose(&command);

@@ -114,7 +114,7 @@ impl CoordinatorState {
         let silent = now.since(heard.unwrap_or(Time::ZERO).max(since)) > limit;
         if !silent {
             self.away_since.remove(&node);
-            let hello = cx.links.hello(node).filter(|_| !requests.peer_is_leaving(cx, node))?;
+            let hello = cx.links.hello(node).filter(|_| !requests.is_shutting_down(cx, node))?;
             let active = cx.raft?.is_active(now, node);
             return active.then(|| self.update_server_entry(cx, node, server, hello))?;
         }
@@ -181,7 +181,7 @@ impl CoordinatorState {
         let raft = cx.raft?;
         let best_with = |fitness: Fitness| {
             raft.best_successor(cx.now, |node| {
-                health.fitness(cx, node) == fitness && !requests.peer_is_leaving(cx, node)
+                health.fitness(cx, node) == fitness && !requests.is_shutting_down(cx, node)
             })
         };
         let mut better =
@@ -318,7 +318,7 @@ fn is_available_member(
         || raft.is_active(cx.now, node)
             && (is_tie_breaker || cx.links.usable(node).is_some())
             && listed.is_none_or(|s| s.status == ServerStatus::Online)
-            && !requests.peer_is_leaving(cx, node)
+            && !requests.is_shutting_down(cx, node)
 }
 
 /// Whether the log's membership is committed, and no change is announced or under way.

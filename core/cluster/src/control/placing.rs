@@ -55,7 +55,7 @@ impl Placing {
         for (node, server) in config.servers.iter().map(|(node, server)| (*node, server)) {
             if server.status == ServerStatus::Online && raft.is_caught_up(cx.now, node) {
                 let room = replicas.room(node);
-                if room.is_none() != server.is_short_of_space && cx.is_connected(node) {
+                if room.is_none() != server.is_short_of_space && cx.peer(node).is_connected {
                     return Some(ConfigCommand::SetShortOfSpace { node, is_short: room.is_none() });
                 }
                 receptive.extend(room.filter(|_| server.impairment.is_none()).map(|it| (node, it)));

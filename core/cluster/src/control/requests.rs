@@ -10,7 +10,6 @@ use crate::api::{CommandError, CommandReply, NoQuorum};
 use crate::configuration::{Applied, ConfigCommand, CopyStatus, CopyUpdate, Rejection};
 use crate::context::{Context, View};
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
-use crate::lifecycle::state::State;
 use crate::replicas::Replicas;
 use crate::time::Time;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet};
@@ -113,11 +112,9 @@ impl Requests {
         self.next = Some(now);
     }
 
-    pub(crate) fn peer_is_leaving(&self, cx: &View, node: NodeId) -> bool {
-        if node == cx.id() {
-            return cx.state == State::Leaving;
-        }
-        self.leaving.contains_key(&node) || cx.links.info(node).is_some_and(|info| info.leaving)
+    /// Whether `node` has announced its shutdown, or has asked this coordinator to record it.
+    pub(crate) fn is_shutting_down(&self, cx: &View, node: NodeId) -> bool {
+        cx.peer(node).is_shutting_down || node != cx.id() && self.leaving.contains_key(&node)
     }
 
     /// Replies to commands whose version this node has applied, so that the client can read its own

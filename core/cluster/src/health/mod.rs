@@ -132,7 +132,7 @@ impl Health {
                 peers.push(PeerDelays { node, round_trip, own, return_trip, was_replaced });
             }
         }
-        let linked = self.round_trips.iter().filter(|(node, _)| cx.is_connected(**node));
+        let linked = self.round_trips.iter().filter(|(node, _)| cx.peer(**node).is_connected);
         let expected = linked.map(|(node, it)| (*node, it.expected()));
         self.paces = Paces::new(cx.options.timings.election_min, expected);
         peers.truncate(HEARD_MAX);
@@ -239,7 +239,7 @@ impl Health {
     pub(crate) fn fitness(&self, cx: &View, node: NodeId) -> Fitness {
         let (me, is_impaired) = (cx.id(), self.impairment(cx, node).is_some());
         let is_held_up = || self.impairment(cx, me).is_some() || self.needs_impaired_peer(cx, me);
-        if node != me && !cx.links.is_answering(node) && is_held_up() {
+        if node != me && !cx.peer(node).is_answering && is_held_up() {
             return Fitness::Unreachable;
         }
         if self.reaches_majority(cx, node) == Some(false)

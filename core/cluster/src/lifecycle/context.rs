@@ -35,8 +35,8 @@ impl LifecycleContext<'_> {
         self.identity.node
     }
 
-    pub(super) fn peer_is_leaving(&self, node: NodeId) -> bool {
-        self.requests.peer_is_leaving(&self.node.view(), node)
+    pub(super) fn is_shutting_down(&self, node: NodeId) -> bool {
+        self.requests.is_shutting_down(&self.node.view(), node)
     }
 
     /// The usable link to `node`. Without one, dials `addr` unless it is backing off.

@@ -73,19 +73,19 @@ impl Evidence {
 /// This node's vouchers for its damaged peers. They are kept by link, so that none outlives the
 /// process that it was established for.
 #[derive(Default, Debug)]
-pub(super) struct Vouchers {
+pub(crate) struct Vouchers {
     by_link: BTreeMap<LinkId, Evidence>,
 }
 
 impl Vouchers {
     /// The voucher to send on `link`, which is empty unless the peer is damaged.
-    pub(super) fn get(&self, link: LinkId) -> Voucher {
+    pub(crate) fn get(&self, link: LinkId) -> Voucher {
         self.by_link.get(&link).map(|evidence| evidence.voucher.clone()).unwrap_or_default()
     }
 
     /// Brings the vouchers up to date, and returns the links to damaged peers.
     pub(super) fn update(&mut self, cx: &View, replicas: &dyn Replicas) -> Vec<LinkId> {
-        let is_damaged = |info: &PeerInfo| info.damaged && is_in_cluster(cx, info);
+        let is_damaged = |info: &PeerInfo| info.damaged && cx.is_own_cluster(info.cluster);
         let links = cx.links.matching(|link| link.info.as_ref().is_some_and(is_damaged));
         self.by_link.retain(|link, _| links.contains(link));
         for link in &links {
@@ -95,14 +95,11 @@ impl Vouchers {
     }
 }
 
-fn is_in_cluster(cx: &View, info: &PeerInfo) -> bool {
-    info.cluster.is_some() && info.cluster == cx.identity.cluster
-}
-
 /// The shards that no connected peer vouches for. `None` if no coordinator vouches for the
 /// configuration log.
 fn unvouched_shards(cx: &View) -> Option<BTreeSet<LogId>> {
-    let vouchers = || cx.links.infos().filter(|info| is_in_cluster(cx, info)).map(|i| &i.voucher);
+    let vouchers =
+        || cx.links.infos().filter(|info| cx.is_own_cluster(info.cluster)).map(|i| &i.voucher);
     let mut lists = vouchers().filter_map(|voucher| voucher.required.as_ref()).peekable();
     lists.peek()?;
     let is_held = |log: &LogId| vouchers().any(|voucher| voucher.held.contains(log));
@@ -117,7 +114,7 @@ pub(super) fn rejoin_if_damaged(cx: &View) -> Option<Action> {
     {
         sometimes!(DamagedNodeRejoins);
         let peers = cx.links.peers();
-        let members = peers.iter().filter(|(_, (_, info))| is_in_cluster(cx, info));
+        let members = peers.iter().filter(|(_, (_, info))| cx.is_own_cluster(info.cluster));
         let addresses = members.filter_map(|(node, _)| cx.links.address(*node)).collect();
         return Some(Action::Stop(StopReason::Rejoining { addresses }));
     }

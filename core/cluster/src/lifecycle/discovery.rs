@@ -64,13 +64,13 @@ impl Discovery {
     }
 
     /// Takes the first entries of the new cluster, now that they are durable.
-    pub(super) fn finish_bootstrap(&mut self, now: Time) -> Option<RecoveredLog> {
+    pub(crate) fn finish_bootstrap(&mut self, now: Time) -> Option<RecoveredLog> {
         let log = self.bootstrap_log.take()?;
         self.announce_soon(now);
         Some(log)
     }
 
-    pub(super) fn begin(&mut self, now: Time) {
+    pub(crate) fn begin(&mut self, now: Time) {
         self.since = now;
         self.deferred.clear();
         self.next_announce = now;
@@ -84,7 +84,7 @@ impl Discovery {
         self.since + bootstrap_wait
     }
 
-    pub(super) fn announce_soon(&mut self, now: Time) {
+    pub(crate) fn announce_soon(&mut self, now: Time) {
         self.next_announce = now;
     }
 
@@ -107,7 +107,7 @@ impl Discovery {
         (seen.address, seen.cluster, seen.last_seen) = (address, cluster, now);
     }
 
-    pub(super) fn announce(&mut self, cx: &mut Context) {
+    pub(crate) fn announce(&mut self, cx: &mut Context) {
         let seeking = cx.is_seeking();
         let timings = &cx.options.timings;
         let interval = if seeking { timings.announce_seeking } else { timings.announce_member };
@@ -117,7 +117,7 @@ impl Discovery {
     }
 
     /// Handles an announcement. Returns whether there is a new address to dial.
-    pub(super) fn on_datagram(
+    pub(crate) fn on_datagram(
         &mut self,
         cx: &mut Context,
         dialer: &Dialer,
@@ -220,7 +220,7 @@ impl Discovery {
 
     /// Bootstraps a cluster if there is none to join and no peer with a smaller id is about to
     /// bootstrap one.
-    pub(super) fn maybe_bootstrap(&mut self, cx: &mut Context, dialer: &Dialer) -> Option<Action> {
+    pub(crate) fn maybe_bootstrap(&mut self, cx: &mut Context, dialer: &Dialer) -> Option<Action> {
         if !self.should_bootstrap(cx, dialer) {
             return None;
         }

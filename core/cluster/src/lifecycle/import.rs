@@ -53,7 +53,7 @@ enum DiskSpaceCheck {
 
 /// The state of this single-server cluster's attempt to import its databases into another cluster.
 #[derive(Default, Debug)]
-pub(super) struct ImportSource {
+pub(crate) struct ImportSource {
     target: Option<ClusterId>,
     /// The reservation request in flight: its id, link and send time.
     in_flight: Option<(u64, LinkId, Time)>,
@@ -93,12 +93,12 @@ impl ImportSource {
         self.in_flight.is_some_and(|(request, ..)| request == id)
     }
 
-    pub(super) fn rejection_from(&self, cluster: ClusterId) -> Option<&Rejection> {
+    pub(crate) fn rejection_from(&self, cluster: ClusterId) -> Option<&Rejection> {
         self.rejections.get(&cluster).map(|(reason, _)| reason)
     }
 
     /// The last rejection by each cluster. Almost always empty.
-    pub(super) fn conflicts(&self) -> BTreeMap<ClusterId, Rejection> {
+    pub(crate) fn conflicts(&self) -> BTreeMap<ClusterId, Rejection> {
         self.rejections.iter().map(|(cluster, (reason, _))| (*cluster, reason.clone())).collect()
     }
 
@@ -286,7 +286,7 @@ impl ImportSource {
         None
     }
 
-    pub(super) fn on_disk_space_checked(&mut self, now: Time, is_sufficient: bool) {
+    pub(crate) fn on_disk_space_checked(&mut self, now: Time, is_sufficient: bool) {
         self.disk_space = match is_sufficient {
             true => DiskSpaceCheck::Sufficient(now),
             false => DiskSpaceCheck::Insufficient(now),

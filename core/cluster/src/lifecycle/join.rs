@@ -5,18 +5,21 @@ use std::collections::BTreeSet;
 use super::action::Action;
 use super::context::LifecycleContext;
 use super::discovery::Discovery;
+use super::standing::Tenure;
 use super::state::Transition;
 use crate::api::Event;
 use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Server};
 use crate::context::{Context, View};
 use crate::control::config_log::dry_run;
 use crate::control::coordinator::join_command;
-use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId};
+use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
 use crate::lifecycle::state::State;
-use crate::raft::Raft;
-use crate::replicas::Replicas;
 use crate::time::Time;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet, PeerInfo};
+
+/// After this many responses without a coordinator, an ordinary election no longer explains them. The
+/// waits in between are 0.1, 0.2, 0.4, 0.8, 1 and 1 times `Timings::retry`, so 3.5 of those have passed.
+const STALLED_AFTER: u32 = 7;
 
 /// The join request in flight, and what this node knows about its own membership.
 #[derive(Default, Debug)]
@@ -32,12 +35,7 @@ pub(crate) struct JoinState {
     /// The number of consecutive `NotCoordinator` responses.
     leaderless_responses: u32,
     refused: Option<Rejection>,
-    /// The configuration version that admitted this node. Its absence from older versions means
-    /// nothing.
-    joined_version: ConfigVersion,
-    /// The latest configuration version known to exclude this node. Its presence in older versions
-    /// means nothing.
-    removed_version: ConfigVersion,
+    pub tenure: Tenure,
     /// The `joined` version of the membership for which the join options have taken effect.
     options_applied: Option<ConfigVersion>,
     /// When the join options may be requested again.
@@ -47,7 +45,7 @@ pub(crate) struct JoinState {
 impl JoinState {
     /// Whether join requests have found no coordinator for longer than an election takes.
     pub(crate) fn is_stalled(&self) -> bool {
-        self.leaderless_responses > 6
+        self.leaderless_responses >= STALLED_AFTER
     }
 
     pub(super) fn next(&self) -> Time {
@@ -66,9 +64,8 @@ impl JoinState {
 
     /// Becomes a member once the applied configuration lists this node again.
     pub(super) fn on_config_changed(&self, cx: &View, config: &Configuration) -> Option<Action> {
-        let admitted = config.servers.contains_key(&cx.id())
-            && cx.state == State::Joining
-            && config.version > self.removed_version
+        let admitted = cx.state == State::Joining
+            && self.tenure.is_readmitted_by(cx, config)
             && cx.identity.cluster == Some(config.cluster);
         admitted.then_some(Action::Transition(Transition::Admitted))
     }
@@ -78,26 +75,6 @@ impl JoinState {
             self.in_flight = None;
             self.next = now;
         }
-    }
-
-    /// Whether a peer with a sufficiently recent configuration reports that this node is not a
-    /// member.
-    pub(crate) fn peer_reports_removal(&self, cx: &View, info: &PeerInfo) -> bool {
-        info.cluster.is_some()
-            && info.cluster == cx.identity.cluster
-            && !info.you_are_member
-            && self.is_current_version(cx, info.version)
-    }
-
-    /// Whether `version` is at least as recent as anything this node knows about its membership.
-    fn is_current_version(&self, cx: &View, version: ConfigVersion) -> bool {
-        version > ConfigVersion::ZERO && version >= cx.config_version().max(self.joined_version)
-    }
-
-    /// Whether the latest known configuration excludes this node, even if the peer that reported it
-    /// has disconnected.
-    pub(crate) fn is_known_removed(&self, cx: &View) -> bool {
-        self.is_current_version(cx, self.removed_version)
     }
 
     /// Chooses the cluster to join and the link to use: the coordinator's if known, otherwise any
@@ -144,7 +121,7 @@ impl JoinState {
 
     /// Requests the configured role and registration until they have taken effect. An operator's
     /// later changes are left alone.
-    pub(super) fn apply_options(&mut self, cx: &View) -> Vec<Action> {
+    pub(crate) fn apply_options(&mut self, cx: &View) -> Vec<Action> {
         let (node, options) = (cx.id(), &cx.options.join);
         let Some(config) = cx.cluster_config.filter(|_| cx.state == State::Member) else {
             return Vec::new();
@@ -155,8 +132,7 @@ impl JoinState {
         if self.options_applied == Some(server.joined) {
             return Vec::new();
         }
-        let is_new = self.joined_version > ConfigVersion::ZERO
-            && !config.defaults.roles.contains_key(&server.name);
+        let is_new = self.tenure.has_joined() && !config.defaults.roles.contains_key(&server.name);
         let role = options.role.filter(|role| *role != server.role).map(OperatorChange::Role);
         let registration = options.registration.filter(|r| is_new && *r != server.registration);
         if role.is_none() && registration.is_none() {
@@ -180,7 +156,7 @@ impl JoinState {
                 // A node that an operator removed while it was running stops: see
                 // `Lifecycle::check_removal`.
                 let by_operator = info.you_were_removed && cx.state == State::Member;
-                if self.peer_reports_removal(cx, info) && !by_operator {
+                if self.tenure.is_missing_at(cx, info) && !by_operator {
                     return Some(self.rejoin(cx.now, info.version));
                 }
             }
@@ -191,7 +167,7 @@ impl JoinState {
 
     /// Starts joining if any peer reports a cluster. This is polled because, with two links to a
     /// peer, the one about to be closed may hide the `PeerInfo` received on the other.
-    pub(super) fn check_for_cluster(&mut self, cx: &View) -> Option<Action> {
+    pub(crate) fn check_for_cluster(&mut self, cx: &View) -> Option<Action> {
         let joinable = |info: &PeerInfo| wants_to_join(cx, info.cluster) && !info.damaged;
         if cx.state == State::Discovering && cx.links.infos().any(joinable) {
             self.next = cx.now;
@@ -202,7 +178,7 @@ impl JoinState {
 
     /// Requests to join again, because configuration `version` excludes this node.
     fn rejoin(&mut self, now: Time, version: ConfigVersion) -> Action {
-        self.removed_version = self.removed_version.max(version);
+        self.tenure.on_removed(version);
         self.next = now;
         Action::Transition(Transition::Removed)
     }
@@ -295,7 +271,7 @@ impl JoinState {
     ) -> Option<Action> {
         self.refused = None;
         self.refused_by.clear();
-        self.joined_version = version;
+        self.tenure.on_admitted(version);
         match cx.identity.cluster {
             None => Some(Action::Join(cluster)),
             Some(own) if own == cluster => Some(Action::Transition(Transition::Admitted)),
@@ -306,10 +282,8 @@ impl JoinState {
     /// Requests to join again if the applied configuration excludes this node.
     pub(super) fn rejoin_if_removed(&mut self, cx: &View) -> Option<Action> {
         let (config, raft) = cx.cluster_config.zip(cx.raft)?;
-        let me = cx.identity.node;
-        let is_current = config.version >= self.joined_version;
         let running = matches!(cx.state, State::Member | State::Returning);
-        if !running || !is_current || config.servers.contains_key(&me) {
+        if !running || !self.tenure.is_missing_from(cx, config) {
             return None;
         }
         if raft.is_leader() && (cx.state == State::Member || !cx.is_coordinator()) {
@@ -318,49 +292,6 @@ impl JoinState {
             return None;
         }
         Some(self.rejoin(cx.now, config.version))
-    }
-
-    /// Whether an operator removed this node while it was running, according to its own
-    /// configuration or to a peer that is at least as current. Replication may stop before the node
-    /// receives the removal.
-    pub(crate) fn was_expelled(&self, cx: &View) -> bool {
-        if cx.state != State::Member {
-            return false;
-        }
-        let me = cx.id();
-        // A node that was removed right after joining may have no configuration yet.
-        let expelled_here = cx.cluster_config.is_some_and(|config| {
-            config.version >= self.joined_version
-                && !config.servers.contains_key(&me)
-                && config.expelled.contains_key(&me)
-        });
-        let infos = cx.links.all.values().filter(|link| link.usable());
-        let mut infos = infos.filter_map(|link| link.info.as_ref());
-        expelled_here
-            || infos.any(|info| info.you_were_removed && self.peer_reports_removal(cx, info))
-    }
-
-    /// After an operator removed this node: the logs that still need its vote.
-    pub(crate) fn needed_by(&self, cx: &View, replicas: &dyn Replicas) -> Vec<LogId> {
-        if !self.was_expelled(cx) {
-            return Vec::new();
-        }
-        let needs_vote = |log, raft: &Raft| {
-            raft.membership().is_voter(cx.id())
-                && !cx.is_dropped(log)
-                && !self.is_released_from(cx, log)
-        };
-        replicas
-            .all_logs(cx.raft)
-            .filter(|(log, raft)| needs_vote(*log, raft))
-            .map(|(log, _)| log)
-            .collect()
-    }
-
-    pub(crate) fn is_released_from(&self, cx: &View, log: LogId) -> bool {
-        cx.links
-            .infos()
-            .any(|info| info.released.contains(&log) && self.peer_reports_removal(cx, info))
     }
 }
 

@@ -1,18 +1,16 @@
 //! Graceful shutdown: drains open transactions, hands over leadership, notifies the coordinator,
 //! and waits until no log needs this node's vote.
 
-use std::sync::Arc;
-
 use super::action::Action;
 use super::context::LifecycleContext;
-use super::join::JoinState;
+use super::standing::Standing;
 use super::state::Transition;
 use crate::api::{CommandError, CommandReply, StopReason};
-use crate::configuration::{Configuration, Registration, Rejection, Server};
+use crate::configuration::{Registration, Rejection};
 use crate::context::View;
 use crate::control::coordinator::membership_is_committed;
 use crate::control::requests::Requests;
-use crate::ids::{CommandId, ConfigVersion, LogId, NodeId};
+use crate::ids::{CommandId, LogId, NodeId};
 use crate::lifecycle::state::State;
 use crate::peers::links::Link;
 use crate::raft::{Quorum, Raft};
@@ -21,7 +19,7 @@ use crate::time::Time;
 
 /// The progress of a graceful shutdown.
 #[derive(Default, Debug)]
-pub(super) struct LeaveState {
+pub(crate) struct LeaveState {
     command: Option<CommandId>,
     deadline: Time,
     /// Open transactions may continue until this time.
@@ -30,8 +28,6 @@ pub(super) struct LeaveState {
     /// The stop reason that follows from the coordinator's response. Shards may still need this
     /// node.
     outcome: Option<StopReason>,
-    /// The configuration version that recorded the leave.
-    left_version: ConfigVersion,
     /// Since when none of the shards that need this node has had another leader.
     leaderless_since: Option<Time>,
 }
@@ -56,7 +52,7 @@ impl LeaveState {
         now < self.drain_until
     }
 
-    pub(super) fn begin(&mut self, cx: &View, command: CommandId) -> [Action; 2] {
+    pub(crate) fn begin(&mut self, cx: &View, command: CommandId) -> [Action; 2] {
         self.command = Some(command);
         let in_cluster = matches!(cx.state, State::Member | State::Returning);
         self.deadline = cx.now + cx.options.timings.leave;
@@ -75,7 +71,7 @@ impl LeaveState {
     pub(super) fn drive(
         &mut self,
         cx: &mut LifecycleContext,
-        joining: &JoinState,
+        standing: &Standing,
     ) -> Option<Action> {
         if cx.state() != State::Leaving {
             return None;
@@ -87,14 +83,14 @@ impl LeaveState {
             // A response that is outstanding would be lost too.
             if cx.replicas.has_pending_requests() || has_open_transactions(cx.replicas) {
                 // Shards without an open transaction need not wait.
-                self.hand_over_shards(cx, joining);
+                self.hand_over_shards(cx, standing);
                 return None;
             }
             self.drain_until = cx.now;
         }
         if let Some(reason) = self.outcome.clone() {
             // A successor that is also shutting down may have handed a shard back.
-            if self.hand_over_shards(cx, joining) {
+            if self.hand_over_shards(cx, standing) {
                 return None;
             }
             // Peers may have forwarded requests until they learned of the new owner.
@@ -103,7 +99,7 @@ impl LeaveState {
             {
                 return None;
             }
-            return match self.shard_vote_need(cx, joining) {
+            return match self.shard_vote_need(cx, standing) {
                 VoteNeed::NotNeeded => Some(self.finish(cx, reason)),
                 VoteNeed::Needed => None,
                 VoteNeed::TimedOut => Some(self.finish(cx, StopReason::LeftUnacknowledged)),
@@ -113,7 +109,7 @@ impl LeaveState {
         if quorum_timed_out {
             return Some(self.finish(cx, StopReason::LeftUnacknowledged));
         }
-        if !self.requested && self.hand_over_shards(cx, joining) {
+        if !self.requested && self.hand_over_shards(cx, standing) {
             return None;
         }
         let successor = successor(cx);
@@ -139,10 +135,7 @@ impl LeaveState {
         // The last master cannot be removed; the cluster stops with it.
         let last_master = CommandError::Refused(Rejection::LastMaster { name: cx.name() });
         let reason = match reply {
-            Ok(version) => {
-                self.left_version = *version;
-                StopReason::Left
-            }
+            Ok(_) => StopReason::Left,
             Err(error) if *error == last_master => StopReason::Left,
             _ => StopReason::LeftUnacknowledged,
         };
@@ -151,20 +144,20 @@ impl LeaveState {
 
     /// After an operator removed this node: whether it can stop, because no log is waiting to
     /// exclude it.
-    pub(super) fn is_released(&mut self, cx: &LifecycleContext, joining: &JoinState) -> bool {
-        joining.is_released_from(&cx.view(), LogId::CONFIGURATION)
-            && self.shard_vote_need(cx, joining) != VoteNeed::Needed
+    pub(super) fn is_released(&mut self, cx: &LifecycleContext, standing: &Standing) -> bool {
+        standing.is_released_from(LogId::CONFIGURATION)
+            && self.shard_vote_need(cx, standing) != VoteNeed::Needed
     }
 
     /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
     /// outstanding.
-    pub(super) fn hand_over_shards(&self, cx: &mut LifecycleContext, joining: &JoinState) -> bool {
+    pub(super) fn hand_over_shards(&self, cx: &mut LifecycleContext, standing: &Standing) -> bool {
         let mut pending = false;
         for log in cx.replicas.logs() {
             let Some(local) = cx.replicas.replica(log).filter(|it| it.log.is_leader()) else {
                 continue;
             };
-            let Some(successor) = self.shard_successor(cx, joining, local.log) else { continue };
+            let Some(successor) = shard_successor(cx, standing, local.log) else { continue };
             pending = true;
             let waits = self.is_draining(cx.now) && local.has_writer;
             if !waits && !local.log.is_transferring() {
@@ -174,35 +167,19 @@ impl LeaveState {
         pending
     }
 
-    /// Chooses the next leader for a log before this node stops, preferring a server that is not
-    /// shutting down. A removed node picks only servers in the configuration, even one that is
-    /// shutting down, because another removed node would hand the log back.
-    fn shard_successor(
-        &self,
-        cx: &LifecycleContext,
-        joining: &JoinState,
-        raft: &Raft,
-    ) -> Option<NodeId> {
-        let removed = self.is_removed(&cx.view(), joining);
-        let may_lead = |node: NodeId| !removed || cx.view().is_server(node);
-        let stays = |node: NodeId| may_lead(node) && !cx.peer_is_leaving(node);
-        let shard_successor = raft.best_successor(cx.now, stays);
-        shard_successor.or_else(|| raft.best_successor(cx.now, may_lead).filter(|_| removed))
-    }
-
     /// Whether any shard needs this node. The wait ends after the shutdown timeout if no such shard
     /// has another leader or is being transferred from here, because those shards lack other
     /// servers too.
-    fn shard_vote_need(&mut self, cx: &LifecycleContext, joining: &JoinState) -> VoteNeed {
+    fn shard_vote_need(&mut self, cx: &LifecycleContext, standing: &Standing) -> VoteNeed {
         let me = cx.id();
-        if cx.replicas.is_initializing() || self.awaits_relayed_config(&cx.view(), joining) {
+        if cx.replicas.is_initializing() || awaits_relayed_config(&cx.view(), standing) {
             self.leaderless_since = None;
             return VoteNeed::Needed;
         }
         let needing = cx.replicas.iter().filter(|(log, replica)| {
             !cx.view().is_dropped(*log)
-                && (self.is_vote_needed(cx, joining, *log, replica.log)
-                    || self.is_last_source(cx, joining, *log))
+                && (is_vote_needed(cx, standing, *log, replica.log)
+                    || is_last_source(cx, standing, *log))
         });
         let progressing = |(_, replica): (_, Replica)| {
             replica.log.leader().is_some_and(|leader| leader != me) || replica.is_donor
@@ -217,94 +194,6 @@ impl LeaveState {
         if in_time { VoteNeed::Needed } else { VoteNeed::TimedOut }
     }
 
-    /// Whether this removed node holds the only complete copy of a shard, and a reachable server is
-    /// due to receive it. This can hold even after the shard's log has excluded this node.
-    fn is_last_source(&self, cx: &LifecycleContext, joining: &JoinState, log: LogId) -> bool {
-        let shard = cx.view().latest_config().and_then(|config| config.shard_of(log));
-        let (Some(shard), Some(local)) =
-            (shard.filter(|_| self.is_removed(&cx.view(), joining)), cx.replicas.replica(log))
-        else {
-            return false;
-        };
-        local.is_usable
-            && !local.awaits_full_sync
-            && shard.holders().all(|node| node == cx.id())
-            && shard.shard.copies.keys().any(|node| is_staying_peer(cx, *node))
-    }
-
-    /// Whether this node is removed but has not received that configuration version yet. The
-    /// version may name it as an initial voter of a new shard.
-    fn awaits_relayed_config(&self, cx: &View, joining: &JoinState) -> bool {
-        let can_relay = |link: &Link| {
-            let cluster = link.info.as_ref().and_then(|info| info.cluster);
-            link.usable() && cluster == cx.identity.cluster
-        };
-        self.is_removed(cx, joining)
-            && cx.is_server(cx.id())
-            && cx.links.all.values().any(can_relay)
-    }
-
-    /// Whether a shard's log needs this node to keep running.
-    ///
-    /// A removed node votes until the log has committed its exclusion. It does so even if the
-    /// remaining servers are unreachable or stopping, because they would lack its vote when they
-    /// return.
-    ///
-    /// A node that stays in the configuration keeps its vote. It stops once the remaining voters
-    /// form a quorum, which may require moving the tie-breaker, and after any removed peer has been
-    /// excluded.
-    fn is_vote_needed(
-        &self,
-        cx: &LifecycleContext,
-        joining: &JoinState,
-        log: LogId,
-        raft: &Raft,
-    ) -> bool {
-        let (me, membership) = (cx.id(), raft.membership());
-        let is_staying_peer = |node| is_staying_peer(cx, node);
-        if raft.is_leader() && self.shard_successor(cx, joining, raft).is_some() {
-            return true; // Leadership transfer is still in progress.
-        }
-        if self.is_removed(&cx.view(), joining) {
-            let is_other_server = |node: NodeId| node != me && cx.view().is_server(node);
-            // The servers on which the shard is now placed may not be members of the log yet.
-            let shard = cx.view().latest_config().and_then(|config| config.shard_of(log));
-            let placed = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
-            let mut others = membership.members().into_iter().chain(placed);
-            let has_successor = others.any(|node| is_staying_peer(node) || is_other_server(node));
-            return has_successor && raft.may_vote() && !joining.is_released_from(&cx.view(), log);
-        }
-        let committed = membership_is_committed(raft);
-        let is_removed_peer =
-            |node: &NodeId| !cx.view().is_server(*node) && cx.links.usable(*node).is_some();
-        let is_leaving = |node: &NodeId| is_removed_peer(node) && cx.peer_is_leaving(*node);
-        if membership.voters().iter().any(is_removed_peer)
-            || cx.links.peers().keys().any(is_leaving)
-        {
-            return true;
-        }
-        let voters = &membership.incoming.voters;
-        let staying = voters.iter().filter(|voter| is_staying_peer(**voter)).count();
-        let quorum_possible = staying > 0 && staying * 2 >= voters.len();
-        quorum_possible
-            && voters.contains(&me)
-            && !(committed && Quorum::of(membership).is_met(is_staying_peer))
-    }
-
-    /// Whether this node is no longer in the configuration, according to its own version, to peers'
-    /// reports, or to the response to its leave request (after which it may receive neither).
-    fn is_removed(&self, cx: &View, joining: &JoinState) -> bool {
-        let config = cx.cluster_config;
-        let entry = config.and_then(|config| Some((config, config.servers.get(&cx.id())?)));
-        let removed_by_leave = |(config, entry): (&Arc<Configuration>, &Server)| {
-            entry.registration == Registration::Dynamic && config.version < self.left_version
-        };
-        let mut infos = cx.links.all.values().filter_map(|link| link.info.as_ref());
-        entry.is_none_or(removed_by_leave)
-            || joining.is_known_removed(cx)
-            || infos.any(|info| joining.peer_reports_removal(cx, info))
-    }
-
     pub(super) fn finish(&mut self, cx: &mut LifecycleContext, reason: StopReason) -> Action {
         assert_eq!(cx.state(), State::Leaving, "there is no shutdown to finish");
         if let Some(id) = self.command.take() {
@@ -313,6 +202,81 @@ impl LeaveState {
         }
         Action::Stop(reason)
     }
+}
+
+/// Chooses the next leader for a log before this node stops, preferring a server that is not
+/// shutting down. A removed node picks only servers in the configuration, even one that is
+/// shutting down, because another removed node would hand the log back.
+fn shard_successor(cx: &LifecycleContext, standing: &Standing, raft: &Raft) -> Option<NodeId> {
+    let removed = *standing != Standing::Listed;
+    let may_lead = |node: NodeId| !removed || cx.view().is_server(node);
+    let stays = |node: NodeId| may_lead(node) && !cx.is_shutting_down(node);
+    let shard_successor = raft.best_successor(cx.now, stays);
+    shard_successor.or_else(|| raft.best_successor(cx.now, may_lead).filter(|_| removed))
+}
+
+/// Whether this removed node holds the only complete copy of a shard, and a reachable server is
+/// due to receive it. This can hold even after the shard's log has excluded this node.
+fn is_last_source(cx: &LifecycleContext, standing: &Standing, log: LogId) -> bool {
+    let shard = cx.view().latest_config().and_then(|config| config.shard_of(log));
+    let (Some(shard), Some(local)) =
+        (shard.filter(|_| *standing != Standing::Listed), cx.replicas.replica(log))
+    else {
+        return false;
+    };
+    local.is_usable
+        && !local.awaits_full_sync
+        && shard.holders().all(|node| node == cx.id())
+        && shard.shard.copies.keys().any(|node| is_staying_peer(cx, *node))
+}
+
+/// Whether this node is removed but has not received that configuration version yet. The
+/// version may name it as an initial voter of a new shard.
+fn awaits_relayed_config(cx: &View, standing: &Standing) -> bool {
+    let can_relay = |link: &Link| {
+        let cluster = link.info.as_ref().and_then(|info| info.cluster);
+        link.usable() && cluster == cx.identity.cluster
+    };
+    *standing != Standing::Listed && cx.is_server(cx.id()) && cx.links.all.values().any(can_relay)
+}
+
+/// Whether a shard's log needs this node to keep running.
+///
+/// A removed node votes until the log has committed its exclusion. It does so even if the
+/// remaining servers are unreachable or stopping, because they would lack its vote when they
+/// return.
+///
+/// A node that stays in the configuration keeps its vote. It stops once the remaining voters
+/// form a quorum, which may require moving the tie-breaker, and after any removed peer has been
+/// excluded.
+fn is_vote_needed(cx: &LifecycleContext, standing: &Standing, log: LogId, raft: &Raft) -> bool {
+    let (me, membership) = (cx.id(), raft.membership());
+    let is_staying_peer = |node| is_staying_peer(cx, node);
+    if raft.is_leader() && shard_successor(cx, standing, raft).is_some() {
+        return true; // Leadership transfer is still in progress.
+    }
+    if *standing != Standing::Listed {
+        let is_other_server = |node: NodeId| node != me && cx.view().is_server(node);
+        // The servers on which the shard is now placed may not be members of the log yet.
+        let shard = cx.view().latest_config().and_then(|config| config.shard_of(log));
+        let placed = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
+        let mut others = membership.members().into_iter().chain(placed);
+        let has_successor = others.any(|node| is_staying_peer(node) || is_other_server(node));
+        return has_successor && raft.may_vote() && !standing.is_released_from(log);
+    }
+    let committed = membership_is_committed(raft);
+    let is_removed_peer =
+        |node: &NodeId| !cx.view().is_server(*node) && cx.links.usable(*node).is_some();
+    let is_leaving = |node: &NodeId| is_removed_peer(node) && cx.is_shutting_down(*node);
+    if membership.voters().iter().any(is_removed_peer) || cx.links.peers().keys().any(is_leaving) {
+        return true;
+    }
+    let voters = &membership.incoming.voters;
+    let staying = voters.iter().filter(|voter| is_staying_peer(**voter)).count();
+    let quorum_possible = staying > 0 && staying * 2 >= voters.len();
+    quorum_possible
+        && voters.contains(&me)
+        && !(committed && Quorum::of(membership).is_met(is_staying_peer))
 }
 
 /// Whether a transaction that is open here would be lost if this node stopped now.
@@ -328,17 +292,17 @@ pub(crate) fn must_leave_last(cx: &View, requests: &Requests) -> bool {
     let mut others = raft.membership().voters().into_iter().filter(|v| *v != cx.id());
     raft.is_leader()
         && registered_as == Some(Registration::Dynamic)
-        && others.any(|v| requests.peer_is_leaving(cx, v) && raft.is_active(cx.now, v))
+        && others.any(|v| requests.is_shutting_down(cx, v) && raft.is_active(cx.now, v))
 }
 
 /// The most up-to-date active voter that is not shutting down. Without one, the leader
 /// processes its own leave request.
 fn successor(cx: &LifecycleContext) -> Option<NodeId> {
     let raft = cx.raft.as_ref()?;
-    raft.best_successor(cx.now, |voter| !cx.peer_is_leaving(voter))
+    raft.best_successor(cx.now, |voter| !cx.is_shutting_down(voter))
 }
 
 /// Whether `node` is a connected peer that is not shutting down.
 fn is_staying_peer(cx: &LifecycleContext, node: NodeId) -> bool {
-    node != cx.id() && cx.links.usable(node).is_some() && !cx.peer_is_leaving(node)
+    node != cx.id() && cx.links.usable(node).is_some() && !cx.is_shutting_down(node)
 }

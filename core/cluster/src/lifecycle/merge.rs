@@ -36,7 +36,7 @@ impl AbsorbOffer {
 
 /// The coordinator's offers to absorb other clusters.
 #[derive(Default, Debug)]
-pub(super) struct MergeState {
+pub(crate) struct MergeState {
     offers: BTreeMap<ClusterId, AbsorbOffer>,
 }
 
@@ -118,7 +118,7 @@ impl MergeState {
     ///
     /// If both made an offer, the larger id withdraws. A recovered cluster never dissolves into its
     /// empty predecessor: that cluster's servers move here individually, so none would be left.
-    pub(super) fn check_dissolve_request(
+    pub(crate) fn check_dissolve_request(
         &mut self,
         cx: &mut LifecycleContext,
         into: ClusterId,

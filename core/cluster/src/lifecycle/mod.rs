@@ -1,6 +1,6 @@
 //! How a node finds, joins and leaves a cluster, and how clusters merge.
 //!
-//! [`Lifecycle`] routes between the parts in the submodules, each of which owns its state. It
+//! [`Lifecycle`] holds the parts in the submodules, and the steps that need several of them. It
 //! changes neither the node's state nor its identity: it returns an [`Action`] instead.
 
 mod action;
@@ -15,10 +15,10 @@ mod leave;
 mod merge;
 mod remote;
 mod split;
+mod standing;
 pub(crate) mod state;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 
 use self::conflict::Conflicts;
 use self::damage::Vouchers;
@@ -28,14 +28,12 @@ use self::leave::LeaveState;
 use self::merge::MergeState;
 use self::split::Splits;
 use self::state::State;
-use crate::api::{CommandError, CommandReply, MergeError, NoQuorum, StopReason};
+use crate::api::{CommandReply, StopReason};
 use crate::configuration::{ImportReservation, Rejection};
-use crate::context::{Context, View};
-use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
-use crate::peers::dialer::Dialer;
-use crate::storage::RecoveredLog;
+use crate::context::View;
+use crate::ids::{ClusterId, LinkId, LogId, NodeId};
 use crate::time::Time;
-use crate::wire::{Content, CoordinatorResponse, MergeMessage, PeerInfo, Voucher};
+use crate::wire::{CoordinatorResponse, PeerInfo};
 
 pub(super) use self::action::Action;
 pub(super) use self::context::LifecycleContext;
@@ -44,19 +42,20 @@ pub(super) use self::dissolution::follow_dissolution;
 pub use self::dissolution::has_pending_dissolution;
 pub(super) use self::join::{JoinState, confirm_return};
 pub(super) use self::leave::must_leave_last;
+pub(super) use self::standing::Standing;
 
 /// Decides when a node bootstraps, joins or leaves a cluster, and when its cluster merges.
 #[derive(Debug)]
 pub(super) struct Lifecycle {
-    discovery: Discovery,
-    joining: JoinState,
-    leaving: LeaveState,
-    vouchers: Vouchers,
-    merge: MergeState,
-    conflicts: Conflicts,
-    import: ImportSource,
+    pub discovery: Discovery,
+    pub joining: JoinState,
+    pub leaving: LeaveState,
+    pub vouchers: Vouchers,
+    pub merge: MergeState,
+    pub conflicts: Conflicts,
+    pub import: ImportSource,
     dissolution: Dissolution,
-    splits: Splits,
+    pub splits: Splits,
 }
 
 impl Lifecycle {
@@ -72,6 +71,10 @@ impl Lifecycle {
             dissolution: Dissolution::default(),
             splits: Splits::default(),
         }
+    }
+
+    pub(super) fn standing(&self, cx: &View) -> Standing {
+        self.joining.tenure.standing(cx)
     }
 
     /// The earliest deadline of the lifecycle.
@@ -141,102 +144,36 @@ impl Lifecycle {
         self.merge.link_down(link);
         self.import.link_down(link);
     }
-}
-
-/// Finding and joining a cluster.
-impl Lifecycle {
-    pub(super) fn discovery(&self) -> &Discovery {
-        &self.discovery
-    }
-
-    pub(super) fn joining(&self) -> &JoinState {
-        &self.joining
-    }
-
-    /// Starts or restarts the search for a cluster.
-    pub(super) fn begin_discovery(&mut self, now: Time) {
-        self.discovery.begin(now);
-    }
-
-    pub(super) fn announce(&mut self, cx: &mut Context) {
-        self.discovery.announce(cx);
-    }
-
-    pub(super) fn announce_soon(&mut self, now: Time) {
-        self.discovery.announce_soon(now);
-    }
-
-    /// Handles an announcement. Returns whether there is a new address to dial.
-    pub(super) fn on_datagram(
-        &mut self,
-        cx: &mut Context,
-        dialer: &Dialer,
-        from: SocketAddr,
-        bytes: &[u8],
-    ) -> bool {
-        self.discovery.on_datagram(cx, dialer, from, bytes)
-    }
-
-    pub(super) fn check_for_cluster(&mut self, cx: &View) -> Option<Action> {
-        self.joining.check_for_cluster(cx)
-    }
-
-    pub(super) fn maybe_bootstrap(&mut self, cx: &mut Context, dialer: &Dialer) -> Option<Action> {
-        self.discovery.maybe_bootstrap(cx, dialer)
-    }
-
-    /// Returns the log of the new cluster, once an [`Action::Bootstrap`] is durable.
-    pub(super) fn finish_bootstrap(&mut self, now: Time) -> Option<RecoveredLog> {
-        self.discovery.finish_bootstrap(now)
-    }
 
     pub(super) fn request_join(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
         self.joining.request_join(cx, &mut self.discovery)
     }
 
-    pub(super) fn apply_join_options(&mut self, cx: &View) -> Vec<Action> {
-        self.joining.apply_options(cx)
-    }
-
-    /// The voucher to send on `link`, which is empty unless the peer is damaged.
-    pub(super) fn voucher(&self, link: LinkId) -> Voucher {
-        self.vouchers.get(link)
-    }
-}
-
-/// Leaving a cluster.
-impl Lifecycle {
-    /// Begins a graceful shutdown.
-    pub(super) fn leave(&mut self, cx: &View, command: CommandId) -> [Action; 2] {
-        self.leaving.begin(cx, command)
-    }
-
     /// Advances the shutdown.
     pub(super) fn drive_leave(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
-        self.leaving.drive(cx, &self.joining)
+        self.leaving.drive(cx, &self.standing(&cx.view()))
     }
 
     /// Handles the coordinator's response to an [`Action::RequestLeave`].
     pub(super) fn on_left(&mut self, cx: &View, reply: &CommandReply) {
+        reply.iter().for_each(|version| self.joining.tenure.on_left(*version));
         self.leaving.on_response(cx, reply);
     }
 
     /// Reacts to this node's removal from the configuration. It stops if an operator removed it
     /// while it was running, and otherwise requests to join again.
     pub(super) fn check_removal(&mut self, cx: &mut LifecycleContext) -> Option<Action> {
-        if !self.joining.was_expelled(&cx.view()) {
+        let standing = self.standing(&cx.view());
+        if !standing.is_expelled() {
             return self.joining.rejoin_if_removed(&cx.view());
         }
         // This node's votes are needed until the logs' memberships exclude it. Meanwhile it hands
         // its shards over to remaining servers, if there are any.
-        self.leaving.hand_over_shards(cx, &self.joining);
-        let released = self.leaving.is_released(cx, &self.joining);
+        self.leaving.hand_over_shards(cx, &standing);
+        let released = self.leaving.is_released(cx, &standing);
         released.then_some(Action::Stop(StopReason::Removed))
     }
-}
 
-/// Merging clusters.
-impl Lifecycle {
     /// Advances merges and imports. Runs on the coordinator.
     pub(super) fn coordinate(&mut self, cx: &mut LifecycleContext) {
         self.merge.drive(cx, self.conflicts.resolver().plan().is_some());
@@ -259,56 +196,6 @@ impl Lifecycle {
             return Some(self.leaving.finish(cx, StopReason::Left));
         }
         dissolution::stop_reason(&cx.view(), cx.replicas).map(Action::Stop)
-    }
-
-    /// Checks an operator's request to merge. If it passes, [`Lifecycle::request_merge`] follows.
-    pub(super) fn accept_merge(
-        &self,
-        cx: &View,
-        into: ClusterId,
-        no_quorum: Option<NoQuorum>,
-    ) -> Result<Option<Action>, CommandError> {
-        self.conflicts.accept_merge(cx, into, no_quorum)
-    }
-
-    pub(super) fn request_merge(
-        &mut self,
-        cx: &mut LifecycleContext,
-        into: ClusterId,
-    ) -> Result<Action, MergeError> {
-        self.conflicts.request_merge(cx, into)
-    }
-
-    pub(super) fn on_merge_message(
-        &mut self,
-        cx: &mut LifecycleContext,
-        link: LinkId,
-        from: NodeId,
-        message: MergeMessage,
-    ) {
-        self.conflicts.on_message(cx, link, from, message);
-    }
-
-    pub(super) fn on_rows_checked(
-        &mut self,
-        cx: &mut Context,
-        link: LinkId,
-        log: LogId,
-        content: Content,
-    ) {
-        self.conflicts.on_rows_checked(cx, link, log, content);
-    }
-
-    pub(super) fn on_disk_space_checked(&mut self, now: Time, is_sufficient: bool) {
-        self.import.on_disk_space_checked(now, is_sufficient);
-    }
-
-    pub(super) fn check_dissolve_request(
-        &mut self,
-        cx: &mut LifecycleContext,
-        into: ClusterId,
-    ) -> Result<(), Rejection> {
-        self.merge.check_dissolve_request(cx, into)
     }
 
     pub(super) fn check_import_request(
@@ -335,19 +222,5 @@ impl Lifecycle {
 
     pub(super) fn is_merge_requested(&self, now: Time) -> bool {
         self.conflicts.resolver().requested(now).is_some()
-    }
-
-    /// The last rejection of an import by each cluster. Almost always empty.
-    pub(super) fn import_conflicts(&self) -> BTreeMap<ClusterId, Rejection> {
-        self.import.conflicts()
-    }
-
-    pub(super) fn import_conflict_with(&self, cluster: ClusterId) -> Option<&Rejection> {
-        self.import.rejection_from(cluster)
-    }
-
-    /// The clusters that will not merge with this one, each with the obstacle if one is known.
-    pub(super) fn splits(&self) -> &BTreeMap<ClusterId, Option<Rejection>> {
-        self.splits.all()
     }
 }

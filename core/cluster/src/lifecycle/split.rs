@@ -15,12 +15,12 @@ use crate::marks::sometimes;
 
 /// The splits that this node has reported.
 #[derive(Default, Debug)]
-pub(super) struct Splits {
+pub(crate) struct Splits {
     split_with: BTreeMap<ClusterId, Option<Rejection>>,
 }
 
 impl Splits {
-    pub(super) fn all(&self) -> &BTreeMap<ClusterId, Option<Rejection>> {
+    pub(crate) fn all(&self) -> &BTreeMap<ClusterId, Option<Rejection>> {
         &self.split_with
     }
 

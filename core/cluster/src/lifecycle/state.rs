@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::StopReason;
+
 /// A node's lifecycle state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -55,43 +57,69 @@ pub enum Transition {
     Removed,
     /// An operator has requested a graceful shutdown.
     Shutdown,
-    /// The node stops, for any [`StopReason`](crate::StopReason).
-    Stop,
+    /// The shutdown is complete or has timed out. The node can start again on its data directory.
+    Stopped,
+    /// An operator has removed the running node, and no log needs its vote any more. If it is started
+    /// again, it asks to join.
+    Expelled,
+    /// Its cluster has merged into another. The driver starts a new node, which joins that one.
+    Merged,
+    /// Its log is damaged, and every log has a quorum without it. The driver starts a new node, which
+    /// joins under the same name.
+    Damaged,
+    /// An operator has rebuilt its cluster from the survivors. The driver starts it again in the new one.
+    Recovered,
+    /// It cannot continue safely: its data directory is outdated, contradicts the others or cannot be
+    /// written, or its release is too old. An operator has to act.
+    Failed,
 }
 
-impl Transition {
-    /// Every transition.
-    pub const ALL: [Self; 9] = [
-        Self::Bootstrap,
-        Self::Bootstrapped,
-        Self::ClusterFound,
-        Self::ClusterLost,
-        Self::Admitted,
-        Self::Confirmed,
-        Self::Removed,
-        Self::Shutdown,
-        Self::Stop,
-    ];
+impl StopReason {
+    /// The transition by which a node stops for this reason.
+    pub(crate) fn transition(&self) -> Transition {
+        use StopReason::*;
+        match self {
+            Left | LeftUnacknowledged => Transition::Stopped,
+            Removed => Transition::Expelled,
+            Dissolved { .. } => Transition::Merged,
+            Rejoining { .. } => Transition::Damaged,
+            Recovered { .. } => Transition::Recovered,
+            StaleDisk(_) | CommittedEntryLost { .. } | StorageFailed(_) | NewerRelease => {
+                Transition::Failed
+            }
+        }
+    }
 }
 
 impl State {
-    /// The state after `transition`, or `None` if that cannot occur in this state.
-    #[must_use]
-    pub fn after(self, transition: Transition) -> Option<Self> {
+    /// Every transition, with the states in which it can occur and the state to which it leads.
+    pub const TABLE: &[(&[Self], Transition, Self)] = {
         use State::*;
         use Transition::*;
-        match (self, transition) {
-            (Discovering, Bootstrap) => Some(Founding),
-            (Founding, Bootstrapped) => Some(Member),
-            (Discovering, ClusterFound) => Some(Joining),
-            (Joining, ClusterLost) => Some(Discovering),
-            (Joining, Admitted) => Some(Member),
-            (Returning, Confirmed) => Some(Member),
-            (Returning | Member, Removed) => Some(Joining),
-            (Discovering | Founding | Joining | Returning | Member, Shutdown) => Some(Leaving),
-            (Discovering | Founding | Joining | Returning | Member | Leaving, Stop) => Some(Left),
-            _ => None,
-        }
+        &[
+            (&[Discovering], Bootstrap, Founding),
+            (&[Founding], Bootstrapped, Member),
+            (&[Discovering], ClusterFound, Joining),
+            (&[Joining], ClusterLost, Discovering),
+            (&[Joining], Admitted, Member),
+            (&[Returning], Confirmed, Member),
+            (&[Returning, Member], Removed, Joining),
+            (&[Discovering, Founding, Joining, Returning, Member], Shutdown, Leaving),
+            (&[Leaving], Stopped, Left),
+            (&[Member], Expelled, Left),
+            // A node that is joining again after its removal still has the log of its cluster. One that
+            // is shutting down finishes that first, and takes these transitions after its next start.
+            (&[Joining, Returning, Member], Merged, Left),
+            (&[Joining, Returning, Member], Damaged, Left),
+            (&[Discovering, Founding, Joining, Returning, Member, Leaving], Recovered, Left),
+            (&[Discovering, Founding, Joining, Returning, Member, Leaving], Failed, Left),
+        ]
+    };
+
+    /// The state after `transition`, or `None` if that cannot occur in this state.
+    pub(crate) fn after(self, transition: Transition) -> Option<Self> {
+        let (from, _, to) = Self::TABLE.iter().find(|row| row.1 == transition)?;
+        from.contains(&self).then_some(*to)
     }
 }
 
@@ -113,7 +141,10 @@ mod tests {
         let running = Vec::from_iter(arrows(inside).map(|(from, _)| from));
         let expand = |(from, rest): (&'static str, &'static str)| {
             let sources = if from == "Running" { running.clone() } else { vec![from] };
-            sources.into_iter().map(move |from| format!("{from} --> {rest}"))
+            let (to, labels) = rest.split_once(": ").unwrap();
+            sources.into_iter().flat_map(move |from| {
+                labels.split(", ").map(move |label| format!("{from} --> {to}: {label}"))
+            })
         };
         arrows(diagram).flat_map(expand).collect()
     }
@@ -123,7 +154,7 @@ mod tests {
         let mut pending = vec![State::Discovering, State::Returning];
         let mut transitions = BTreeSet::new();
         while let Some(from) = pending.pop() {
-            for transition in Transition::ALL {
+            for &(_, transition, _) in State::TABLE {
                 if let Some(to) = from.after(transition)
                     && transitions.insert(format!("{from:?} --> {to:?}: {transition:?}"))
                 {

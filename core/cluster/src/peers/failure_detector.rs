@@ -83,13 +83,13 @@ impl FailureDetector {
     /// Whether a reachable server has a shard that lacks a quorum without `node`.
     pub(crate) fn is_missed(&self, cx: &View, node: NodeId) -> bool {
         let mut reporters = self.missed.iter().filter(|(_, missed)| missed.contains(&node));
-        reporters.any(|(reporter, _)| cx.is_reachable(*reporter))
+        reporters.any(|(reporter, _)| cx.peer(*reporter).is_reachable)
     }
 
     /// The unreachable dynamic servers that vote in a local shard without a quorum.
     fn missed_voters(&self, cx: &View, replicas: &dyn Replicas) -> BTreeSet<NodeId> {
         let Some(config) = cx.cluster_config else { return BTreeSet::new() };
-        let is_up = |node: NodeId| cx.is_reachable(node);
+        let is_up = |node: NodeId| cx.peer(node).is_reachable;
         let is_at_risk = |(node, it): &(&NodeId, &Server)| {
             it.registration == Registration::Dynamic && !is_up(**node)
         };
@@ -148,15 +148,7 @@ impl FailureDetector {
         }
         let servers = cx.cluster_config.into_iter().flat_map(|config| &config.servers);
         let online = servers.filter(|(_, server)| server.status == ServerStatus::Online);
-        online.map(|(id, _)| *id).filter(|id| !cx.is_reachable(*id)).collect()
-    }
-
-    /// Whether a server is connected, was heard from recently, and is likely to make progress.
-    pub(crate) fn is_responsive(&self, cx: &View, node: NodeId) -> bool {
-        let limit = cx.options.timings.keepalive_interval() * 4;
-        let heard = self.last_heard(node).is_some_and(|at| cx.now.since(at) < limit);
-        let active = cx.links.info(node).is_some_and(|info| !info.leaving && !info.damaged);
-        node == cx.id() || (heard && active)
+        online.map(|(id, _)| *id).filter(|id| !cx.peer(*id).is_reachable).collect()
     }
 }
 

@@ -135,7 +135,7 @@ impl Cluster {
         self.node.options.addresses = addresses;
         self.node.schedule.dial_at(self.node.now);
         self.send_hellos();
-        self.lifecycle.announce_soon(self.node.now);
+        self.lifecycle.discovery.announce_soon(self.node.now);
         self.coordinator.schedule_now();
     }
 

@@ -113,11 +113,11 @@ impl Links {
     }
 
     /// Whether `peer` has a usable link, and answers probes.
-    pub fn is_answering(&self, peer: NodeId) -> bool {
+    fn is_answering(&self, peer: NodeId) -> bool {
         self.primary.contains_key(&peer) && !self.detours.overdue.contains(&peer)
     }
 
-    /// If `node` is not [answering](Self::is_answering): a peer that is, and that reaches it.
+    /// If `node` is not [answering](crate::PeerStatus::is_answering): a peer that is, and that reaches it.
     pub fn relay_to(&self, node: NodeId) -> Option<NodeId> {
         let relay = self.detours.relays.get(&node).copied()?;
         (!self.is_answering(node) && self.is_answering(relay)).then_some(relay)

@@ -9,4 +9,5 @@ pub(crate) mod links;
 pub(crate) mod local_peers;
 pub(crate) mod rollback_check;
 pub(crate) mod seeds;
+pub(crate) mod status;
 pub(crate) mod witness;

@@ -21,5 +21,8 @@ fn only_local_and_returning_nodes_are_admitted() {
     world.start(3);
     world.run(SECOND * 5);
     assert!(world.has_converged(&[0, 1, 2]), "{world:?}");
-    assert_eq!(world.node(3).join_refusal().cloned(), Some(Rejection::DefaultPassword));
+    assert_eq!(
+        world.node(3).diagnostics(&()).join_refusal.cloned(),
+        Some(Rejection::DefaultPassword)
+    );
 }

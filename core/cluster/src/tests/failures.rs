@@ -28,9 +28,9 @@ fn server_that_cannot_send_is_removed_and_rejoins() {
     world.block(2, 0);
     world.block(2, 1);
     world.wait(SECOND * 12, |w| status_of(w, 0, 2).is_none());
-    let campaigns = world.node(0).counters().campaigns;
+    let campaigns = world.node(0).diagnostics(&()).counters.campaigns;
     world.run(SECOND * 10);
-    assert_eq!(world.node(0).counters().campaigns, campaigns);
+    assert_eq!(world.node(0).diagnostics(&()).counters.campaigns, campaigns);
     world.heal();
     world.converge(SECOND * 5, &[0, 1, 2]);
 }
@@ -93,7 +93,7 @@ fn server_with_a_corrupt_log_counts_as_missing() {
     let reason = world.node(2).no_quorum().expect("only one of three can vote");
     assert_eq!(reason.missing, vec!["n0".to_owned(), "n1".to_owned()]);
     let node = world.node(1);
-    assert!(node.view().is_damaged(node.id()));
+    assert!(node.view().peer(node.id()).is_damaged);
     assert_eq!(node.view().known_coordinator(), None);
 }
 

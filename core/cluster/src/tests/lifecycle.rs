@@ -216,7 +216,7 @@ fn a_duplicate_name_is_refused_before_anything_changes() {
     let version = world.config(0).version;
     world.launch("n1", Defaults::default());
     world.run(SECOND * 3);
-    let refused = world.node(2).join_refusal().cloned();
+    let refused = world.node(2).diagnostics(&()).join_refusal.cloned();
     let holder = world[1].config.addresses.node;
     assert_eq!(refused, Some(Rejection::DuplicateName { name: "n1".to_owned(), holder }));
     assert_eq!(world.config(0).version, version);
@@ -306,7 +306,7 @@ fn wrong_password_is_refused_without_affecting_the_cluster() {
     world.start(2);
     world.run(SECOND * 5);
     assert!(world.node(2).cluster_id().is_none(), "the node must not bootstrap its own cluster");
-    assert!(!world.node(2).refused_addresses(world.now).is_empty());
+    assert!(!world.node(2).diagnostics(&()).refused_addresses.is_empty());
     assert_eq!(world.config(0).version, version);
     assert!(world[2].events.iter().any(|e| matches!(e, Event::Refused { .. })));
     world.kill(2);

@@ -57,7 +57,10 @@ fn the_old_release_can_neither_return_nor_join_after_a_finalization() {
     assert_eq!(world.await_stop(SECOND * 5, 2), StopReason::NewerRelease);
     let late = world.launch("late", Defaults::default());
     world.wait(SECOND * 10, |world| {
-        matches!(world.node(late).join_refusal(), Some(Rejection::ReleaseUnsupported { .. }))
+        matches!(
+            world.node(late).diagnostics(&()).join_refusal,
+            Some(Rejection::ReleaseUnsupported { .. })
+        )
     });
     upgrade(&mut world, &[2, late]);
     world.converge(SECOND * 20, &[0, 1, 2, late]);
@@ -88,7 +91,7 @@ fn databases_do_not_move_between_versions() {
     world.run(SECOND * 30);
     let obstacle = Some(Rejection::VersionsDiffer { older: OLD, newer: NEW });
     for at in [0, 1] {
-        assert!(world.node(at).splits().values().eq([&obstacle]), "{world:?}");
+        assert!(world.node(at).diagnostics(&()).splits.values().eq([&obstacle]), "{world:?}");
         assert!(world.config(at).reservations.is_empty());
     }
 }
@@ -96,12 +99,14 @@ fn databases_do_not_move_between_versions() {
 #[test]
 fn peers_notice_a_configuration_that_was_applied_differently() {
     let mut world = cluster(3, &Defaults::default());
-    assert_eq!(world.node(0).diverged_peers().count(), 0);
+    assert_eq!(world.node(0).diagnostics(&()).diverged_peers.into_iter().count(), 0);
     let config = world[2].node.as_mut().unwrap().node.cluster_config.as_mut().unwrap();
     Arc::make_mut(config).owner_slots.reverse();
     let names = vec![world.config(0).name_of(world.id(0))];
     assert_eq!(submit(&mut world, 0, ConfigCommand::SetTieBreakers(names)), Ok(()));
-    world.wait(SECOND, |world| world.node(0).diverged_peers().eq([world.id(2)]));
+    world.wait(SECOND, |world| {
+        world.node(0).diagnostics(&()).diverged_peers.into_iter().eq([world.id(2)])
+    });
 }
 
 #[test]

@@ -5,7 +5,9 @@ mod event;
 mod input;
 mod limits;
 mod output;
+mod permit;
 mod status;
+mod stuck;
 
 pub use self::config::NodeConfig;
 pub use self::event::{Event, TakeoverReason};
@@ -13,3 +15,5 @@ pub use self::input::{Command, Input};
 pub use self::limits::NodeLimits;
 pub use self::output::{CommandError, CommandReply, Output, SyncMethod};
 pub use self::status::Status;
+pub use permit::{LocalPermit, PermitUpdate};
+pub use stuck::{StuckCopy, StuckShard};

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::permit::PermitUpdate;
 use crate::backup::{BackupCall, SnapshotFailure, SnapshotName};
 use crate::configuration::Rejection;
 use crate::ids::{CommandId, ConfigVersion, Generation, LinkId, LogId, NodeId, PersistId};
-use crate::node::{Event, PermitUpdate};
+use crate::node::Event;
 use crate::raft::LogRead;
 use crate::recovery::{RecoveryError, RecoveryPlan};
 use crate::shard::{CopyHash, EngineCall, RequestId};

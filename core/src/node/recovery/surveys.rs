@@ -93,7 +93,8 @@ impl Surveys {
         // Complete reports are not used late either, because their freezes may have expired.
         let late = (cx.now >= survey.deadline)
             .then(|| survey.waiting.keys().next().copied().unwrap_or(cx.id()));
-        if let Some(node) = survey.waiting.keys().copied().find(|it| !cx.is_connected(*it)).or(late)
+        if let Some(node) =
+            survey.waiting.keys().copied().find(|it| !cx.peer(*it).is_connected).or(late)
         {
             let name = cx.cluster_config.map_or(node.short(), |config| config.name_of(node));
             survey.reports = Err(RecoveryError::Silent(name));

@@ -19,7 +19,7 @@ pub(crate) fn server_to_ask(cx: &Context, log: LogId, hint: Option<NodeId>) -> O
     let known = hint.into_iter().chain(cx.shards.leader(log)).find(has_route);
     known.or_else(|| cx.shards.reports.owner(cx, log).filter(has_route)).or_else(|| {
         let voters = voters_or_copies(cx, log).into_iter().filter(has_route);
-        voters.min_by_key(|it| (!cx.links.is_answering(*it), cx.is_damaged(*it)))
+        voters.min_by_key(|it| (!cx.peer(*it).is_answering, cx.peer(*it).is_damaged))
     })
 }
 
@@ -31,7 +31,7 @@ fn voters_or_copies(cx: &Context, log: LogId) -> BTreeSet<NodeId> {
 /// Whether the connected servers form a quorum of the shard's log. Without a report, any copy may.
 pub(crate) fn reaches_quorum(cx: &Context, log: LogId) -> bool {
     match cx.shards.reports.voters(cx, log) {
-        Some(voters) => Quorum::of(voters).is_met(|node| cx.is_connected(node)),
+        Some(voters) => Quorum::of(voters).is_met(|node| cx.peer(node).is_connected),
         None => cx.placed_on(log).into_iter().any(|it| cx.links.usable(it).is_some()),
     }
 }
@@ -46,7 +46,7 @@ pub(crate) fn has_lost_quorum(cx: &Context, log: LogId, since: &mut Option<Time>
 /// The error for a request that found no server to run it.
 pub(crate) fn unavailability_error(cx: &Context, log: LogId) -> RequestError {
     let voters = voters_or_copies(cx, log);
-    let missing = Vec::from_iter(voters.iter().copied().filter(|it| !cx.is_reachable(*it)));
+    let missing = Vec::from_iter(voters.iter().copied().filter(|it| !cx.peer(*it).is_reachable));
     if missing.is_empty() {
         return RequestError::TimedOut;
     }

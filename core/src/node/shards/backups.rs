@@ -143,7 +143,7 @@ impl Backups {
     }
 
     fn forget_departed_clocks(&mut self, view: &View) {
-        self.clock.retain_peers(|peer| view.is_server(peer) && view.is_connected(peer));
+        self.clock.retain_peers(|peer| view.is_server(peer) && view.peer(peer).is_connected);
     }
 
     fn greet_servers(&mut self, cx: &mut Context) {

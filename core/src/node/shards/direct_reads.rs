@@ -11,25 +11,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::local_reads::LocalPermit;
 use super::sql_router::resolve_consistency;
 use crate::configuration::{Configuration, MAIN};
 use crate::engine::Work;
 use crate::ids::{Index, LogId};
 use crate::node::Output;
+use crate::node::{LocalPermit, PermitUpdate};
 use crate::shard::{ReadPermit, shard_id};
 use crate::sql::{Op, Outcome, Position, Reply, Request, Response, ShardId};
-
-/// A change to a node's [`ReadPermits`].
-#[derive(Clone, Debug)]
-pub enum PermitUpdate {
-    /// The configuration in which names are resolved; `None` while the node refuses requests.
-    Configuration(Option<Arc<Configuration>>),
-    /// The permit of the copy with this log; `None` withdraws it.
-    Copy(LogId, Option<ReadPermit>),
-    /// The permit for other processes to read the database with this name; `None` withdraws it.
-    Local(String, Option<Box<LocalPermit>>),
-}
 
 /// The reads that a node allows its driver to run by itself. Initially there are none.
 #[derive(Default, Debug)]

@@ -447,15 +447,15 @@ impl ShardHost {
         // The election timeout began with its last heartbeat, which other packets may have followed.
         let timings = &cx.options.timings;
         let is_heard = |at: &Time| cx.now.since(*at) + timings.heartbeat < timings.election_min;
-        match cluster.impairment(before) {
-            _ if cluster.is_leaving(before) => TakeoverReason::Shutdown,
+        match cluster.health(before).impairment {
+            _ if cluster.is_shutting_down(before) => TakeoverReason::Shutdown,
             Some(impairment) => TakeoverReason::Impaired(impairment.ailment),
-            None if !cx.is_connected(before)
-                || !cluster.last_heard().get(&before).is_some_and(is_heard) =>
+            None if !cx.peer(before).is_connected
+                || !cluster.health(before).last_heard.as_ref().is_some_and(is_heard) =>
             {
                 TakeoverReason::Silent
             }
-            None if let Some(ailment) = cluster.suspicion(before) => {
+            None if let Some(ailment) = cluster.health(before).suspicion => {
                 TakeoverReason::Impaired(ailment)
             }
             None if self.common.shards.space_level(before)
@@ -495,7 +495,7 @@ impl ShardHost {
                     coalesced.entry(link).or_default().push((log, message));
                 }
             }
-            shard.observe_peers(|node| cluster.view().links.is_answering(node));
+            shard.observe_peers(|node| cluster.view().peer(node).is_answering);
             if let Some((owner, number)) = shard.next_owner_query()
                 && let Some(link) = cluster.view().links.usable(owner)
             {

@@ -12,7 +12,8 @@ use std::time::Duration;
 use super::direct_reads::{DirectRead, PermitPublisher};
 use super::registry::ShardRegistry;
 use super::sql_router::{SqlContext, SqlRouter, shard_named};
-use crate::ids::{Generation, Index, LogId};
+use crate::ids::{Index, LogId};
+use crate::node::LocalPermit;
 use crate::node::context::View;
 use crate::shard::{Shard, shard_id};
 use crate::sql::{Consistency, Observation, Position, ShardId};
@@ -21,21 +22,6 @@ use crate::wire::Packet;
 
 /// How often a permit is renewed. After a [fence](Watermark::fence), reads are remote until then.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Says that other processes may read the copy of a database's main shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LocalPermit {
-    /// The shard.
-    pub shard: ShardId,
-    /// The file of the copy.
-    pub generation: Generation,
-    /// The epoch in which the copy was opened.
-    pub epoch: u64,
-    /// An index that the copy has reached.
-    pub at_least: Index,
-    /// That index includes every change that was committed before this time.
-    pub confirmed: Time,
-}
 
 impl LocalPermit {
     /// How long after [`Self::confirmed`] a read may begin, and thus how stale it can be.
@@ -233,7 +219,7 @@ mod tests {
         let mark = mark.after(Observation::At(old, at(99)), Time(5));
         let mark = mark.after(Observation::At(new, at(8)), Time(6));
         let admits = |confirmed| {
-            let (generation, at_least) = (Generation::ZERO, Index(8));
+            let (generation, at_least) = (crate::ids::Generation::ZERO, Index(8));
             let permit = LocalPermit { shard: new, generation, epoch: 1, at_least, confirmed };
             permit.admit(Time(9), mark, Consistency::AsConfigured).is_some()
         };

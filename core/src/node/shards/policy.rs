@@ -26,7 +26,7 @@ pub(super) struct PolicyInputs<'a> {
 
 impl PolicyInputs<'_> {
     pub(super) fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
-        let is_impaired = self.cluster.impairment(self.cx.id()).is_some();
+        let is_impaired = self.cluster.health(self.cx.id()).impairment.is_some();
         // An impaired owner that is cut off from the coordinator may know of no other candidate.
         let returned = shard.away_masters().filter(|node| {
             is_impaired && shard.shard.owner.is_none() && self.has_returned(shard, *node)
@@ -78,7 +78,7 @@ impl PolicyInputs<'_> {
 
     /// Whether `node` is not shutting down and could take over the shard immediately.
     fn may_lead(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
-        !self.cluster.is_leaving(node) && !self.is_busy(shard, node)
+        !self.cluster.is_shutting_down(node) && !self.is_busy(shard, node)
     }
 
     /// Whether a copy is still opening or is applying a slow entry, which would delay it as the
@@ -109,7 +109,7 @@ impl PolicyInputs<'_> {
         let level = self.shards.space_level(node);
         let (level, fitness) = match shard.is_static_owner(node) {
             true if level < SpaceLevel::Exhausted => (SpaceLevel::Ample, Fitness::Healthy),
-            _ => (level, self.cluster.fitness(node)),
+            _ => (level, self.cluster.health(node).fitness),
         };
         (level.max(SpaceLevel::Low), fitness, level)
     }

@@ -554,7 +554,7 @@ impl SqlRouter {
         let mut others =
             cx.placed_on(pending.log).into_iter().filter(|n| !pending.unusable.contains(n));
         let has_time = cx.now + RETRY_INTERVAL < pending.deadline;
-        if has_time && others.any(|node| cx.is_connected(node) && may_serve(node)) {
+        if has_time && others.any(|node| cx.peer(node).is_connected && may_serve(node)) {
             sometimes!(RetriedAtIntactCopy);
             pending.owner_hint = None;
             return self.retry_later(cx.now, id);

@@ -124,7 +124,7 @@ impl Inspector<'_> {
         if let Some(cause) = cluster_zone_gap(config) {
             add(Subject::Cluster, cause);
         }
-        for (log, node) in self.cluster.stalled_copies() {
+        for &(log, node) in &self.lifecycle.stalled_copies {
             if let Some(shard) = config.shard_of(log).filter(|it| !it.is_complete_on(node))
                 && let Some(server) = config.servers.get(&node)
             {
@@ -132,7 +132,7 @@ impl Inspector<'_> {
             }
         }
         let leaving = config.servers.iter().filter(|(_, server)| server.is_leaving);
-        for (node, server) in leaving.filter(|_| self.cluster.is_placement_at_rest()) {
+        for (node, server) in leaving.filter(|_| self.lifecycle.is_placement_at_rest) {
             let first = config.shards_to_move(*node).next().map(ShardName::from);
             let shards = config.shards_to_move(*node).count();
             add(Subject::Server(server.name.clone()), Cause::LeaveBlocked { shards, first });

@@ -2,22 +2,23 @@
 
 use std::ops::Deref;
 
-use quorate_cluster::{Cluster, Replicas};
+use quorate_cluster::{Cluster, Diagnostics};
 
 use super::monitor::Monitor;
 use crate::ids::LogId;
+use crate::node::StuckShard;
 use crate::node::context::View;
 use crate::node::shards::backups::Backups;
 use crate::node::shards::imports::Imports;
 use crate::node::shards::registry::ShardRegistry;
-use crate::node::shards::stuck::{StuckShard, stuck_shard};
+use crate::node::shards::stuck::stuck_shard;
 use crate::node::sync::Copies;
 
 /// A [`View`] plus the components that checks and reports read. It can change nothing.
 pub(in crate::node) struct Inspector<'a> {
     pub(super) view: View<'a>,
     pub(super) cluster: &'a Cluster,
-    pub(super) replicas: &'a dyn Replicas,
+    pub(super) lifecycle: Diagnostics<'a>,
     pub(super) backups: &'a Backups,
     pub(super) copies: &'a Copies,
     pub(super) imports: &'a Imports,

@@ -102,7 +102,7 @@ impl ShardHost {
         Inspector {
             view: self.common.view(cluster),
             cluster,
-            replicas: self,
+            lifecycle: cluster.diagnostics(self),
             backups: &self.backups,
             copies: &self.copies,
             imports: &self.imports,

@@ -207,7 +207,7 @@ impl Inspector<'_> {
     pub(super) fn drop_futile_catch_ups(&self, all: &mut Vec<Condition>) {
         // Right after a start, a shard may only seem lost because some links are still missing.
         let has_settled = |since| self.is_long(self.now.since(since));
-        if self.monitor.member_since.is_some_and(has_settled) || self.cluster.no_quorum().is_some()
+        if self.monitor.member_since.is_some_and(has_settled) || self.lifecycle.no_quorum.is_some()
         {
             let lost = all.iter().filter(|condition| condition.cause.is_shard_loss());
             let lost = BTreeSet::from_iter(lost.filter_map(|c| c.subject.shard().cloned()));
@@ -228,7 +228,7 @@ impl Inspector<'_> {
     /// Adds what the reachable servers report, unless `all` already has it.
     pub(super) fn add_peer_conditions(&self, all: &mut Vec<Condition>) {
         let (cx, Some(config)) = (&self.view, self.cluster_config) else { return };
-        for peer in self.links.peers().keys().filter(|peer| self.is_reachable(**peer)) {
+        for peer in self.links.peers().keys().filter(|peer| self.peer(**peer).is_reachable) {
             let is_server = config.servers.contains_key(peer);
             let reported = self.monitor.of_peer(cx, *peer);
             if reported.is_empty() {

@@ -179,7 +179,7 @@ impl Inspector<'_> {
         database: Option<&str>,
     ) -> Result<(), NotReady> {
         let config = self.cluster_config.map(|config| &**config);
-        let lacks_quorum = self.cluster.no_quorum().is_some();
+        let lacks_quorum = self.lifecycle.no_quorum.is_some();
         let selected: Vec<LogId> = match (config, database) {
             (Some(config), Some(name)) => config.shards_of(name).map(|it| it.shard.log).collect(),
             // This node may be cut off, so an idle shard cannot be presumed to work.
@@ -195,7 +195,7 @@ impl Inspector<'_> {
         conditions.extract_if(own.., |c| !matches!(c.subject, Subject::Shard(_))).count();
         self.drop_futile_catch_ups(&mut conditions);
         let is_healthy = |node: &NodeId| {
-            self.cluster.impairment(*node).is_none() && self.cluster.is_responsive(*node)
+            self.cluster.health(*node).impairment.is_none() && self.peer(*node).is_responsive
         };
         let facts = Facts {
             server: &self.server_name(),

@@ -25,22 +25,22 @@ impl Inspector<'_> {
             tie_breaker: raft.and_then(|r| r.membership().incoming.tie_breaker),
             joint: raft.is_some_and(|r| r.membership().is_joint()),
             conditions: self.conditions(),
-            no_quorum: self.cluster.no_quorum(),
-            needed_by: self.cluster.needed_by(self.replicas),
+            no_quorum: self.lifecycle.no_quorum.clone(),
+            needed_by: self.lifecycle.needed_by.clone().unwrap_or_default(),
             heard_ms: self
-                .cluster
-                .last_heard()
+                .lifecycle
+                .last_heard
                 .iter()
                 .map(|(node, at)| (*node, age_ms(at)))
                 .collect(),
-            unreachable: self.cluster.unreachable_servers(),
-            refused: self.cluster.refused_addresses(now),
+            unreachable: self.lifecycle.unreachable_servers.clone(),
+            refused: self.lifecycle.refused_addresses.clone(),
             seed_sources: self.options.seed_sources.clone(),
-            bootstrap_blocker: self.cluster.bootstrap_blocker(),
-            join_refused: self.cluster.join_refusal().cloned(),
-            join_advice: self.cluster.join_advice(),
-            split_with: self.cluster.splits().keys().copied().collect(),
-            clashes: (self.cluster.splits().iter())
+            bootstrap_blocker: self.lifecycle.bootstrap_blocker.clone(),
+            join_refused: self.lifecycle.join_refusal.cloned(),
+            join_advice: self.lifecycle.join_advice.clone(),
+            split_with: self.lifecycle.splits.keys().copied().collect(),
+            clashes: (self.lifecycle.splits.iter())
                 .filter_map(|(other, clash)| Some((*other, clash.as_ref()?.to_string())))
                 .collect(),
             expect: self.expected_servers(),
@@ -56,7 +56,7 @@ impl Inspector<'_> {
                 .collect(),
             stuck: logs().filter_map(|log| self.stuck_shard(log)).collect(),
             backup: self.backups.status(self),
-            counters: self.cluster.counters(),
+            counters: self.lifecycle.counters,
         }
     }
 }

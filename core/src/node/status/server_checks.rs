@@ -20,8 +20,8 @@ impl Inspector<'_> {
     /// Adds the conditions that concern no single shard. Those of the shards are already in `found`.
     pub(super) fn check_servers(&self, found: &mut Vec<Condition>) {
         let mut own = Vec::new();
-        own.extend(self.is_damaged(self.id()).then_some(Cause::LogDamaged));
-        let waited = self.cluster.storage_wait(self.now);
+        own.extend(self.peer(self.id()).is_damaged.then_some(Cause::LogDamaged));
+        let waited = self.lifecycle.storage_wait;
         if self.is_long(waited) {
             own.push(Cause::DiskSlow { seconds: waited.as_secs() });
         }
@@ -39,7 +39,7 @@ impl Inspector<'_> {
         let subject = || Subject::Server(self.server_name());
         found.extend(own.into_iter().map(|cause| Condition { subject: subject(), cause }));
         self.check_cluster(found);
-        for conflict in self.cluster.log_conflicts() {
+        for &conflict in &self.lifecycle.log_conflicts {
             let (log, entry) = (self.name_of_log(conflict.log), conflict.index.0);
             let cause = Cause::LogConflict { seen_by: self.server_name(), log, entry };
             found.push(Condition { subject: Subject::Server(conflict.server.clone()), cause });
@@ -74,7 +74,7 @@ impl Inspector<'_> {
 
     /// Whether `node` is reachable and does not abstain, as far as this node knows.
     pub(super) fn can_vote(&self, node: NodeId) -> bool {
-        self.is_reachable(node) && !self.is_damaged(node)
+        self.peer(node).is_reachable && !self.peer(node).is_damaged
     }
 
     fn disk_shortage(&self) -> Option<Cause> {
@@ -94,8 +94,8 @@ impl Inspector<'_> {
 
     fn check_membership(&self, own: &mut Vec<Cause>) {
         if self.state != State::Member {
-            let advice = self.cluster.join_advice();
-            let refusal = self.cluster.join_refusal().cloned().filter(|_| advice.is_none());
+            let advice = self.lifecycle.join_advice.clone();
+            let refusal = self.lifecycle.join_refusal.cloned().filter(|_| advice.is_none());
             own.extend(advice.map(|advice| Cause::JoinWithoutQuorum { advice }));
             own.push(match refusal {
                 Some(reason) => Cause::JoinRefused { reason },
@@ -103,11 +103,13 @@ impl Inspector<'_> {
             });
             return;
         }
-        if self.cluster.was_expelled() {
+        if self.lifecycle.needed_by.is_some() {
             own.push(Cause::Removed {
                 needed_by: self
-                    .cluster
-                    .needed_by(self.replicas)
+                    .lifecycle
+                    .needed_by
+                    .clone()
+                    .unwrap_or_default()
                     .into_iter()
                     .map(|log| self.name_of_log(log))
                     .collect(),
@@ -118,7 +120,7 @@ impl Inspector<'_> {
             None => own.push(Cause::ConfigurationBehind),
             // With a coordinator, it is about to catch up.
             Some(_)
-                if self.peers_ahead().next().is_some() && self.cluster.no_quorum().is_some() =>
+                if self.peers_ahead().next().is_some() && self.lifecycle.no_quorum.is_some() =>
             {
                 own.push(Cause::ConfigurationBehind);
             }
@@ -153,7 +155,7 @@ impl Inspector<'_> {
     }
 
     fn check_discovery(&self, own: &mut Vec<Cause>) {
-        let blocker = self.cluster.bootstrap_blocker();
+        let blocker = self.lifecycle.bootstrap_blocker.clone();
         let failing = self.options.seed_sources.iter().filter_map(|source| match &source.state {
             SeedSourceState::Ok { .. } => None,
             SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),
@@ -168,7 +170,7 @@ impl Inspector<'_> {
         let blocks_bootstrap = blocker.is_some();
         let problems = failing.chain(unreachable);
         own.extend(problems.map(|problem| Cause::DiscoveryFailing { problem, blocks_bootstrap }));
-        let peers = self.cluster.refused_addresses(self.now);
+        let peers = self.lifecycle.refused_addresses.clone();
         if !peers.is_empty() {
             own.push(Cause::HandshakeRefused { peers });
         }
@@ -176,13 +178,13 @@ impl Inspector<'_> {
 
     fn check_cluster(&self, found: &mut Vec<Condition>) {
         let mut add = |cause| found.push(Condition { subject: Subject::Cluster, cause });
-        if let Some(details) = self.cluster.no_quorum() {
+        if let Some(details) = self.lifecycle.no_quorum.clone() {
             add(Cause::NoQuorum { details });
         }
         if let Some(other) = self.backups.predecessor(self) {
             add(Cause::BackupOfOtherCluster { other });
         }
-        for (other, obstacle) in self.cluster.splits() {
+        for (other, obstacle) in self.lifecycle.splits {
             let (other, obstacle) = (*other, obstacle.clone());
             // The predecessor's attempt to merge erases the record of it, even if it then fails.
             let is_predecessor = self.cluster_config.is_some_and(|config| {
@@ -218,9 +220,9 @@ impl Inspector<'_> {
         let is_removable = has_coordinator && !found.iter().any(lacks_servers);
         for (node, server) in config.servers.iter().filter(|(node, _)| **node != self.id()) {
             // A link that loses large packets works for a moment whenever it is opened again.
-            let is_direct = self.is_reachable(*node) && self.links.relay_to(*node).is_none();
+            let is_direct = self.peer(*node).is_reachable && self.links.relay_to(*node).is_none();
             let cause = match (server.status, is_direct) {
-                (_, true) if self.is_damaged(*node) => Cause::LogDamaged,
+                (_, true) if self.peer(*node).is_damaged => Cause::LogDamaged,
                 (ServerStatus::Online, true) => continue,
                 (ServerStatus::Online, false) => {
                     Cause::ServerUnreachable { from: self.server_name() }
@@ -239,7 +241,7 @@ impl Inspector<'_> {
                 Cause::UpgradePending { version, remaining: config.servers_without(version) };
             found.push(Condition { subject: Subject::Cluster, cause });
         }
-        for peer in self.cluster.diverged_peers() {
+        for &peer in &self.lifecycle.diverged_peers {
             let cause = Cause::ConfigurationDiverged { seen_by: self.server_name() };
             found.push(Condition { subject: Subject::Server(config.name_of(peer)), cause });
         }
@@ -249,7 +251,8 @@ impl Inspector<'_> {
         for (node, server) in
             config.servers.iter().filter(|(_, it)| it.status == ServerStatus::Online)
         {
-            let Some(Impairment { ailment, probation }) = self.cluster.impairment(*node) else {
+            let Some(Impairment { ailment, probation }) = self.cluster.health(*node).impairment
+            else {
                 continue;
             };
             let is_static_owner = config.shards().any(|shard| shard.is_static_owner(*node));
@@ -276,7 +279,7 @@ impl Inspector<'_> {
                 }
             }
         }
-        late.retain(|node, _| self.is_reachable(*node));
+        late.retain(|node, _| self.peer(*node).is_reachable);
         for (node, Latency { behind, waiting_us, .. }) in late {
             let (owner, seconds) =
                 (self.server_name(), Duration::from_micros(waiting_us).as_secs());

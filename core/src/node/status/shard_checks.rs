@@ -62,7 +62,7 @@ impl Inspector<'_> {
     /// moment. Neither is a cluster without a quorum, which collects nothing.
     pub(in crate::node) fn check_merge(&self) -> Result<(), MergeError> {
         let Some(config) = self.cluster_config else { return Ok(()) };
-        if self.cluster.is_merge_requested() || self.cluster.no_quorum().is_some() {
+        if self.lifecycle.is_merge_requested || self.lifecycle.no_quorum.is_some() {
             return Ok(());
         }
         let all = Vec::from_iter(config.shards().map(|shard| shard.shard.log));
@@ -135,7 +135,7 @@ impl ShardCheck<'_> {
     }
 
     fn is_up(&self, node: &NodeId) -> bool {
-        self.shard.config.servers.contains_key(node) && self.node.is_reachable(*node)
+        self.shard.config.servers.contains_key(node) && self.node.peer(*node).is_reachable
     }
 
     fn local(&self) -> Option<&Shard> {
@@ -222,7 +222,7 @@ impl ShardCheck<'_> {
         }
         let node = self.node;
         let (owner, reported) = (node.shards.reports.owner(node, self.log), self.voters());
-        if owner.is_some_and(|owner| node.is_reachable(owner)) {
+        if owner.is_some_and(|owner| node.peer(owner).is_reachable) {
             return None;
         }
         let unreported = self.unreported_voters();
@@ -320,7 +320,7 @@ impl ShardCheck<'_> {
     }
 
     fn incomplete_copy(&self, node: NodeId) -> Option<Cause> {
-        let abstains = || self.node.is_damaged(node);
+        let abstains = || self.node.peer(node).is_damaged;
         let CopyReport { state, trust, .. } = self.report(node)?;
         match state {
             CopyState::Healthy | CopyState::Opening => None,

@@ -137,7 +137,7 @@ impl Exports {
             return true;
         }
         let abandoned = self.outgoing.iter_mut().find(|(_, (_, donor))| {
-            is_alike(donor) && donor.is_abandoned(|node| cx.is_connected(node))
+            is_alike(donor) && donor.is_abandoned(|node| cx.peer(node).is_connected)
         });
         let Some((&export, (_, donor))) = abandoned else { return false };
         donor.close();

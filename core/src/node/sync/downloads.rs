@@ -72,7 +72,7 @@ impl Downloads {
     /// Fails the commands whose donor is silent or disconnected.
     pub(super) fn expire(&mut self, cx: &mut Context) {
         let is_over = |(donor, _): &(NodeId, u64), (_, deadline): &mut (CommandId, Time)| {
-            cx.now >= *deadline || !cx.is_connected(*donor)
+            cx.now >= *deadline || !cx.peer(*donor).is_connected
         };
         for (_, (id, _)) in Vec::from_iter(self.waiting.extract_if(.., is_over)) {
             cx.reply(id, CommandReply::Failed(RequestError::TimedOut.into()));

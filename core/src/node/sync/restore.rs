@@ -203,11 +203,11 @@ impl Restores {
             let owner = local.log().leader().filter(|leader| *leader != me);
             return Some(OwnerOutcome::Failed(RequestError::NotOwner { owner }));
         }
-        let source_reachable = cx.is_connected(running.upload.node);
+        let source_reachable = cx.peer(running.upload.node).is_connected;
         let (stage, upload) = (running.stage, running.upload);
         let mut waiting = cx.placed_on(log);
         waiting.retain(|node| {
-            cx.is_connected(*node)
+            cx.peer(*node).is_connected
                 && !running.staged.contains(node)
                 && !running.failed.contains_key(node)
         });

@@ -119,7 +119,7 @@ impl Scrubs {
         }
         let report = |node: NodeId| match node == me {
             true => receiver.own_report(now, cx.shards, log),
-            false => reports.report(log, node).filter(|_| cx.is_connected(node)).cloned(),
+            false => reports.report(log, node).filter(|_| cx.peer(node).is_connected).cloned(),
         };
         let copies = participants(cx, log).into_iter().filter_map(|n| Some((n, report(n)?)));
         let copies: Vec<(NodeId, CopyReport)> = copies.collect();

@@ -47,7 +47,7 @@ fn has_ended(record: Option<Absorption>) -> bool {
 
 /// This node's part in resolving conflicts, on either side of a merge.
 #[derive(Debug)]
-pub(super) struct Conflicts {
+pub(crate) struct Conflicts {
     resolver: Resolver,
     inspections: Inspections,
 }
@@ -67,7 +67,7 @@ impl Conflicts {
 
     /// Checks a [`crate::Command::Merge`]. Once a request is accepted, renewals fail only if
     /// the merge was cancelled, so an error always means that nothing will be archived.
-    pub(super) fn accept_merge(
+    pub(crate) fn accept_merge(
         &self,
         cx: &View,
         into: ClusterId,
@@ -105,7 +105,7 @@ impl Conflicts {
     }
 
     /// Starts or renews a request that [`Conflicts::accept_merge`] has accepted.
-    pub(super) fn request_merge(
+    pub(crate) fn request_merge(
         &mut self,
         cx: &mut LifecycleContext,
         into: ClusterId,
@@ -117,7 +117,7 @@ impl Conflicts {
         Ok(Action::RunCoordinator)
     }
 
-    pub(super) fn on_message(
+    pub(crate) fn on_message(
         &mut self,
         cx: &mut LifecycleContext,
         link: LinkId,
@@ -199,7 +199,7 @@ impl Conflicts {
         }
     }
 
-    pub(super) fn on_rows_checked(
+    pub(crate) fn on_rows_checked(
         &mut self,
         cx: &mut Context,
         link: LinkId,

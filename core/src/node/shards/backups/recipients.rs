@@ -40,7 +40,7 @@ pub(super) fn is_undecided(view: &View) -> bool {
 
 impl RecipientChoice {
     pub(super) fn on_offer(&mut self, view: &View, peer: NodeId, keys: RecipientKeys) {
-        self.offers.retain(|node, _| view.is_server(*node) || view.is_connected(*node));
+        self.offers.retain(|node, _| view.is_server(*node) || view.peer(*node).is_connected);
         if keys.is_empty() || !is_undecided(view) {
             self.offers.remove(&peer);
         } else {

@@ -40,7 +40,7 @@ impl ShardReports {
     ) -> impl Iterator<Item = (NodeId, &ShardReport)> {
         let received = self.received.iter().filter_map(move |(link, reports)| {
             let (report, link) = (reports.get(&log)?, cx.links.all.get(link)?);
-            cx.is_reachable(link.peer).then_some((link.peer, report))
+            cx.peer(link.peer).is_reachable.then_some((link.peer, report))
         });
         received.chain(self.own.get(&log).map(|own| (cx.id(), own)))
     }
@@ -50,7 +50,7 @@ impl ShardReports {
     pub(crate) fn owner(&self, cx: &View, log: LogId) -> Option<NodeId> {
         let named = self.all(cx, log).filter_map(|(_, report)| report.owner);
         let reached =
-            named.filter(|(_, it)| cx.is_reachable(*it) || cx.links.relay_to(*it).is_some());
+            named.filter(|(_, it)| cx.peer(*it).is_reachable || cx.links.relay_to(*it).is_some());
         reached.max().map(|(_, owner)| owner)
     }
 

@@ -53,9 +53,7 @@ impl PendingSql {
         let (level, shard) = (self.op.consistency()?, cx.listed_shard(self.log)?);
         let copies = shard.servers().map(|(node, _)| node).filter(|_| level.can_use_any_copy());
         cx.shards.leader(self.log).into_iter().chain(copies).find(|node| {
-            is_online(shard, *node)
-                && cx.links.is_answering(*node)
-                && cx.impairment(*node).is_none()
+            is_online(shard, *node) && cx.peer(*node).is_answering && cx.impairment(*node).is_none()
         })
     }
 }

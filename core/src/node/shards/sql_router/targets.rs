@@ -27,11 +27,6 @@ impl Route {
     }
 }
 
-/// Whether `peer` is shutting down. It then refuses new transactions, and soon all reads.
-fn is_leaving(cx: &Context, peer: NodeId) -> bool {
-    cx.links.info(peer).is_some_and(|info| info.leaving)
-}
-
 impl PendingSql {
     /// The way to the holder of the request's snapshot or result, to the owner, or to any
     /// online copy for a read that allows it.
@@ -43,10 +38,11 @@ impl PendingSql {
             return Route::to(cx, availability::server_to_ask(cx, self.log, self.owner_hint)?);
         }
         let mut copies = Vec::from_iter(self.online_copies(cx));
-        copies.sort_by_key(|node| (is_leaving(cx, *node), cx.impairment(*node).is_some()));
+        copies
+            .sort_by_key(|node| (cx.peer(*node).is_shutting_down, cx.impairment(*node).is_some()));
         let nodes = self.owner_hint.into_iter().chain(self.better_copy(cx)).chain(copies);
         let connected = nodes.filter(|node| cx.links.usable(*node).is_some());
-        Route::direct(cx, connected.min_by_key(|node| !cx.links.is_answering(*node))?)
+        Route::direct(cx, connected.min_by_key(|node| !cx.peer(*node).is_answering)?)
     }
 
     /// The servers whose copies are online, and have not failed this request.
@@ -68,7 +64,7 @@ impl PendingSql {
         let relay = owner.and_then(|owner| cx.links.relay_to(owner));
         let copies = (is_slow || relay.is_some()).then(|| self.online_copies(cx))?;
         let is_impaired = |node| cx.impairment(node).is_some();
-        let usable = copies.filter(|&it| cx.links.is_answering(it) && !is_leaving(cx, it));
+        let usable = copies.filter(|&it| cx.peer(it).is_answering && !cx.peer(it).is_shutting_down);
         let useful = usable.filter(|&it| !is_impaired(it) || relay == Some(it));
         useful.min_by_key(|&it| (is_impaired(it), relay != Some(it)))
     }

@@ -1,0 +1,35 @@
+//! The permits with which a driver or an application reads a copy without asking the node.
+
+use std::sync::Arc;
+
+use crate::configuration::Configuration;
+use crate::ids::{Generation, Index, LogId};
+use crate::shard::ReadPermit;
+use crate::sql::ShardId;
+use crate::time::Time;
+
+/// A change to a node's [`ReadPermits`](crate::node::ReadPermits).
+#[derive(Clone, Debug)]
+pub enum PermitUpdate {
+    /// The configuration in which names are resolved; `None` while the node refuses requests.
+    Configuration(Option<Arc<Configuration>>),
+    /// The permit of the copy with this log; `None` withdraws it.
+    Copy(LogId, Option<ReadPermit>),
+    /// The permit for other processes to read the database with this name; `None` withdraws it.
+    Local(String, Option<Box<LocalPermit>>),
+}
+
+/// Says that other processes may read the copy of a database's main shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LocalPermit {
+    /// The shard.
+    pub shard: ShardId,
+    /// The file of the copy.
+    pub generation: Generation,
+    /// The epoch in which the copy was opened.
+    pub epoch: u64,
+    /// An index that the copy has reached.
+    pub at_least: Index,
+    /// That index includes every change that was committed before this time.
+    pub confirmed: Time,
+}
