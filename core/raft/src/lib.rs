@@ -923,8 +923,7 @@ impl Raft {
         let is_recent = |p: &Progress| {
             let RaftSettings { election_max, heartbeat, .. } = self.settings;
             let backoff = if p.has_responded { 1 } else { self.backoff().min(2) };
-            // An owner that has been replaced serves stale reads until it notices, so the bound is fixed.
-            let longest = (election_max * 3).saturating_sub(heartbeat * 2);
+            let longest = crate::Paces::silence_max(election_max, heartbeat);
             let timeout = longest.min(election_max * self.paces.of(member).max(backoff));
             p.is_asleep || now.since(p.last_active) <= timeout
         };

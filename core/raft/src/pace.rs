@@ -26,6 +26,13 @@ impl Paces {
         Self(all.values().any(|pace| *pace > 1).then(|| Arc::new(all)))
     }
 
+    /// The longest silence for which a leader counts on a member, whatever its factor. A leader that has
+    /// been replaced serves stale reads until it notices, so that must take at most three timeouts.
+    #[must_use]
+    pub fn silence_max(election_max: Duration, heartbeat: Duration) -> Duration {
+        (election_max * 3).saturating_sub(heartbeat * 2)
+    }
+
     /// The factor for `peer`, from 1 to 8.
     #[must_use]
     pub fn of(&self, peer: NodeId) -> u32 {

@@ -294,12 +294,18 @@ impl Raft {
         }
         leading.check_quorum = beat;
 
-        if !self.quorum_met(|node| self.counts_as_active(now, node)) {
-            sometimes!(LeaderWithoutQuorum);
-            self.step_down(now);
-        } else {
+        if self.check_quorum(now) {
             self.continue_change(now);
         }
+    }
+
+    /// Makes a leader step down if no quorum has answered it in time. Returns whether it still leads.
+    pub fn check_quorum(&mut self, now: Time) -> bool {
+        if self.is_leader() && !self.quorum_met(|node| self.counts_as_active(now, node)) {
+            sometimes!(LeaderWithoutQuorum);
+            self.step_down(now);
+        }
+        self.is_leader()
     }
 
     /// The next heartbeat time. Shard logs align theirs, so that a node sends one packet per peer

@@ -345,7 +345,10 @@ impl ShardHost {
             let candidates = cluster.view().listed_shard(*log).map(ShardRef::candidates);
             candidates.into_iter().flatten().find(|node| Some(*node) != lost) != Some(self.id)
         });
-        leaderless.into_iter().for_each(|log| self.common.shards.wake_for(log, Reason::Election));
+        for log in leaderless {
+            self.permits.set(log, self.common.shards.shard(log).and_then(Shard::read_permit));
+            self.common.shards.wake_for(log, Reason::Election);
+        }
         self.common.shards.wake_waiting();
     }
 

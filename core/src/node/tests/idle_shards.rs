@@ -273,3 +273,27 @@ fn sleeping_shards_keep_an_owner_that_is_no_later_than_its_round_trips_explain()
     world.run(SECOND * 10);
     assert_eq!(*world.node(0).host.common.shards.owners(), owners);
 }
+
+#[test]
+fn isolated_owner_gives_up_the_shards_that_wait_to_wake() {
+    let mut world = idle_cluster_with(1);
+    (DATABASES..3 * DATABASES).for_each(|number| create_numbered(&mut world, number));
+    world.wait(SECOND * 30, |w| all_idle(w, &[0, 1, 2]));
+    let served_as_owner = |world: &World| {
+        let reads = (0..3 * DATABASES).map(|number| crate::sql::Request {
+            database: format!("db{number}"),
+            shard: None,
+            op: Op::Read(Consistency::AsConfigured),
+            transaction: select_all(),
+            timeout: SECOND,
+        });
+        reads.filter(|read| world[0].permits.admit(read).is_some()).count()
+    };
+    assert!(served_as_owner(&world) > 20);
+    world.partition(&[0], &[1, 2]);
+    world.run(SECOND * 18 / 10);
+    assert_eq!(served_as_owner(&world), 0);
+    assert!(world.node(0).host.common.shards.has_waiting());
+    world.heal();
+    world.wait(SECOND * 120, |w| served_as_owner(w) > 20 && all_idle(w, &[0, 1, 2]));
+}

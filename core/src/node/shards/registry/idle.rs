@@ -66,8 +66,7 @@ impl IdleShards {
         self.next_tick.into_iter().chain(self.followed.next(timeout)).min()
     }
 
-    /// For how long each peer may be silent before its shards wake. The bound leaves them time to do so
-    /// before a leader without a quorum has to step down.
+    /// For how long each peer may be silent before its shards wake.
     fn stretched(&self, timeout: Duration) -> impl Fn(NodeId) -> Duration + use<> {
         let (paces, longest) = (self.paces.clone(), self.timings.election_max * 2);
         move |peer| longest.min(timeout * paces.of(peer))
@@ -230,10 +229,21 @@ impl ShardRegistry {
         }
         self.idle.next_tick = (!self.all.is_empty()).then(|| now.after_multiple(heartbeat));
         let timeout = self.idle.stretched(self.idle.timings.election_max);
-        for (member, log) in self.idle.led.take_silent(now, timeout) {
+        let longest = Paces::silence_max(self.idle.timings.election_max, heartbeat);
+        for (member, log) in self.idle.led.take_silent(now, timeout, longest) {
             sometimes!(IdleShardPeerSilent);
             let heard = self.idle.led.heard(member);
             self.change_log(log, |raft| raft.set_member_silent(member, Some(heard)));
+            // A shard may wait minutes for its turn, and would serve reads as the owner all that time.
+            if now.since(heard) > longest
+                && let Some(shard) = self.all.get_mut(&log).filter(|it| it.is_idle())
+                && !shard.log_mut().check_quorum(now)
+            {
+                shard.observe_log(now);
+                self.reports.observe(log, shard.log());
+                self.idle.led.remove(log);
+                self.idle.leaderless.push(log);
+            }
             self.wake_soon(log);
         }
         let pace = if self.awake.len() > SHARDS_FREE { self.idle.paces.slowest() } else { 1 };

@@ -23,6 +23,8 @@ struct Member {
     answered: u64,
     heard: Time,
     is_silent: bool,
+    /// Whether that silence has outlasted every timeout.
+    is_lost: bool,
 }
 
 /// The sleeping shards of a leader, by member.
@@ -134,16 +136,19 @@ impl LedSleepers {
         self.members.values_mut().filter(|it| !it.is_silent).for_each(|it| it.heard = now);
     }
 
-    /// The members that have just been silent for longer than `timeout`, each with one of its shards.
+    /// The members that have just been silent for longer than `timeout` or `longest`, each with one of its shards.
     pub(super) fn take_silent(
         &mut self,
         now: Time,
         timeout: impl Fn(NodeId) -> Duration,
+        longest: Duration,
     ) -> Vec<(NodeId, LogId)> {
         let mut found = Vec::new();
         for (node, member) in &mut self.members {
-            if now.since(member.heard) > timeout(*node)
-                && !std::mem::replace(&mut member.is_silent, true)
+            let silence = now.since(member.heard);
+            let was_lost = std::mem::replace(&mut member.is_lost, silence > longest);
+            if silence > timeout(*node) && !std::mem::replace(&mut member.is_silent, true)
+                || member.is_lost && !was_lost
             {
                 found.extend(member.covered.keys().map(|log| (*node, *log)));
             }
