@@ -29,7 +29,9 @@ impl World {
         options.defaults.new_node_strategy = Registration::Dynamic;
         options.defaults.auto_remove = AutoRemove::Immediately;
         let (disk, seed) = (Recovered::fresh(NodeId(port.into())), [port.to_le_bytes()[0]; 32]);
-        self.nodes.insert(port, Cluster::new(options, disk, seed, self.now, &mut ()));
+        let mut node = Cluster::new(options, disk, seed, self.now);
+        node.complete_turn();
+        self.nodes.insert(port, node);
         self.drain(port);
     }
 
@@ -83,6 +85,7 @@ impl World {
             });
             if let Some(node) = self.nodes.get_mut(&port) {
                 node.handle(self.now, input, &mut ());
+                node.complete_turn();
                 self.drain(port);
             }
         }

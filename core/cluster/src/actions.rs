@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::control::requests::Purpose;
-use crate::host::{Host, Notice};
+use crate::host::Notice;
 use crate::ids::{ClusterId, LogId};
 use crate::lifecycle::state::Transition;
 use crate::lifecycle::{Action, Lifecycle, LifecycleContext};
@@ -26,7 +26,7 @@ impl Cluster {
     /// Runs a task of the lifecycle, and carries out the actions that it returns.
     pub(super) fn run<A: IntoIterator<Item = Action>>(
         &mut self,
-        host: &mut dyn Host,
+        host: &mut dyn Replicas,
         task: impl FnOnce(&mut Lifecycle, &mut LifecycleContext) -> A,
     ) {
         let (lifecycle, cx) = &mut self.lend(host);
@@ -36,18 +36,18 @@ impl Cluster {
 
     pub(super) fn carry_out(
         &mut self,
-        host: &mut dyn Host,
+        host: &dyn Replicas,
         actions: impl IntoIterator<Item = Action>,
     ) {
         for action in actions {
             match action {
-                Action::Transition(transition) => self.transition(host, transition),
-                Action::Stop(reason) => self.stop(host, reason),
+                Action::Transition(transition) => self.node.transition(transition),
+                Action::Stop(reason) => self.stop(reason),
                 Action::Bootstrap { cluster, hard_state, entries } => {
-                    self.bootstrap(host, cluster, hard_state, entries)
+                    self.bootstrap(cluster, hard_state, entries)
                 }
-                Action::Join(cluster) => self.join(host, cluster),
-                Action::GiveUpShards => host.notify(self, Notice::ServerLeaving),
+                Action::Join(cluster) => self.join(cluster),
+                Action::GiveUpShards => self.node.notify(Notice::ServerLeaving),
                 Action::RequestLeave => {
                     self.submit_request(CoordinatorRequest::Leave, Purpose::Leave)
                 }
@@ -58,14 +58,8 @@ impl Cluster {
         }
     }
 
-    fn bootstrap(
-        &mut self,
-        host: &mut dyn Host,
-        cluster: ClusterId,
-        state: HardState,
-        entries: Vec<Entry>,
-    ) {
-        self.transition(host, Transition::Bootstrap);
+    fn bootstrap(&mut self, cluster: ClusterId, state: HardState, entries: Vec<Entry>) {
+        self.node.transition(Transition::Bootstrap);
         self.node.identity.enter_cluster(cluster, self.node.view().name());
         let log = LogId::CONFIGURATION;
         // Discard entries left by an earlier bootstrap that crashed.
@@ -78,16 +72,16 @@ impl Cluster {
     }
 
     /// Completes the bootstrap once it is durable. From here on the cluster exists.
-    pub(super) fn on_bootstrapped(&mut self, host: &mut dyn Host) {
+    pub(super) fn on_bootstrapped(&mut self) {
         let Some(recovered) = self.lifecycle.discovery.finish_bootstrap(self.node.now) else {
             return;
         };
         self.node.identity.mark_cluster_durable();
         self.open_log(recovered);
-        self.transition(host, Transition::Bootstrapped);
+        self.node.transition(Transition::Bootstrapped);
     }
 
-    fn join(&mut self, host: &mut dyn Host, cluster: ClusterId) {
+    fn join(&mut self, cluster: ClusterId) {
         self.node.identity.enter_cluster(cluster, self.node.view().name());
         // Discard entries left by a bootstrap that crashed. Recovered under this cluster's
         // identity, they would let the node elect itself.
@@ -96,6 +90,6 @@ impl Cluster {
         // Open the log now, so that no message from the coordinator is missed. Outgoing messages
         // wait until the identity is durable.
         self.open_log(RecoveredLog::default());
-        self.transition(host, Transition::Admitted);
+        self.node.transition(Transition::Admitted);
     }
 }

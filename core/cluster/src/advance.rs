@@ -10,43 +10,92 @@ use std::time::Duration;
 
 use crate::api::Output;
 use crate::cluster::Cluster;
-use crate::host::{Host, Notice};
+use crate::host::Notice;
 use crate::ids::LogId;
 use crate::lifecycle::Lifecycle;
 use crate::lifecycle::state::State;
 use crate::lifecycle::{self};
 use crate::persist::LogBatch;
+use crate::replicas::Replicas;
 use crate::time::Time;
 use crate::wire::Packet;
 
+/// How far the current turn has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Turn {
+    Inputs,
+    TimersRun,
+    Applied,
+    Decided,
+    /// The node is idle, so those three steps were left out.
+    Skipped,
+    Ended,
+}
+
 impl Cluster {
-    /// Ends an input: runs all due work, and emits the resulting outputs.
-    pub fn finish_input(&mut self, host: &mut dyn Host) {
-        let idle = self.is_idle();
-        self.node.schedule.clear_dirty();
-        if !idle {
-            self.run_cluster_tasks(host);
-        } else if cfg!(debug_assertions) {
-            self.assert_cluster_idle(host);
+    /// Does the next step of the work that is due. Returns `false` once none is left in this turn.
+    ///
+    /// The host must react to the outputs of one step before it calls for the next, which may depend on
+    /// that reaction. For example, a server must not stop if the configuration that it has just applied
+    /// makes it a voter of a new log, and only the host's `replicas` can show that.
+    pub fn advance(&mut self, host: &mut dyn Replicas) -> bool {
+        self.turn = match self.turn {
+            Turn::Inputs if self.is_idle() => {
+                if cfg!(debug_assertions) {
+                    self.assert_cluster_idle(host);
+                }
+                self.turn = Turn::Skipped;
+                return false;
+            }
+            Turn::Inputs => {
+                self.node.schedule.clear_dirty();
+                self.run_timers(host);
+                Turn::TimersRun
+            }
+            Turn::TimersRun if !self.is_stopped() => {
+                self.apply_committed(host);
+                Turn::Applied
+            }
+            Turn::Applied if !self.is_stopped() => {
+                self.decide(host);
+                Turn::Decided
+            }
+            _ => return false,
+        };
+        true
+    }
+
+    /// Ends a turn. `host_due` is when the host has work without any other input. The two share one
+    /// timer, so that a late one reveals a pause of the process.
+    pub fn end_turn(&mut self, host_due: Option<Time>) {
+        let idle = std::mem::replace(&mut self.turn, Turn::Ended) == Turn::Skipped;
+        if !idle || cfg!(debug_assertions) {
+            let sent = self.send_configuration_messages();
+            debug_assert!(!idle || sent == 0, "an idle node has configuration messages");
         }
-        if !self.stopped {
-            host.advance(self);
-        }
-        self.flush_logs(host, idle);
         if !idle || self.node.schedule.is_dirty() {
             self.update_idle_deadline();
         }
-        self.node.schedule.set_due((!self.stopped).then(|| self.next_deadline(host)));
+        let own = self.node.schedule.cluster_due();
+        // Never a time in the past: a component that could not act now is retried shortly.
+        let due = host_due.unwrap_or(own).min(own).max(self.node.now + Duration::from_millis(1));
+        self.node.schedule.set_due((!self.is_stopped()).then_some(due));
         if let Some(reason) = self.stopping.take() {
-            assert!(self.stopped, "a stop was reported, but the node keeps running");
             self.node.out.push_back(Output::Stop(reason));
         }
+    }
+
+    /// Completes a turn for a host that keeps no logs of its own.
+    pub fn complete_turn(&mut self) {
+        while self.advance(&mut ()) {}
+        self.flush(Vec::new());
+        self.end_turn(None);
     }
 
     /// Whether the work of the lifecycle can be skipped until its next timer or a change.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        !self.stopped && self.node.schedule.is_idle()
+        !self.is_stopped() && self.node.schedule.is_idle()
     }
 
     /// Computes until when cluster-level work can be skipped, if at all.
@@ -64,31 +113,25 @@ impl Cluster {
     }
 
     /// Debug builds only: asserts that the skipped cluster-level work has no effect.
-    fn assert_cluster_idle(&mut self, host: &mut dyn Host) {
+    fn assert_cluster_idle(&mut self, host: &mut dyn Replicas) {
         let (outputs, due) = (self.node.out.len(), self.node.schedule.cluster_due());
-        self.run_cluster_tasks(host);
+        self.run_timers(host);
+        self.apply_committed(host);
+        self.decide(host);
         assert_eq!(self.node.out.len(), outputs, "skipped cluster-level work produced output");
-        let unchanged = !self.node.schedule.is_dirty() && !self.stopped;
+        let unchanged = !self.node.schedule.is_dirty() && !self.is_stopped();
         assert!(unchanged, "skipped cluster-level work changed state");
         assert_eq!(self.cluster_due(), due, "skipped cluster-level work changed its deadline");
     }
 
-    fn run_cluster_tasks(&mut self, host: &mut dyn Host) {
-        if let Some(raft) = &mut self.node.raft
-            && self.node.now >= raft.next_timeout()
-        {
-            raft.tick(self.node.now);
-        }
-        if self.node.identity.incarnation_durable() && !self.stopped {
-            self.run_timers(host);
-        }
-        if !self.stopped {
-            self.advance_config_log(host);
-        }
-    }
-
-    fn run_timers(&mut self, host: &mut dyn Host) {
+    fn run_timers(&mut self, host: &mut dyn Replicas) {
         let now = self.node.now;
+        if let Some(raft) = self.node.raft.as_mut().filter(|raft| now >= raft.next_timeout()) {
+            raft.tick(now);
+        }
+        if !self.node.identity.incarnation_durable() || self.is_stopped() {
+            return;
+        }
         if self.node.schedule.take_keepalive(now + self.node.options.timings.keepalive_interval()) {
             self.announce_marks();
             if !host.is_disk_full() {
@@ -100,7 +143,7 @@ impl Cluster {
             self.review_health(host);
             self.duplicates.close_old(&mut self.node.context());
             self.run(host, Lifecycle::on_keepalive);
-            host.notify(self, Notice::Keepalive);
+            self.node.notify(Notice::Keepalive);
         }
         if self.node.schedule.is_due(self.lifecycle.discovery.next()) {
             self.lifecycle.discovery.announce(&mut self.node.context());
@@ -123,7 +166,7 @@ impl Cluster {
         self.run(host, Lifecycle::request_join);
     }
 
-    fn review_health(&mut self, host: &mut dyn Host) {
+    fn review_health(&mut self, host: &dyn Replicas) {
         self.health.end_interval(
             &mut self.node.context(),
             self.persist.waiting_since(),
@@ -134,29 +177,25 @@ impl Cluster {
         self.node.out.extend(self.reported.update_impairment(is_impaired).map(Output::Event));
         self.node.raft.iter_mut().for_each(|raft| raft.set_paces(self.health.paces()));
         if self.health.has_fitness_changed(&self.node.view()) {
-            host.notify(self, Notice::FitnessChanged);
+            self.node.notify(Notice::FitnessChanged);
         }
     }
 
-    /// Applies the configuration log and runs the tasks that depend on it.
-    fn advance_config_log(&mut self, host: &mut dyn Host) {
-        self.apply_committed(host);
-        if self.stopped {
-            return;
-        }
+    /// Runs the tasks that depend on the applied configuration.
+    fn decide(&mut self, host: &mut dyn Replicas) {
         self.coordinator.track_leadership(&mut self.node.context(), &mut self.requests);
         self.carry_out(host, lifecycle::confirm_return(&self.node.view()));
         self.coordinate(host);
         self.drive_requests(host);
         // A single-server cluster commits what was just proposed as soon as it is durable.
         self.run(host, Lifecycle::drive_leave);
-        if !self.stopped {
+        if !self.is_stopped() {
             self.run(host, Lifecycle::check_removal);
         }
-        if !self.stopped {
+        if !self.is_stopped() {
             self.run(host, Lifecycle::stop_if_dissolved);
         }
-        if self.stopped {
+        if self.is_stopped() {
             return;
         }
         self.watch_quorum();
@@ -165,25 +204,21 @@ impl Cluster {
         }
     }
 
-    /// Emits the writes and messages of all logs. An idle node has already drained its
-    /// configuration log.
-    fn flush_logs(&mut self, host: &mut dyn Host, idle: bool) {
+    /// Emits the writes of this turn as one batch, so that they share one sync. `batches` are those of the
+    /// host's logs.
+    pub fn flush(&mut self, mut batches: Vec<LogBatch>) {
+        // An idle node has already drained its configuration log.
+        let idle = self.turn == Turn::Skipped;
         let poll_config_log = !idle || cfg!(debug_assertions);
         let configuration = poll_config_log.then(|| self.configuration_batch()).flatten();
         debug_assert!(!idle || configuration.is_none(), "an idle node has configuration writes");
-        let mut batches = Vec::from_iter(configuration);
-        host.take_batches(&mut batches);
+        configuration.into_iter().for_each(|own| batches.insert(0, own));
         let is_empty = batches.is_empty() && self.persist.is_empty();
         if !is_empty
             && let Some((id, ops)) = self.persist.take(self.node.now, batches)
-            && !self.stopped
+            && !self.is_stopped()
         {
             self.node.out.push_back(Output::Persist { id, ops });
-        }
-        host.flush(self);
-        if poll_config_log {
-            let sent = self.send_configuration_messages();
-            debug_assert!(!idle || sent == 0, "an idle node has configuration messages");
         }
     }
 
@@ -201,7 +236,7 @@ impl Cluster {
     /// Returns the number of messages taken from the configuration log.
     fn send_configuration_messages(&mut self) -> usize {
         let mut count = 0;
-        let cluster = self.node.identity.known_cluster().filter(|_| !self.stopped);
+        let cluster = self.node.identity.known_cluster().filter(|_| !self.is_stopped());
         let Some(cluster) = cluster else { return count };
         while let Some((to, message)) = self.node.raft.as_mut().and_then(|raft| raft.next_message())
         {
@@ -223,12 +258,5 @@ impl Cluster {
         let deadlines =
             [self.coordinator.next(), self.requests.next(), self.lifecycle.next(&self.node.view())];
         deadlines.into_iter().flatten().fold(due, Time::min)
-    }
-
-    fn next_deadline(&self, host: &dyn Host) -> Time {
-        let own = self.node.schedule.cluster_due();
-        let due = host.next_timeout(self).map_or(own, |due| due.min(own));
-        // Never return a time in the past: a component that could not act now is retried shortly.
-        due.max(self.node.now + Duration::from_millis(1))
     }
 }

@@ -7,9 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
+use crate::advance::Turn;
 use crate::api::{ClusterOptions, Event, Input, Output, StopReason};
 use crate::configuration::Configuration;
 use crate::context::LocalNode;
@@ -18,10 +20,10 @@ use crate::control::coordinator::CoordinatorState;
 use crate::control::requests::Requests;
 use crate::health::Health;
 use crate::history::LOST_WRITES_GAP;
-use crate::host::{Host, Notice};
+use crate::host::Notice;
 use crate::identity::LocalIdentity;
 use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, PersistId};
-use crate::lifecycle::state::{State, Transition};
+use crate::lifecycle::state::State;
 use crate::lifecycle::{self, Lifecycle};
 use crate::local_peers::LocalPeers;
 use crate::peers::admission;
@@ -32,6 +34,7 @@ use crate::peers::links::Link;
 use crate::peers::witness::Witness;
 use crate::persist::{AfterPersist, PersistQueue};
 use crate::raft::{Raft, RaftSettings, SnapshotData};
+use crate::replicas::Replicas;
 use crate::reported::Reported;
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
@@ -41,8 +44,8 @@ use crate::wire::{self, Packet, PeerInfo, WireError};
 #[derive(Debug)]
 pub struct Cluster {
     pub(crate) node: LocalNode,
-    pub(crate) stopped: bool,
-    /// The stop reason, held back so that [`Output::Stop`] is the last output of the current input.
+    pub(crate) turn: Turn,
+    /// The stop reason, held back so that [`Output::Stop`] is the last output of the current turn.
     pub(crate) stopping: Option<StopReason>,
 
     pub(crate) persist: PersistQueue,
@@ -61,16 +64,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a node on the `recovered` storage state. All its randomness derives from `seed`. The
-    /// first outputs are available immediately.
+    /// Starts a node on the `recovered` storage state. All its randomness derives from `seed`. This
+    /// begins its first turn, which the driver must complete.
     #[must_use]
-    pub fn new(
-        config: ClusterOptions,
-        recovered: Recovered,
-        seed: [u8; 32],
-        now: Time,
-        host: &mut dyn Host,
-    ) -> Self {
+    pub fn new(config: ClusterOptions, recovered: Recovered, seed: [u8; 32], now: Time) -> Self {
         let mut rng = ChaCha8Rng::from_seed(seed);
         let Recovered { identity, write_count, peers: records, mut logs } = recovered;
         let is_damaged = logs.values().any(|log| log.damaged);
@@ -85,7 +82,7 @@ impl Cluster {
             stored.map_or(Index::ZERO, |log| log.hard_state.commit.max(log.snapshot.index));
         let mut cluster = Self {
             node: LocalNode::new(config, identity, rng, now),
-            stopped: false,
+            turn: Turn::Inputs,
             stopping: None,
             persist: PersistQueue::new(writes, commit),
             lifecycle: Lifecycle::new(now, logs.keys().copied().collect()),
@@ -112,26 +109,10 @@ impl Cluster {
                 logs.values_mut().for_each(|log| log.hard_state.commit = Index::ZERO);
                 cluster.node.emit(Event::Damaged);
             }
-            host.notify(&mut cluster, Notice::Recovered(logs));
+            cluster.node.notify(Notice::Recovered(logs));
             cluster.open_log(configuration);
         }
-        cluster.finish_input(host);
         cluster
-    }
-
-    /// Processes one input at time `now`. The caller must drain [`Cluster::poll_output`] afterwards.
-    pub fn handle(&mut self, now: Time, input: Input, host: &mut dyn Host) {
-        if self.stopped {
-            return;
-        }
-        // Periodic work that is almost due shares the wakeup of a timer.
-        let slack = match &input {
-            Input::Timer => self.node.options.timings.heartbeat / 4,
-            _ => Duration::ZERO,
-        };
-        self.advance_clock(host, now, slack);
-        self.process(host, input);
-        self.finish_input(host);
     }
 
     /// The next output, or `None` when all are drained.
@@ -161,13 +142,6 @@ impl Cluster {
         self.node.state()
     }
 
-    /// Whether the node has stopped, and so ignores all inputs.
-    #[inline]
-    #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        self.stopped
-    }
-
     /// The cluster's id, once it is durable.
     #[inline]
     #[must_use]
@@ -189,21 +163,29 @@ impl Cluster {
         self.node.view()
     }
 
-    /// Begins an input of the host's own at time `now`. [`Cluster::finish_input`] must follow. The
-    /// node must not have stopped.
-    pub fn begin_input(&mut self, host: &mut dyn Host, now: Time) {
-        self.advance_clock(host, now, Duration::ZERO);
+    /// Whether the node has stopped, and so ignores all inputs.
+    #[inline]
+    pub fn is_stopped(&self) -> bool {
+        self.state() == State::Left
     }
 
-    fn advance_clock(&mut self, host: &mut dyn Host, now: Time, slack: Duration) {
-        debug_assert!(self.node.out.is_empty(), "drain all outputs before the next input");
-        self.node.now = self.node.now.max(now);
-        self.node.schedule.begin_input(self.node.now, slack);
-        self.detect_pause(host);
+    /// Begins a turn at time `now`, unless one is in progress. [`Cluster::handle`] does that itself, so
+    /// this is for an input that concerns only the host.
+    pub fn begin_turn(&mut self, now: Time) {
+        if self.turn == Turn::Ended {
+            debug_assert!(self.node.out.is_empty(), "drain all outputs before the next turn");
+            (self.turn, self.node.now) = (Turn::Inputs, self.node.now.max(now));
+            self.node.schedule.begin_input(self.node.now, Duration::ZERO);
+            self.detect_pause();
+        }
     }
 
-    /// Processes `input` as part of one that [`Cluster::begin_input`] has begun.
-    pub fn process(&mut self, host: &mut dyn Host, input: Input) {
+    /// Processes one input at time `now`. The work that follows from it is left to [`Cluster::advance`].
+    pub fn handle(&mut self, now: Time, input: Input, host: &mut dyn Replicas) {
+        if self.is_stopped() {
+            return;
+        }
+        self.begin_turn(now);
         // These inputs usually affect only the host. Their handlers set the flag when needed.
         use Input::{Datagram, Packet, Persisted, StorageProbed, Timer, Usage};
         if !matches!(
@@ -213,7 +195,11 @@ impl Cluster {
             self.node.schedule.mark_dirty();
         }
         match input {
-            Input::Timer => {}
+            // Periodic work that is almost due shares this wakeup.
+            Input::Timer => self
+                .node
+                .schedule
+                .begin_input(self.node.now, self.node.options.timings.heartbeat / 4),
             Input::Datagram { from, bytes } => {
                 if self.lifecycle.discovery.on_datagram(
                     &mut self.node.context(),
@@ -235,11 +221,11 @@ impl Cluster {
             Input::PeerRefused { from } => {
                 self.dialer.on_peer_refused(&mut self.node.context(), from)
             }
-            Input::Packet { link, bytes } => self.on_bytes(host, link, &bytes),
+            Input::Packet { link, bytes } => self.on_bytes(host, link, bytes),
             Input::Persisted { id } => self.on_persisted(host, id),
             Input::StorageProbed => self.health.gauges().on_storage_probed(self.node.now),
             Input::Usage(usage) => self.health.gauges().on_usage(self.node.now, usage),
-            Input::StorageFailed { reason } => self.stop(host, StopReason::StorageFailed(reason)),
+            Input::StorageFailed { reason } => self.stop(StopReason::StorageFailed(reason)),
             Input::AddressesChanged { addresses } => self.on_addresses_changed(addresses),
             Input::Seeds { addrs, sources, join_targets } => {
                 self.node.options.join.targets = join_targets;
@@ -258,20 +244,20 @@ impl Cluster {
         }
     }
 
-    fn on_bytes(&mut self, host: &mut dyn Host, link: LinkId, bytes: &[u8]) {
+    fn on_bytes(&mut self, host: &mut dyn Replicas, link: LinkId, bytes: Bytes) {
         self.health.gauges().on_received(bytes.len());
         if self.duplicates.contains(link) {
             let writes = self.persist.synced();
             if let Some(reason) =
-                self.duplicates.on_packet(&mut self.node.context(), writes, link, bytes)
+                self.duplicates.on_packet(&mut self.node.context(), writes, link, &bytes)
             {
-                self.stop(host, reason);
+                self.stop(reason);
             }
             return;
         }
-        match wire::decode_packet(bytes) {
+        match wire::decode_packet(&bytes) {
             Ok(packet) => self.on_packet(host, link, packet),
-            Err(WireError::Foreign) => host.on_packet(self, link, bytes),
+            Err(WireError::Foreign) => self.node.notify(Notice::Packet(link, bytes)),
             Err(_) => self.reject_packet(host, link),
         }
     }
@@ -296,7 +282,7 @@ impl Cluster {
     }
 
     /// Records that an invalid packet has arrived on `link`.
-    pub fn reject_packet(&mut self, host: &mut dyn Host, link: LinkId) {
+    pub(crate) fn reject_packet(&mut self, host: &dyn Replicas, link: LinkId) {
         let Some(state) = self.node.links.all.get(&link) else { return };
         self.node.counters.packets_bad += 1;
         // Keep an accepted link, so that its other packets are not lost.
@@ -305,7 +291,7 @@ impl Cluster {
         }
     }
 
-    fn on_packet(&mut self, host: &mut dyn Host, link: LinkId, packet: Packet) {
+    fn on_packet(&mut self, host: &mut dyn Replicas, link: LinkId, packet: Packet) {
         let Some(link_state) = self.hear(link) else { return };
         let (peer, accepted) = (link_state.peer, link_state.accepted);
         if let Packet::Raft { writes, .. }
@@ -339,7 +325,7 @@ impl Cluster {
             Packet::Stale(reason) => self.on_stale(host, link, reason),
             Packet::Witnessed { reports, .. } => self.on_witnessed(host, link, &reports),
             Packet::Challenge => self.on_challenge(),
-            Packet::Conflict { log, index } => self.on_conflict(host, link, log, index),
+            Packet::Conflict { log, index } => self.on_conflict(link, log, index),
             // All other packets require that the peer's incarnation is durably recorded.
             _ if !accepted => self.node.counters.messages_dropped += 1,
             Packet::PeerInfo(info) => self.on_peer_info(host, link, peer, &info),
@@ -348,18 +334,18 @@ impl Cluster {
                 let (lifecycle, cx) = &mut self.lend(host);
                 lifecycle.conflicts.on_message(cx, link, peer, message)
             }
-            Packet::RelayedConfig(config) => self.on_relayed_config(host, *config),
+            Packet::RelayedConfig(config) => self.on_relayed_config(*config),
             Packet::Raft { cluster, log, message, .. } => match &mut self.node.raft {
                 Some(raft) if Some(cluster) == own_cluster => match log {
                     LogId::CONFIGURATION => raft.receive(self.node.now, peer, message),
-                    _ => host.receive(self, log, peer, message),
+                    _ => self.node.notify(Notice::Message { log, peer, message }),
                 },
                 _ => self.node.counters.messages_dropped += 1,
             },
             Packet::Logs { cluster, .. } if Some(cluster) != own_cluster => {}
             Packet::Logs { messages, .. } => {
                 for (log, message) in messages {
-                    host.receive(self, log, peer, message);
+                    self.node.notify(Notice::Message { log, peer, message });
                 }
             }
             Packet::Alive { heard, missed } => {
@@ -381,12 +367,18 @@ impl Cluster {
         }
     }
 
-    fn on_peer_info(&mut self, host: &mut dyn Host, link: LinkId, peer: NodeId, info: &PeerInfo) {
+    fn on_peer_info(
+        &mut self,
+        host: &mut dyn Replicas,
+        link: LinkId,
+        peer: NodeId,
+        info: &PeerInfo,
+    ) {
         if info.cluster.is_some()
             && info.cluster == self.node.identity.cluster
             && info.cluster_version > self.node.options.release.versions.newest
         {
-            return self.stop(host, StopReason::NewerRelease);
+            return self.stop(StopReason::NewerRelease);
         }
         let is_server = self.node.view().is_server(peer);
         if let Some(link_state) = self.node.links.all.get_mut(&link) {
@@ -400,38 +392,37 @@ impl Cluster {
             && self.health.on_told(&self.node.view(), (info.version, info.your_impairment))
             && self.health.has_fitness_changed(&self.node.view())
         {
-            host.notify(self, Notice::FitnessChanged);
+            self.node.notify(Notice::FitnessChanged);
         }
         if info.leaving {
-            host.notify(self, Notice::ServerLeaving);
+            self.node.notify(Notice::ServerLeaving);
         }
         self.node.schedule.dial_at(self.node.now);
         admission::report_untrusted(&mut self.node.context(), link);
         let action = self.lifecycle.on_peer_info(&self.node.view(), info);
         self.carry_out(host, action);
-        if !self.stopped {
+        if !self.is_stopped() {
             self.run(host, |_, cx| lifecycle::follow_dissolution(cx, peer));
             self.send_info(host, link);
-            host.notify(self, Notice::PeerInfo(link));
+            self.node.notify(Notice::PeerInfo(link));
         }
     }
 
-    fn on_persisted(&mut self, host: &mut dyn Host, id: PersistId) {
+    fn on_persisted(&mut self, host: &dyn Replicas, id: PersistId) {
         if let Some(issued) = self.persist.waiting_since() {
             self.health.gauges().on_log_write(self.node.now, issued);
         }
-        let (tickets, actions) = self.persist.complete(id);
+        let (mut tickets, actions) = self.persist.complete(id);
         // A batch begins with the configuration log, if it has writes of that.
-        let is_own = |(log, _): &(LogId, _)| *log == LogId::CONFIGURATION;
-        let (own, hosted) = tickets.split_at(tickets.first().is_some_and(is_own).into());
-        host.notify(self, Notice::Persisted(hosted));
-        if !actions.is_empty() || !own.is_empty() {
+        if let (Some(raft), Some((LogId::CONFIGURATION, _))) =
+            (&mut self.node.raft, tickets.first())
+        {
+            raft.persisted(self.node.now, tickets.remove(0).1);
             self.node.schedule.mark_dirty();
         }
-        if let (Some(raft), [(_, ticket)]) = (&mut self.node.raft, own) {
-            raft.persisted(self.node.now, *ticket);
-        }
+        self.node.notify(Notice::Persisted(tickets));
         for action in actions {
+            self.node.schedule.mark_dirty();
             match action {
                 AfterPersist::IncarnationDurable => {
                     self.node.identity.mark_incarnation_durable();
@@ -445,10 +436,10 @@ impl Cluster {
                 }
                 AfterPersist::MarksSaved => self.witness.on_saved(),
                 AfterPersist::ChallengeAnswered => self.send_hellos(),
-                AfterPersist::Bootstrapped => self.on_bootstrapped(host),
+                AfterPersist::Bootstrapped => self.on_bootstrapped(),
                 AfterPersist::Joined => self.node.identity.mark_cluster_durable(),
                 AfterPersist::ShardLogInitialized(log) => {
-                    host.notify(self, Notice::LogInitialized(log))
+                    self.node.notify(Notice::LogInitialized(log))
                 }
             }
         }
@@ -456,7 +447,7 @@ impl Cluster {
 
     /// Detects a pause of the process from a late input, and keeps it from counting as silence of
     /// the peers.
-    fn detect_pause(&mut self, host: &mut dyn Host) {
+    fn detect_pause(&mut self) {
         let now = self.node.now;
         let late = self.node.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
         if late <= self.node.options.timings.pause {
@@ -478,7 +469,7 @@ impl Cluster {
         if let Some(raft) = &mut self.node.raft {
             raft.paused(now);
         }
-        host.notify(self, Notice::Paused);
+        self.node.notify(Notice::Paused);
         if self.state() == State::Discovering {
             self.lifecycle.discovery.begin(now);
         }
@@ -510,24 +501,9 @@ impl Cluster {
         Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), self.node.now)
     }
 
-    /// [Freezes](Raft::set_frozen) or thaws the configuration log.
-    pub fn set_frozen(&mut self, is_frozen: bool) {
-        if let Some(raft) = &mut self.node.raft {
-            raft.set_frozen(is_frozen);
-            self.node.schedule.mark_dirty();
-        }
-    }
-
-    /// The only place where the state changes.
-    pub(crate) fn transition(&mut self, host: &mut dyn Host, transition: Transition) {
-        self.node.transition(transition);
-        host.notify(self, Notice::StateChanged);
-        self.node.emit(Event::State(self.state()));
-    }
-
-    /// Stops the node at once. [`Output::Stop`] follows at the end of the current input.
-    pub fn stop(&mut self, host: &mut dyn Host, reason: StopReason) {
-        if self.stopped {
+    /// Stops the node at once. [`Output::Stop`] follows at the end of the current turn.
+    pub(crate) fn stop(&mut self, reason: StopReason) {
+        if self.is_stopped() {
             return;
         }
         if let StopReason::CommittedEntryLost { log, index } = reason {
@@ -535,8 +511,7 @@ impl Cluster {
                 self.node.send_packet(link, &Packet::Conflict { log, index });
             }
         }
-        self.transition(host, reason.transition());
-        self.stopped = true;
+        self.node.transition(reason.transition());
         self.stopping = Some(reason);
     }
 }

@@ -14,6 +14,7 @@ use rand_core::Rng as _;
 
 use crate::api::{ClusterOptions, CommandReply, Counters, Event, Output};
 use crate::configuration::{ConfigCommand, Configuration, Impairment, ServerStatus, ShardRef};
+use crate::host::Notice;
 use crate::identity::LocalIdentity;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::lifecycle::state::{State, Transition};
@@ -101,7 +102,13 @@ impl LocalNode {
         };
         assert!(next != State::Member || self.raft.is_some(), "a member needs a log");
         self.state = next;
+        self.notify(Notice::StateChanged);
+        self.emit(Event::State(next));
         self.schedule.mark_dirty();
+    }
+
+    pub(crate) fn notify(&mut self, notice: Notice) {
+        self.out.push_back(Output::Notice(notice));
     }
 
     pub(crate) fn emit(&mut self, event: Event) {

@@ -1,29 +1,35 @@
 //! The interface to a program that keeps replicated logs on the servers of a cluster.
 //!
-//! The host shares the cluster's links, its storage queue and its timer. It is called while an input
-//! is being processed, and not through outputs, because the lifecycle's next decision may depend on
-//! its reaction: a server must not stop if the latest configuration has made it a voter of a new log.
+//! The host shares the cluster's links, its storage queue and its timer. The cluster never hands it
+//! control: it emits a [`Notice`] as an output, and the host answers with a [`HostInput`] after the call
+//! has returned. So the cluster's state never changes underneath one of its own functions. What it needs to
+//! know at once, it reads through [`Replicas`], which has no access to the cluster.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 
 use crate::api::Counters;
+use crate::api::StopReason;
 use crate::cluster::Cluster;
 use crate::configuration::{ConfigCommand, Configuration};
 use crate::context::Context;
 use crate::context::View;
-use crate::ids::{LinkId, LogId, NodeId};
-use crate::peers::links::Link;
-use crate::persist::{LogBatch, PersistQueue};
+use crate::ids::{LinkId, LogId, NodeId, ServerProcess};
+use crate::persist::PersistQueue;
 use crate::raft::{Message, Ticket};
 use crate::replicas::Replicas;
 use crate::storage::RecoveredLog;
 use crate::time::Time;
 
 /// Something that has happened in the lifecycle, and that may concern the replicas.
-#[derive(Debug)]
-pub enum Notice<'a> {
+///
+/// By the time the host sees it, the cluster may be further: a link that it names may have closed, for
+/// which another notice follows.
+#[derive(Clone, Debug)]
+pub enum Notice {
     /// The node has restarted as a member, with these logs besides the configuration log.
     Recovered(BTreeMap<LogId, RecoveredLog>),
     /// The lifecycle state has changed.
@@ -32,17 +38,17 @@ pub enum Notice<'a> {
     Paused,
     /// Keepalives have been sent: a time for periodic checks.
     Keepalive,
-    /// The [`Cluster::fitness`] of a server has changed.
+    /// The [`Fitness`](crate::Fitness) of a server has changed.
     FitnessChanged,
     /// A new configuration has been applied.
     ConfigChanged {
         /// The one that was applied before.
-        before: Option<&'a Configuration>,
+        before: Option<Arc<Configuration>>,
         /// Whether a relayed configuration had superseded `before`.
         was_relayed: bool,
     },
     /// This node has been removed, and a peer has relayed this newer configuration.
-    ConfigRelayed(&'a Configuration),
+    ConfigRelayed(Arc<Configuration>),
     /// This node or a peer is shutting down.
     ServerLeaving,
     /// This node accepts packets on the link. What the host sends now precedes the welcome.
@@ -51,46 +57,47 @@ pub enum Notice<'a> {
     LinkUsable(LinkId, NodeId),
     /// The peer on the link has reported its status.
     PeerInfo(LinkId),
-    /// The link has closed.
-    LinkClosed(LinkId, &'a Link),
+    /// The `link` to `peer` has closed. `suspect` is its process, unless that stopped on purpose.
+    #[allow(missing_docs)]
+    LinkClosed { link: LinkId, peer: NodeId, suspect: Option<ServerProcess> },
     /// The peer has no usable link any more.
     PeerLost(NodeId),
     /// The peer has restarted from its durable state.
     PeerRestarted(NodeId),
-    /// A batch is durable, with these tickets from [`Host::take_batches`].
-    Persisted(&'a [(LogId, Ticket)]),
+    /// A batch is durable, with these tickets from [`Cluster::flush`].
+    Persisted(Vec<(LogId, Ticket)>),
     /// The write from [`PersistQueue::initialize`] is durable.
     LogInitialized(LogId),
+    /// A `peer` of this cluster has sent a Raft `message` for one of the host's logs.
+    #[allow(missing_docs)]
+    Message { log: LogId, peer: NodeId, message: Message },
+    /// One of the host's own packets has arrived: see [`crate::wire`]. The host must report it with
+    /// [`Cluster::record_packet`] or [`HostInput::InvalidPacket`].
+    Packet(LinkId, Bytes),
 }
 
-/// The program that runs on the cluster. Every default does nothing, as `()` does.
-pub trait Host: Replicas {
-    /// Reacts to a notice.
-    fn notify(&mut self, _cluster: &mut Cluster, _notice: Notice<'_>) {}
-
-    /// Handles a Raft message from a member for any log but the configuration log.
-    fn receive(&mut self, _cluster: &mut Cluster, _log: LogId, _from: NodeId, _message: Message) {}
-
-    /// Handles one of the host's packets: see [`crate::wire`]. It must be passed on to
-    /// [`Cluster::record_packet`] or [`Cluster::reject_packet`].
-    fn on_packet(&mut self, _cluster: &mut Cluster, _link: LinkId, _bytes: &[u8]) {}
-
-    /// Does the work that is due. Called after every input, unless the node has stopped.
-    fn advance(&mut self, _cluster: &mut Cluster) {}
-
-    /// Appends the pending writes of the host's logs.
-    fn take_batches(&mut self, _batches: &mut Vec<LogBatch>) {}
-
-    /// Sends the messages of the host's logs. Called once their writes have been emitted.
-    fn flush(&mut self, _cluster: &mut Cluster) {}
-
-    /// When [`Host::advance`] has work without any other input.
-    fn next_timeout(&self, _cluster: &Cluster) -> Option<Time> {
-        None
-    }
+/// What the host tells the cluster, or asks of it, during a turn.
+#[derive(Debug)]
+pub enum HostInput {
+    /// Ask the coordinator for a change, unless too many requests are pending. There is no reply:
+    /// repeat the request until the configuration shows its effect.
+    Change(Box<ConfigCommand>),
+    /// Run all tasks of the lifecycle in this turn, without waiting for their timers.
+    Wake,
+    /// A log may have excluded a removed server, which waits for that news before it stops.
+    MembershipsChanged,
+    /// A `successor` has taken a log over because its `owner` was silent. That counts against its health.
+    #[allow(missing_docs)]
+    OwnerReplaced { owner: NodeId, successor: NodeId },
+    /// A packet on this link could not be decoded.
+    InvalidPacket(LinkId),
+    /// Close this link. [`Notice::LinkClosed`] follows.
+    Close(LinkId),
+    /// [Freeze](crate::raft::Raft::set_frozen) or thaw the configuration log.
+    SetFrozen(bool),
+    /// Stop the node at once.
+    Stop(StopReason),
 }
-
-impl Host for () {}
 
 /// The parts of a [`Cluster`] that its host shares, borrowed together.
 pub struct Shared<'a> {
@@ -128,21 +135,31 @@ impl Cluster {
     }
 
     /// Runs all tasks of the lifecycle with the current input, without waiting for their timers.
-    pub fn wake(&mut self) {
+    pub(crate) fn wake(&mut self) {
         self.coordinator.schedule_now();
         self.node.schedule.mark_dirty();
     }
 
-    /// Asks the coordinator for a change, unless too many requests are pending. There is no reply:
-    /// repeat the request until the configuration shows its effect.
-    pub fn request_change(&mut self, command: ConfigCommand) {
-        self.submit_background_request(command);
-    }
-
-    /// Tells removed servers which logs no longer need them.
-    pub fn notify_removed_peers(&mut self, replicas: &dyn Replicas) {
-        for link in self.node.links.matching(|link| !self.node.view().is_server(link.peer)) {
-            self.send_info(replicas, link);
+    /// Processes an input from the host. A turn must be in progress.
+    pub fn handle_host(&mut self, input: HostInput, replicas: &dyn Replicas) {
+        match input {
+            HostInput::Change(command) => self.submit_background_request(*command),
+            HostInput::Wake => self.wake(),
+            HostInput::MembershipsChanged => {
+                for link in self.node.links.matching(|link| !self.view().is_server(link.peer)) {
+                    self.send_info(replicas, link);
+                }
+            }
+            HostInput::OwnerReplaced { owner, successor } => {
+                self.health.on_replaced(&self.node.view(), owner, successor)
+            }
+            HostInput::InvalidPacket(link) => self.reject_packet(replicas, link),
+            HostInput::Close(link) => self.close(replicas, link),
+            HostInput::SetFrozen(is_frozen) => {
+                self.node.raft.iter_mut().for_each(|raft| raft.set_frozen(is_frozen));
+                self.node.schedule.mark_dirty();
+            }
+            HostInput::Stop(reason) => self.stop(reason),
         }
     }
 }

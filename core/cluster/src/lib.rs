@@ -9,12 +9,23 @@
 //!
 //! # Contract
 //!
-//! The driver passes in one input at a time, and drains all resulting outputs before the next:
+//! The driver runs one *turn* for each input, and drains the outputs before the next:
 //!
 //! ```text
-//! cluster.handle(now, input, host)    process one input
-//! cluster.poll_output() -> Option     drain until None before the next call to handle
-//! cluster.next_timeout() -> Option    when to send Input::Timer, if no other input comes first
+//! cluster.handle(now, input, &mut ())   process the input
+//! cluster.complete_turn()               do the work that is due
+//! cluster.poll_output() -> Option       drain until None
+//! cluster.next_timeout() -> Option      when to send Input::Timer, if no other input comes first
+//! ```
+//!
+//! The *host* is the program that runs on the cluster. One that keeps further logs on the servers passes
+//! its [`Replicas`] instead of `()`, and completes the turn in steps. After each call it drains the outputs,
+//! and reacts to the [`Notice`]s among them:
+//!
+//! ```text
+//! cluster.advance(replicas)             repeat until it returns false; then do the host's own work
+//! cluster.flush(batches)                emit the writes of all logs; then send the host's messages
+//! cluster.end_turn(host_due)            set the timer
 //! ```
 //!
 //! * `now` is monotonic, not wall-clock time.
@@ -25,8 +36,6 @@
 //!   enforces its size limits on any input.
 //! * [`Output::Stop`] is the last output. Its reason determines whether the data directory may be
 //!   reused.
-//! * `host` is the program that keeps further logs on the servers: see [`Host`]. Pass `&mut ()` if
-//!   there is none.
 #![forbid(unsafe_code)]
 
 mod actions;
@@ -63,7 +72,7 @@ pub use context::View;
 pub use control::config_log::{decode_command, encode_command, unapplied_commands};
 pub use control::coordinator::membership_is_committed;
 pub use health::{Fitness, Stall, Usage};
-pub use host::{Host, Notice, Shared};
+pub use host::{HostInput, Notice, Shared};
 pub use identity::LocalIdentity;
 pub use lifecycle::has_pending_dissolution;
 pub use lifecycle::state::{State, Transition};

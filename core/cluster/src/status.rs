@@ -136,11 +136,6 @@ impl Cluster {
         self.health.should_be_avoided(&self.node.view())
     }
 
-    /// Records for the health rule that `successor` has taken a shard over from a silent `owner`.
-    pub fn note_silent_owner(&mut self, owner: NodeId, successor: NodeId) {
-        self.health.on_replaced(&self.node.view(), owner, successor);
-    }
-
     /// Whether a peer has applied a later configuration than this node.
     #[must_use]
     pub fn is_config_outdated(&self) -> bool {

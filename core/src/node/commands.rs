@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_cluster::HostInput;
 use quorate_cluster::{Cluster, Command as ClusterCommand};
 
 use super::host::ShardHost;
@@ -32,7 +33,8 @@ impl ShardHost {
         if matches!(command, Command::Merge { .. }) {
             self.inspector(cluster).check_merge().map_err(ClusterError::Merge)?;
         }
-        let mut pass = |command| cluster.process(self, ClusterInput::Command { id, command });
+        let mut pass =
+            |command| cluster.handle(self.now, ClusterInput::Command { id, command }, self);
         let change = |server, change| ClusterCommand::ChangeServer { server, change };
         match command {
             Command::Stop => pass(ClusterCommand::Stop),
@@ -97,7 +99,7 @@ impl ShardHost {
                     force,
                 )?;
                 for command in commands {
-                    cluster.request_change(command);
+                    cluster.handle_host(HostInput::Change(command.into()), self);
                 }
                 self.common.context(cluster).reply(id, CommandReply::Syncing { shards });
             }

@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_cluster::{
-    ArrivalProgress, Cluster, Host, LogBatch, Notice, Replica, Replicas, Stall, StopReason,
-};
+use quorate_cluster::HostInput;
+use quorate_cluster::{ArrivalProgress, Cluster, Notice, Replica, Replicas, Stall, StopReason};
 
 use super::barrier::BarrierCheck;
 use super::barrier::Barriers;
@@ -111,9 +110,23 @@ impl ShardHost {
         self.common.shards.begin_input(self.now, wall);
     }
 
-    /// Emits the last outputs of an input, which the cluster has finished.
-    pub(super) fn finish_input(&mut self, cluster: &mut Cluster) {
-        self.collect_outputs(cluster);
+    /// Does the work that follows from an input, in the order that the cluster's contract gives.
+    pub(super) fn complete_turn(&mut self, cluster: &mut Cluster) {
+        self.drain(cluster);
+        while cluster.advance(self) {
+            self.drain(cluster);
+        }
+        if !cluster.is_stopped() {
+            self.advance(cluster);
+        }
+        let mut batches = Vec::new();
+        self.common.shards.shard_batches(self.now, &mut batches);
+        cluster.flush(batches);
+        self.drain(cluster);
+        self.flush(cluster);
+        cluster.end_turn(self.next_timeout(cluster));
+        self.drain(cluster);
+
         let is_serving = !cluster.is_stopped() && cluster.view().accepts_requests();
         let serving = cluster.configuration().filter(|_| is_serving);
         self.update_local_permits(cluster);
@@ -136,18 +149,18 @@ impl ShardHost {
         self.local_reads.update(copies, is_excluded, &mut self.sql, &mut self.permits);
     }
 
-    /// Takes over the cluster's outputs. To keep all outputs in order, this must be called whenever
-    /// control passes from the cluster to the host.
+    /// Passes the outputs of the cluster on to the driver, and reacts to its notices, in their order.
     #[inline]
-    pub(super) fn collect_outputs(&mut self, cluster: &mut Cluster) {
+    pub(super) fn drain(&mut self, cluster: &mut Cluster) {
         while let Some(output) = cluster.poll_output() {
-            self.forward(output);
+            self.forward(cluster, output);
         }
     }
 
-    fn forward(&mut self, output: quorate_cluster::Output) {
+    fn forward(&mut self, cluster: &mut Cluster, output: quorate_cluster::Output) {
         use quorate_cluster::Output::*;
-        self.common.out.push_back(match output {
+        let output = match output {
+            Notice(notice) => return self.notify(cluster, notice),
             Persist { id, ops } => Output::Persist { id, ops },
             ProbeStorage => Output::ProbeStorage,
             Datagram(bytes) => Output::Datagram { bytes },
@@ -166,7 +179,8 @@ impl ShardHost {
             }
             Event(event) => Output::Event(self::Event::Cluster(event)),
             Stop(reason) => return self.stopping = Some(reason),
-        });
+        };
+        self.common.out.push_back(output);
     }
 }
 
@@ -266,9 +280,9 @@ impl Replicas for ShardHost {
     }
 }
 
-impl Host for ShardHost {
-    fn notify(&mut self, cluster: &mut Cluster, notice: Notice<'_>) {
-        self.collect_outputs(cluster);
+/// Reactions to the cluster.
+impl ShardHost {
+    fn notify(&mut self, cluster: &mut Cluster, notice: Notice) {
         match notice {
             Notice::Recovered(logs) => self.pending.set_recovered(logs),
             Notice::StateChanged => self.common.shards.wake_all(),
@@ -292,14 +306,14 @@ impl Host for ShardHost {
             Notice::FitnessChanged => self.refresh_all_policies(cluster),
             Notice::ConfigChanged { before, was_relayed } => {
                 // The shards follow a relayed configuration if there is one, and not `before`.
-                self.reconcile_shards(cluster, before.filter(|_| !was_relayed));
-                if let Some(before) = before {
+                self.reconcile_shards(cluster, if was_relayed { None } else { before.as_deref() });
+                if let Some(before) = &before {
                     self.sql.end_revoked(&mut self.common.context(cluster), before);
                 }
             }
             Notice::ConfigRelayed(config) => {
                 // The removed node may be an initial voter of a shard that it has not heard of yet.
-                self.open_placed_shards(cluster, config);
+                self.open_placed_shards(cluster, &config);
                 self.common.shards.schedule_leader_tasks(self.now);
             }
             Notice::ServerLeaving => {
@@ -324,16 +338,16 @@ impl Host for ShardHost {
                 self.common.context(cluster).send_shard_reports();
                 invite_survivor(&mut self.common.context(cluster), link);
             }
-            Notice::LinkClosed(link, closed) => {
+            Notice::LinkClosed { link, peer, suspect } => {
                 self.fragments.remove(&link);
                 self.verifications.link_down(&mut self.common.context(cluster), link);
                 self.sql.link_down(
                     &mut self.common.context(cluster).with(&self.copies),
                     link,
-                    closed.suspect(),
+                    suspect,
                 );
                 self.stats.link_down(link);
-                self.on_disk_link_down(cluster, closed.peer);
+                self.on_disk_link_down(cluster, peer);
             }
             Notice::PeerLost(peer) => {
                 self.common.shards.on_peer_lost(peer);
@@ -350,12 +364,14 @@ impl Host for ShardHost {
                 self.pending.forget_peer(peer);
             }
             Notice::Persisted(tickets) => {
-                for (log, ticket) in tickets {
+                for (log, ticket) in &tickets {
                     if let Some(shard) = self.common.shards.touch(*log) {
                         shard.persisted(self.now, *ticket);
                     }
                 }
             }
+            Notice::Message { log, peer, message } => self.receive(cluster, log, peer, message),
+            Notice::Packet(link, bytes) => self.decode_packet(cluster, link, &bytes),
             Notice::LogInitialized(log) => self.on_shard_log_initialized(cluster, log),
         }
     }
@@ -375,13 +391,7 @@ impl Host for ShardHost {
         }
     }
 
-    fn on_packet(&mut self, cluster: &mut Cluster, link: LinkId, bytes: &[u8]) {
-        self.collect_outputs(cluster);
-        self.decode_packet(cluster, link, bytes);
-    }
-
     fn advance(&mut self, cluster: &mut Cluster) {
-        self.collect_outputs(cluster);
         self.run_recovery(cluster);
         self.run_shards(cluster);
         self.space.drive(&mut self.common.context(cluster));
@@ -398,7 +408,7 @@ impl Host for ShardHost {
         self.local_reads.drive(&mut self.common.context(cluster).with(&self.copies), &mut self.sql);
         self.sql.drive(&mut self.common.context(cluster).with(&self.copies));
         if let Some(command) = self.backups.drive(&mut self.common.context(cluster)) {
-            cluster.request_change(command);
+            cluster.handle_host(HostInput::Change(command.into()), self);
         }
         self.stats.drive(&mut self.common.context(cluster));
         let check =
@@ -406,15 +416,10 @@ impl Host for ShardHost {
         self.barriers.drive(&check, &mut self.common.out);
     }
 
-    fn take_batches(&mut self, batches: &mut Vec<LogBatch>) {
-        self.common.shards.shard_batches(self.now, batches);
-    }
-
     fn flush(&mut self, cluster: &mut Cluster) {
-        self.collect_outputs(cluster);
         self.drain_shards(cluster);
         self.find_idle_shards(cluster);
-        // The next timeout, which the cluster is about to ask for, depends on this.
+        // The next timeout, which the cluster is about to get, depends on this.
         self.update_local_permits(cluster);
     }
 

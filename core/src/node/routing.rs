@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_cluster::Cluster;
+use quorate_cluster::HostInput;
 
 use super::Input;
 use super::barrier::BarrierCheck;
@@ -16,9 +17,8 @@ use crate::wire::{self, Packet};
 
 impl ShardHost {
     pub(super) fn route(&mut self, cluster: &mut Cluster, input: Input) {
-        self.collect_outputs(cluster);
         match input {
-            Input::Cluster(input) => cluster.process(self, input),
+            Input::Cluster(input) => cluster.handle(self.now, input, self),
             Input::Command { id, command } => self.on_command(cluster, id, command),
             Input::Sql { id, request } => {
                 self.sql.on_sql(&mut self.common.context(cluster).with(&self.copies), id, request)
@@ -59,7 +59,7 @@ impl ShardHost {
 
     pub(super) fn decode_packet(&mut self, cluster: &mut Cluster, link: LinkId, bytes: &[u8]) {
         let Ok(packet) = wire::decode_packet(bytes) else {
-            return cluster.reject_packet(self, link);
+            return cluster.handle_host(HostInput::InvalidPacket(link), self);
         };
         let Some(link_state) = cluster.record_packet(link) else { return };
         let sender = (link, link_state.peer, link_state.accepted);
@@ -71,7 +71,7 @@ impl ShardHost {
             Ok(None) => {}
             Err(_) => {
                 cluster.share().counters.packets_bad += 1;
-                cluster.close(self, link);
+                cluster.handle_host(HostInput::Close(link), self);
             }
         }
     }
@@ -83,7 +83,7 @@ impl ShardHost {
         packet: Packet,
     ) {
         if matches!(packet, Packet::SqliteVersions(_) | Packet::Cancel(_)) {
-            cluster.wake();
+            cluster.handle_host(HostInput::Wake, self);
         }
         match packet {
             Packet::SqliteVersions(reports) => {

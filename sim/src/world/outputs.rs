@@ -19,7 +19,7 @@ use quorate_core::wire::{
 };
 use quorate_core::{
     ClusterId, Command, CommandReply, ConfigVersion, Event, Generation, Index, Input, LinkId,
-    LogId, NodeId, Output, PersistId, State, StorageOp, Term, Transition, wire,
+    LogId, NodeId, Output, PersistId, State, StorageOp, Term, wire,
 };
 
 use super::clients::AckKind;

@@ -8,6 +8,7 @@ use thiserror::Error;
 use super::event::Event;
 use super::status::NoQuorum;
 use crate::configuration::Rejection;
+use crate::host::Notice;
 use crate::ids::{
     ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
 };
@@ -52,6 +53,8 @@ pub enum Output {
         /// Its files.
         live: Generation,
     },
+    /// Something to which a host with logs of its own must react.
+    Notice(Notice),
     /// An event for logs and clients.
     Event(Event),
     /// The node has stopped and emits nothing more.

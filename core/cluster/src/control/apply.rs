@@ -6,35 +6,35 @@ use super::config_log::{decode_command, dry_run};
 use crate::api::{Event, Output, StopReason};
 use crate::cluster::Cluster;
 use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
-use crate::host::{Host, Notice};
+use crate::host::Notice;
 use crate::ids::LogId;
 use crate::raft::{Entry, Payload};
+use crate::replicas::Replicas;
 
 impl Cluster {
     /// Applies committed entries and compacts the log.
-    pub(crate) fn apply_committed(&mut self, host: &mut dyn Host) {
+    pub(crate) fn apply_committed(&mut self, host: &dyn Replicas) {
         let before = self.node.cluster_config.clone();
         let was_relayed = self.node.relayed_config.is_some();
         let Some(raft) = &mut self.node.raft else { return };
         if let Some(index) = raft.committed_conflict() {
-            return self
-                .stop(host, StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
+            return self.stop(StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
         }
         if let Some(snapshot) = raft.take_restored() {
             match quorate_codec::decode(&snapshot.data) {
                 Ok(config) => {
                     self.set_config(config);
                     self.on_config_changed(host);
-                    if self.stopped {
+                    if self.is_stopped() {
                         return;
                     }
                 }
-                Err(_) => return self.stop(host, StopReason::NewerRelease),
+                Err(_) => return self.stop(StopReason::NewerRelease),
             }
         }
         while let Some(entry) = self.node.raft.as_mut().and_then(|raft| raft.take_committed()) {
             self.apply_entry(host, &entry);
-            if self.stopped {
+            if self.is_stopped() {
                 return;
             }
         }
@@ -43,7 +43,7 @@ impl Cluster {
         if let Some(config) = &self.node.cluster_config
             && Some(config.version) != before.as_ref().map(|before| before.version)
         {
-            host.notify(self, Notice::ConfigChanged { before: before.as_deref(), was_relayed });
+            self.node.notify(Notice::ConfigChanged { before, was_relayed });
             let actions = self.lifecycle.joining.apply_options(&self.node.view());
             self.carry_out(host, actions);
         }
@@ -64,11 +64,11 @@ impl Cluster {
             .extend(self.node.cluster_config.clone().map(Event::Configuration).map(Output::Event));
     }
 
-    fn apply_entry(&mut self, host: &mut dyn Host, entry: &Entry) {
+    fn apply_entry(&mut self, host: &dyn Replicas, entry: &Entry) {
         let outcome = match &entry.payload {
             Payload::Data(data) => match decode_command(data) {
                 Some(command) => Some(self.apply_command(&command)),
-                None => return self.stop(host, StopReason::NewerRelease),
+                None => return self.stop(StopReason::NewerRelease),
             },
             Payload::Empty | Payload::Membership(_) => None,
         };
@@ -88,10 +88,10 @@ impl Cluster {
         Ok(applied)
     }
 
-    fn on_config_changed(&mut self, host: &mut dyn Host) {
+    fn on_config_changed(&mut self, host: &dyn Replicas) {
         let Some(config) = self.node.cluster_config.clone() else { return };
         if config.cluster_version > self.node.options.release.versions.newest {
-            return self.stop(host, StopReason::NewerRelease);
+            return self.stop(StopReason::NewerRelease);
         }
         if let Some(write) = self.node.identity.raise_version(config.cluster_version) {
             self.persist.push(write, None);

@@ -12,15 +12,15 @@ use crate::api::{Command, CommandError};
 use crate::cluster::Cluster;
 use crate::configuration::{self, Applied, ConfigCommand, OperatorChange, Rejection, RemoveReason};
 use crate::context::View;
-use crate::host::Host;
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::lifecycle::state::{State, Transition};
 use crate::lifecycle::{self};
 use crate::peers::admission;
+use crate::replicas::Replicas;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet, PeerInfo};
 
 impl Cluster {
-    pub(crate) fn on_command(&mut self, host: &mut dyn Host, id: CommandId, command: Command) {
+    pub(crate) fn on_command(&mut self, host: &mut dyn Replicas, id: CommandId, command: Command) {
         if let Err(error) = self.start_command(host, id, command) {
             self.node.context().reply(id, Err(error));
         }
@@ -28,7 +28,7 @@ impl Cluster {
 
     fn start_command(
         &mut self,
-        host: &mut dyn Host,
+        host: &mut dyn Replicas,
         id: CommandId,
         command: Command,
     ) -> Result<(), CommandError> {
@@ -102,7 +102,7 @@ impl Cluster {
     }
 
     /// Sends or retries pending requests, and fails those past their deadline.
-    pub(crate) fn drive_requests(&mut self, host: &mut dyn Host) {
+    pub(crate) fn drive_requests(&mut self, host: &mut dyn Replicas) {
         for id in self.requests.poll(&mut self.node.context()) {
             match self.requests.next_step(&self.node.view(), host, id) {
                 Step::Wait => {}
@@ -118,7 +118,7 @@ impl Cluster {
         }
     }
 
-    fn send_pending(&mut self, host: &mut dyn Host, id: u64, request: CoordinatorRequest) {
+    fn send_pending(&mut self, host: &mut dyn Replicas, id: u64, request: CoordinatorRequest) {
         if matches!(request, CoordinatorRequest::Leave)
             && lifecycle::must_leave_last(&self.node.view(), &self.requests)
         {
@@ -146,7 +146,7 @@ impl Cluster {
 
     pub(crate) fn on_response(
         &mut self,
-        host: &mut dyn Host,
+        host: &mut dyn Replicas,
         link: LinkId,
         from: NodeId,
         id: u64,
@@ -161,7 +161,7 @@ impl Cluster {
 
     pub(crate) fn on_peer_request(
         &mut self,
-        host: &mut dyn Host,
+        host: &mut dyn Replicas,
         link: LinkId,
         from: NodeId,
         id: u64,
@@ -180,7 +180,7 @@ impl Cluster {
 
     fn on_request(
         &mut self,
-        host: &mut dyn Host,
+        host: &mut dyn Replicas,
         from: NodeId,
         waiter: Waiter,
         request: CoordinatorRequest,
@@ -196,7 +196,7 @@ impl Cluster {
 
     fn serve_request(
         &mut self,
-        host: &mut dyn Host,
+        host: &mut dyn Replicas,
         from: NodeId,
         waiter: Waiter,
         request: CoordinatorRequest,
@@ -317,14 +317,14 @@ impl Cluster {
     }
 
     /// Runs the coordinator's tasks. Cheap when none is due.
-    pub(crate) fn coordinate(&mut self, host: &mut dyn Host) {
+    pub(crate) fn coordinate(&mut self, host: &mut dyn Replicas) {
         if !self.coordinator.begin_run(&self.node.view(), &self.node.schedule) {
             return;
         }
         let Some(config) = self.node.cluster_config.clone() else { return };
         if self.state() == State::Returning && config.servers.contains_key(&self.id()) {
             // The coordinator confirms its own membership.
-            self.transition(host, Transition::Confirmed);
+            self.node.transition(Transition::Confirmed);
         }
         for (node, server) in &config.servers {
             let Self { coordinator, detector, requests, health, .. } = self;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::cluster::Cluster;
 use crate::configuration::Configuration;
-use crate::host::{Host, Notice};
+use crate::host::Notice;
 use crate::ids::LinkId;
 use crate::wire::{Packet, PeerInfo};
 
@@ -37,7 +37,7 @@ impl Cluster {
         self.node.send_packet(id, &Packet::RelayedConfig(config));
     }
 
-    pub(crate) fn on_relayed_config(&mut self, host: &mut dyn Host, config: Configuration) {
+    pub(crate) fn on_relayed_config(&mut self, config: Configuration) {
         let known = self.node.view().latest_config().map(|known| known.version).unwrap_or_default();
         if Some(config.cluster) != self.node.identity.cluster
             || config.dissolved_into.is_some()
@@ -48,6 +48,6 @@ impl Cluster {
         }
         let config = Arc::new(config);
         self.node.relayed_config = Some(Arc::clone(&config));
-        host.notify(self, Notice::ConfigRelayed(&config));
+        self.node.notify(Notice::ConfigRelayed(config));
     }
 }

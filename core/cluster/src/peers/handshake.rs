@@ -7,15 +7,16 @@ use super::links::{Link, Refusal};
 use crate::api::{Event, Output, StopReason};
 use crate::cluster::Cluster;
 use crate::configuration::Addresses;
-use crate::host::{Host, Notice};
+use crate::host::Notice;
 use crate::ids::{ConfigVersion, Incarnation, LinkId, NodeId};
 use crate::marks::sometimes;
+use crate::replicas::Replicas;
 use crate::wire::{Hello, Packet, StaleReason};
 
 impl Cluster {
     pub(crate) fn on_link_up(
         &mut self,
-        host: &mut dyn Host,
+        host: &dyn Replicas,
         link: LinkId,
         peer: NodeId,
         dialed: Option<SocketAddr>,
@@ -76,7 +77,7 @@ impl Cluster {
         self.send_hello(link);
     }
 
-    pub(crate) fn on_link_down(&mut self, host: &mut dyn Host, link: LinkId) {
+    pub(crate) fn on_link_down(&mut self, host: &dyn Replicas, link: LinkId) {
         self.duplicates.link_down(link);
         self.observe_accepted_links();
         let Some(closed) = self.node.links.all.remove(&link) else { return };
@@ -84,7 +85,7 @@ impl Cluster {
         self.node.links.update_primary(closed.peer);
         self.lifecycle.link_down(self.node.now, link);
         self.requests.link_down(self.node.now, link);
-        host.notify(self, Notice::LinkClosed(link, &closed));
+        self.node.notify(Notice::LinkClosed { link, peer: closed.peer, suspect: closed.suspect() });
         self.node.schedule.dial_at(self.node.now);
         if let Some(addr) = closed.dialed {
             self.dialer.on_link_lost(
@@ -95,7 +96,7 @@ impl Cluster {
             );
         }
         if closed.usable() {
-            self.on_usable_link_lost(host, closed.peer);
+            self.on_usable_link_lost(closed.peer);
         }
         if closed.accepted {
             // The peer's next incarnation waits for this news.
@@ -104,18 +105,18 @@ impl Cluster {
         self.review_links(host);
     }
 
-    fn on_usable_link_lost(&mut self, host: &mut dyn Host, peer: NodeId) {
+    fn on_usable_link_lost(&mut self, peer: NodeId) {
         if self.node.links.usable(peer).is_some() {
             return;
         }
         if let Some(raft) = &mut self.node.raft {
             raft.link_lost(self.node.now, peer);
         }
-        host.notify(self, Notice::PeerLost(peer));
+        self.node.notify(Notice::PeerLost(peer));
     }
 
     /// Closes a link.
-    pub fn close(&mut self, host: &mut dyn Host, link: LinkId) {
+    pub(crate) fn close(&mut self, host: &dyn Replicas, link: LinkId) {
         self.node.out.push_back(Output::Close(link));
         self.on_link_down(host, link);
     }
@@ -150,7 +151,7 @@ impl Cluster {
         self.node.send_packet(link, &Packet::Hello(hello));
     }
 
-    pub(crate) fn on_hello(&mut self, host: &mut dyn Host, id: LinkId, hello: Hello) {
+    pub(crate) fn on_hello(&mut self, host: &dyn Replicas, id: LinkId, hello: Hello) {
         let Some(link) = self.node.links.all.get_mut(&id) else { return };
         link.writes = link.writes.max(hello.writes);
         let is_fellow =
@@ -164,7 +165,7 @@ impl Cluster {
     }
 
     /// Stops accepting packets on a link. It stays open, so that the peer can learn the reason.
-    pub(super) fn refuse(&mut self, host: &mut dyn Host, id: LinkId, refusal: Refusal) {
+    pub(super) fn refuse(&mut self, id: LinkId, refusal: Refusal) {
         self.observe_accepted_links();
         let Some(link) = self.node.links.all.get_mut(&id) else { return };
         link.refusal = Some(refusal);
@@ -173,7 +174,7 @@ impl Cluster {
         self.node.links.update_primary(peer);
         self.node.schedule.mark_dirty();
         if was_usable {
-            self.on_usable_link_lost(host, peer);
+            self.on_usable_link_lost(peer);
         }
         if was_accepted {
             self.announce_marks();
@@ -183,7 +184,7 @@ impl Cluster {
     /// Accepts a link whose peer's incarnation is durable.
     pub(super) fn accept(
         &mut self,
-        host: &mut dyn Host,
+        host: &dyn Replicas,
         id: LinkId,
         peer: NodeId,
         incarnation: Incarnation,
@@ -194,12 +195,12 @@ impl Cluster {
         self.wake();
         self.announce_marks();
         self.witness.introduce(&mut self.node.context(), id, peer);
-        host.notify(self, Notice::LinkAccepted(id));
+        self.node.notify(Notice::LinkAccepted(id));
         self.node.send_packet(id, &Packet::Welcome { incarnation });
         self.maybe_usable(host, id);
     }
 
-    pub(crate) fn on_welcome(&mut self, host: &mut dyn Host, id: LinkId, incarnation: Incarnation) {
+    pub(crate) fn on_welcome(&mut self, host: &dyn Replicas, id: LinkId, incarnation: Incarnation) {
         let Some(link) = self.node.links.all.get_mut(&id) else { return };
         if incarnation == self.node.identity.incarnation() && !link.welcomed {
             link.welcomed = true;
@@ -209,7 +210,7 @@ impl Cluster {
         }
     }
 
-    fn maybe_usable(&mut self, host: &mut dyn Host, id: LinkId) {
+    fn maybe_usable(&mut self, host: &dyn Replicas, id: LinkId) {
         let Some(link) = self.node.links.all.get(&id).filter(|l| l.usable()) else { return };
         let peer = link.peer;
         self.close_redundant_links(host, peer);
@@ -222,12 +223,12 @@ impl Cluster {
         if let Some(raft) = &mut self.node.raft {
             raft.link_open(self.node.now, peer);
         }
-        host.notify(self, Notice::LinkUsable(id, peer));
+        self.node.notify(Notice::LinkUsable(id, peer));
     }
 
     /// Resolves simultaneous dials: the node with the smaller id keeps its first usable outbound
     /// link and closes the others.
-    fn close_redundant_links(&mut self, host: &mut dyn Host, peer: NodeId) {
+    fn close_redundant_links(&mut self, host: &dyn Replicas, peer: NodeId) {
         if self.id() > peer {
             return;
         }
@@ -241,7 +242,7 @@ impl Cluster {
     }
 
     /// Closes a link to a peer that has a newer usable one, to make room for a peer that has none.
-    fn close_spare_link(&mut self, host: &mut dyn Host) {
+    fn close_spare_link(&mut self, host: &dyn Replicas) {
         let is_spare = |(id, link): &(&LinkId, &Link)| {
             link.usable() && self.node.links.usable(link.peer) != Some(**id)
         };
@@ -251,20 +252,20 @@ impl Cluster {
     }
 
     /// Notifies the peer on `link` and stops, because this node's data directory is stale.
-    pub(crate) fn stop_as_stale(&mut self, host: &mut dyn Host, link: LinkId, reason: StaleReason) {
+    pub(crate) fn stop_as_stale(&mut self, link: LinkId, reason: StaleReason) {
         self.node.send_packet(link, &Packet::Stale(reason));
         sometimes!(StaleDirectory);
-        self.stop(host, StopReason::StaleDisk(reason));
+        self.stop(StopReason::StaleDisk(reason));
     }
 
-    pub(crate) fn on_stale(&mut self, host: &mut dyn Host, id: LinkId, reason: StaleReason) {
+    pub(crate) fn on_stale(&mut self, host: &dyn Replicas, id: LinkId, reason: StaleReason) {
         let Some(link) = self.node.links.all.get(&id) else { return };
         self.node.emit(Event::StalePeer { peer: link.peer, reason });
         self.close(host, id);
     }
 
     /// Closes links that have been silent for too long, so that they are redialled.
-    pub(crate) fn close_timed_out_links(&mut self, host: &mut dyn Host) {
+    pub(crate) fn close_timed_out_links(&mut self, host: &dyn Replicas) {
         let (now, limit) = (self.node.now, self.node.options.timings.link_timeout());
         for link in self.node.links.matching(|link| now.since(link.last_heard) > limit) {
             self.close(host, link);

@@ -2,9 +2,9 @@
 
 use crate::api::Event;
 use crate::cluster::Cluster;
-use crate::host::Host;
 use crate::ids::{LinkId, NodeId};
 use crate::local_peers::LocalPeers;
+use crate::replicas::Replicas;
 use crate::wire::Packet;
 
 impl Cluster {
@@ -28,7 +28,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn on_local_peers(&mut self, host: &mut dyn Host, id: LinkId, peers: LocalPeers) {
+    pub(crate) fn on_local_peers(&mut self, host: &dyn Replicas, id: LinkId, peers: LocalPeers) {
         if self.local_peer(id).is_some()
             && self.local_peers.merge(peers, self.node.cluster_config.as_deref())
         {

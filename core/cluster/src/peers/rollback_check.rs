@@ -16,18 +16,19 @@ use super::links::{Link, Refusal};
 use crate::cluster::Cluster;
 use crate::context::View;
 use crate::history::{History, LogConflict, WriteMark};
-use crate::host::{Host, Notice};
+use crate::host::Notice;
 use crate::ids::{Incarnation, Index, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::persist::AfterPersist;
+use crate::replicas::Replicas;
 use crate::wire::{Hello, Packet, StaleReason, WitnessReport};
 
 impl Cluster {
     /// Refuses the links of outdated directories, and accepts those that need not wait. Must be
     /// called whenever this node learns something that may decide either.
-    pub(crate) fn review_links(&mut self, host: &mut dyn Host) {
+    pub(crate) fn review_links(&mut self, host: &dyn Replicas) {
         // A verdict must not precede this node's hello.
-        if !self.node.identity.incarnation_durable() || self.stopped {
+        if !self.node.identity.incarnation_durable() || self.is_stopped() {
             return;
         }
         self.observe_accepted_links();
@@ -37,7 +38,7 @@ impl Cluster {
         // An original has a lower incarnation than its copy, and is heard first.
         open.sort_unstable();
         for (_, id, _) in &open {
-            self.check_link(host, *id);
+            self.check_link(*id);
         }
         for (incarnation, id, peer) in open {
             let is_waiting = |link: &Link| !link.accepted && link.refusal.is_none();
@@ -61,7 +62,7 @@ impl Cluster {
         }
     }
 
-    fn check_link(&mut self, host: &mut dyn Host, id: LinkId) {
+    fn check_link(&mut self, id: LinkId) {
         let Some(link @ Link { hello: Some(hello), .. }) = self.node.links.all.get(&id) else {
             return;
         };
@@ -85,10 +86,10 @@ impl Cluster {
         if let Some(mark) = objection {
             let (writes, reports) = (self.persist.synced(), vec![WitnessReport::of(peer, mark)]);
             self.node.send_packet(id, &Packet::Witnessed { writes, reports });
-            self.refuse(host, id, Refusal::Outdated);
+            self.refuse(id, Refusal::Outdated);
         }
         if let Some(index) = conflict {
-            self.on_conflict(host, id, LogId::CONFIGURATION, index);
+            self.on_conflict(id, LogId::CONFIGURATION, index);
         }
     }
 
@@ -121,7 +122,7 @@ impl Cluster {
 
     pub(crate) fn on_witnessed(
         &mut self,
-        host: &mut dyn Host,
+        host: &dyn Replicas,
         id: LinkId,
         reports: &[WitnessReport],
     ) {
@@ -136,7 +137,7 @@ impl Cluster {
         };
         if let Some(mark) = own.copied().find(|m| !history.contains(*m) && !is_from_split(*m)) {
             let reason = stale_reason(history, mark);
-            return self.stop_as_stale(host, id, reason);
+            return self.stop_as_stale(id, reason);
         }
         if refusal.is_some() || !is_trusted {
             return;
@@ -158,13 +159,7 @@ impl Cluster {
     }
 
     /// Records that the peer on link `id` has committed another entry at `index` than this node.
-    pub(crate) fn on_conflict(
-        &mut self,
-        host: &mut dyn Host,
-        id: LinkId,
-        log: LogId,
-        index: Index,
-    ) {
+    pub(crate) fn on_conflict(&mut self, id: LinkId, log: LogId, index: Index) {
         let Some(&Link { peer, refusal, hello: Some(ref hello), .. }) =
             self.node.links.all.get(&id)
         else {
@@ -181,7 +176,7 @@ impl Cluster {
             let conflict = LogConflict { cluster, server: hello.name.clone(), log, index };
             self.witness.record_conflict(&mut self.persist, peer, conflict);
         }
-        self.refuse(host, id, Refusal::Conflict);
+        self.refuse(id, Refusal::Conflict);
     }
 
     /// Tells the peers what this node has learned since the last time.
@@ -191,10 +186,10 @@ impl Cluster {
     }
 
     /// Handles a peer that has restarted from its durable state.
-    pub(crate) fn on_incarnation_persisted(&mut self, host: &mut dyn Host, peer: NodeId) {
+    pub(crate) fn on_incarnation_persisted(&mut self, host: &dyn Replicas, peer: NodeId) {
         self.witness.on_incarnation_recorded(peer);
         self.node.raft.iter_mut().for_each(|raft| raft.restarted(peer));
-        host.notify(self, Notice::PeerRestarted(peer));
+        self.node.notify(Notice::PeerRestarted(peer));
         self.review_links(host);
     }
 }

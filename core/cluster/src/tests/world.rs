@@ -78,7 +78,7 @@ impl World {
         let mut seed = [machine.starts; 32];
         seed[0] = u8::try_from(at).unwrap();
         let (options, disk) = (machine.config.clone(), machine.disk.clone());
-        machine.node = Some(Cluster::new(options, disk, seed, now, &mut ()));
+        machine.node.insert(Cluster::new(options, disk, seed, now)).complete_turn();
         self.drain(at);
     }
 
@@ -211,6 +211,7 @@ impl World {
     pub(super) fn input(&mut self, at: usize, input: Input) {
         if let Some(node) = &mut self.machines[at].node {
             node.handle(self.now, input, &mut ());
+            node.complete_turn();
         }
         self.drain(at);
     }
@@ -226,6 +227,7 @@ impl World {
 
     fn execute(&mut self, at: usize, output: Output) {
         match output {
+            Output::Notice(_) => {}
             Output::Persist { id, ops } => {
                 let earlier = self[at].unsynced.back().map_or(Time::ZERO, |(due, _)| *due);
                 let due = earlier.max(self.now + self[at].sync_latency);

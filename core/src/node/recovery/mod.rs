@@ -8,6 +8,7 @@ pub(super) mod surveys;
 
 use std::collections::BTreeMap;
 
+use quorate_cluster::HostInput;
 use quorate_cluster::{Cluster, is_untrusted, unapplied_commands};
 use rand_core::Rng as _;
 
@@ -194,7 +195,7 @@ impl ShardHost {
 
     fn follow_successor(&mut self, cluster: &mut Cluster, snapshot: Box<Snapshot>) {
         if is_own_successor(&self.common.view(cluster), &snapshot) {
-            cluster.stop(self, StopReason::Recovered { snapshot });
+            cluster.handle_host(HostInput::Stop(StopReason::Recovered { snapshot }), self);
         }
     }
 
@@ -234,7 +235,8 @@ impl ShardHost {
     }
 
     fn apply_freezes(&mut self, cluster: &mut Cluster) {
-        cluster.set_frozen(self.freezes.contains(LogId::CONFIGURATION));
+        cluster
+            .handle_host(HostInput::SetFrozen(self.freezes.contains(LogId::CONFIGURATION)), self);
         for log in Vec::from_iter(self.common.shards.logs()) {
             let is_frozen = self.freezes.contains(log);
             if self

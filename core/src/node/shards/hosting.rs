@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
 
+use quorate_cluster::HostInput;
 use quorate_cluster::{Cluster, has_pending_dissolution};
 
 use super::cleanup::ARCHIVE_BACKOFF;
@@ -324,8 +325,8 @@ impl ShardHost {
                 .begin_leader_tasks(self.now + self.common.node_config.timings.heartbeat);
             self.run_leader_tasks(cluster);
             self.common.context(cluster).send_shard_reports();
-            cluster.notify_removed_peers(self);
-            self.collect_outputs(cluster);
+            cluster.handle_host(HostInput::MembershipsChanged, self);
+            self.drain(cluster);
         }
     }
 
@@ -406,7 +407,9 @@ impl ShardHost {
                     &mut self.copies,
                     shard,
                 );
-                initialized.into_iter().for_each(|command| cluster.request_change(command));
+                initialized.into_iter().for_each(|command| {
+                    cluster.handle_host(HostInput::Change(command.into()), self)
+                });
                 logs.extend(
                     self.duties
                         .reports_move(&mut self.common.context(cluster), shard)
@@ -416,10 +419,13 @@ impl ShardHost {
         }
         if !logs.is_empty() {
             let observed_version = config.version;
-            cluster.request_change(ConfigCommand::MovesEnded { logs, observed_version });
+            cluster.handle_host(
+                HostInput::Change(ConfigCommand::MovesEnded { logs, observed_version }.into()),
+                self,
+            );
         }
         while let Some(command) = self.duties.take_copy_updates(&mut self.common.context(cluster)) {
-            cluster.request_change(command);
+            cluster.handle_host(HostInput::Change(command.into()), self);
         }
     }
 
@@ -540,7 +546,10 @@ impl ShardHost {
                     before.map(|before| (before, self.takeover_reason(cluster, log, before)));
                 // The followers take note too, because the shard may be passed on to one of them at once.
                 if let Some((before, TakeoverReason::Silent)) = takeover {
-                    cluster.note_silent_owner(before, node);
+                    cluster.handle_host(
+                        HostInput::OwnerReplaced { owner: before, successor: node },
+                        self,
+                    );
                     self.refresh_policies(cluster, &[log]);
                 }
                 let takeover = takeover.filter(|_| node == self.id);
@@ -592,7 +601,7 @@ impl ShardHost {
             }
         }
         if let Some(reason) = stop_reason {
-            cluster.stop(self, reason);
+            cluster.handle_host(HostInput::Stop(reason), self);
         }
     }
 }

@@ -61,7 +61,7 @@ impl ShardHost {
             }
             CopyResult::RowsChecked { link, result } => {
                 let content = result.unwrap_or(Content::Unknown);
-                cluster.process(self, ClusterInput::ContentChecked { link, log, content })
+                cluster.handle(self.now, ClusterInput::ContentChecked { link, log, content }, self)
             }
             CopyResult::SpaceChecked { result } => {
                 if let Err(fault) = &result {
@@ -73,7 +73,11 @@ impl ShardHost {
                         reason,
                     });
                 }
-                cluster.process(self, ClusterInput::SpaceChecked { is_sufficient: result.is_ok() })
+                cluster.handle(
+                    self.now,
+                    ClusterInput::SpaceChecked { is_sufficient: result.is_ok() },
+                    self,
+                )
             }
             CopyResult::Imported { result } => self.imports.on_imported(
                 &mut self.common.context(cluster),

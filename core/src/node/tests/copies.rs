@@ -1,6 +1,8 @@
 //! Snapshot transfers between nodes: a copy that cannot catch up from the log is replaced, and a
 //! disk never holds less data than before.
 
+use quorate_cluster::HostInput;
+
 use super::*;
 use crate::configuration::CopyUpdate;
 use crate::transfer::{
@@ -209,7 +211,7 @@ fn deposed_owner_does_not_mark_a_copy_online() {
         status: CopyStatus::Online,
         observed_version,
     }]);
-    node.cluster.request_change(grant);
+    node.cluster.handle_host(HostInput::Change(grant.into()), &());
     let end = world.now + SECOND;
     while world.now < end {
         world.run(STEP);

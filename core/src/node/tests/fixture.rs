@@ -22,7 +22,7 @@ impl Fixture {
     pub(in crate::node) fn new() -> Self {
         let (config, now) = (NodeConfig::loopback("demo", 2434), Time::ZERO);
         let recovered = Recovered::fresh(NodeId(1));
-        let cluster = Cluster::new(config.cluster.clone(), recovered, [0; 32], now, &mut ());
+        let cluster = Cluster::new(config.cluster.clone(), recovered, [0; 32], now);
         let shards = ShardRegistry::new(&config, now);
         Self { now, config, cluster, out: VecDeque::new(), shards }
     }

@@ -84,3 +84,4 @@ use crate::transfer::{CopyReport, CopyState};
 use crate::versions::SqliteVersion;
 use crate::wire::{BarrierScope, ClusterPacket, Hello, Packet, StaleReason, encode_packet};
 use crate::{ClusterError, ClusterEvent, ClusterInput};
+use crate::{Recovered, Time};
