@@ -1,16 +1,13 @@
 //! Carries out the actions of the lifecycle, which change the node's state and identity.
 
-use crate::cluster::Cluster;
 use crate::control::requests::Purpose;
-use crate::host::Notice;
 use crate::ids::{ClusterId, LogId};
-use crate::lifecycle::state::Transition;
 use crate::lifecycle::{Action, Lifecycle, LifecycleContext};
 use crate::persist::AfterPersist;
 use crate::raft::Entry;
-use crate::replicas::Replicas;
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::wire::CoordinatorRequest;
+use crate::{Cluster, Notice, Replicas, Transition};
 
 impl Cluster {
     /// Borrows the lifecycle together with what it may use.

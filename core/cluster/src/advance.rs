@@ -8,17 +8,12 @@
 
 use std::time::Duration;
 
-use crate::api::Output;
-use crate::cluster::Cluster;
-use crate::host::Notice;
 use crate::ids::LogId;
 use crate::lifecycle::Lifecycle;
-use crate::lifecycle::state::State;
 use crate::lifecycle::{self};
-use crate::persist::LogBatch;
-use crate::replicas::Replicas;
 use crate::time::Time;
 use crate::wire::Packet;
+use crate::{Cluster, LogBatch, Notice, Output, Replicas, State};
 
 /// How far the current turn has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

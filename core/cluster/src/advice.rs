@@ -2,13 +2,11 @@
 
 use std::cmp::Reverse;
 
-use crate::api::RecoveryAdvice;
 use crate::configuration::Absorption;
-use crate::context::View;
 use crate::ids::NodeId;
 use crate::lifecycle::JoinState;
 use crate::lifecycle::Standing;
-use crate::lifecycle::state::State;
+use crate::{RecoveryAdvice, State, View};
 
 /// Advice from a member that cannot reach the voters in `missing`.
 pub(crate) fn recovery_advice(

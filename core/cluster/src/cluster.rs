@@ -12,33 +12,29 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
 use crate::advance::Turn;
-use crate::api::{ClusterOptions, Event, Input, Output, StopReason};
 use crate::configuration::Configuration;
 use crate::context::LocalNode;
-use crate::context::View;
 use crate::control::coordinator::CoordinatorState;
 use crate::control::requests::Requests;
 use crate::health::Health;
 use crate::history::LOST_WRITES_GAP;
-use crate::host::Notice;
-use crate::identity::LocalIdentity;
 use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, PersistId};
-use crate::lifecycle::state::State;
 use crate::lifecycle::{self, Lifecycle};
-use crate::local_peers::LocalPeers;
 use crate::peers::admission;
 use crate::peers::dialer::Dialer;
 use crate::peers::duplicate_id::DuplicateLinks;
 use crate::peers::failure_detector::FailureDetector;
-use crate::peers::links::Link;
 use crate::peers::witness::Witness;
-use crate::persist::{AfterPersist, PersistQueue};
+use crate::persist::AfterPersist;
 use crate::raft::{Raft, RaftSettings, SnapshotData};
-use crate::replicas::Replicas;
 use crate::reported::Reported;
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
 use crate::wire::{self, Packet, PeerInfo, WireError};
+use crate::{
+    ClusterOptions, Event, Input, Link, LocalIdentity, LocalPeers, Notice, Output, PersistQueue,
+    Replicas, State, StopReason, View,
+};
 
 /// One node's part in a cluster. See the crate's documentation for the contract.
 #[derive(Debug)]

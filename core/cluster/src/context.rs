@@ -12,17 +12,16 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
-use crate::api::{ClusterOptions, CommandReply, Counters, Event, Output};
 use crate::configuration::{ConfigCommand, Configuration, Impairment, ServerStatus, ShardRef};
-use crate::host::Notice;
-use crate::identity::LocalIdentity;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
-use crate::lifecycle::state::{State, Transition};
-use crate::peers::links::Links;
 use crate::raft::Raft;
 use crate::schedule::Schedule;
 use crate::time::Time;
 use crate::wire::{self, Committed, Hello, Packet};
+use crate::{
+    ClusterOptions, CommandReply, Counters, Event, Links, LocalIdentity, Notice, Output, State,
+    Transition,
+};
 
 /// The part of a cluster's state that all of its components use. It is one struct, so that it can be
 /// borrowed whole beside any component.

@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use crate::api::ClusterOptions;
+use crate::ClusterOptions;
 use crate::history::History;
 use crate::ids::{ClusterId, Incarnation, ServerProcess};
 use crate::storage::{Identity, StorageOp};

@@ -68,11 +68,12 @@ use quorate_raft::{history, ids, marks, storage, time, version};
 
 pub use api::*;
 pub use cluster::Cluster;
+pub(crate) use context::Context;
 pub use context::View;
 pub use control::config_log::{decode_command, encode_command, unapplied_commands};
 pub use control::coordinator::membership_is_committed;
 pub use health::{Fitness, Stall, Usage};
-pub use host::{HostInput, Notice, Shared};
+pub use host::{HostInput, Shared};
 pub use identity::LocalIdentity;
 pub use lifecycle::has_pending_dissolution;
 pub use lifecycle::state::{State, Transition};

@@ -1,6 +1,6 @@
 //! The lifecycle's view of the replicated logs that its node hosts.
 
-use crate::health::Stall;
+use crate::Stall;
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::raft::Raft;
 

@@ -4,14 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::api::{Event, NoQuorum};
 use crate::configuration::{Configuration, Rejection};
-use crate::context::View;
-use crate::control::coordinator::membership_is_committed;
 use crate::ids::{ClusterId, ConfigVersion, Index, NodeId};
-use crate::lifecycle::state::State;
 use crate::raft::Raft;
 use crate::time::Time;
+use crate::{Event, NoQuorum, State, View, membership_is_committed};
 
 /// The state that every `PeerInfo` derives from. Peers need an update only when it changes.
 #[derive(Clone, PartialEq, Debug)]

@@ -4,23 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::advice;
-use crate::api::{Counters, NoQuorum, Output, RecoveryAdvice};
-use crate::cluster::Cluster;
 use crate::configuration::{Ailment, Impairment, Rejection, ShardRef};
 use crate::control::coordinator::{is_membership_settled, planned_shard_change};
-use crate::health::Fitness;
 use crate::history::LogConflict;
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
 use crate::lifecycle::bootstrap_blocker;
-use crate::lifecycle::state::State;
-use crate::local_peers::LocalPeers;
-use crate::peers::seeds::BootstrapBlocker;
 use crate::raft::{MembershipChange, Quorum, Raft};
-use crate::replicas::Replicas;
 use crate::reported::committed_membership_index;
 use crate::time::Time;
 use crate::wire::{Packet, PeerInfo};
+use crate::{
+    BootstrapBlocker, Cluster, Counters, Fitness, LocalPeers, NoQuorum, Output, RecoveryAdvice,
+    Replicas, State, advice,
+};
 
 /// Reports to peers.
 impl Cluster {

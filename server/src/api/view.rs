@@ -272,7 +272,7 @@ fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
         zone: server.zone.clone(),
         copies: configuration.databases.copies_on(*id),
         arriving: arriving.get(id).copied().unwrap_or(0),
-        leaving: server.is_leaving.then(|| configuration.shards_to_move(*id).count()),
+        leaving: server.is_decommissioning.then(|| configuration.shards_to_move(*id).count()),
         id: id.to_string(),
         name: server.name.clone(),
         role: server.role,

@@ -143,7 +143,7 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         Command::SetRegistration { server: text, registration } => {
             server(text).is_some_and(|s| s.registration == *registration)
         }
-        Command::Leave { server: text } => server(text).is_some_and(|s| s.is_leaving),
+        Command::Leave { server: text } => server(text).is_some_and(|s| s.is_decommissioning),
         // These commands do not change the configuration.
         Command::Sync { .. }
         | Command::AskDonor { .. }

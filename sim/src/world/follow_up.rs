@@ -164,7 +164,7 @@ impl World {
         let gone = self.hosts.iter().filter(|host| host.is_gone).filter_map(|host| host.dir);
         let mut lost = BTreeSet::from_iter(gone.map(|dir| self.disks.get(dir).node));
         lost.retain(|node| {
-            config.servers.get(node).is_some_and(|it| is_kept(config, it) && !it.is_leaving)
+            config.servers.get(node).is_some_and(|it| is_kept(config, it) && !it.is_decommissioning)
         });
         let works_without = |log, masters: BTreeSet<NodeId>, rule| {
             let ledger = self.checks.ledger(config.cluster, log);
@@ -183,7 +183,7 @@ impl World {
         // An upgrade cannot be finalized while a server is away, and a leave may need its place.
         let stays = self.plan.seed % 8 < 4
             && self.plan.upgrade.is_none()
-            && config.servers.values().all(|server| !server.is_leaving)
+            && config.servers.values().all(|server| !server.is_decommissioning)
             && works_without(LogId::CONFIGURATION, masters, QuorumRule::Majority)
             && config.shards().all(is_writable);
         if stays { lost } else { BTreeSet::new() }
@@ -275,7 +275,7 @@ fn lacks_server_in_zone(shard: ShardRef<'_>) -> bool {
     let settings = &shard.database.settings;
     let staying_in = |zone: Option<&str>| {
         let servers = shard.config.servers.iter().filter(|(node, server)| {
-            !server.is_leaving
+            !server.is_decommissioning
                 && shard.database.role_of(server) == Role::Master
                 && (shard.wanted_copies().is_some() || shard.shard.copies.contains_key(node))
         });
@@ -283,7 +283,7 @@ fn lacks_server_in_zone(shard: ShardRef<'_>) -> bool {
     };
     let voting_in = |zone| shard.masters().filter(|(_, it)| settings.zone_of(it) == zone).count();
     let leaving =
-        shard.masters().filter(|(_, it)| it.is_leaving && shard.wanted_copies().is_some());
+        shard.masters().filter(|(_, it)| it.is_decommissioning && shard.wanted_copies().is_some());
     settings.commits_in_zone && staying_in(settings.zone.as_deref()) < Settings::ZONE_VOTERS_MIN
         || leaving
             .map(|(_, it)| settings.zone_of(it))
@@ -303,13 +303,13 @@ pub(super) fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
         return Some(change);
     }
     let masters = Vec::from_iter(shard.masters().map(|(_, server)| &server.name));
-    let staying = shard.config.masters().filter(|(_, it)| !it.is_leaving);
+    let staying = shard.config.masters().filter(|(_, it)| !it.is_decommissioning);
     let staying =
         staying.filter(|(_, it)| shard.database.configured_role(it) == Role::Master).count();
     // A server whose copy has been dropped keeps its vote until another server takes it over.
     let mut holders = shard.shard.copies.keys().chain(&shard.shard.outgoing);
     let holds_up_leave =
-        holders.any(|it| shard.config.servers.get(it).is_some_and(|it| it.is_leaving));
+        holders.any(|it| shard.config.servers.get(it).is_some_and(|it| it.is_decommissioning));
     if copies_needed(shard.write_quorum(), masters.len()) <= masters.len()
         && !masters.is_empty()
         && !lacks_server_in_zone(shard)

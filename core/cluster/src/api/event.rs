@@ -6,9 +6,8 @@ use std::sync::Arc;
 use super::status::NoQuorum;
 use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, NodeId, Term};
-use crate::lifecycle::state::State;
-use crate::local_peers::LocalPeers;
 use crate::wire::StaleReason;
+use crate::{LocalPeers, State};
 
 /// A notable event, for logs and clients.
 #[derive(Clone, PartialEq, Debug)]

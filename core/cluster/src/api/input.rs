@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::configuration::{Addresses, ConfigCommand, OperatorChange};
-use crate::health::Usage;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId, PersistId};
-use crate::peers::seeds::SeedSource;
 use crate::wire::Content;
+use crate::{SeedSource, Usage};
 
 /// An event that the driver passes to [`crate::Cluster::handle`].
 #[derive(Clone, Debug)]

@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::configuration::{Addresses, Defaults, Registration, Role};
-use crate::local_peers::LocalAccess;
-use crate::peers::seeds::SeedSource;
 use crate::raft::Limits;
 use crate::version::Release;
+use crate::{LocalAccess, SeedSource};
 
 /// The settings that a [`Cluster`](crate::Cluster) is started with.
 #[derive(Clone, Debug)]

@@ -8,13 +8,12 @@ use thiserror::Error;
 use super::event::Event;
 use super::status::NoQuorum;
 use crate::configuration::Rejection;
-use crate::host::Notice;
 use crate::ids::{
     ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
 };
-use crate::lifecycle::state::State;
 use crate::storage::StorageOp;
 use crate::wire::StaleReason;
+use crate::{Notice, State, Transition};
 
 /// An action for the driver. The outputs of one input must be executed in order.
 #[derive(Clone, Debug)]
@@ -208,6 +207,23 @@ pub enum StopReason {
     /// data that this release cannot decode. Skipping that would make this node diverge.
     #[error("the cluster has been upgraded to a version that this release does not support")]
     NewerRelease,
+}
+
+impl StopReason {
+    /// The transition by which a node stops for this reason.
+    pub(crate) fn transition(&self) -> Transition {
+        use StopReason::*;
+        match self {
+            Left | LeftUnacknowledged => Transition::Stopped,
+            Removed => Transition::Expelled,
+            Dissolved { .. } => Transition::Merged,
+            Rejoining { .. } => Transition::Damaged,
+            Recovered { .. } => Transition::Recovered,
+            StaleDisk(_) | CommittedEntryLost { .. } | StorageFailed(_) | NewerRelease => {
+                Transition::Failed
+            }
+        }
+    }
 }
 
 /// A sealed copy that the adapter must archive permanently: another cluster's database replaces it.

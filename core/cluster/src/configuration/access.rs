@@ -5,10 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::Configuration;
-use super::grants::Grants;
-use super::signing::{PublicKey, SignedTokens};
-use super::user::{PasswordHash, TokenHash, UserRole};
+use super::{Configuration, Grants, PasswordHash, PublicKey, SignedTokens, TokenHash, UserRole};
 
 /// The verified credentials of a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -26,12 +26,10 @@
 
 use std::collections::BTreeSet;
 
-use super::cluster::{AutoRemove, Configuration};
-use super::command::Applied;
-use super::database::{CopyStatus, ImportOrigin, PlacementEntry, Shard, ShardBootstrap};
-use super::ownership::ShardRef;
-use super::server::{Registration, Server, ServerStatus};
-use super::{placement, placer};
+use super::{
+    Applied, AutoRemove, Configuration, CopyStatus, ImportOrigin, PlacementEntry, Registration,
+    Server, ServerStatus, Shard, ShardBootstrap, ShardRef, placement, placer,
+};
 use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Quorum, VoterSet};
 

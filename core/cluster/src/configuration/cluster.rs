@@ -6,14 +6,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::database_map::DatabaseMap;
-use super::origins::AllowedOrigins;
-use super::recipients::BackupRecipients;
-use super::reservation::ImportReservation;
-use super::restoration::Restoration;
-use super::server::{Registration, Role, Server};
-use super::signing::SignedTokens;
-use super::user::User;
+use super::{
+    AllowedOrigins, BackupRecipients, DatabaseMap, ImportReservation, Registration, Restoration,
+    Role, Server, SignedTokens, User,
+};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 use crate::version::ClusterVersion;
 

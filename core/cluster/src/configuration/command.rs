@@ -5,18 +5,12 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::{Configuration, Defaults};
-use super::database::CopyStatus;
-use super::origins::AllowedOrigins;
-use super::placer::PlacementStep;
-use super::recipients::{RecipientKeys, RecipientSource};
-use super::rejection::Rejection;
-use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
-use super::restoration::{Restoration, RestorationStep};
-use super::rules::{DatabaseRules, ShardRules};
-use super::server::{Addresses, Impairment, Registration, Role, Server, ServerStatus};
-use super::signing::SigningChange;
-use super::user::UserChange;
+use super::{
+    Addresses, AllowedOrigins, Configuration, CopyStatus, DatabaseRules, Defaults, Impairment,
+    ImportAttempt, ImportReservation, ImportedDatabase, PlacementStep, RecipientKeys,
+    RecipientSource, Registration, Rejection, Restoration, RestorationStep, Role, Server,
+    ServerStatus, ShardRules, SigningChange, UserChange,
+};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 use crate::version::ClusterVersion;
 

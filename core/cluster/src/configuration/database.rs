@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::server::{Role, Server};
+use super::{Role, Server};
 
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId};
 use crate::raft::Membership;

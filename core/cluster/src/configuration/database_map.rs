@@ -13,7 +13,7 @@ use imbl::ordmap::DiffItem;
 use quorate_codec::{encode, encoded_len};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::database::Database;
+use super::Database;
 use crate::ids::{LogId, NodeId};
 
 /// The databases, sorted by name. It is encoded as a map from names to databases.

@@ -3,15 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::cluster::Configuration;
-use super::command::{Applied, ConfigCommand, CopyUpdate};
-use super::database::{CopyStatus, Database, MAIN, Shard};
-use super::ownership::ShardRef;
-use super::placement;
-use super::rejection::{Rejection, check_server_name};
-use super::rules::{DatabaseRules, ShardRules};
 use super::validation::{
     ShardBuilder, Validation, check_settings, check_shard_name, default_zone, shard_names,
+};
+use super::{
+    Applied, ConfigCommand, Configuration, CopyStatus, CopyUpdate, Database, DatabaseRules, MAIN,
+    Rejection, Shard, ShardRef, ShardRules, check_server_name, placement,
 };
 use crate::ids::{ConfigVersion, DatabaseId, LogId, NodeId};
 

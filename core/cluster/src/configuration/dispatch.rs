@@ -1,12 +1,10 @@
 //! Applies a command to the cluster configuration by dispatching it to its transition.
 
-use super::cluster::{Absorption, Configuration, Defaults};
-use super::command::{Applied, ConfigCommand, change, server_mut};
-use super::rejection::{Rejection, check_server_name};
-use super::server::{Addresses, Role, Server, ServerStatus};
+use super::command::{change, server_mut};
 use super::{
-    archiving, bootstrap, databases, import, merge, placer, recipients, restoration, servers,
-    shard_recovery, upgrade, users,
+    Absorption, Addresses, Applied, ConfigCommand, Configuration, Defaults, Rejection, Role,
+    Server, ServerStatus, archiving, bootstrap, check_server_name, databases, import, merge,
+    placer, recipients, restoration, servers, shard_recovery, upgrade, users,
 };
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
@@ -96,7 +94,7 @@ fn initial_config(
         replaces: Vec::new(),
         impairment: None,
         zone: None,
-        is_leaving: false,
+        is_decommissioning: false,
         is_short_of_space: false,
     };
     Configuration {

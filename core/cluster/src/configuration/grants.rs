@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::database::WILDCARD;
-use super::rejection::{Rejection, check_server_name};
-use super::user::UserRole;
+use super::{Rejection, UserRole, WILDCARD, check_server_name};
 
 /// Roles by *pattern*: a database's name, or a prefix of names followed by `*`. The pattern `*`
 /// alone also covers the cluster itself: its status, servers and users.

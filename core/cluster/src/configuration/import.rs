@@ -25,15 +25,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::cluster::{Absorption, Configuration};
-use super::command::Applied;
-use super::database::{ImportOrigin, PlacementRule, rename_in, rename_owner, role_of_name};
-use super::rejection::Rejection;
-use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
-use super::rules::DatabaseRules;
-use super::server::{Addresses, Registration, Role, Server, ServerStatus};
+use super::database::{rename_in, rename_owner, role_of_name};
 use super::validation::Validation::{self, AlreadyAccepted};
-use super::{Shard, databases, placement};
+use super::{
+    Absorption, Addresses, Applied, Configuration, DatabaseRules, ImportAttempt, ImportOrigin,
+    ImportReservation, ImportedDatabase, PlacementRule, Registration, Rejection, Role, Server,
+    ServerStatus, Shard, databases, placement,
+};
 use crate::ids::{ClusterId, Incarnation, LogId, NodeId};
 use crate::version::Release;
 
@@ -255,7 +253,7 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
         replaces: Vec::new(),
         impairment: None,
         zone: None,
-        is_leaving: false,
+        is_decommissioning: false,
         is_short_of_space: false,
     }
 }

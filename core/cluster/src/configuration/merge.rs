@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::cluster::{Absorption, Configuration, Dissolved};
-use super::command::{Applied, server_mut};
-use super::database::{CopyStatus, Shard};
-use super::placement;
-use super::rejection::Rejection;
-use super::server::{Role, ServerStatus};
+use super::command::server_mut;
+use super::{
+    Absorption, Applied, Configuration, CopyStatus, Dissolved, Rejection, Role, ServerStatus,
+    Shard, placement,
+};
 use crate::ids::{ClusterId, LogId, NodeId};
 
 pub(super) fn absorb(config: &mut Configuration, cluster: ClusterId) -> Result<Applied, Rejection> {
@@ -92,7 +91,7 @@ pub(super) fn recover(
     survivors.iter().try_for_each(|node| server_mut(config, *node).map(drop))?;
     config.servers.retain(|node, _| survivors.contains(node));
     for server in config.servers.values_mut() {
-        (server.status, server.is_leaving) = (ServerStatus::Online, false);
+        (server.status, server.is_decommissioning) = (ServerStatus::Online, false);
         server.replaces.clear();
     }
     if config.masters().next().is_none() {

@@ -3,11 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::cluster::Configuration;
-use super::command::ConfigCommand;
-use super::dispatch::apply;
-use super::ownership::ShardRef;
-use super::rejection::Rejection;
+use super::{ConfigCommand, Configuration, Rejection, ShardRef, apply};
 use crate::ids::{LogId, NodeId};
 
 /// Whether a shard exists before and after a change.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::rejection::Rejection;
+use super::Rejection;
 
 /// Origins as a browser sends them, such as `https://app.example.com`, or `*` for all.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

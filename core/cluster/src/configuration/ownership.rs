@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::cluster::Configuration;
-use super::database::{CopyStatus, Database, PlacementEntry, QuorumRule, Shard};
-use super::rotation;
-use super::server::{Server, ServerStatus};
+use super::{
+    Configuration, CopyStatus, Database, PlacementEntry, QuorumRule, Server, ServerStatus, Shard,
+    rotation,
+};
 use crate::ids::{LogId, NodeId};
 
 /// A shard, together with the database and configuration that contain it.

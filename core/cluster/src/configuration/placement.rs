@@ -4,11 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::cluster::Configuration;
-use super::database::{
-    CopyStatus, Database, PlacementEntry, PlacementRule, Shard, rename_in, rename_owner,
+use super::database::{rename_in, rename_owner};
+use super::{
+    Configuration, CopyStatus, Database, PlacementEntry, PlacementRule, ServerStatus, Shard,
 };
-use super::server::ServerStatus;
 use crate::ids::{ConfigVersion, NodeId};
 
 /// Server ids by name, so that resolving thousands of shards needs no repeated scans.

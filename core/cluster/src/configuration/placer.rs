@@ -13,12 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::Configuration;
-use super::command::Applied;
-use super::database::{CopyStatus, PlacementEntry, Settings};
-use super::ownership::ShardRef;
-use super::placement;
-use super::server::{Role, Server, ServerStatus};
+use super::{
+    Applied, Configuration, CopyStatus, PlacementEntry, Role, Server, ServerStatus, Settings,
+    ShardRef, placement,
+};
 use crate::ids::{ConfigVersion, LogId, NodeId};
 use crate::raft::Membership;
 
@@ -249,7 +247,7 @@ impl ShardRef<'_> {
 
     /// Whether `server` may hold one of the [`Self::wanted_copies`].
     pub(super) fn accepts(self, server: &Server) -> bool {
-        !server.is_leaving && self.database.configured_role(server) == Role::Master
+        !server.is_decommissioning && self.database.configured_role(server) == Role::Master
     }
 
     /// A log must have started on its initial voters before its servers change.

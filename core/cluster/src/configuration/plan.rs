@@ -4,11 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::Configuration;
-use super::database::CopyStatus;
-use super::ownership::ShardRef;
-use super::server::Role;
-use super::votes::Resilience;
+use super::{Configuration, CopyStatus, Resilience, Role, ShardRef};
 use crate::ids::NodeId;
 use crate::raft::{Membership, MembershipChange, Quorum, VoterSet};
 

@@ -1,11 +1,8 @@
 //! Lists every reason why a command would be rejected.
 
-use super::cluster::Configuration;
-use super::command::ConfigCommand;
 use super::databases::{build_database, changed_database, new_database};
-use super::moves::preview;
-use super::rejection::Rejection;
 use super::validation::Validation;
+use super::{ConfigCommand, Configuration, Rejection, preview};
 
 /// Every reason why `command` would be rejected. Unlike applying it, this checks all shards in a
 /// database's rules instead of stopping at the first invalid one.

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::Configuration;
-use super::command::Applied;
-use super::rejection::Rejection;
+use super::{Applied, Configuration, Rejection};
 use crate::ids::ConfigVersion;
 
 /// Public keys in the text form of age. The core only compares them.

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::database::CopyStatus;
+use super::CopyStatus;
 use crate::ids::{ClusterId, ConfigVersion, LogId};
 use crate::version::{ClusterVersion, Release};
 

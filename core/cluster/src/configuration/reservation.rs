@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::rules::DatabaseRules;
+use super::DatabaseRules;
 use crate::ids::{DatabaseId, LogId, NodeId};
 
 /// Orders the reservation requests of one cluster: the coordinator's term, then its request id.

@@ -10,12 +10,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::Configuration;
-use super::command::{Applied, change};
-use super::rejection::Rejection;
-use super::signing::SignedTokens;
-use super::user::User;
-use super::users;
+use super::command::change;
+use super::{Applied, Configuration, Rejection, SignedTokens, User, users};
 use crate::ids::ClusterId;
 use crate::time::WallTime;
 

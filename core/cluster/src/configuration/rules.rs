@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::database::{
-    Database, PlacementEntry, PlacementRule, QuorumRule, Settings, Shard, WILDCARD,
-};
-use super::server::Role;
+use super::{Database, PlacementEntry, PlacementRule, QuorumRule, Role, Settings, Shard, WILDCARD};
 
 /// The rules for a database: the content of its JSON configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

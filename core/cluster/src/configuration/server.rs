@@ -98,8 +98,9 @@ pub struct Server {
     pub impairment: Option<Impairment>,
     /// The group of servers that may fail together, such as a data centre.
     pub zone: Option<String>,
-    /// Set while its copies move elsewhere, after which it is removed. A restart clears it.
-    pub is_leaving: bool,
+    /// Set while the server leaves the cluster for good: its copies move elsewhere, and it is then
+    /// removed. A restart clears it. A server that merely shuts down is not being decommissioned.
+    pub is_decommissioning: bool,
     /// Set while its disk has no room for further copies, so that new shards avoid it.
     pub is_short_of_space: bool,
     /// The server's network addresses.

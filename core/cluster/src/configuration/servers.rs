@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::Configuration;
-use super::command::{Applied, change, server_mut};
+use super::command::{change, server_mut};
 use super::merge::mark_absorbed;
-use super::rejection::{Rejection, check_server_name, check_zone_name};
-use super::server::{Addresses, Role, Server, ServerStatus};
-use super::{ConfigCommand, OperatorChange, RemoveReason, ShardRef, import, placement, validation};
+use super::{
+    Addresses, Applied, ConfigCommand, Configuration, OperatorChange, Rejection, RemoveReason,
+    Role, Server, ServerStatus, ShardRef, check_server_name, check_zone_name, import, placement,
+    validation,
+};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, NodeId};
 
 /// Adds a server, or updates the name, addresses and status of an existing one.
@@ -93,7 +94,7 @@ pub(super) fn join(
         replaces: predecessors.take(Server::PREDECESSORS_MAX).collect(),
         impairment: None,
         zone: None,
-        is_leaving: false,
+        is_decommissioning: false,
         is_short_of_space: false,
     };
     config.servers.insert(node, server);
@@ -126,7 +127,7 @@ pub(super) fn set_status(
 fn record_incarnation(server: &mut Server, incarnation: Option<Incarnation>) -> Applied {
     let newer = newer(server.incarnation, incarnation);
     if newer != server.incarnation {
-        server.is_leaving = false;
+        server.is_decommissioning = false;
     }
     change(&mut server.incarnation, newer)
 }
@@ -161,7 +162,7 @@ pub(super) fn apply_operator_change(
 /// Marks a server as leaving, if the others can take its copies and it can then be removed.
 fn begin_leave(config: &mut Configuration, node: NodeId) -> Result<Applied, Rejection> {
     check_master_remains(config, node)?;
-    let applied = change(&mut server_mut(config, node)?.is_leaving, true);
+    let applied = change(&mut server_mut(config, node)?.is_decommissioning, true);
     for shard in config.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
         match shard.wanted_copies() {
             Some(_) => validation::check_copies(shard)?,

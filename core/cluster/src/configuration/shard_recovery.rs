@@ -9,14 +9,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::Configuration;
-use super::command::Applied;
-use super::database::{
-    CopyStatus, ImportOrigin, PlacementEntry, RecoveredContent, Settings, Shard,
+use super::{
+    Applied, Configuration, CopyStatus, ImportOrigin, PlacementEntry, RecoveredContent, Rejection,
+    Role, Settings, Shard, placement, servers,
 };
-use super::rejection::Rejection;
-use super::server::Role;
-use super::{placement, servers};
 use crate::ids::{LogId, NodeId};
 
 /// The recovery of one shard.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::rejection::{Rejection, check_server_name};
+use super::{Rejection, check_server_name};
 
 /// An Ed25519 public key, encoded as in RFC 8032.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

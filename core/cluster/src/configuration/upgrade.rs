@@ -2,10 +2,8 @@
 
 use std::cmp::Ordering;
 
-use super::cluster::Configuration;
-use super::command::{Applied, ConfigCommand, change};
-use super::rejection::Rejection;
-use super::server::Server;
+use super::command::change;
+use super::{Applied, ConfigCommand, Configuration, Rejection, Server};
 use crate::version::{ClusterVersion, Release};
 
 impl Server {

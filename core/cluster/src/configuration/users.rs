@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::cluster::Configuration;
-use super::command::{Applied, change};
-use super::grants::Grants;
-use super::rejection::Rejection;
-use super::signing::SigningChange;
-use super::user::{AccessToken, PasswordHash, User, UserChange, UserRole};
+use super::command::change;
+use super::{
+    AccessToken, Applied, Configuration, Grants, PasswordHash, Rejection, SigningChange, User,
+    UserChange, UserRole,
+};
 
 /// Validates a user or token name: 1 to 64 letters, digits, `-`, `_`, `.` and `@`, starting with a
 /// letter or digit. A colon is excluded because it separates the name from the password.

@@ -3,16 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::Configuration;
-use super::database::{
-    Database, IGNORED_SHARD_NAMES, MAIN, PlacementEntry, PlacementRule, QuorumRule, Settings,
-    Shard, WILDCARD, role_of_name,
+use super::database::role_of_name;
+use super::{
+    Configuration, Database, DatabaseRules, IGNORED_SHARD_NAMES, MAIN, PlacementEntry,
+    PlacementRule, QuorumRule, Rejection, Role, ServerStatus, Settings, Shard, ShardRef,
+    ShardRules, WILDCARD, check_server_name, check_zone_name, placement, placer,
 };
-use super::ownership::ShardRef;
-use super::rejection::{Rejection, check_server_name, check_zone_name};
-use super::rules::{DatabaseRules, ShardRules};
-use super::server::{Role, ServerStatus};
-use super::{placement, placer};
 use crate::ids::{LogId, NodeId};
 
 /// The names of the shards that `rules` define, always including [`MAIN`].

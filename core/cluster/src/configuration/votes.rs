@@ -10,9 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::database::{PlacementEntry, Settings};
-use super::ownership::ShardRef;
-use super::server::{Role, Server};
+use super::{PlacementEntry, Role, Server, Settings, ShardRef};
 use crate::ids::NodeId;
 
 /// The failures that a set of voters survives.
@@ -104,7 +102,7 @@ impl<'a> ShardRef<'a> {
     /// Whether the servers that are not leaving span enough zones to take over from the masters.
     pub(super) fn has_zones_to_move_to(self) -> bool {
         let all = self.config.servers.iter().map(|(id, server)| (*id, server));
-        let best = self.choose_voters(all.filter(|(_, server)| !server.is_leaving));
+        let best = self.choose_voters(all.filter(|(_, server)| !server.is_decommissioning));
         let complete = |(id, _)| (self.zone_of(id), true);
         Resilience::of(best.map(complete)).zones
             >= Resilience::of(self.masters().map(complete)).zones
@@ -141,12 +139,13 @@ impl<'a> ShardRef<'a> {
             let mut places = self.shard.placements.iter();
             places.any(|it| matches!(it, PlacementEntry::Named(name) if *name == server.name))
         };
-        let (mut voters, mut rest): (Vec<_>, Vec<_>) =
-            eligible.into_iter().partition(|(_, server)| is_named(server) && !server.is_leaving);
+        let (mut voters, mut rest): (Vec<_>, Vec<_>) = eligible
+            .into_iter()
+            .partition(|(_, server)| is_named(server) && !server.is_decommissioning);
         while voters.len() < self.voters_min() {
             let rank = |(id, server): (NodeId, &Server)| {
                 let in_zone = voters.iter().filter(|(it, _)| self.zone_of(*it) == self.zone_of(id));
-                (in_zone.count(), !self.is_complete_on(id), server.is_leaving)
+                (in_zone.count(), !self.is_complete_on(id), server.is_decommissioning)
             };
             let Some(best) = (0..rest.len()).min_by_key(|at| rank(rest[*at])) else { break };
             voters.push(rest.remove(best));

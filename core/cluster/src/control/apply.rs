@@ -3,13 +3,10 @@
 use std::sync::Arc;
 
 use super::config_log::{decode_command, dry_run};
-use crate::api::{Event, Output, StopReason};
-use crate::cluster::Cluster;
 use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
-use crate::host::Notice;
 use crate::ids::LogId;
 use crate::raft::{Entry, Payload};
-use crate::replicas::Replicas;
+use crate::{Cluster, Event, Notice, Output, Replicas, StopReason};
 
 impl Cluster {
     /// Applies committed entries and compacts the log.

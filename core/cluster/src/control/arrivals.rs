@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::ArrivalProgress;
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
-use crate::replicas::ArrivalProgress;
 
 type CopyId = (LogId, NodeId);
 

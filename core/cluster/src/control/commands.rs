@@ -8,16 +8,12 @@ use super::request_checks::{
     reject_too_large,
 };
 use super::requests::{PendingReply, Purpose, Step, Waiter, deduplication_key};
-use crate::api::{Command, CommandError};
-use crate::cluster::Cluster;
 use crate::configuration::{self, Applied, ConfigCommand, OperatorChange, Rejection, RemoveReason};
-use crate::context::View;
 use crate::ids::{CommandId, LinkId, NodeId};
-use crate::lifecycle::state::{State, Transition};
 use crate::lifecycle::{self};
 use crate::peers::admission;
-use crate::replicas::Replicas;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet, PeerInfo};
+use crate::{Cluster, Command, CommandError, Replicas, State, Transition, View};
 
 impl Cluster {
     pub(crate) fn on_command(&mut self, host: &mut dyn Replicas, id: CommandId, command: Command) {
@@ -284,14 +280,14 @@ impl Cluster {
             return Ok(());
         }
         let (cx, encoded) = (&self.node.view(), encode_command(command));
-        let is_leaving = |node| self.requests.is_shutting_down(cx, node);
+        let is_shutting_down = |node| self.requests.is_shutting_down(cx, node);
         reject_below_expected(cx, command)
             .or_else(|| reject_during_merge(command, self.lifecycle.is_giving_way()))
             .or_else(|| reject_after_rollback(cx, command))
             .or_else(|| reject_name_in_use(cx, command))
             .or_else(|| reject_last_copy(cx, command))
             .or_else(|| reject_too_large(&encoded))
-            .or_else(|| reject_quorum_loss(cx, command, after.as_ref()?, is_leaving))
+            .or_else(|| reject_quorum_loss(cx, command, after.as_ref()?, is_shutting_down))
             .map_or(Ok(()), Err)?;
         if after.is_some_and(|after| awaits_new_server(cx, command, &after)) {
             // The sender repeats a request that has certainly had no effect.

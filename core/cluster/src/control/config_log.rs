@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::configuration;
 use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
-use crate::context::View;
 use crate::ids::Index;
 use crate::raft::Payload;
+use crate::{View, configuration};
 
 /// Encodes a command as the data of a log entry.
 #[must_use]

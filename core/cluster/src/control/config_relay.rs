@@ -7,11 +7,10 @@
 
 use std::sync::Arc;
 
-use crate::cluster::Cluster;
 use crate::configuration::Configuration;
-use crate::host::Notice;
 use crate::ids::LinkId;
 use crate::wire::{Packet, PeerInfo};
+use crate::{Cluster, Notice};
 
 impl Cluster {
     /// Sends the configuration to a removed peer, once per version.

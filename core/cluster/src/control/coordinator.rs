@@ -7,22 +7,19 @@ use std::time::Duration;
 
 use super::placing::Placing;
 use super::requests::Requests;
-use crate::api::Event;
 use crate::configuration::{
     AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason, Server,
     ServerStatus, ShardRef, announce_first, plan, plan_shard,
 };
-use crate::context::{Context, View};
-use crate::health::{Fitness, Health};
+use crate::health::Health;
 use crate::ids::{ConfigVersion, Index, NodeId, Term};
-use crate::lifecycle::state::State;
 use crate::marks::sometimes;
 use crate::peers::failure_detector::FailureDetector;
 use crate::raft::{MembershipChange, Raft};
-use crate::replicas::Replicas;
 use crate::schedule::Schedule;
 use crate::time::Time;
 use crate::wire::Hello;
+use crate::{Context, Event, Fitness, Replicas, State, View};
 
 /// Volatile state of the coordinator role.
 #[derive(Default, Debug)]

@@ -7,11 +7,10 @@ use super::arrivals::Arrivals;
 use crate::configuration::{
     ConfigCommand, Configuration, Prospects, RemoveReason, ServerStatus, ShardRef, plan_placement,
 };
-use crate::context::View;
 use crate::ids::{ConfigVersion, LogId, NodeId};
 use crate::marks::sometimes;
-use crate::replicas::Replicas;
 use crate::time::Time;
+use crate::{Replicas, View};
 
 /// A pass visits every shard, so passes are a further heartbeat interval apart for this many shards.
 const SHARDS_PER_HEARTBEAT: usize = 1_000;
@@ -143,7 +142,7 @@ fn restarts(config: &Configuration) -> Option<ConfigCommand> {
 
 /// Removes a server that is leaving, and whose copies and votes have all moved.
 fn removal(config: &Configuration) -> Option<ConfigCommand> {
-    let mut leaving = config.servers.iter().filter(|(_, server)| server.is_leaving);
+    let mut leaving = config.servers.iter().filter(|(_, server)| server.is_decommissioning);
     let (node, _) = leaving.find(|(node, _)| config.shards_to_move(**node).next().is_none())?;
     sometimes!(ServerEmptied);
     Some(ConfigCommand::Remove { node: *node, reason: RemoveReason::Operator })

@@ -6,10 +6,10 @@
 use bytes::Bytes;
 
 use super::config_log::unapplied_commands;
+use crate::View;
 use crate::configuration::{
     ConfigCommand, Configuration, OperatorChange, Rejection, Role, ServerStatus,
 };
-use crate::context::View;
 use crate::ids::{Index, LogId, NodeId};
 use crate::raft::{self, Raft};
 use crate::wire::CoordinatorRequest;
@@ -132,7 +132,7 @@ pub(crate) fn reject_quorum_loss(
     cx: &View,
     command: &ConfigCommand,
     after: &Configuration,
-    is_leaving: impl Fn(NodeId) -> bool,
+    is_shutting_down: impl Fn(NodeId) -> bool,
 ) -> Option<Rejection> {
     let node = match command {
         ConfigCommand::Remove { node, .. }
@@ -153,7 +153,7 @@ pub(crate) fn reject_quorum_loss(
     let reachable = |id: NodeId| raft.is_active(now, id) && eligible(id);
     // Servers that are shutting down do not count, except this node, which still commits the
     // change.
-    let stays = |id: NodeId| id == cx.id() || reachable(id) && !is_leaving(id);
+    let stays = |id: NodeId| id == cx.id() || reachable(id) && !is_shutting_down(id);
     let (available, missing): (Vec<_>, Vec<_>) = after.masters().partition(|(id, _)| stays(*id));
     if available.len() >= missing.len() && !available.is_empty() {
         return None;

@@ -6,13 +6,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::config_log::encode_command;
-use crate::api::{CommandError, CommandReply, NoQuorum};
 use crate::configuration::{Applied, ConfigCommand, CopyStatus, CopyUpdate, Rejection};
-use crate::context::{Context, View};
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
-use crate::replicas::Replicas;
 use crate::time::Time;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet};
+use crate::{CommandError, CommandReply, Context, NoQuorum, Replicas, View};
 
 /// A requester waiting for the outcome of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -17,14 +17,13 @@ use std::time::Duration;
 use self::gauges::Gauges;
 use self::round_trip::{OVERDUE, RoundTrips};
 use self::score::{Measure, Score};
-use crate::api::Output;
 use crate::configuration::{Ailment, Impairment};
-use crate::context::{Context, View};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
-use crate::peers::links::{Detours, Link};
+use crate::peers::links::Detours;
 use crate::raft::Paces;
 use crate::time::Time;
 use crate::wire::{HEARD_MAX, Packet};
+use crate::{Context, Link, Output, View};
 
 pub use gauges::{Stall, Usage};
 pub use report::{Delay, HealthReport, OwnDelays, PeerDelays};

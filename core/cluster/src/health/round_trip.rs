@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use super::report::{Delay, Recent, millis};
+use crate::Link;
 use crate::ids::LinkId;
-use crate::peers::links::Link;
 use crate::time::Time;
 
 /// After this time without an answer, requests avoid the link, and no work explains the delay.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::outages::{Attendance, Outages};
 use super::report::{Delay, OwnDelays, millis};
 use super::round_trip::{OVERDUE, Restart};
-use crate::api::Timings;
+use crate::Timings;
 use crate::configuration::{Ailment, Impairment};
 use crate::marks::sometimes;
 use crate::time::Time;

@@ -1,11 +1,10 @@
 //! The effects that the lifecycle asks its node to carry out.
 
-use crate::api::StopReason;
 use crate::configuration::ConfigCommand;
 use crate::ids::{ClusterId, LinkId};
-use crate::lifecycle::state::Transition;
 use crate::raft::Entry;
 use crate::storage::HardState;
+use crate::{StopReason, Transition};
 
 /// A change to the node or to another component. The node carries out the actions of one call in
 /// order, before it calls the lifecycle again.

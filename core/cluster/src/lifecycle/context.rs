@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::ops::Deref;
 use std::time::Duration;
 
+use crate::Replicas;
 use crate::context::LocalNode;
 use crate::control::requests::Requests;
 use crate::ids::{LinkId, NodeId};
 use crate::peers::dialer::{AddressSource, Dialer};
-use crate::replicas::Replicas;
 
 /// Lets the lifecycle propose commands, send requests and dial. Dereferences to the node, read-only.
 ///

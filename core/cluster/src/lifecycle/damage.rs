@@ -11,15 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::action::Action;
-use crate::api::StopReason;
-use crate::context::View;
-use crate::control::coordinator::membership_is_committed;
 use crate::ids::{Index, LinkId, LogId, Term};
-use crate::lifecycle::state::State;
 use crate::marks::sometimes;
 use crate::raft::Raft;
-use crate::replicas::Replicas;
 use crate::wire::{PeerInfo, Voucher};
+use crate::{Replicas, State, StopReason, View, membership_is_committed};
 
 /// A leader's first heartbeat round after it met a damaged peer, and its commit index at that time.
 #[derive(Clone, Copy, Debug)]

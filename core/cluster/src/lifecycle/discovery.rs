@@ -7,19 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::action::Action;
-use crate::api::Output;
 use crate::configuration::{ConfigCommand, Role};
-use crate::context::{Context, View};
-use crate::control::config_log::encode_command;
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, NodeId};
-use crate::lifecycle::state::State;
 use crate::peers::dialer::Dialer;
-use crate::peers::seeds::BootstrapBlocker;
 use crate::raft::Raft;
 use crate::storage::RecoveredLog;
 use crate::time::Time;
-use crate::wire;
 use crate::wire::Announce;
+use crate::{BootstrapBlocker, Context, Output, State, View, encode_command, wire};
 
 /// How long an announcement is remembered.
 const SIGHTING_TTL: Duration = Duration::from_secs(3);

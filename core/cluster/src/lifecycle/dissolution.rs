@@ -9,16 +9,13 @@ use std::time::Duration;
 use super::action::Action;
 use super::context::LifecycleContext;
 use super::remote::absorption_of;
-use crate::api::{ArchivedShard, StopReason};
 use crate::configuration::{Absorption, ConfigCommand, Configuration};
-use crate::context::View;
-use crate::control::config_log::unapplied_commands;
-use crate::control::coordinator::membership_is_committed;
 use crate::ids::{ClusterId, NodeId};
-use crate::lifecycle::state::State;
 use crate::marks::sometimes;
-use crate::replicas::Replicas;
 use crate::time::Time;
+use crate::{
+    ArchivedShard, Replicas, State, StopReason, View, membership_is_committed, unapplied_commands,
+};
 
 /// How long the coordinator keeps running to replicate the dissolution to its members.
 const LINGER: Duration = Duration::from_secs(2);

@@ -16,19 +16,14 @@ use super::conflict::{Conflicts, MergePlan, Resolver};
 use super::context::LifecycleContext;
 use super::dissolution::is_sole_member;
 use super::remote::{RemoteCluster, remote_clusters, survives};
-use crate::api::{Event, Output};
-use crate::configuration;
 use crate::configuration::{
     Absorption, ConfigCommand, Configuration, ImportAttempt, ImportReservation, ImportedDatabase,
     Rejection, ShardRef,
 };
-use crate::context::View;
-use crate::control::config_log::unapplied_commands;
 use crate::ids::{ClusterId, DatabaseId, Index, LinkId, LogId, NodeId, Term};
-use crate::lifecycle::state::State;
-use crate::replicas::Replicas;
 use crate::time::Time;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet};
+use crate::{Event, Output, Replicas, State, View, configuration, unapplied_commands};
 
 /// If sealing takes longer than this, the shards are unsealed and the import is retried later.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(10);

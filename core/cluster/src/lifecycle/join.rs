@@ -7,15 +7,13 @@ use super::context::LifecycleContext;
 use super::discovery::Discovery;
 use super::standing::Tenure;
 use super::state::Transition;
-use crate::api::Event;
 use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Server};
-use crate::context::{Context, View};
 use crate::control::config_log::dry_run;
 use crate::control::coordinator::join_command;
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
-use crate::lifecycle::state::State;
 use crate::time::Time;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet, PeerInfo};
+use crate::{Context, Event, State, View};
 
 /// After this many responses without a coordinator, an ordinary election no longer explains them. The
 /// waits in between are 0.1, 0.2, 0.4, 0.8, 1 and 1 times `Timings::retry`, so 3.5 of those have passed.

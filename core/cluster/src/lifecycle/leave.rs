@@ -5,17 +5,15 @@ use super::action::Action;
 use super::context::LifecycleContext;
 use super::standing::Standing;
 use super::state::Transition;
-use crate::api::{CommandError, CommandReply, StopReason};
 use crate::configuration::{Registration, Rejection};
-use crate::context::View;
-use crate::control::coordinator::membership_is_committed;
 use crate::control::requests::Requests;
 use crate::ids::{CommandId, LogId, NodeId};
-use crate::lifecycle::state::State;
-use crate::peers::links::Link;
 use crate::raft::{Quorum, Raft};
-use crate::replicas::{Replica, Replicas};
 use crate::time::Time;
+use crate::{
+    CommandError, CommandReply, Link, Replica, Replicas, State, StopReason, View,
+    membership_is_committed,
+};
 
 /// The progress of a graceful shutdown.
 #[derive(Default, Debug)]
@@ -267,8 +265,10 @@ fn is_vote_needed(cx: &LifecycleContext, standing: &Standing, log: LogId, raft: 
     let committed = membership_is_committed(raft);
     let is_removed_peer =
         |node: &NodeId| !cx.view().is_server(*node) && cx.links.usable(*node).is_some();
-    let is_leaving = |node: &NodeId| is_removed_peer(node) && cx.is_shutting_down(*node);
-    if membership.voters().iter().any(is_removed_peer) || cx.links.peers().keys().any(is_leaving) {
+    let is_shutting_down = |node: &NodeId| is_removed_peer(node) && cx.is_shutting_down(*node);
+    if membership.voters().iter().any(is_removed_peer)
+        || cx.links.peers().keys().any(is_shutting_down)
+    {
         return true;
     }
     let voters = &membership.incoming.voters;

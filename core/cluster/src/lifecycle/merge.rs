@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::context::LifecycleContext;
 use super::remote::{RemoteCluster, remote_clusters, survives, was_recovered_from};
+use crate::View;
 use crate::configuration::{Absorption, ConfigCommand, Configuration, Rejection};
-use crate::context::View;
 use crate::ids::{ClusterId, Index, LinkId, Term};
 use crate::marks::sometimes;
 use crate::time::Time;

@@ -28,12 +28,11 @@ use self::leave::LeaveState;
 use self::merge::MergeState;
 use self::split::Splits;
 use self::state::State;
-use crate::api::{CommandReply, StopReason};
 use crate::configuration::{ImportReservation, Rejection};
-use crate::context::View;
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
 use crate::time::Time;
 use crate::wire::{CoordinatorResponse, PeerInfo};
+use crate::{CommandReply, StopReason, View};
 
 pub(super) use self::action::Action;
 pub(super) use self::context::LifecycleContext;

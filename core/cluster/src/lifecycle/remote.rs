@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use crate::View;
 use crate::configuration::{Absorption, Rejection};
-use crate::context::View;
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
 use crate::peers::admission;
 use crate::version::ClusterVersion;

@@ -7,11 +7,10 @@ use super::context::LifecycleContext;
 use super::dissolution::is_live_with_databases;
 use super::import::ImportSource;
 use super::remote::{RemoteCluster, absorption_of, clusters_on_links, survives, version_conflict};
-use crate::api::Event;
 use crate::configuration::{Absorption, Rejection};
-use crate::context::View;
 use crate::ids::ClusterId;
 use crate::marks::sometimes;
+use crate::{Event, View};
 
 /// The splits that this node has reported.
 #[derive(Default, Debug)]

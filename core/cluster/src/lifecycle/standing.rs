@@ -9,10 +9,9 @@
 use std::collections::BTreeSet;
 
 use crate::configuration::{Configuration, Registration};
-use crate::context::View;
 use crate::ids::{ConfigVersion, LogId};
-use crate::lifecycle::state::State;
 use crate::wire::PeerInfo;
+use crate::{State, View};
 
 /// This node's standing in its cluster, by the latest evidence.
 #[derive(Clone, PartialEq, Eq, Debug)]

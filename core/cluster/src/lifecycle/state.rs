@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::StopReason;
-
 /// A node's lifecycle state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -72,23 +70,6 @@ pub enum Transition {
     /// It cannot continue safely: its data directory is outdated, contradicts the others or cannot be
     /// written, or its release is too old. An operator has to act.
     Failed,
-}
-
-impl StopReason {
-    /// The transition by which a node stops for this reason.
-    pub(crate) fn transition(&self) -> Transition {
-        use StopReason::*;
-        match self {
-            Left | LeftUnacknowledged => Transition::Stopped,
-            Removed => Transition::Expelled,
-            Dissolved { .. } => Transition::Merged,
-            Rejoining { .. } => Transition::Damaged,
-            Recovered { .. } => Transition::Recovered,
-            StaleDisk(_) | CommittedEntryLost { .. } | StorageFailed(_) | NewerRelease => {
-                Transition::Failed
-            }
-        }
-    }
 }
 
 impl State {

@@ -4,10 +4,9 @@
 //! knows a public password would bypass user authentication. Such a cluster keeps its members, but
 //! neither admits nor merges with new nodes on other hosts.
 
-use crate::api::Event;
-use crate::context::{Context, View};
 use crate::ids::LinkId;
 use crate::wire::CoordinatorRequest;
+use crate::{Context, Event, View};
 
 /// Whether `link` leads to a node that must be kept out of this cluster.
 #[must_use]

@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::api::{ClusterLimits, DialError, Event, Output};
-use crate::context::{Context, View};
 use crate::ids::NodeId;
 use crate::lifecycle::Discovery;
-use crate::lifecycle::state::State;
 use crate::time::Time;
+use crate::{ClusterLimits, Context, DialError, Event, Output, State, View};
 
 /// The maximum number of tracked addresses; the one due longest ago is evicted. Larger than any
 /// seed list, so that no seed is evicted before all were tried.

@@ -17,15 +17,13 @@ use std::net::SocketAddr;
 
 use super::dialer::Dialer;
 use super::rollback_check::stale_reason;
-use crate::api::{Event, Output, StopReason};
-use crate::context::{Context, View};
 use crate::history::WriteMark;
 use crate::ids::LinkId;
 use crate::marks::sometimes;
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
-use crate::wire;
 use crate::wire::{Hello, Packet, StaleReason};
+use crate::{Context, Event, Output, StopReason, View, wire};
 
 /// The links to other processes that use this node's id.
 #[derive(Default, Debug)]

@@ -5,15 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::{Output, Timings};
 use crate::configuration::{Registration, Server, ServerStatus};
-use crate::context::{Context, View};
 use crate::ids::NodeId;
 use crate::raft::Quorum;
-use crate::replicas::Replicas;
 use crate::time::Time;
-use crate::wire;
 use crate::wire::{HEARD_MAX, LastHeard, Packet};
+use crate::{Context, Output, Replicas, Timings, View, wire};
 
 /// Caps the keepalive interval, so that a dead link is redialled soon even with a long failure
 /// timeout.

@@ -4,14 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::links::{Link, Refusal};
-use crate::api::{Event, Output, StopReason};
-use crate::cluster::Cluster;
 use crate::configuration::Addresses;
-use crate::host::Notice;
 use crate::ids::{ConfigVersion, Incarnation, LinkId, NodeId};
 use crate::marks::sometimes;
-use crate::replicas::Replicas;
 use crate::wire::{Hello, Packet, StaleReason};
+use crate::{Cluster, Event, Notice, Output, Replicas, StopReason};
 
 impl Cluster {
     pub(crate) fn on_link_up(

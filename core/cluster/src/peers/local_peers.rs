@@ -1,11 +1,8 @@
 //! Exchanges the [`LocalPeers`] table with the members that run on the same host.
 
-use crate::api::Event;
-use crate::cluster::Cluster;
 use crate::ids::{LinkId, NodeId};
-use crate::local_peers::LocalPeers;
-use crate::replicas::Replicas;
 use crate::wire::Packet;
+use crate::{Cluster, Event, LocalPeers, Replicas};
 
 impl Cluster {
     /// The peer on link `id`, if it runs on this host and belongs to this cluster.

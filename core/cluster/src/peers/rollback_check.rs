@@ -13,15 +13,12 @@
 
 use super::admission;
 use super::links::{Link, Refusal};
-use crate::cluster::Cluster;
-use crate::context::View;
 use crate::history::{History, LogConflict, WriteMark};
-use crate::host::Notice;
 use crate::ids::{Incarnation, Index, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::persist::AfterPersist;
-use crate::replicas::Replicas;
 use crate::wire::{Hello, Packet, StaleReason, WitnessReport};
+use crate::{Cluster, Notice, Replicas, View};
 
 impl Cluster {
     /// Refuses the links of outdated directories, and accepts those that need not wait. Must be

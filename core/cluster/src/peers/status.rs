@@ -12,9 +12,8 @@
 //! or a vote. The coordinator turns links into the committed record: silence by what all voters have
 //! heard (`failure_detector`), and slowness by what all servers have measured (`health`).
 
-use crate::context::View;
 use crate::ids::NodeId;
-use crate::lifecycle::state::State;
+use crate::{State, View};
 
 /// What this node knows of another node from its link. For this node itself, the link counts as perfect.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]

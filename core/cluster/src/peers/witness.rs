@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::links::Link;
-use crate::context::{Context, View};
 use crate::history::{LogConflict, PeerRecord, WriteMark};
 use crate::ids::{Incarnation, LinkId, NodeId};
-use crate::persist::{AfterPersist, PersistQueue};
+use crate::persist::AfterPersist;
 use crate::storage::StorageOp;
 use crate::wire::{Hello, Packet, WITNESSED_MAX, WitnessReport};
+use crate::{Context, PersistQueue, View};
 
 #[derive(Default, Debug)]
 pub(crate) struct Witness {

@@ -1,7 +1,7 @@
 //! The packets and discovery datagrams of the lifecycle, and their codec.
 //!
 //! The first byte of an encoded [`Packet`] is zero. A packet that begins with any other byte belongs
-//! to the [`Host`](crate::Host), so both can share a link.
+//! to the host, so both can share a link.
 //!
 //! Decoding is safe on untrusted input. A packet is limited to [`PACKET_BYTES_MAX`] and a datagram
 //! to [`DATAGRAM_BYTES_MAX`], and the decoder never reserves more elements than the input could
@@ -17,13 +17,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::LocalPeers;
 use crate::configuration::{
     Absorption, Addresses, ConfigCommand, Configuration, Impairment, ImportAttempt,
     ImportReservation, Rejection,
 };
 use crate::history::{History, PeerRecord, WriteMark};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
-use crate::local_peers::LocalPeers;
 use crate::raft::{Body, Message, size_of_entry};
 use crate::version::ClusterVersion;
 

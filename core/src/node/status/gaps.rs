@@ -131,7 +131,7 @@ impl Inspector<'_> {
                 add(Subject::Copy(shard.into(), server.name.clone()), Cause::CopyStalled);
             }
         }
-        let leaving = config.servers.iter().filter(|(_, server)| server.is_leaving);
+        let leaving = config.servers.iter().filter(|(_, server)| server.is_decommissioning);
         for (node, server) in leaving.filter(|_| self.lifecycle.is_placement_at_rest) {
             let first = config.shards_to_move(*node).next().map(ShardName::from);
             let shards = config.shards_to_move(*node).count();

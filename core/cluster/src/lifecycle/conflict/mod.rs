@@ -24,19 +24,17 @@ use super::action::Action;
 use super::context::LifecycleContext;
 use super::dissolution::{follow_into, is_sole_member};
 use super::remote::{RemoteCluster, trusted_clusters, version_conflict};
-use crate::api::{CommandError, MergeError, NoQuorum, Output};
-use crate::configuration;
 use crate::configuration::{
     Absorption, ConfigCommand, Configuration, CopyStatus, CopyUpdate, Rejection, RemoveReason,
     ServerStatus,
 };
-use crate::context::{Context, View};
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
-use crate::lifecycle::state::State;
 use crate::peers::admission;
-use crate::replicas::Replicas;
 use crate::time::Time;
 use crate::wire::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode, Packet};
+use crate::{
+    CommandError, Context, MergeError, NoQuorum, Output, Replicas, State, View, configuration,
+};
 
 use self::inspection::Inspections;
 pub(crate) use self::resolver::{MergePlan, Resolver};

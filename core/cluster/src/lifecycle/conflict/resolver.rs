@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::policy;
 use super::policy::{Decision, Replacements};
-use crate::api::MergeError;
+use crate::MergeError;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
 use crate::time::Time;
 use crate::wire::{ClusterSummary, Content, MergeMode};
