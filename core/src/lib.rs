@@ -57,6 +57,7 @@
 pub mod activity;
 pub mod backup;
 pub mod budget;
+pub mod configuration;
 pub mod engine;
 pub mod feed;
 pub mod layout;
@@ -70,10 +71,11 @@ pub mod stats;
 pub mod transfer;
 mod versions;
 pub mod wire;
+pub mod wording;
 
 pub use quorate_cluster::{
     CommandError as ClusterError, Counters, DialError, Event as ClusterEvent,
-    Input as ClusterInput, NoQuorum, State, StopReason, Timings, Transition, Usage, configuration,
+    Input as ClusterInput, NoQuorum, State, StopReason, Timings, Transition, Usage,
 };
 pub use quorate_raft::{self as raft, marks};
 use quorate_raft::{history, ids, storage, time, version};

@@ -168,7 +168,7 @@ fn other_samples() -> Vec<Packet> {
         },
         Packet::Cluster(ClusterPacket::RelayedConfig(Box::new(config()))),
         Packet::Cluster(ClusterPacket::Witnessed { writes: 1, reports: Vec::new() }),
-        Packet::Cluster(ClusterPacket::LocalPeers(Default::default())),
+        Packet::LocalPeers(Default::default()),
         Packet::SqliteVersions(Vec::new()),
         Packet::Barrier { id: 1, version: ConfigVersion(2), scope: BarrierScope::Membership },
         Packet::BarrierReached { id: 1 },

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod admission;
+mod advice;
 mod api;
 mod api_client;
 mod auth;

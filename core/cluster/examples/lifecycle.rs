@@ -1,15 +1,55 @@
 //! Runs a cluster in memory: nodes discover each other, admit a newcomer, and leave in both ways.
+//! The program also keeps a small value of its own, a [`Banner`], in the cluster's configuration.
 //!
 //! Run it with `cargo run -p quorate-cluster --example lifecycle`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_cluster::configuration::{AutoRemove, OperatorChange, Registration, ServerStatus};
+use quorate_cluster::configuration::{
+    AutoRemove, ConfigCommand, Configuration, HostRules, HostValue, OperatorChange, Registration,
+    Rejection, ServerStatus,
+};
 use quorate_cluster::raft::ids::{CommandId, LinkId, NodeId};
 use quorate_cluster::raft::storage::Recovered;
 use quorate_cluster::raft::time::Time;
+use quorate_cluster::raft::version::ClusterVersion;
 use quorate_cluster::{Cluster, ClusterOptions, Command, DialError, Input, Output, State};
+
+/// The rules for this program's own part of the configuration: one short text that all servers show.
+#[derive(Debug)]
+struct Banner;
+
+impl Banner {
+    /// The command that replaces the text. Applying it twice does no harm, so it may be sent again.
+    fn set(text: &str) -> Command {
+        let (host_command, needs) = (HostValue::new(&text), ClusterVersion::FIRST);
+        Command::Change(ConfigCommand::Host { host_command, needs, is_repeatable: true }.into())
+    }
+
+    fn of(config: &Configuration) -> Option<&String> {
+        config.host_state.as_ref()?.get()
+    }
+}
+
+impl HostRules for Banner {
+    fn apply(
+        &self,
+        config: &Configuration,
+        command: &ConfigCommand,
+    ) -> Result<Option<HostValue>, Rejection> {
+        let ConfigCommand::Host { host_command, .. } = command else {
+            return Ok(config.host_state.clone());
+        };
+        let text: &String = host_command.get().ok_or(Rejection::Unreadable)?;
+        if text.len() > 20 {
+            return Err(Rejection::Host {
+                host_rejection: HostValue::new(&"the banner is too long"),
+            });
+        }
+        Ok(Some(HostValue::new(text)))
+    }
+}
 
 /// A network and disks that take no time. A node is known by its port.
 #[derive(Default)]
@@ -29,7 +69,7 @@ impl World {
         options.defaults.new_node_strategy = Registration::Dynamic;
         options.defaults.auto_remove = AutoRemove::Immediately;
         let (disk, seed) = (Recovered::fresh(NodeId(port.into())), [port.to_le_bytes()[0]; 32]);
-        let mut node = Cluster::new(options, disk, seed, self.now);
+        let mut node = Cluster::new(options, &Banner, disk, seed, self.now);
         node.complete_turn();
         self.nodes.insert(port, node);
         self.drain(port);
@@ -101,7 +141,7 @@ impl World {
     }
 }
 
-/// The servers in the configuration of `node`, such as `a b(static) c(static, away)`.
+/// The servers in the configuration of `node`, and its banner: `a b(static) c(static, away) "hi"`.
 fn servers(node: &Cluster) -> String {
     let servers = node.configuration().into_iter().flat_map(|config| config.servers.values());
     let described = servers.map(|server| match (server.registration, server.status) {
@@ -109,7 +149,8 @@ fn servers(node: &Cluster) -> String {
         (Registration::Static, ServerStatus::Online) => format!("{}(static)", server.name),
         (Registration::Static, ServerStatus::Away) => format!("{}(static, away)", server.name),
     });
-    Vec::from_iter(described).join(" ")
+    let banner = node.configuration().and_then(|config| Banner::of(config));
+    Vec::from_iter(described.chain(banner.map(|text| format!("{text:?}")))).join(" ")
 }
 
 fn main() {
@@ -133,11 +174,14 @@ fn main() {
     world.nodes.remove(&2);
     world.expect("b is unreachable, and is kept", "a b(static, away) d");
 
+    world.command(4, Banner::set("hello"));
+    world.expect("d sets the program's own banner", r#"a b(static, away) d "hello""#);
+
     world.start("e", 5);
-    world.expect("a fifth joins", "a b(static, away) d e");
+    world.expect("a fifth joins, and learns the banner", r#"a b(static, away) d e "hello""#);
 
     world.command(5, Command::Stop);
-    world.expect("e shuts down, and is removed at once", "a b(static, away) d");
+    world.expect("e shuts down, and is removed at once", r#"a b(static, away) d "hello""#);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
 use crate::advance::Turn;
-use crate::configuration::Configuration;
+use crate::configuration::{Configuration, HostRules};
 use crate::context::LocalNode;
 use crate::control::coordinator::CoordinatorState;
 use crate::control::requests::Requests;
@@ -32,8 +32,8 @@ use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
 use crate::wire::{self, Packet, PeerInfo, WireError};
 use crate::{
-    ClusterOptions, Event, Input, Link, LocalIdentity, LocalPeers, Notice, Output, PersistQueue,
-    Replicas, State, StopReason, View,
+    ClusterOptions, Event, Input, Link, LocalIdentity, Notice, Output, PersistQueue, Replicas,
+    State, StopReason, View,
 };
 
 /// One node's part in a cluster. See the crate's documentation for the contract.
@@ -55,15 +55,22 @@ pub struct Cluster {
     pub(crate) health: Health,
     pub(crate) witness: Witness,
     pub(crate) duplicates: DuplicateLinks,
-    pub(crate) local_peers: LocalPeers,
     pub(crate) reported: Reported,
 }
 
 impl Cluster {
     /// Starts a node on the `recovered` storage state. All its randomness derives from `seed`. This
     /// begins its first turn, which the driver must complete.
+    ///
+    /// `host_rules` must be the same on all nodes. `&()` keeps nothing in the configuration.
     #[must_use]
-    pub fn new(config: ClusterOptions, recovered: Recovered, seed: [u8; 32], now: Time) -> Self {
+    pub fn new(
+        config: ClusterOptions,
+        host_rules: &'static dyn HostRules,
+        recovered: Recovered,
+        seed: [u8; 32],
+        now: Time,
+    ) -> Self {
         let mut rng = ChaCha8Rng::from_seed(seed);
         let Recovered { identity, write_count, peers: records, mut logs } = recovered;
         let is_damaged = logs.values().any(|log| log.damaged);
@@ -71,13 +78,12 @@ impl Cluster {
         let gap = if is_damaged { LOST_WRITES_GAP } else { 0 };
         let writes = write_count.max(began_at).saturating_add(gap);
         let identity = LocalIdentity::new(identity, &config, rng.next_u64(), writes);
-        let (member, number) = (identity.cluster.is_some(), identity.incarnation().number);
-        let local_peers = LocalPeers::new(identity.node, number, config.local_access);
+        let member = identity.cluster.is_some();
         let stored = logs.get(&LogId::CONFIGURATION).filter(|_| member);
         let commit =
             stored.map_or(Index::ZERO, |log| log.hard_state.commit.max(log.snapshot.index));
         let mut cluster = Self {
-            node: LocalNode::new(config, identity, rng, now),
+            node: LocalNode::new(config, host_rules, identity, rng, now),
             turn: Turn::Inputs,
             stopping: None,
             persist: PersistQueue::new(writes, commit),
@@ -89,7 +95,6 @@ impl Cluster {
             health: Health::default(),
             witness: Witness::new(records),
             duplicates: DuplicateLinks::default(),
-            local_peers,
             reported: Reported::default(),
         };
         cluster.node.emit(Event::State(cluster.state()));
@@ -325,7 +330,6 @@ impl Cluster {
             // All other packets require that the peer's incarnation is durably recorded.
             _ if !accepted => self.node.counters.messages_dropped += 1,
             Packet::PeerInfo(info) => self.on_peer_info(host, link, peer, &info),
-            Packet::LocalPeers(peers) => self.on_local_peers(host, link, peers),
             Packet::Merge(message) => {
                 let (lifecycle, cx) = &mut self.lend(host);
                 lifecycle.conflicts.on_message(cx, link, peer, message)

@@ -12,7 +12,9 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
-use crate::configuration::{ConfigCommand, Configuration, Impairment, ServerStatus, ShardRef};
+use crate::configuration::{
+    ConfigCommand, Configuration, HostRules, Impairment, ServerStatus, ShardRef,
+};
 use crate::ids::{ClusterId, CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Raft;
 use crate::schedule::Schedule;
@@ -30,6 +32,7 @@ pub(crate) struct LocalNode {
     /// The time of the current input.
     pub now: Time,
     pub options: ClusterOptions,
+    pub host_rules: &'static dyn HostRules,
     pub identity: LocalIdentity,
     /// Private, so that it changes only as [`State::TABLE`] allows.
     state: State,
@@ -48,6 +51,7 @@ pub(crate) struct LocalNode {
 impl LocalNode {
     pub(crate) fn new(
         options: ClusterOptions,
+        host_rules: &'static dyn HostRules,
         identity: LocalIdentity,
         rng: ChaCha8Rng,
         now: Time,
@@ -55,6 +59,7 @@ impl LocalNode {
         Self {
             now,
             options,
+            host_rules,
             state: if identity.cluster.is_some() { State::Returning } else { State::Discovering },
             identity,
             links: Links::default(),
@@ -70,20 +75,39 @@ impl LocalNode {
 
     #[inline]
     pub(crate) fn view(&self) -> View<'_> {
-        let Self { now, ref options, ref identity, state, ref links, .. } = *self;
+        let Self { now, ref options, host_rules, ref identity, state, ref links, .. } = *self;
         let (raft, cluster_config) = (self.raft.as_ref(), self.cluster_config.as_ref());
         let relayed_config = self.relayed_config.as_ref();
-        View { now, options, identity, state, links, raft, cluster_config, relayed_config }
+        View {
+            now,
+            options,
+            host_rules,
+            identity,
+            state,
+            links,
+            raft,
+            cluster_config,
+            relayed_config,
+        }
     }
 
     #[inline]
     pub(crate) fn context(&mut self) -> Context<'_> {
         // `Self::view` would borrow the mutable fields too.
-        let Self { now, ref options, ref identity, state, ref links, .. } = *self;
+        let Self { now, ref options, host_rules, ref identity, state, ref links, .. } = *self;
         let (raft, cluster_config) = (self.raft.as_ref(), self.cluster_config.as_ref());
         let relayed_config = self.relayed_config.as_ref();
-        let view =
-            View { now, options, identity, state, links, raft, cluster_config, relayed_config };
+        let view = View {
+            now,
+            options,
+            host_rules,
+            identity,
+            state,
+            links,
+            raft,
+            cluster_config,
+            relayed_config,
+        };
         Context { view, out: &mut self.out, rng: &mut self.rng, counters: &mut self.counters }
     }
 
@@ -133,6 +157,7 @@ pub struct View<'a> {
     pub now: Time,
     /// The options, with the current addresses and seeds.
     pub options: &'a ClusterOptions,
+    pub(crate) host_rules: &'static dyn HostRules,
     /// This node's id, incarnation and cluster.
     pub identity: &'a LocalIdentity,
     /// The lifecycle state.

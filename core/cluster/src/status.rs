@@ -14,7 +14,7 @@ use crate::reported::committed_membership_index;
 use crate::time::Time;
 use crate::wire::{Packet, PeerInfo};
 use crate::{
-    BootstrapBlocker, Cluster, Counters, Fitness, LocalPeers, NoQuorum, Output, RecoveryAdvice,
+    BootstrapBlocker, Cluster, Counters, Fitness, NoQuorum, Notice, Output, RecoveryAdvice,
     Replicas, State, advice,
 };
 
@@ -39,7 +39,7 @@ impl Cluster {
             link.info_sent = Some(info.clone());
             self.node.send_packet(id, &Packet::PeerInfo(info));
         }
-        self.send_local_peers(id);
+        self.node.notify(Notice::InfoSent(id));
     }
 
     /// Sends a `PeerInfo` to every peer for which it has changed.
@@ -111,12 +111,6 @@ impl Cluster {
 
 /// The state of the other servers, as this node sees it.
 impl Cluster {
-    /// The members that run on this host.
-    #[must_use]
-    pub fn local_peers(&self) -> &LocalPeers {
-        &self.local_peers
-    }
-
     /// The peers whose configuration differs from this node's, although it has the same version.
     fn diverged_peers(&self) -> impl Iterator<Item = NodeId> {
         self.node.links.all.values().filter_map(|link| {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Timeline, Uptime};
 use crate::configuration::{
-    AllowedOrigins, Configuration, Credentials, DatabaseRules, RecipientKeys, Role,
+    AllowedOrigins, Configuration, Credentials, DatabaseRules, HostState, RecipientKeys, Role,
 };
 use crate::ids::{ClusterId, ConfigVersion, LogId};
 use crate::time::WallTime;
@@ -40,7 +40,7 @@ pub struct Manifest {
     pub cluster_version: ClusterVersion,
     /// Its group name.
     pub group: String,
-    /// See [`Configuration::restored_from`].
+    /// See [`HostState::restored_from`].
     pub restored_from: Option<ClusterId>,
     /// The role of each server, by name.
     pub servers: BTreeMap<String, Role>,
@@ -52,7 +52,7 @@ pub struct Manifest {
     pub credentials: Credentials,
     /// The keys to which the backup is encrypted.
     pub recipients: RecipientKeys,
-    /// See [`Configuration::allowed_origins`].
+    /// See [`HostState::allowed_origins`].
     #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
     pub allowed_origins: AllowedOrigins,
 }
@@ -80,13 +80,13 @@ impl Manifest {
             cluster: config.cluster,
             cluster_version: config.cluster_version,
             group: config.group.clone(),
-            restored_from: config.restored_from,
+            restored_from: HostState::of(config).restored_from,
             servers: servers.collect(),
             tie_breakers: config.tie_breakers.clone(),
             databases: databases.collect(),
             credentials: Credentials::of(config),
-            recipients: config.backup_recipients.keys.clone(),
-            allowed_origins: config.allowed_origins.clone(),
+            recipients: HostState::of(config).backup_recipients.keys.clone(),
+            allowed_origins: HostState::of(config).allowed_origins.clone(),
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{
     Attempts, BackupOp, BackupOutput, BackupSettings, Manifest, ManifestName, Stamp, Uptime,
 };
-use crate::configuration::Configuration;
+use crate::configuration::{Configuration, HostState};
 use crate::ids::{ConfigVersion, Term};
 use crate::time::Time;
 
@@ -109,10 +109,13 @@ impl ManifestArchiver {
             stored.contains(name) && uptime.since(name.uptime) >= self.settings.snapshot_interval
         };
         let needs_renewal = self.latest.as_ref().is_some_and(|(name, _)| is_old(name));
-        let is_unused = stored.is_empty() && config.databases.is_empty() && config.users.is_empty();
+        let is_unused = stored.is_empty()
+            && config.databases.is_empty()
+            && HostState::of(config).users.is_empty();
         let has_changed = std::mem::replace(&mut self.seen, config.version) != config.version;
         // An unfinished restoration must not look like a cluster that could be restored.
-        let is_skipped = is_unused && self.latest.is_none() || config.restoration.is_some();
+        let is_skipped =
+            is_unused && self.latest.is_none() || HostState::of(config).restoration.is_some();
         if is_skipped || !has_changed && !needs_renewal {
             return;
         }

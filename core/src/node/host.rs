@@ -12,6 +12,7 @@ use quorate_cluster::{ArrivalProgress, Cluster, Notice, Replica, Replicas, Stall
 use super::barrier::BarrierCheck;
 use super::barrier::Barriers;
 use super::context::Common;
+use super::local_peers::LocalPeerExchange;
 use super::recovery::freezes::Freezes;
 use super::recovery::invite_survivor;
 use super::recovery::surveys::Surveys;
@@ -32,8 +33,8 @@ use super::status::stats::StatsCollector;
 use super::sync::Copies;
 use super::sync::restore::Restores;
 use super::sync::verify::Verifications;
-use super::{CommandReply, Event, NodeConfig, Output};
-use crate::ids::{Index, LinkId, LogId, NodeId};
+use super::{CommandReply, Event, LocalPeers, NodeConfig, Output};
+use crate::ids::{Index, LinkId, LogId, NodeId, ServerProcess};
 use crate::raft::Message;
 use crate::shard::Obstacle;
 use crate::space::{Disk, SpaceLevel};
@@ -58,6 +59,7 @@ pub(super) struct ShardHost {
     pub(super) releases: Releases,
     pub(super) permits: PermitPublisher,
     local_reads: LocalReads,
+    pub(super) local_peers: LocalPeerExchange,
     pub(super) duties: ShardDuties,
     pub(super) sql: SqlRouter,
     pub(super) sqlite_versions: SqliteVersions,
@@ -73,10 +75,13 @@ pub(super) struct ShardHost {
 }
 
 impl ShardHost {
-    pub(super) fn new(node_config: NodeConfig, id: NodeId, now: Time) -> Self {
+    pub(super) fn new(node_config: NodeConfig, process: ServerProcess, now: Time) -> Self {
+        let id = process.node;
+        let local_peers = LocalPeers::new(id, process.incarnation, node_config.local_access);
         let shards = ShardRegistry::new(&node_config, now);
         Self {
             id,
+            local_peers: LocalPeerExchange::new(local_peers),
             local_reads: LocalReads::new(&node_config.local_reads),
             common: Common { node_config, out: VecDeque::new(), shards },
             now,
@@ -338,7 +343,11 @@ impl ShardHost {
                 self.common.context(cluster).send_shard_reports();
                 invite_survivor(&mut self.common.context(cluster), link);
             }
+            Notice::InfoSent(link) => {
+                self.local_peers.send(&mut self.common.context(cluster), link)
+            }
             Notice::LinkClosed { link, peer, suspect } => {
+                self.local_peers.link_down(link);
                 self.fragments.remove(&link);
                 self.verifications.link_down(&mut self.common.context(cluster), link);
                 self.sql.link_down(

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use quorate_cluster::Cluster;
 
 use super::host::ShardHost;
-use super::{Input, NodeConfig, Output, State};
+use super::{Input, LocalPeers, NodeConfig, Output, State};
 use crate::backup::{BackupReport, Stamp};
 use crate::client::Layout;
-use crate::configuration::Configuration;
+use crate::configuration::{Configuration, QuorateRules};
 use crate::ids::{ClusterId, LogId, NodeId};
 use crate::raft::Raft;
 use crate::shard::Shard;
@@ -27,9 +27,8 @@ impl Node {
     /// The first outputs are available immediately.
     #[must_use]
     pub fn new(config: NodeConfig, recovered: Recovered, seed: [u8; 32], now: Time) -> Self {
-        let options = config.cluster.clone();
-        let mut host = ShardHost::new(config, recovered.identity.node, now);
-        let mut cluster = Cluster::new(options, recovered, seed, now);
+        let mut cluster = Cluster::new(config.cluster.clone(), &QuorateRules, recovered, seed, now);
+        let mut host = ShardHost::new(config, cluster.view().identity.process(), now);
         host.complete_turn(&mut cluster);
         Self { cluster, host }
     }
@@ -118,6 +117,12 @@ impl Node {
         let owners = self.host.common.shards.owners();
         let layout = crate::layout::from_config(config, |log| owners.get(&log).copied());
         Some(Layout { is_sender_impaired: self.cluster.should_be_avoided(), ..layout })
+    }
+
+    /// The members that run on this machine, and how its clients reach them.
+    #[must_use]
+    pub fn local_peers(&self) -> &LocalPeers {
+        self.host.local_peers.table()
     }
 
     /// The applied cluster configuration.

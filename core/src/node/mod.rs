@@ -5,6 +5,7 @@ mod barrier;
 mod commands;
 mod context;
 mod host;
+mod local_peers;
 mod machine;
 mod recovery;
 mod routing;
@@ -17,8 +18,8 @@ mod tests;
 
 pub use quorate_cluster::{
     ArchivedShard, BootstrapBlocker, ClusterLimits, ClusterOptions, Counters, DialError,
-    JoinOptions, LocalAccess, LocalPeers, MergeError, NoQuorum, RecoveryAdvice, SeedSource,
-    SeedSourceKind, SeedSourceState, State, StopReason, Timings, Transition, decode_command,
+    JoinOptions, MergeError, NoQuorum, RecoveryAdvice, SeedSource, SeedSourceKind, SeedSourceState,
+    State, StopReason, Timings, Transition, decode_command,
 };
 
 pub use self::api::*;

@@ -96,6 +96,9 @@ impl ShardHost {
             Packet::DiskSpace { space, level, answered } => {
                 self.on_peer_disk_space(cluster, peer, (space, level), answered)
             }
+            Packet::LocalPeers(table) => {
+                self.local_peers.on_table(&mut self.common.context(cluster), link, table)
+            }
             Packet::ReclaimSpace { number } => self.space.on_request(peer, number),
             Packet::Recovery(message) => self.on_recovery_message(cluster, (link, peer), message),
             Packet::Shards(reports) => {

@@ -17,7 +17,7 @@ impl PacketKind {
             2 | 3 | 16 | 27 => Self::Copies,
             5 | 6 => Self::Comparisons,
             7 | 8 | 17 => Self::Measures,
-            9 | 15 | 18 => Self::Links,
+            9 | 15 | 18 | 28 => Self::Links,
             10 | 11 | 19 | 20 | 26 => Self::Requests,
             24 => Self::Heartbeats,
             _ => Self::Unknown,
@@ -26,10 +26,10 @@ impl PacketKind {
 
     fn of_cluster_packet(bytes: &[u8]) -> Self {
         match bytes.split_first() {
-            Some((0..=3 | 10 | 11 | 13..=16, _)) => Self::Links,
+            Some((0..=3 | 10 | 12..=15, _)) => Self::Links,
             Some((4, rest)) => Self::of_raft_message(rest),
             Some((5, _)) => Self::Alive,
-            Some((6 | 7 | 12, _)) => Self::Requests,
+            Some((6 | 7 | 11, _)) => Self::Requests,
             Some((8, _)) => Self::Batches,
             Some((9, _)) => Self::Copies,
             _ => Self::Unknown,
@@ -65,9 +65,10 @@ impl Packet {
         match self {
             Self::Cluster(packet) => cluster_packet_kind(packet),
             Self::Sleep { .. } => PacketKind::Heartbeats,
-            Self::DiskSpace { .. } | Self::ReclaimSpace { .. } | Self::SqliteVersions(_) => {
-                PacketKind::Links
-            }
+            Self::DiskSpace { .. }
+            | Self::ReclaimSpace { .. }
+            | Self::SqliteVersions(_)
+            | Self::LocalPeers(_) => PacketKind::Links,
             Self::Barrier { .. }
             | Self::BarrierReached { .. }
             | Self::Recovery(_)
@@ -100,7 +101,6 @@ fn cluster_packet_kind(packet: &ClusterPacket) -> PacketKind {
         | Welcome { .. }
         | Stale(_)
         | PeerInfo(_)
-        | LocalPeers(_)
         | Witnessed { .. }
         | Probe { .. }
         | Echo

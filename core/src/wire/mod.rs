@@ -18,7 +18,7 @@ use crate::activity::ActivityId;
 use crate::backup::BackupMessage;
 use crate::configuration::Caller;
 use crate::ids::{ClusterId, ConfigVersion, Index, LogId, NodeId};
-use crate::node::Condition;
+use crate::node::{Condition, LocalPeers};
 use crate::shard::{Ballot, VerifyMark, VerifyStep};
 use crate::space::{DiskSpace, SpaceLevel};
 use crate::sql::{Op, Statements};
@@ -240,6 +240,8 @@ pub enum Packet {
     /// The reports that have changed since the last such packet on this link, or with `None` have ended;
     /// at most [`COPIES_MAX`].
     Shards(Vec<(LogId, Option<ShardReport>)>),
+    /// The members that run on the same machine as both sender and receiver.
+    LocalPeers(LocalPeers),
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.
@@ -317,6 +319,11 @@ mod tests {
             .with::<crate::StorageOp>("write")
             .with::<crate::configuration::ConfigCommand>("command")
             .with::<Option<crate::configuration::Configuration>>("configuration")
+            .with::<crate::configuration::HostState>(".host_state")
+            .with::<crate::configuration::HostCommand>(".host_command")
+            .with::<crate::configuration::HostRejection>(".host_rejection")
+            .with::<crate::configuration::SqlSettings>(".host_settings")
+            .with::<crate::configuration::DatabaseRecord>(".host_record")
             .with::<crate::backup::Segment>("backup segment")
             .with::<crate::backup::Manifest>("backup manifest")
             .assert_recorded("node", crate::ClusterVersion::READABLE);

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, Recipient};
 use object_store::path::Path;
-use quorate_core::configuration::{BackupRecipients, RecipientKeys, Rejection};
+use quorate_core::configuration::{BackupRecipients, HostRejection, RecipientKeys};
 
 use super::BackupError;
 use super::store::damaged;
@@ -38,7 +38,8 @@ pub(super) struct Recipients(Arc<[Box<dyn Recipient + Send + Sync>]>);
 pub fn recipient_keys(keys: &[String]) -> Result<RecipientKeys, BackupError> {
     let keys = keys.iter().map(|key| key.trim().to_ascii_lowercase()).collect();
     Recipients::parse(&keys)?;
-    let too_many = || Rejection::TooManyRecipients { max: BackupRecipients::KEYS_MAX }.to_string();
+    let too_many =
+        || HostRejection::TooManyRecipients { max: BackupRecipients::KEYS_MAX }.to_string();
     BackupRecipients::admits(&keys).then(|| keys.into()).ok_or_else(|| BackupError::Key(too_many()))
 }
 

@@ -540,9 +540,7 @@ impl Driver {
                 crate::metrics::OWNER_ELECTIONS.inc();
                 owners.push((log, (node, term)));
             }
-            Event::Cluster(ClusterEvent::LocalPeers(peers)) => {
-                layout.publish(|layout| layout.local_peers = peers)
-            }
+            Event::LocalPeers(peers) => layout.publish(|layout| layout.local_peers = peers),
             Event::Copies(copies) => layout.publish(|layout| layout.copies = copies),
             _ => {}
         }

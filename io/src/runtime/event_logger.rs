@@ -13,6 +13,7 @@ use quorate_core::configuration::{
 use quorate_core::node::{ConditionReport, Severity};
 use quorate_core::shard::{CopyHash, Verdict};
 use quorate_core::space::{DiskSpace, SpaceLevel};
+use quorate_core::wording;
 use quorate_core::{ConfigVersion, Event, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
@@ -49,11 +50,12 @@ impl EventLogger {
             Event::Cluster(ClusterEvent::Refused { peer }) => self.auth_failure(*peer),
             Event::Cluster(ClusterEvent::PeerNotAdmitted { peer }) => {
                 if self.auth_failure.should_log(peer.ip(), Instant::now()).is_some() {
-                    warn!(%peer, reason = %Rejection::DefaultPassword, "node not admitted");
+                    let reason = wording::rejection(&Rejection::DefaultPassword);
+                    warn!(%peer, %reason, "node not admitted");
                 }
             }
             Event::Cluster(ClusterEvent::JoinRefused(rejection)) => {
-                warn!(reason = %rejection, "join request rejected; retrying");
+                warn!(reason = %wording::rejection(rejection), "join request rejected; retrying");
             }
             Event::Condition { report, count } => log_condition(report, *count),
             Event::ConditionEnded { code, server } => info!(code, server, "condition ended"),
@@ -85,9 +87,9 @@ impl EventLogger {
                  directory, and see the message with which the peer has stopped"
             ),
             Event::Copies(_)
+            | Event::LocalPeers(_)
             | Event::Cluster(
-                ClusterEvent::LocalPeers(_)
-                | ClusterEvent::NoQuorum(_)
+                ClusterEvent::NoQuorum(_)
                 | ClusterEvent::QuorumRestored
                 | ClusterEvent::Split { .. }
                 | ClusterEvent::ConfigurationCurrent(_)

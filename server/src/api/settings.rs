@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::{
-    DatabaseRules, ExecutionMode, PlacementRule, QuorumRule, ShardRules, WILDCARD,
+    DatabaseRules, ExecutionMode, PlacementRule, QuorumRule, ShardRules, SqlSettings, WILDCARD,
 };
 use quorate_core::feed::FeedSettings;
 use quorate_io::config::DatabaseConfig;
@@ -26,19 +26,25 @@ impl SettingsJson {
         };
         let shards = rules.shards.iter().map(|(name, rules)| (name.as_str(), shard(rules)));
         let zones = settings.data_centers.iter().map(|(name, it)| (name, json!({ "servers": it })));
-        let timeout = settings.statement_timeout_ms.map(|ms| match ms % 1000 {
+        let timeout = SqlSettings::of(settings).statement_timeout_ms.map(|ms| match ms % 1000 {
             0 => json!(ms / 1000),
             _ => json!(f64::from(ms) / 1000.0),
         });
         let entries = [
             ("writeQuorum", quorum(settings.write_quorum)),
-            ("waitForWriteQuorum", json!(settings.execution_mode != ExecutionMode::Asynchronous)),
+            (
+                "waitForWriteQuorum",
+                json!(SqlSettings::of(settings).execution_mode != ExecutionMode::Asynchronous),
+            ),
             ("readQuorum", quorum(settings.read_quorum)),
             ("readYourWrites", json!(settings.read_your_writes)),
-            ("concurrentTransactions", json!(settings.concurrent_transactions)),
-            ("maxSize", json!(settings.max_megabytes)),
+            ("concurrentTransactions", json!(SqlSettings::of(settings).concurrent_transactions)),
+            ("maxSize", json!(SqlSettings::of(settings).max_megabytes)),
             ("statementTimeout", json!(timeout)),
-            ("changeFeed", settings.change_feed.as_ref().map_or(json!(false), feed)),
+            (
+                "changeFeed",
+                SqlSettings::of(settings).change_feed.as_ref().map_or(json!(false), feed),
+            ),
             ("copies", json!(settings.copies)),
             ("zone", json!(settings.zone)),
             ("commitInZone", json!(settings.commits_in_zone)),

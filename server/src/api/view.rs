@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use quorate_core::configuration::{
-    Configuration, CopyStatus, Registration, Role, Server, ServerStatus, ShardRef,
+    Configuration, CopyStatus, HostState, Registration, Role, Server, ServerStatus, ShardRef,
 };
 use quorate_core::node::{
     Blocked, BootstrapBlocker, Cause, Condition, ConditionReport, RecoveryAdvice, SeedSource,
@@ -184,7 +184,8 @@ impl StatusView {
     /// Builds the view from core's status and the process-level `warnings`.
     pub(crate) fn new(status: &Status, mut warnings: Vec<String>) -> Self {
         let configuration = status.configuration.as_deref();
-        let restoring = configuration.is_some_and(|config| config.restoration.is_some());
+        let restoring =
+            configuration.is_some_and(|config| HostState::of(config).restoration.is_some());
         warnings.extend(restoring.then(|| RESTORING.to_owned()));
         Self {
             node: status.node.to_string(),
@@ -212,7 +213,7 @@ impl StatusView {
             refused: status.refused.clone(),
             discovery: status.seed_sources.clone(),
             bootstrap_blocker: status.bootstrap_blocker,
-            join_refused: status.join_refused.as_ref().map(ToString::to_string),
+            join_refused: status.join_refused.as_ref().map(quorate_core::wording::rejection),
             join_advice: status.join_advice.clone(),
             split_with: status.split_with.iter().map(ToString::to_string).collect(),
             clashes: status.clashes.iter().map(|(c, why)| (c.to_string(), why.clone())).collect(),

@@ -34,7 +34,7 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use quorate_core::configuration::{Caller, Configuration, PasswordHash, UserRole};
+use quorate_core::configuration::{Caller, Configuration, HostState, PasswordHash, UserRole};
 use quorate_core::sql::{Op, RequestError};
 use quorate_io::net::Source;
 
@@ -117,7 +117,7 @@ impl Peer {
 }
 
 fn has_users(config: Option<&Configuration>) -> bool {
-    config.is_some_and(|config| !config.users.is_empty())
+    config.is_some_and(|config| !HostState::of(config).users.is_empty())
 }
 
 /// Whether this node is in a cluster that has reached the size of `--expect`.
@@ -128,7 +128,8 @@ fn has_formed(config: Option<&Configuration>) -> bool {
 /// Whether this node knows neither users nor databases. It will join any cluster of its group that
 /// it meets, so its refusals say nothing about the cluster that a client means.
 pub(crate) fn is_blank(config: Option<&Configuration>) -> bool {
-    config.is_none_or(|config| config.users.is_empty() && config.databases.is_empty())
+    config
+        .is_none_or(|config| HostState::of(config).users.is_empty() && config.databases.is_empty())
 }
 
 /// The result of the non-blocking part of authentication.
@@ -231,7 +232,10 @@ impl Authenticator {
                 Err(error) => AuthResult::Rejected(error),
             },
             Credentials::Basic { user, password } => {
-                let stored = config.users.get(&user).and_then(|entry| entry.password.as_ref());
+                let stored = HostState::of(config)
+                    .users
+                    .get(&user)
+                    .and_then(|entry| entry.password.as_ref());
                 match stored.filter(|stored| self.passwords.is_cached(&user, &password, stored)) {
                     Some(hash) => {
                         let hash = hash.clone();
@@ -294,7 +298,8 @@ impl Authenticator {
         // verification.
         let lock = self.passwords.verification_lock(&user, &password);
         let _guard = lock.lock().await;
-        let stored = config.users.get(&user).and_then(|entry| entry.password.clone());
+        let stored =
+            HostState::of(config).users.get(&user).and_then(|entry| entry.password.clone());
         let is_cached = |entry: &&PasswordHash| self.passwords.is_cached(&user, &password, entry);
         if let Some(hash) = stored.as_ref().filter(is_cached).cloned() {
             return Ok(peer.with_password(user, hash));
@@ -418,8 +423,11 @@ impl AppState {
     ) -> Result<(), RequestError> {
         let role = if op.is_read_only() { UserRole::Reader } else { UserRole::Writer };
         let Err(denial) = self.check(principal, Need::Database(database, role)) else {
-            let is_restoring =
-                || self.handle.configuration().is_some_and(|it| it.restoration.is_some());
+            let is_restoring = || {
+                self.handle
+                    .configuration()
+                    .is_some_and(|it| HostState::of(&it).restoration.is_some())
+            };
             return match role == UserRole::Writer && is_restoring() {
                 true => Err(RequestError::Unavailable(RESTORING.to_owned())),
                 false => Ok(()),
@@ -515,7 +523,10 @@ pub(crate) async fn authenticate(
             Some(config) => match app.auth.verify(peer, user.clone(), password, config).await {
                 Ok(principal) => return admit(principal),
                 // An unknown name may be a password in the wrong field.
-                Err(error) => (error, Some(user).filter(|user| config.users.contains_key(user))),
+                Err(error) => (
+                    error,
+                    Some(user).filter(|user| HostState::of(config).users.contains_key(user)),
+                ),
             },
             None => (AuthError::NotInCluster, None),
         },

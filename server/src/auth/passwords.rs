@@ -9,7 +9,7 @@ use argon2::password_hash::{
     PasswordHash as Phc, PasswordHasher as _, PasswordVerifier as _, SaltString,
 };
 use argon2::{Algorithm, Argon2, Params, Version};
-use quorate_core::configuration::{Configuration, PasswordHash};
+use quorate_core::configuration::{Configuration, HostState, PasswordHash};
 use tokio::sync::Semaphore;
 
 use crate::api::users::Password;
@@ -123,7 +123,7 @@ impl PasswordService {
         let Some(stored) = self.run_blocking(work).await? else { return Ok(None) };
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         // Bound the cache by evicting dropped users.
-        cache.retain(|name, _| config.users.contains_key(name));
+        cache.retain(|name, _| HostState::of(config).users.contains_key(name));
         cache.insert(user.to_owned(), CachedPassword { stored: stored.clone(), keyed });
         Ok(Some(stored))
     }
@@ -190,7 +190,7 @@ fn is_affordable(phc: &Phc<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::configuration::{ConfigCommand, UserChange, UserRole, apply};
+    use quorate_core::configuration::{HostCommand, UserChange, UserRole, apply};
 
     use super::*;
     use crate::test_support::bootstrapped;
@@ -205,7 +205,7 @@ mod tests {
             grants: quorate_core::configuration::Grants::cluster(UserRole::Admin),
             password: Some(stored.clone()),
         };
-        let command = ConfigCommand::User { name: "ada".to_owned(), change: add };
+        let command = HostCommand::User { name: "ada".to_owned(), change: add }.into();
         apply(&mut config, &command).unwrap();
         config.unwrap()
     }

@@ -13,7 +13,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, signature};
-use quorate_core::configuration::{Caller, Configuration, Grants, PublicKey, TokenHash, UserRole};
+use quorate_core::configuration::{
+    Caller, Configuration, Grants, HostState, PublicKey, TokenHash, UserRole,
+};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use serde::Deserialize;
 use tokio_rustls::rustls::pki_types::SubjectPublicKeyInfoDer;
@@ -78,7 +80,7 @@ impl SignedTokenVerifier {
         if let Some(caller) = verified().get(&hash) {
             return Ok(Arc::clone(caller));
         }
-        let mut keys = config.signed_tokens.keys();
+        let mut keys = HostState::of(config).signed_tokens.keys();
         let found = keys.find_map(|(_, key)| Some((key, decode(token, key)?)));
         let (key, claims) = found.ok_or(AuthError::InvalidCredentials)?;
         let caller = claims.and_then(|claims| claims.into_caller(key, now));

@@ -4,7 +4,7 @@ use axum::http::header;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD};
 use quorate_core::configuration::{
-    AccessToken, ConfigCommand, Grants, SigningChange, TokenHash, UserChange, apply,
+    AccessToken, Grants, HostCommand, SigningChange, TokenHash, UserChange, apply,
 };
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::test_support::bootstrapped;
 
 fn apply_user(config: &Configuration, user: &str, change: UserChange) -> Configuration {
     let mut config = Some(config.clone());
-    apply(&mut config, &ConfigCommand::User { name: user.to_owned(), change }).unwrap();
+    apply(&mut config, &HostCommand::User { name: user.to_owned(), change }.into()).unwrap();
     config.unwrap()
 }
 
@@ -324,7 +324,7 @@ fn node_with_key() -> (Fixture, Ed25519KeyPair) {
     let key = parse_public_key(&URL_SAFE_NO_PAD.encode(pair.public_key())).unwrap();
     let mut config = Some(three_users().0);
     let add = SigningChange::AddKey { name: "app".to_owned(), key };
-    apply(&mut config, &ConfigCommand::Signing(add)).unwrap();
+    apply(&mut config, &HostCommand::Signing(add).into()).unwrap();
     (Fixture::new(config), pair)
 }
 

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use quorate_core::configuration::{AccessToken, Caller, Configuration, TokenHash};
+use quorate_core::configuration::{AccessToken, Caller, Configuration, HostState, TokenHash};
 use zeroize::Zeroizing;
 
 use super::admin_token::hash;
@@ -51,7 +51,7 @@ impl Tokens {
 impl Index {
     fn of(config: &Arc<Configuration>) -> Self {
         let mut by_hash = BTreeMap::new();
-        for (user, entry) in &config.users {
+        for (user, entry) in &HostState::of(config).users {
             for (name, &AccessToken { hash, .. }) in &entry.tokens {
                 let (user, token) = (user.clone(), name.clone());
                 by_hash.insert(hash, Arc::new(Caller::Token { user, token, hash }));

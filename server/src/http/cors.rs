@@ -6,6 +6,7 @@
 
 use axum::http::{HeaderValue, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use quorate_core::configuration::HostState;
 
 use super::App;
 
@@ -14,8 +15,8 @@ pub(super) fn allowed_origin<B>(app: &App, request: &Request<B>) -> Option<Heade
     let origin = request.headers().get(header::ORIGIN)?;
     let config = app.handle.configuration()?;
     // Without users, a local browser has access that it owes to its address alone.
-    let is_allowed =
-        !config.users.is_empty() && config.allowed_origins.allows(origin.to_str().ok()?);
+    let is_allowed = !HostState::of(&config).users.is_empty()
+        && HostState::of(&config).allowed_origins.allows(origin.to_str().ok()?);
     is_allowed.then(|| origin.clone())
 }
 

@@ -3,9 +3,11 @@
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use quorate_core::configuration::Rejection;
+use quorate_core::configuration::{HostRejection, Rejection};
 use quorate_core::{ClusterError, CommandError};
 use serde_json::json;
+
+use crate::advice;
 
 use super::BODY_BYTES_MAX;
 
@@ -53,44 +55,59 @@ impl ApiError {
 
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
+        use HostRejection as H;
         use Rejection as R;
-        let missing = || Self::new(StatusCode::NOT_FOUND, &rejection);
-        match &rejection {
+        let message = advice::rejection(&rejection);
+        let missing = |message| Self::new(StatusCode::NOT_FOUND, message);
+        if let Some(own) = HostRejection::of(&rejection) {
+            return match own {
+                H::BadUserName { .. }
+                | H::BadOrigin { .. }
+                | H::BadPattern { .. }
+                | H::BadPasswordHash { .. } => Self::invalid(message),
+                H::UnknownUser { .. }
+                | H::UnknownGrant { .. }
+                | H::UnknownToken { .. }
+                | H::UnknownKey { .. } => missing(message),
+                H::UserExists { .. } | H::TokenExists { .. } | H::KeyExists { .. } => {
+                    Self::conflict(message).of_kind("exists")
+                }
+                _ => Self::conflict(message),
+            };
+        }
+        match rejection {
             R::BadName { .. }
             | R::BadDatabaseName { .. }
             | R::BadShardName { .. }
-            | R::BadUserName { .. }
-            | R::BadZoneName { .. }
-            | R::BadOrigin { .. }
-            | R::BadPattern { .. }
-            | R::BadPasswordHash { .. } => Self::invalid(rejection),
-            R::UnknownDatabase { .. } => missing().of_kind("unknown-database"),
-            R::UnknownShard { .. } | R::UnknownLog { .. } => missing().of_kind("unknown-shard"),
-            R::UnknownServer { .. }
-            | R::UnknownUser { .. }
-            | R::UnknownGrant { .. }
-            | R::UnknownToken { .. }
-            | R::UnknownKey { .. }
-            | R::NoCopy { .. } => missing(),
-            R::DatabaseExists { .. }
-            | R::UserExists { .. }
-            | R::TokenExists { .. }
-            | R::KeyExists { .. } => Self::conflict(rejection).of_kind("exists"),
-            _ => Self::conflict(rejection),
+            | R::BadZoneName { .. } => Self::invalid(message),
+            R::UnknownDatabase { .. } => missing(message).of_kind("unknown-database"),
+            R::UnknownShard { .. } | R::UnknownLog { .. } => {
+                missing(message).of_kind("unknown-shard")
+            }
+            R::UnknownServer { .. } | R::NoCopy { .. } => missing(message),
+            R::DatabaseExists { .. } => Self::conflict(message).of_kind("exists"),
+            _ => Self::conflict(message),
         }
+    }
+}
+
+impl From<HostRejection> for ApiError {
+    fn from(rejection: HostRejection) -> Self {
+        Rejection::from(rejection).into()
     }
 }
 
 impl From<ClusterError> for ApiError {
     fn from(error: ClusterError) -> Self {
-        let unavailable = Self::new(StatusCode::SERVICE_UNAVAILABLE, &error);
+        let message = advice::cluster_error(&error);
+        let unavailable = Self::new(StatusCode::SERVICE_UNAVAILABLE, &message);
         match error {
             ClusterError::Refused(rejection) => rejection.into(),
-            ClusterError::Merge(_) => Self::conflict(error),
+            ClusterError::Merge(_) => Self::conflict(message),
             ClusterError::NoQuorum(_) => unavailable.of_kind("no-quorum"),
             ClusterError::Busy => unavailable.of_kind("busy"),
             ClusterError::NotMember { .. } | ClusterError::Stopping => unavailable,
-            ClusterError::OutcomeUnknown => Self::new(StatusCode::GATEWAY_TIMEOUT, error),
+            ClusterError::OutcomeUnknown => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use imbl::ordmap::DiffItem;
-use quorate_core::configuration::Configuration;
+use quorate_core::configuration::{Configuration, HostState};
 use quorate_io::runtime::{Handle, Layout};
 use tokio::sync::{broadcast, watch};
 
@@ -58,7 +58,10 @@ pub(crate) fn changed_databases(
     let visible = principal.visibility(Some(after));
     let has_same_rights = match (principal.visibility(Some(before)), visible) {
         (Visibility::All, Visibility::All) => true,
-        _ => (&before.users, &before.signed_tokens) == (&after.users, &after.signed_tokens),
+        _ => {
+            (&HostState::of(before).users, &HostState::of(before).signed_tokens)
+                == (&HostState::of(after).users, &HostState::of(after).signed_tokens)
+        }
     };
     let has_same_names = before.servers.iter().all(|(node, it)| after.name_of(*node) == it.name);
     if before.cluster != after.cluster || !has_same_rights || !has_same_names {

@@ -456,7 +456,7 @@ impl Ledger {
                     ConfigCommand::Place(_) => self.check_copies_kept(&config)?,
                     _ => {}
                 }
-                let archives = matches!(command, ConfigCommand::DissolveArchiving { .. });
+                let archives = matches!(command, ConfigCommand::DissolveImporting { .. });
                 return self.new_version(config, archives, now);
             }
         }

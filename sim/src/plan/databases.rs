@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_core::Window;
 use quorate_core::configuration::{
     DatabaseRules, ExecutionMode, MAIN, PlacementRule, QuorumRule, Role, Settings, ShardRules,
-    WILDCARD,
+    SqlSettings, WILDCARD,
 };
 use quorate_core::shard::ShardLimits;
 
@@ -403,11 +403,15 @@ pub(super) fn rules(rng: &mut SimRng, hosts: &[HostPlan]) -> DatabaseRules {
     let settings = Settings {
         write_quorum: quorum(rng),
         read_quorum: QuorumRule::Count(1),
-        execution_mode,
         roles,
         placements,
         owner,
-        concurrent_transactions: rng.one_in(2),
+        host_settings: SqlSettings {
+            execution_mode,
+            concurrent_transactions: rng.one_in(2),
+            ..SqlSettings::default()
+        }
+        .encoded(),
         ..Settings::default()
     };
     let mut shards = BTreeMap::new();

@@ -151,7 +151,7 @@ impl From<&Packet> for MessageInfo {
             }
             Packet::Cluster(ClusterPacket::Challenge) => Self::of(40),
             Packet::Cluster(ClusterPacket::Conflict { log, .. }) => with_log(4, log),
-            Packet::Cluster(ClusterPacket::LocalPeers(_)) => Self::of(41),
+            Packet::LocalPeers(_) => Self::of(41),
             Packet::SqliteVersions(_) => Self::of(42),
             Packet::Barrier { .. } => Self::of(43),
             Packet::BarrierReached { .. } => Self::of(44),

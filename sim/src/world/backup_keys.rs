@@ -2,7 +2,9 @@
 //! and the checks that uploads follow the cluster's setting.
 
 use quorate_core::backup::{BackupCall, BackupOp};
-use quorate_core::configuration::{ConfigCommand, RecipientKeys, RecipientSource};
+use quorate_core::configuration::{
+    ConfigCommand, HostCommand, HostState, RecipientKeys, RecipientSource,
+};
 use quorate_core::node::Cause;
 
 use super::World;
@@ -20,7 +22,7 @@ impl World {
     pub(super) fn key_rotation(&self, turn: usize) -> Option<ConfigCommand> {
         self.plan.backup?.keys.filter(|plan| plan.rotates)?;
         let keys = RecipientKeys::new([format!("key{}", turn / 8)].into());
-        Some(ConfigCommand::SetBackupRecipients(keys, RecipientSource::Operator))
+        Some(HostCommand::SetBackupRecipients(keys, RecipientSource::Operator).into())
     }
 
     /// Reports `backup-with-wrong-keys` if a host that has keys uploads plain text, or if any host
@@ -34,11 +36,11 @@ impl World {
             _ => return Ok(()),
         };
         let used = &call.recipients;
-        let applied = self.config_at(host).map(|it| it.backup_recipients.since);
+        let applied = self.config_at(host).map(|it| HostState::of(it).backup_recipients.since);
         let ledger = self.checks.config_ledger(cluster);
         let committed = used.since.and_then(|version| ledger?.version(version));
         let is_right = used.since >= applied.flatten()
-            && committed.is_none_or(|config| config.backup_recipients == *used)
+            && committed.is_none_or(|config| HostState::of(config).backup_recipients == *used)
             && (used.since.is_some() || used.keys.is_empty())
             && (!used.keys.is_empty() || self.backup_keys_of(host).is_empty());
         ensure(is_right, "backup-with-wrong-keys", || {
@@ -52,7 +54,8 @@ impl World {
         let misreports = |server: &Console<'_>| {
             let cluster = server.directory.written_log.cluster;
             let Some(config) = cluster.and_then(|it| self.checks.config(it)) else { return false };
-            let (set, name) = (&config.backup_recipients, config.name_of(server.directory.node));
+            let (set, name) =
+                (&HostState::of(config).backup_recipients, config.name_of(server.directory.node));
             let is_named = server.conditions().iter().any(|condition| {
                 matches!(condition.cause, Cause::BackupRecipientsDiffer { .. })
                     && condition.subject.server() == Some(&name)

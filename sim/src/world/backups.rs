@@ -10,6 +10,7 @@ use std::time::Duration;
 use quorate_core::backup::{
     BackupCall, BackupOp, BackupOutput, BackupResult, Manifest, SnapshotName, Timeline, Verdict,
 };
+use quorate_core::configuration::HostState;
 
 use quorate_core::engine::Fault;
 use quorate_core::{ClusterId, Index, Input, LogId, Term, WallTime};
@@ -328,8 +329,10 @@ impl World {
                     let ranges = objects.intact().ranges();
                     lagging.push(format!("the backup of {log:?} lacks entry {target}: {ranges:?}"));
                 }
-                let keys =
-                    self.checks.config(cluster).and_then(|config| config.backup_recipients.id());
+                let keys = self
+                    .checks
+                    .config(cluster)
+                    .and_then(|config| HostState::of(config).backup_recipients.id());
                 if objects.intact().snapshots.last().is_some_and(|newest| newest.keys != keys) {
                     lagging.push(format!("the newest snapshot of {log:?} lacks the keys {keys:?}"));
                 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::configuration::ExecutionMode;
+use quorate_core::configuration::{ExecutionMode, SqlSettings};
 use quorate_core::engine::Work;
 use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Rows, Statements};
 use quorate_core::{Command, CommandId, LinkId, LogId};
@@ -540,7 +540,7 @@ impl World {
         // Use the configuration that the node acts on. For a removed server, that is a relayed one,
         // newer than its own log.
         let shard = node.latest_config()?.shard_of(log).filter(|_| is_owner)?;
-        let mode = shard.database.settings.execution_mode;
+        let mode = SqlSettings::of(&shard.database.settings).execution_mode;
         let asynchronous = mode == ExecutionMode::Asynchronous;
         let may_be_retry = ack_kind == AckKind::SessionWrite;
         let directory = self.hosts[host].dir.map(|dir| self.disks.get(dir));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use quorate_core::configuration::SqlSettings;
 use quorate_core::engine::Work;
 use quorate_core::feed::{Cursor, FeedError, FeedPosition, SnapshotCursor, SnapshotPart, Start};
 use quorate_core::sql::{Reply, Request, Statements};
@@ -197,7 +198,9 @@ impl World {
             FeedError::Off => {
                 let listed =
                     consumer.shard.and_then(|(id, log)| self.checks.config(id)?.shard_of(log));
-                if listed.is_none_or(|shard| shard.database.settings.change_feed.is_none()) {
+                if listed.is_none_or(|shard| {
+                    SqlSettings::of(&shard.database.settings).change_feed.is_none()
+                }) {
                     consumer.settled_at = self.now;
                 }
                 return Ok(());

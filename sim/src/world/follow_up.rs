@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::configuration::{
     AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, PlacementEntry,
-    QuorumRule, Registration, Role, Server, ServerStatus, Settings, ShardRef,
+    QuorumRule, Registration, Role, Server, ServerStatus, Settings, ShardRef, SqlSettings,
 };
 use quorate_core::{ClusterId, Command, DatabaseId, LogId, NodeId};
 
@@ -219,7 +219,8 @@ impl World {
             let Some(database) = config.databases.get(&name) else {
                 let id = DatabaseId(self.issued.len() as u128 + 1);
                 let mut rules = Box::<DatabaseRules>::default();
-                rules.settings.change_feed = self.plan.feed().map(|feed| feed.settings.clone());
+                let feed = self.plan.feed().map(|feed| feed.settings.clone());
+                SqlSettings::edit(&mut rules.settings, |it| it.change_feed = feed);
                 return Some(ConfigCommand::CreateDatabase { name, id, rules });
             };
             let (id, shard, rules) = (database.id, shard.to_owned(), Box::default());
@@ -324,10 +325,12 @@ pub(super) fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
 
 /// Gives the database of `shard` the default placement, roles and write quorum.
 fn reset_rules(shard: ShardRef<'_>) -> ConfigCommand {
-    let Settings { read_quorum, change_feed, .. } = shard.database.settings.clone();
+    let read_quorum = shard.database.settings.read_quorum;
+    let change_feed = SqlSettings::of(&shard.database.settings).change_feed.clone();
+    let host_settings = SqlSettings { change_feed, ..SqlSettings::default() }.encoded();
     let others = shard.database.shards.keys().filter(|name| *name != MAIN);
     let rules = DatabaseRules {
-        settings: Settings { read_quorum, change_feed, ..Settings::default() },
+        settings: Settings { read_quorum, host_settings, ..Settings::default() },
         shards: others.map(|name| (name.clone(), Default::default())).collect(),
     };
     ConfigCommand::Configure {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::configuration::{
     ConfigCommand, Configuration, DatabaseRules, ImportOrigin, PlacementRule, RecoveredContent,
-    ServerStatus, Settings, ShardRecovery, ShardRef,
+    ServerStatus, Settings, ShardRecovery, ShardRef, SqlSettings,
 };
 use quorate_core::raft::Snapshot;
 use quorate_core::{Command, Index, LogId, Term};
@@ -18,7 +18,7 @@ impl World {
     /// Gives `rules` the plan's next change feed and placement.
     pub(super) fn complete_rules(&self, config: Option<&Configuration>, rules: &mut DatabaseRules) {
         let feed = self.plan.feed().and_then(|feed| feed.settings_of(self.issued.len()));
-        rules.settings.change_feed = feed;
+        SqlSettings::edit(&mut rules.settings, |it| it.change_feed = feed);
         config.into_iter().for_each(|config| self.leave_placement_to_cluster(config, rules));
     }
 

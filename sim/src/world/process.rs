@@ -198,7 +198,6 @@ impl World {
             name: host_state.plan.name.clone(),
             group: host_state.plan.credentials.group_name(),
             default_password: false,
-            local_access: None,
             addresses: self.addresses(host, initial_address),
             use_announce_source_ip: host_state.plan.address_knowledge
                 != AddressKnowledge::Configured,
@@ -229,6 +228,7 @@ impl World {
             sqlite_version: quorate_core::SqliteVersion(3_054_001),
             backup: self.plan.backup.map(|plan| plan.settings),
             backup_recipients: self.backup_keys_of(host),
+            local_access: None,
             local_reads: local_clients.map(|client| format!("db{}", client.database)).collect(),
         }
     }

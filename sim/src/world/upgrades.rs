@@ -3,7 +3,7 @@
 //! Both releases run this build's code, and differ in the cluster versions that they announce. The
 //! recorded schemas stand for what the previous one can read.
 
-use quorate_core::configuration::{AllowedOrigins, ConfigCommand, Configuration};
+use quorate_core::configuration::{AllowedOrigins, ConfigCommand, Configuration, HostCommand};
 use quorate_core::{ClusterVersion, Command, Output, Release, Versions};
 
 use super::World;
@@ -15,7 +15,8 @@ const NEW: ClusterVersion = Versions::SUPPORTED.newest;
 
 /// A command that needs the newest cluster version.
 pub(super) fn new_feature(turn: usize) -> ConfigCommand {
-    ConfigCommand::SetAllowedOrigins(AllowedOrigins([format!("https://h{turn}.example")].into()))
+    HostCommand::SetAllowedOrigins(AllowedOrigins([format!("https://h{turn}.example")].into()))
+        .into()
 }
 
 impl World {

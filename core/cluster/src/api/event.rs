@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::status::NoQuorum;
+use crate::State;
 use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, NodeId, Term};
 use crate::wire::StaleReason;
-use crate::{LocalPeers, State};
 
 /// A notable event, for logs and clients.
 #[derive(Clone, PartialEq, Debug)]
@@ -41,8 +41,6 @@ pub enum Event {
         /// The address that the node advertises.
         peer: SocketAddr,
     },
-    /// The table of members on this host has changed.
-    LocalPeers(LocalPeers),
     /// The quorum was lost. Emitted again when the set of missing voters changes.
     NoQuorum(NoQuorum),
     /// The quorum was restored.

@@ -43,6 +43,8 @@ pub enum Notice {
     LinkUsable(LinkId, NodeId),
     /// The peer on the link has reported its status.
     PeerInfo(LinkId),
+    /// The peer on this usable link has been sent this node's current status, now or earlier.
+    InfoSent(LinkId),
     /// The `link` to `peer` has closed. `suspect` is its process, unless that stopped on purpose.
     #[allow(missing_docs)]
     LinkClosed { link: LinkId, peer: NodeId, suspect: Option<ServerProcess> },

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::SeedSource;
 use crate::configuration::{Addresses, Defaults, Registration, Role};
 use crate::raft::Limits;
 use crate::version::Release;
-use crate::{LocalAccess, SeedSource};
 
 /// The settings that a [`Cluster`](crate::Cluster) is started with.
 #[derive(Clone, Debug)]
@@ -19,8 +19,6 @@ pub struct ClusterOptions {
     pub group: String,
     /// Whether the cluster password is the public default, which authenticates no peer.
     pub default_password: bool,
-    /// Shared with members on the same host, so that local clients can fail over to them.
-    pub local_access: Option<LocalAccess>,
     /// The advertised addresses; [`Input::AddressesChanged`](super::Input::AddressesChanged)
     /// replaces them.
     pub addresses: Addresses,
@@ -57,7 +55,6 @@ impl ClusterOptions {
             release: Release::CURRENT,
             group: group.to_owned(),
             default_password: false,
-            local_access: None,
             addresses: Addresses { node, client: None, http: None },
             use_announce_source_ip: false,
             seeds: Vec::new(),

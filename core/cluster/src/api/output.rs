@@ -82,9 +82,7 @@ pub enum CommandError {
         state: State,
     },
     /// The command timed out and may or may not have been applied.
-    #[error(
-        "the command timed out and may have been applied; check `quorate status` before retrying"
-    )]
+    #[error("the command timed out and may have been applied")]
     OutcomeUnknown,
     /// Too many commands are pending.
     #[error("too many commands are pending; try again later")]
@@ -100,7 +98,7 @@ pub enum MergeError {
     /// The target cluster or its coordinator is unreachable.
     #[error(
         "the other cluster is unreachable, has no quorum, or is excluded by the default cluster \
-         password; check `quorate status` on both sides"
+         password"
     )]
     Unreachable,
     /// The target would itself dissolve into this cluster.
@@ -116,12 +114,7 @@ pub enum MergeError {
     #[error("a conflicting database was created or dropped meanwhile; check both and try again")]
     DatabasesChanged,
     /// A shard of this cluster has lost its quorum or its content, so the merge could not collect it.
-    #[error(
-        "{database}/{shard} is unavailable in this cluster, and a merge needs every shard; nothing \
-         was changed. Start its servers. If they are lost or belong to the other cluster, run \
-         `quorate db recover {database}/{shard}` on this server, and `quorate db drop {database}` \
-         if that finds nothing to continue from. Then repeat the merge"
-    )]
+    #[error("{database}/{shard} is unavailable in this cluster, and a merge needs every shard")]
     ShardUnavailable {
         /// The database.
         database: String,

@@ -25,9 +25,6 @@ impl core::fmt::Display for NoQuorum {
         if let Some(tie) = &self.tie_breaker {
             write!(f, "; the tie-breaker {tie} alone would be enough")?;
         }
-        if let Some(advice) = &self.advice {
-            write!(f, ". {advice}")?;
-        }
         Ok(())
     }
 }
@@ -50,7 +47,7 @@ pub struct Counters {
     pub campaigns: u64,
 }
 
-/// How to restore service if the missing voters cannot return.
+/// The facts from which the host can advise how to restore service if the missing voters cannot return.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoveryAdvice {
     /// The reachable servers that hold the cluster's data, on any of which to recover it.
@@ -63,50 +60,4 @@ pub struct RecoveryAdvice {
     pub recovered_as: Option<String>,
     /// The server that gives the advice.
     pub adviser: String,
-}
-
-impl RecoveryAdvice {
-    /// The server on which to run the command.
-    #[must_use]
-    pub fn run_on(&self) -> Option<&str> {
-        match self.recovered_as {
-            Some(_) => Some(&self.adviser),
-            None => self.survivors.first().map(String::as_str),
-        }
-    }
-}
-
-impl core::fmt::Display for RecoveryAdvice {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        let Self { survivors, wiped, damaged, recovered_as, .. } = self;
-        if let Some(into) = recovered_as {
-            return write!(
-                f,
-                "This cluster has already been recovered as cluster {into:.8}; do not recover it again. \
-                 To move this node's data to backup/clusters and rejoin, run on this node: \
-                 `quorate merge --into {into:.8} --data DIR`"
-            );
-        }
-        let condition = if !damaged.is_empty() {
-            format!(
-                "The log is damaged on {}. Start any servers that are down. If that does not \
-                 restore the quorum",
-                damaged.join(", ")
-            )
-        } else if wiped.is_empty() {
-            "Restart the missing servers. If their data is permanently lost".to_owned()
-        } else {
-            format!(
-                "{} restarted with an empty data directory and cannot vote. Unless enough voters \
-                 return with their original data",
-                wiped.join(", ")
-            )
-        };
-        let node = survivors.first().map_or("a server that has its data", String::as_str);
-        write!(
-            f,
-            "{condition}, leave all remaining servers running and run `quorate recover --unsafe` on \
-             {node}. It shows what would be kept and lost, and changes nothing until you confirm that"
-        )
-    }
 }

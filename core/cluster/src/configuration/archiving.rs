@@ -4,13 +4,9 @@
 //! is also committed to joining the cluster that replaces it.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::sync::Arc;
 
 use super::import::ensure_placement;
-use super::{
-    Absorption, Applied, ConfigCommand, Configuration, ImportedDatabase, Rejection, ShardRef, merge,
-};
+use super::{Absorption, Applied, ConfigCommand, Configuration, ImportedDatabase, ShardRef};
 use crate::ids::{ClusterId, DatabaseId, NodeId};
 
 impl Configuration {
@@ -31,10 +27,10 @@ impl Configuration {
         rest
     }
 
-    /// The shards archived by [`ConfigCommand::DissolveArchiving`]. That command records them by
-    /// removing their only copy, because the encoding of the configuration cannot gain a field.
+    /// The shards that the dissolution of this cluster archives.
     pub fn archived_shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
-        self.shards().filter(|shard| self.dissolved_into.is_some() && shard.shard.copies.is_empty())
+        let archived = self.dissolved_into.as_ref().map(|dissolved| &dissolved.archived);
+        self.shards().filter(move |it| archived.is_some_and(|ids| ids.contains(&it.database.id)))
     }
 
     /// A command that makes `node` a master of every shard of the first database where it is not.
@@ -57,29 +53,6 @@ impl Configuration {
             based_on: None,
         })
     }
-}
-
-/// Applies [`ConfigCommand::DissolveArchiving`].
-pub(super) fn dissolve(
-    config: &mut Configuration,
-    into: ClusterId,
-    addresses: &[SocketAddr],
-    imported: &[ImportedDatabase],
-    archived: &BTreeSet<DatabaseId>,
-) -> Result<Applied, Rejection> {
-    if config.sole_server().is_none() {
-        return Err(Rejection::NotAlone);
-    }
-    if !config.without(archived).matches_import(imported) {
-        return Err(Rejection::ImportMismatch);
-    }
-    merge::mark_dissolved(config, into, addresses, !imported.is_empty())?;
-    config.databases.update(|database| {
-        let mut database = archived.contains(&database.id).then(|| database.clone())?;
-        database.shards.values_mut().for_each(|shard| Arc::make_mut(shard).copies.clear());
-        Some(database)
-    });
-    Ok(Applied::Changed)
 }
 
 /// Applies [`ConfigCommand::Readmit`].

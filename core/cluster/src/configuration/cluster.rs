@@ -1,16 +1,12 @@
-//! The cluster configuration: the replicated state that lists servers, databases and users.
+//! The cluster configuration: the replicated state that lists servers and databases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    AllowedOrigins, BackupRecipients, DatabaseMap, ImportReservation, Registration, Restoration,
-    Role, Server, SignedTokens, User,
-};
-use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
+use super::{DatabaseMap, HostValue, ImportReservation, Registration, Role, Server};
+use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 use crate::version::ClusterVersion;
 
 /// When an unreachable dynamic server is removed (`autoRemoveOfflineServers`).
@@ -89,7 +85,7 @@ pub struct Configuration {
     /// The id that the cluster had when it was bootstrapped, before any recovery. Shard copies are
     /// stamped with it.
     pub origin: ClusterId,
-    /// The key with which any server signs what clients bring back to another.
+    /// A random value that only the members know. The host may derive keys from it.
     pub secret: ClusterSecret,
     /// The group name.
     pub group: String,
@@ -125,25 +121,13 @@ pub struct Configuration {
     pub reservations: BTreeMap<ClusterId, ImportReservation>,
     /// Set once this cluster has dissolved. No further command is accepted.
     pub dissolved_into: Option<Dissolved>,
-    /// The HTTP users by name, at most [`Configuration::USERS_MAX`]. If there are any, one is an
-    /// admin. Without users, only clients on a server's own host have access.
-    pub users: BTreeMap<String, Arc<User>>,
-    /// The keys and revocations of signed tokens.
-    pub signed_tokens: Arc<SignedTokens>,
     /// The names of the servers that an operator prefers as the tie-breaker of every log, best
     /// first. A name stays while its server is not a member.
     pub tie_breakers: Vec<String>,
-    /// Set while the cluster is being rebuilt from a backup. Clients cannot write until then.
-    pub restoration: Option<Restoration>,
-    /// The cluster from whose backup this one was last rebuilt.
-    pub restored_from: Option<ClusterId>,
     /// The cluster that this one has replaced by `recover --unsafe`.
     pub predecessor: Option<Predecessor>,
-    /// The keys to which the continuous backup is encrypted.
-    pub backup_recipients: BackupRecipients,
-    /// The web pages that may use the HTTP API. Empty before [`ClusterVersion::ALLOWED_ORIGINS`].
-    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
-    pub allowed_origins: AllowedOrigins,
+    /// The host's own part, such as its users. `None` until its [rules](super::HostRules) set it.
+    pub host_state: Option<HostValue>,
 }
 
 /// The point at which `recover --unsafe` has replaced a cluster.
@@ -168,6 +152,8 @@ pub struct Dissolved {
     pub addresses: Vec<SocketAddr>,
     /// Whether this cluster's only server imports its databases there.
     pub imports_databases: bool,
+    /// The databases that this server archives instead, because the other cluster's replace them.
+    pub archived: BTreeSet<DatabaseId>,
 }
 
 impl Configuration {
@@ -205,8 +191,6 @@ impl Configuration {
     /// The maximum number of shards in the cluster. Each is a Raft log on every server that holds
     /// it.
     pub const LOGS_MAX: usize = 16_384;
-    /// The maximum number of users.
-    pub const USERS_MAX: usize = 2000;
     /// The maximum encoded size, in bytes, to which commands may grow the configuration. It is sent
     /// as a Raft snapshot in a single packet ([`crate::wire::PACKET_BYTES_MAX`]). The margin covers
     /// the rest of the packet and the small growth from commands that are not checked.

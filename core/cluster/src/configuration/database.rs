@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Role, Server};
-
+use super::{HostValue, Role, Server};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId};
 use crate::raft::Membership;
 pub use crate::raft::shards::{CopyStatus, MAIN};
@@ -42,18 +41,6 @@ impl QuorumRule {
     }
 }
 
-/// `executionMode`: when a write is acknowledged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum ExecutionMode {
-    /// Like [`ExecutionMode::Synchronous`], unless the client requests otherwise.
-    #[default]
-    Undefined,
-    /// Once the write is durable on `writeQuorum` copies.
-    Synchronous,
-    /// Once Raft commits the write, without waiting for a larger write quorum.
-    Asynchronous,
-}
-
 /// An entry in a shard's server list, as written by an operator.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum PlacementRule {
@@ -72,17 +59,6 @@ pub struct Settings {
     pub read_quorum: QuorumRule,
     /// Whether a client sees its own writes on every server.
     pub read_your_writes: bool,
-    /// Whether `BEGIN` and `BEGIN IMMEDIATE` act as `BEGIN CONCURRENT`.
-    pub concurrent_transactions: bool,
-    /// The size quota of each shard, in megabytes of used pages.
-    pub max_megabytes: Option<u32>,
-    /// How long the statements of one request may run, in milliseconds, instead of the limit of the
-    /// node that runs them.
-    pub statement_timeout_ms: Option<u32>,
-    /// The change feed of each shard, if it is on.
-    pub change_feed: Option<FeedSettings>,
-    /// When a write is acknowledged.
-    pub execution_mode: ExecutionMode,
     /// Whether a server automatically fetches a copy of each shard placed on it.
     pub auto_deploy: bool,
     /// Roles in this database by server name, with `*` for all others. A replica of the cluster is
@@ -102,6 +78,8 @@ pub struct Settings {
     pub zone: Option<String>,
     /// `localDataCenter`: only the masters in [`Self::zone`] vote.
     pub commits_in_zone: bool,
+    /// The settings that only the host understands, such as a limit on the size. `None` for its defaults.
+    pub host_settings: Option<HostValue>,
 }
 
 impl Settings {
@@ -160,11 +138,6 @@ impl Default for Settings {
             write_quorum: QuorumRule::Majority,
             read_quorum: QuorumRule::Count(1),
             read_your_writes: true,
-            concurrent_transactions: false,
-            max_megabytes: None,
-            statement_timeout_ms: None,
-            change_feed: None,
-            execution_mode: ExecutionMode::Undefined,
             auto_deploy: true,
             roles: BTreeMap::from([(WILDCARD.to_owned(), Role::Master)]),
             placements: vec![PlacementRule::NewNode],
@@ -173,6 +146,7 @@ impl Default for Settings {
             copies: None,
             zone: None,
             commits_in_zone: false,
+            host_settings: None,
         }
     }
 }
@@ -186,9 +160,8 @@ pub struct Database {
     pub created: ConfigVersion,
     /// The settings for all shards.
     pub settings: Settings,
-    /// The configuration version that last changed [`Settings::change_feed`], unless that has always
-    /// been off.
-    pub feed_version: Option<ConfigVersion>,
+    /// What the host's [rules](super::HostRules::database_record) have recorded about it.
+    pub host_record: Option<HostValue>,
     /// The shards by name, always including [`MAIN`]. Unchanged shards are shared between
     /// configuration versions.
     pub shards: BTreeMap<String, Arc<Shard>>,
@@ -294,34 +267,6 @@ pub struct ShardBootstrap {
     /// The imported content that the log starts from, held by the only initial voter. `None` for an
     /// empty shard.
     pub origin: Option<ImportOrigin>,
-}
-
-/// `changeFeed`: what a database's feeds capture and keep.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FeedSettings {
-    /// The captured tables, or all if this is empty. Changing the list begins a new feed.
-    pub tables: Vec<String>,
-    /// How long events are kept, in seconds.
-    pub max_age_seconds: u32,
-    /// The most that each shard keeps, in bytes.
-    pub max_bytes: u64,
-}
-
-impl FeedSettings {
-    /// The most names in [`Self::tables`].
-    pub const TABLES_MAX: usize = 256;
-
-    /// Whether changes to `table` are captured. The case of ASCII letters is ignored.
-    #[must_use]
-    pub fn captures(&self, table: &str) -> bool {
-        self.tables.is_empty() || self.tables.iter().any(|name| name.eq_ignore_ascii_case(table))
-    }
-}
-
-impl Default for FeedSettings {
-    fn default() -> Self {
-        Self { tables: Vec::new(), max_age_seconds: 24 * 3600, max_bytes: 1_000_000_000 }
-    }
 }
 
 /// The initial content of the new log of a recovered shard.

@@ -86,8 +86,7 @@ pub(super) fn new_database(
     }
     let created = config.version.next();
     let settings = rules.settings.clone();
-    let feed_version = settings.change_feed.as_ref().map(|_| created);
-    Ok(Database { id, created, settings, feed_version, shards: BTreeMap::new() })
+    Ok(Database { id, created, settings, host_record: None, shards: BTreeMap::new() })
 }
 
 /// The database with the new settings and without the dropped shards.
@@ -107,9 +106,6 @@ pub(super) fn changed_database(
             return Err(Rejection::DroppedAndNamed { database, shard });
         }
         database.shards.remove(shard).ok_or_else(|| unknown_shard(name, shard))?;
-    }
-    if database.settings.change_feed != rules.settings.change_feed {
-        database.feed_version = Some(config.version.next());
     }
     database.settings = rules.settings.clone();
     Ok(database)

@@ -2,9 +2,9 @@
 
 use super::command::{change, server_mut};
 use super::{
-    Absorption, Addresses, Applied, ConfigCommand, Configuration, Defaults, Rejection, Role,
-    Server, ServerStatus, archiving, bootstrap, check_server_name, databases, import, merge,
-    placer, recipients, restoration, servers, shard_recovery, upgrade, users,
+    Absorption, Addresses, Applied, ConfigCommand, Configuration, Database, DatabaseChange,
+    Defaults, HostRules, Rejection, Role, Server, ServerStatus, archiving, bootstrap,
+    check_server_name, databases, import, merge, placer, servers, shard_recovery, upgrade,
 };
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
@@ -18,6 +18,7 @@ use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, No
 pub fn apply(
     state: &mut Option<Configuration>,
     command: &ConfigCommand,
+    host: &dyn HostRules,
 ) -> Result<Applied, Rejection> {
     if let ConfigCommand::Bootstrap {
         cluster,
@@ -49,8 +50,10 @@ pub fn apply(
     }
     config.check_gate(command)?;
     let applied = if command.may_grow_config() {
+        // Work on a copy, because the host's rules or the size may still reject the command.
         let mut trial = config.clone();
         let applied = transition(&mut trial, command)?;
+        let applied = applied.or(apply_host_rules(config, &mut trial, command, host)?);
         check_size(config, &trial)?;
         *config = trial;
         applied
@@ -63,6 +66,27 @@ pub fn apply(
         config.expect_met = config.expect_met || count >= config.defaults.expect;
     }
     Ok(applied)
+}
+
+/// Brings the host's values in `after` up to date with `command`, which has turned `before` into it.
+fn apply_host_rules(
+    before: &Configuration,
+    after: &mut Configuration,
+    command: &ConfigCommand,
+    host: &dyn HostRules,
+) -> Result<Applied, Rejection> {
+    let state = host.apply(after, command)?;
+    let (databases, version) = (after.databases.clone(), after.version.next());
+    for DatabaseChange { name, before, after: new } in databases.changes_since(&before.databases) {
+        if let Some(new) = new
+            && before.is_none_or(|old| old.settings.host_settings != new.settings.host_settings)
+            && let host_record = host.database_record(before, new, version)
+            && host_record != new.host_record
+        {
+            after.databases.insert(name, Database { host_record, ..new.clone() });
+        }
+    }
+    Ok(change(&mut after.host_state, state))
 }
 
 /// The configuration, including all reserved imports, must fit in one snapshot packet. A
@@ -115,14 +139,9 @@ fn initial_config(
         expelled: Default::default(),
         departed: Default::default(),
         dissolved_into: None,
-        users: Default::default(),
-        signed_tokens: Default::default(),
         tie_breakers: Vec::new(),
-        restoration: None,
-        restored_from: None,
         predecessor: None,
-        backup_recipients: Default::default(),
-        allowed_origins: Default::default(),
+        host_state: None,
     }
 }
 
@@ -140,18 +159,11 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
             servers::apply_operator_change(config, *node, name.as_deref(), *change)
         }
         ConfigCommand::Remove { node, reason } => servers::remove(config, *node, *reason),
-        ConfigCommand::SetRole { node, role } => servers::set_role(config, *node, *role),
-        ConfigCommand::SetRegistration { node, registration } => {
-            Ok(change(&mut server_mut(config, *node)?.registration, *registration))
-        }
         ConfigCommand::SetImpairment { node, impairment } => {
             Ok(change(&mut server_mut(config, *node)?.impairment, *impairment))
         }
         ConfigCommand::SetZone { node, zone } => servers::set_zone(config, *node, zone.as_deref()),
         ConfigCommand::Finalize(version) => upgrade::finalize(config, *version),
-        ConfigCommand::SetAllowedOrigins(origins) => {
-            origins.check().map(|()| change(&mut config.allowed_origins, origins.clone()))
-        }
         ConfigCommand::SetShortOfSpace { node, is_short } => {
             Ok(change(&mut server_mut(config, *node)?.is_short_of_space, *is_short))
         }
@@ -181,29 +193,16 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
             import::reserve(config, *cluster, reservation)
         }
         ConfigCommand::Release { cluster, attempt } => import::release(config, *cluster, *attempt),
-        ConfigCommand::DissolveImporting { into, addresses, databases } => {
-            import::dissolve(config, *into, addresses, databases)
-        }
-        ConfigCommand::DissolveArchiving { into, addresses, databases, archived } => {
-            archiving::dissolve(config, *into, addresses, databases, archived)
+        ConfigCommand::DissolveImporting { into, addresses, databases, archived } => {
+            import::dissolve(config, *into, addresses, databases, archived)
         }
         ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),
         ConfigCommand::Recover { cluster, survivors } => {
             merge::recover(config, *cluster, survivors)
         }
-        ConfigCommand::User { name, change } => users::transition(config, name, change),
-        ConfigCommand::Signing(change) => users::change_signing(config, change),
         ConfigCommand::SetTieBreakers(names) => servers::set_tie_breakers(config, names),
-        ConfigCommand::Restoration(point, step) => restoration::transition(config, *point, step),
-        ConfigCommand::SetBackupRecipients(keys, source) => recipients::set(config, keys, *source),
-        ConfigCommand::CreateDatabase { name, .. } => {
-            let applied = databases::transition(config, command)?;
-            let revocation = config.signed_tokens.initial_revocation(name);
-            if let Some(revocation) = revocation.filter(|_| applied == Applied::Changed) {
-                users::change_signing(config, &revocation)?;
-            }
-            Ok(applied)
-        }
+        // Only the host's rules know what it means.
+        ConfigCommand::Host { .. } => Ok(Applied::Unchanged),
         ConfigCommand::DropDatabase { name } => match config.databases.remove(name) {
             true => Ok(Applied::Changed),
             false => import::drop_reserved_name(config, name)

@@ -22,7 +22,7 @@
 //! * *Capacity is reserved too.* The source no longer exists when the importer arrives, so the
 //!   reservation also holds a server slot and space in the configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::database::{rename_in, rename_owner, role_of_name};
@@ -32,7 +32,7 @@ use super::{
     ImportReservation, ImportedDatabase, PlacementRule, Registration, Rejection, Role, Server,
     ServerStatus, Shard, databases, placement,
 };
-use crate::ids::{ClusterId, Incarnation, LogId, NodeId};
+use crate::ids::{ClusterId, DatabaseId, Incarnation, LogId, NodeId};
 use crate::version::Release;
 
 impl Configuration {
@@ -288,20 +288,21 @@ pub(super) fn drop_reserved_name(config: &mut Configuration, name: &str) -> Opti
     Some(Applied::Changed)
 }
 
-/// Dissolves the source cluster. `databases` must match its databases exactly.
+/// Dissolves the source cluster. `databases` must match exactly those that are not `archived`.
 pub(super) fn dissolve(
     config: &mut Configuration,
     into: ClusterId,
     addresses: &[std::net::SocketAddr],
     databases: &[ImportedDatabase],
+    archived: &BTreeSet<DatabaseId>,
 ) -> Result<Applied, Rejection> {
     if config.sole_server().is_none() {
         return Err(Rejection::NotAlone);
     }
-    if !config.matches_import(databases) {
+    if !config.without(archived).matches_import(databases) {
         return Err(Rejection::ImportMismatch);
     }
-    super::merge::mark_dissolved(config, into, addresses, true)
+    super::merge::mark_dissolved(config, into, addresses, !databases.is_empty(), archived.clone())
 }
 
 /// Creates the reserved databases if the joining `node` was the importer of the dissolved

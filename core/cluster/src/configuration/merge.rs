@@ -8,7 +8,7 @@ use super::{
     Absorption, Applied, Configuration, CopyStatus, Dissolved, Rejection, Role, ServerStatus,
     Shard, placement,
 };
-use crate::ids::{ClusterId, LogId, NodeId};
+use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
 
 pub(super) fn absorb(config: &mut Configuration, cluster: ClusterId) -> Result<Applied, Rejection> {
     if cluster == config.cluster || config.absorbed.contains_key(&cluster) {
@@ -58,7 +58,7 @@ pub(super) fn dissolve(
     if !config.databases.is_empty() {
         return Err(Rejection::HoldsDatabases);
     }
-    mark_dissolved(config, into, addresses, false)
+    mark_dissolved(config, into, addresses, false, BTreeSet::new())
 }
 
 /// Dissolves this cluster, unless it has an open offer or reservation, or has already absorbed
@@ -68,6 +68,7 @@ pub(super) fn mark_dissolved(
     into: ClusterId,
     addresses: &[SocketAddr],
     imports_databases: bool,
+    archived: BTreeSet<DatabaseId>,
 ) -> Result<Applied, Rejection> {
     let offered = config.absorbed.values().any(|state| *state == Absorption::Offered);
     if offered || !config.reservations.is_empty() {
@@ -78,7 +79,7 @@ pub(super) fn mark_dissolved(
         return Err(Rejection::TargetDissolved { into });
     }
     let addresses = addresses.iter().copied().take(16).collect();
-    config.dissolved_into = Some(Dissolved { into, addresses, imports_databases });
+    config.dissolved_into = Some(Dissolved { into, addresses, imports_databases, archived });
     Ok(Applied::Changed)
 }
 

@@ -2,12 +2,16 @@
 
 use super::databases::{build_database, changed_database, new_database};
 use super::validation::Validation;
-use super::{ConfigCommand, Configuration, Rejection, preview};
+use super::{ConfigCommand, Configuration, HostRules, Rejection, apply};
 
 /// Every reason why `command` would be rejected. Unlike applying it, this checks all shards in a
 /// database's rules instead of stopping at the first invalid one.
 #[must_use]
-pub fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<Rejection> {
+pub fn problems(
+    config: &Configuration,
+    command: &ConfigCommand,
+    host: &dyn HostRules,
+) -> Vec<Rejection> {
     let built = match command {
         ConfigCommand::CreateDatabase { name, id, rules } => new_database(config, name, *id, rules)
             .map(|new| build_database(config, name, new, rules, Validation::Strict)),
@@ -20,6 +24,6 @@ pub fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<Rejectio
     match built {
         Ok(Err(problems)) if !problems.is_empty() => problems,
         Err(problem) => vec![problem],
-        Ok(_) => preview(config, command).err().into_iter().collect(),
+        Ok(_) => apply(&mut Some(config.clone()), command, host).err().into_iter().collect(),
     }
 }

@@ -35,14 +35,11 @@ impl Configuration {
 
     /// Rejects a command that some server may be unable to decode.
     pub(crate) fn check_gate(&self, command: &ConfigCommand) -> Result<(), Rejection> {
-        let needed = match command {
-            ConfigCommand::SetAllowedOrigins(_) => ClusterVersion::ALLOWED_ORIGINS,
-            _ => ClusterVersion::FIRST,
-        };
-        if needed <= self.cluster_version {
-            Ok(())
-        } else {
-            Err(Rejection::NotFinalized { needed })
+        match *command {
+            ConfigCommand::Host { needs, .. } if needs > self.cluster_version => {
+                Err(Rejection::NotFinalized { needed: needs })
+            }
+            _ => Ok(()),
         }
     }
 

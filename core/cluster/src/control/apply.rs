@@ -18,15 +18,15 @@ impl Cluster {
             return self.stop(StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
         }
         if let Some(snapshot) = raft.take_restored() {
-            match quorate_codec::decode(&snapshot.data) {
-                Ok(config) => {
+            match quorate_codec::decode::<Option<Configuration>>(&snapshot.data) {
+                Ok(config) if config.iter().all(|it| self.node.host_rules.can_read(it)) => {
                     self.set_config(config);
                     self.on_config_changed(host);
                     if self.is_stopped() {
                         return;
                     }
                 }
-                Err(_) => return self.stop(StopReason::NewerRelease),
+                _ => return self.stop(StopReason::NewerRelease),
             }
         }
         while let Some(entry) = self.node.raft.as_mut().and_then(|raft| raft.take_committed()) {
@@ -63,9 +63,12 @@ impl Cluster {
 
     fn apply_entry(&mut self, host: &dyn Replicas, entry: &Entry) {
         let outcome = match &entry.payload {
-            Payload::Data(data) => match decode_command(data) {
-                Some(command) => Some(self.apply_command(&command)),
-                None => return self.stop(StopReason::NewerRelease),
+            Payload::Data(data) => match decode_command(data).map(|it| self.apply_command(&it)) {
+                // The coordinator could read this entry. A node that skipped it would diverge.
+                None | Some(Err(Rejection::Unreadable)) => {
+                    return self.stop(StopReason::NewerRelease);
+                }
+                outcome => outcome,
             },
             Payload::Empty | Payload::Membership(_) => None,
         };

@@ -28,7 +28,7 @@ pub(crate) fn dry_run(
     command: &ConfigCommand,
 ) -> Result<(Applied, Option<Configuration>), Rejection> {
     let mut config = cx.cluster_config.map(Arc::as_ref).cloned();
-    Ok((configuration::apply(&mut config, command)?, config))
+    Ok((configuration::apply(&mut config, command, cx.host_rules)?, config))
 }
 
 /// The commands in entries that are not applied yet; `None` for one of a newer release.

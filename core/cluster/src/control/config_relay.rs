@@ -42,6 +42,7 @@ impl Cluster {
             || config.dissolved_into.is_some()
             || config.version <= known
             || config.servers.contains_key(&self.id())
+            || !self.node.host_rules.can_read(&config)
         {
             return;
         }

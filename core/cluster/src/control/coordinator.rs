@@ -203,7 +203,7 @@ impl CoordinatorState {
         if server.name != *name && !self.rejected_renames.contains(&(node, name.clone())) {
             let join = join_command(node, hello);
             let mut trial = cx.cluster_config.map(Arc::as_ref).cloned();
-            if crate::configuration::apply(&mut trial, &join).is_ok() {
+            if crate::configuration::apply(&mut trial, &join, cx.host_rules).is_ok() {
                 return Some(join);
             }
             // The new name is taken, so the server keeps its old one.

@@ -108,9 +108,8 @@ pub(super) fn is_sole_member(cx: &View, replicas: &dyn Replicas, config: &Config
 /// Whether the configuration log contains an unapplied dissolution. After a restart, shards are
 /// opened sealed until its outcome is known.
 pub fn has_pending_dissolution(cx: &View) -> bool {
-    use ConfigCommand::{DissolveArchiving, DissolveImporting};
     let mut commands = unapplied_commands(cx).flatten();
-    commands.any(|command| matches!(command, DissolveImporting { .. } | DissolveArchiving { .. }))
+    commands.any(|command| matches!(command, ConfigCommand::DissolveImporting { .. }))
 }
 
 /// Rechecks peers' reports that this cluster has dissolved. A report is ignored while this node

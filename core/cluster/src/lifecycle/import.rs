@@ -374,7 +374,7 @@ impl ImportSource {
         if self.plan.is_some() {
             let next = cx.requests.next_id();
             let seal_id = *self.seal_request_id.get_or_insert(next);
-            // `DissolveArchiving` names databases, not shards. It would also archive a shard that an
+            // The dissolution names databases, not shards. It would also archive a shard that an
             // earlier, unapplied command adds, although that shard is not sealed and has no file.
             let may_change = unapplied_commands(&cx.view()).next().is_some();
             if may_change || !resolver.is_confirmed(now, seal_id) {
@@ -386,10 +386,7 @@ impl ImportSource {
         let addresses = members.filter_map(|(node, _)| cx.links.address(*node)).take(16).collect();
         let databases = self.databases.clone();
         let (into, imports) = (other.cluster, !databases.is_empty());
-        let command = match self.plan {
-            Some(_) => ConfigCommand::DissolveArchiving { into, addresses, databases, archived },
-            None => ConfigCommand::DissolveImporting { into, addresses, databases },
-        };
+        let command = ConfigCommand::DissolveImporting { into, addresses, databases, archived };
         assert!(self.reserved_at.is_some(), "dissolving without a reservation");
         assert_eq!(self.target, Some(into), "the reservation is from another cluster");
         assert!(self.dissolve_entry.is_none(), "a dissolution is already proposed");
@@ -490,8 +487,9 @@ fn import_obstacle(
         return Some(pending);
     }
     let (addresses, databases) = (Vec::new(), config.databases_for_import());
-    let command = ConfigCommand::DissolveImporting { into, addresses, databases };
-    let refused = configuration::apply(&mut Some(config.clone()), &command).err();
+    let archived = BTreeSet::new();
+    let command = ConfigCommand::DissolveImporting { into, addresses, databases, archived };
+    let refused = configuration::apply(&mut Some(config.clone()), &command, cx.host_rules).err();
     refused.or_else(|| first_unusable(replicas, config))
 }
 

@@ -1,8 +1,8 @@
-//! Admission control for a cluster that has users but still uses the default password.
+//! Admission control for a cluster whose host restricts access, but which still uses the default password.
 //!
-//! A member receives every database and has an admin token of its own, so admitting any host that
-//! knows a public password would bypass user authentication. Such a cluster keeps its members, but
-//! neither admits nor merges with new nodes on other hosts.
+//! A member receives all data, so admitting any machine that knows a public password would bypass whatever
+//! the host does to authenticate its users. Such a cluster keeps its members, but neither admits nor merges
+//! with new nodes on other machines. Test: `only_local_and_returning_nodes_are_admitted`.
 
 use crate::ids::LinkId;
 use crate::wire::CoordinatorRequest;
@@ -14,7 +14,7 @@ pub fn is_untrusted(cx: &View, link: LinkId) -> bool {
     let (Some(config), Some(link)) = (cx.cluster_config, cx.links.all.get(&link)) else {
         return false;
     };
-    if !cx.options.default_password || config.users.is_empty() || link.same_host {
+    if !cx.options.default_password || link.same_host || !cx.host_rules.restricts_access(config) {
         return false;
     }
     // A dynamic server leaves the configuration when it stops, and must be able to return.
@@ -44,8 +44,9 @@ pub(crate) fn admits(cx: &View, link: LinkId, request: &CoordinatorRequest) -> b
 
 /// Logs an untrusted peer. It may have a cluster of its own and never send a request.
 pub(crate) fn report_untrusted(cx: &mut Context, id: LinkId) {
-    let Some(link) = cx.links.all.get(&id).filter(|_| is_untrusted(cx, id)) else { return };
-    if let (Some(hello), Some(info)) = (&link.hello, &link.info)
+    if is_untrusted(cx, id)
+        && let Some(link) = cx.links.all.get(&id)
+        && let (Some(hello), Some(info)) = (&link.hello, &link.info)
         && info.cluster != cx.identity.cluster
     {
         let peer = hello.addresses.node;

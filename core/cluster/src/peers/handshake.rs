@@ -65,7 +65,6 @@ impl Cluster {
             linked: BTreeMap::new(),
             info: None,
             info_sent: None,
-            local_peers_sent: false,
             config_sent: ConfigVersion::ZERO,
             opened_at: self.node.now,
             last_heard: self.node.now,

@@ -27,7 +27,8 @@ pub struct Link {
     /// The other node.
     pub peer: NodeId,
     pub(crate) dialed: Option<SocketAddr>,
-    pub(crate) same_host: bool,
+    /// Whether the peer runs on this machine.
+    pub same_host: bool,
     /// The peer's introduction, once it has arrived.
     pub hello: Option<Hello>,
     /// Whether this node has durably recorded the peer's incarnation.
@@ -44,8 +45,6 @@ pub struct Link {
     /// The latest status that the peer has sent on this link.
     pub info: Option<PeerInfo>,
     pub(crate) info_sent: Option<PeerInfo>,
-    /// Whether the peer has been sent the current `LocalPeers` table.
-    pub(crate) local_peers_sent: bool,
     /// The latest configuration version relayed to this peer after its removal.
     pub(crate) config_sent: ConfigVersion,
     pub(crate) opened_at: Time,

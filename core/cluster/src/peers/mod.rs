@@ -6,7 +6,6 @@ pub(crate) mod duplicate_id;
 pub(crate) mod failure_detector;
 mod handshake;
 pub(crate) mod links;
-pub(crate) mod local_peers;
 pub(crate) mod rollback_check;
 pub(crate) mod seeds;
 pub(crate) mod status;

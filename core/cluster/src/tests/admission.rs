@@ -1,11 +1,9 @@
-//! A cluster with users and the default password admits no new node from another host.
+//! A cluster with restricted access and the default password admits no new node from another host.
 
 use super::*;
 
-fn add_user(world: &mut World) {
-    let change = UserChange::Add { grants: Grants::cluster(UserRole::Admin), password: None };
-    world
-        .command(0, Command::Change(ConfigCommand::User { name: "ada".to_owned(), change }.into()));
+fn restrict_access(world: &mut World) {
+    world.command(0, Command::Change(Secret::set("ada").into()));
     world.run(SECOND);
 }
 
@@ -13,7 +11,7 @@ fn add_user(world: &mut World) {
 fn only_local_and_returning_nodes_are_admitted() {
     let mut world = on_hosts(&[1, 2, 1, 3]);
     start_members(&mut world, &[0, 1], &[0, 1]);
-    add_user(&mut world);
+    restrict_access(&mut world);
     world.stop(1);
     world.wait(SECOND * 20, |w| w[1].stopped.is_some() && w.has_converged(&[0]));
     start_members(&mut world, &[1, 2], &[0, 1, 2]);

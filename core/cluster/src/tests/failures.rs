@@ -182,7 +182,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
     let mut config = ClusterOptions::loopback("demo", 2434);
     config.multicast = false;
     let (me, peer) = (NodeId(2), NodeId(1));
-    let mut node = Cluster::new(config.clone(), Recovered::fresh(me), [7; 32], Time::ZERO);
+    let mut node = Cluster::new(config.clone(), &(), Recovered::fresh(me), [7; 32], Time::ZERO);
     let mut now = Time::ZERO;
     let mut handle = |node: &mut Cluster, input: Option<Input>| {
         let mut inputs: Vec<Input> = input.into_iter().collect();

@@ -221,9 +221,8 @@ fn server_that_commits_its_own_old_leave_after_a_restart_rejoins() {
 }
 
 /// Adds an admin through node `at`, and waits for the reply.
-fn add_user(world: &mut World, at: usize, name: &str) {
-    let change = UserChange::Add { grants: Grants::cluster(UserRole::Admin), password: None };
-    let command = ConfigCommand::User { name: name.to_owned(), change };
+fn set_secret(world: &mut World, at: usize, name: &str) {
+    let command = Secret::set(name);
     let id = world.command(at, Command::Change(Box::new(command)));
     world.wait(SECOND * 10, |w| succeeded(w, at, id));
 }
@@ -231,13 +230,13 @@ fn add_user(world: &mut World, at: usize, name: &str) {
 #[test]
 fn restart_without_a_quorum_keeps_the_last_change() {
     let mut world = cluster(3, &Defaults::default());
-    add_user(&mut world, 0, "ada");
+    set_secret(&mut world, 0, "ada");
     world.run(SECOND);
     (0..3).for_each(|at| world.crash(at, 0));
     for at in 0..3 {
         world.start(at);
         world.run(SECOND);
-        assert!(world.config(at).users.contains_key("ada"), "node {at}");
+        assert!(Secret::of(world.config(at)) == Some("ada"), "node {at}");
         world.kill(at);
     }
 }
@@ -254,7 +253,7 @@ fn configuration_is_current_only_once_it_has_the_changes_that_the_node_missed() 
             world.restart(away);
         }
         world.run(SECOND * 5);
-        add_user(&mut world, others[0], "ada");
+        set_secret(&mut world, others[0], "ada");
         // A new coordinator makes itself known before it has found out what the node lacks.
         others.into_iter().for_each(|at| world.restart(at));
         world.run(SECOND * 5);
@@ -263,7 +262,7 @@ fn configuration_is_current_only_once_it_has_the_changes_that_the_node_missed() 
         world.wait(SECOND * 10, |w| w[away].events.iter().any(is_current));
 
         let mut earlier = world[away].events.iter().take_while(|event| !is_current(event));
-        let has_user = |event: &Event| matches!(event, Event::Configuration(config) if config.users.contains_key("ada"));
-        assert!(earlier.any(has_user), "{:?}", world[away].events);
+        let has_secret = |event: &Event| matches!(event, Event::Configuration(config) if Secret::of(config) == Some("ada"));
+        assert!(earlier.any(has_secret), "{:?}", world[away].events);
     }
 }

@@ -78,7 +78,7 @@ impl World {
         let mut seed = [machine.starts; 32];
         seed[0] = u8::try_from(at).unwrap();
         let (options, disk) = (machine.config.clone(), machine.disk.clone());
-        machine.node.insert(Cluster::new(options, disk, seed, now)).complete_turn();
+        machine.node.insert(Cluster::new(options, &Secret, disk, seed, now)).complete_turn();
         self.drain(at);
     }
 

@@ -17,7 +17,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::LocalPeers;
 use crate::configuration::{
     Absorption, Addresses, ConfigCommand, Configuration, Impairment, ImportAttempt,
     ImportReservation, Rejection,
@@ -115,8 +114,6 @@ pub enum Packet {
         /// At most [`WITNESSED_MAX`].
         reports: Vec<WitnessReport>,
     },
-    /// The members that run on the same host as both sender and receiver.
-    LocalPeers(LocalPeers),
     /// A step in merging two clusters that both hold databases.
     Merge(MergeMessage),
     /// The sender has met a later incarnation of the receiver. The receiver increases its write

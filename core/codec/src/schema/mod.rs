@@ -78,6 +78,9 @@ impl Schema {
 
     /// Checks that a release with this schema can decode a `root` from the start of `bytes`.
     ///
+    /// A field of bytes may hold another encoded value. That is checked too if the schema has a root whose
+    /// name is a dot followed by the name of the field.
+    ///
     /// # Errors
     /// The path to the part that it cannot decode, such as `packet.Cluster.Hello`.
     pub fn check(&self, root: &str, bytes: &[u8]) -> Result<(), String> {
@@ -103,7 +106,12 @@ impl Schema {
             }
             Shape::F32 => input.leaf::<f32>().map(drop),
             Shape::F64 => input.leaf::<f64>().map(drop),
-            Shape::Text | Shape::Bytes => input.leaf::<&[u8]>().map(drop),
+            Shape::Text => input.leaf::<&[u8]>().map(drop),
+            Shape::Bytes => {
+                let bytes = input.leaf::<&[u8]>()?;
+                let embedded = path.last().and_then(|field| self.0.get(&format!(".{field}")));
+                embedded.map_or(Ok(()), |root| self.skip(root, &mut Decoder(bytes), path))
+            }
             Shape::Option(item) | Shape::List(item) => {
                 (0..input.leaf::<u64>()?).try_for_each(|_| self.skip(item, input, path))
             }

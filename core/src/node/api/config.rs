@@ -6,6 +6,7 @@ use std::ops::{Deref, DerefMut};
 use quorate_cluster::ClusterOptions;
 
 use super::limits::NodeLimits;
+use super::local_peers::LocalAccess;
 use crate::backup::BackupSettings;
 use crate::budget::MemoryBudget;
 use crate::configuration::RecipientKeys;
@@ -33,6 +34,8 @@ pub struct NodeConfig {
     pub backup_recipients: RecipientKeys,
     /// The databases for which this node publishes a [`LocalPermit`](crate::node::LocalPermit).
     pub local_reads: BTreeSet<String>,
+    /// Shared with members on the same machine, so that local clients can fail over to them.
+    pub local_access: Option<LocalAccess>,
 }
 
 impl NodeConfig {
@@ -48,6 +51,7 @@ impl NodeConfig {
             backup: None,
             backup_recipients: RecipientKeys::default(),
             local_reads: BTreeSet::new(),
+            local_access: None,
         }
     }
 }

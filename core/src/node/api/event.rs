@@ -14,6 +14,8 @@ use crate::transfer::CopyReport;
 pub enum Event {
     /// An event of the lifecycle.
     Cluster(ClusterEvent),
+    /// The table of members on this machine has changed.
+    LocalPeers(super::LocalPeers),
     /// A condition that needs an operator has begun, or has another next step.
     Condition {
         /// The condition, as status shows it.

@@ -19,7 +19,7 @@ use crate::backup::{
     BackupReport, BackupResult, BackupSettings, BackupStatus, ManifestArchiver, READING_INTERVAL,
     Stamp, Timeline, UploadStep, WrongClock,
 };
-use crate::configuration::ConfigCommand;
+use crate::configuration::{ConfigCommand, HostState};
 use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
@@ -347,7 +347,8 @@ impl Backups {
     fn follow_ownership(&mut self, cx: &mut Context, settings: BackupSettings) {
         let Some(cluster) = cx.identity.known_cluster() else { return };
         // Until a restoration has finished, the shards hold nothing that its source lacks.
-        let is_restoring = cx.cluster_config.is_some_and(|config| config.restoration.is_some());
+        let is_restoring =
+            cx.cluster_config.is_some_and(|config| HostState::of(config).restoration.is_some());
         for log in Vec::from_iter(self.active.keys().copied()) {
             let Some(shard) = cx.shards.bookkeeping(log) else {
                 self.active.remove(&log);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_cluster::{Cluster, Fitness};
 
 use super::registry::ShardRegistry;
-use crate::configuration::{CopyStatus, ExecutionMode, ShardRef};
+use crate::configuration::{CopyStatus, DatabaseRecord, ExecutionMode, ShardRef, SqlSettings};
 use crate::feed::{FeedOrder, FeedSettings};
 use crate::ids::NodeId;
 use crate::node::context::View;
@@ -36,19 +36,20 @@ impl PolicyInputs<'_> {
         // By an outdated order of preference, the successor would hand the shard straight back.
         let stays = self.cluster.is_config_outdated() && shard.shard.owner.is_none();
         let rank = |node: &NodeId| (self.rank(shard, *node), stays && *node != self.cx.id());
-        let settings = &shard.database.settings;
+        let settings = SqlSettings::of(&shard.database.settings);
         let quota_bytes = settings.max_megabytes.map(|size| u64::from(size) * 1_000_000);
-        let feed = shard.database.feed_version.map(|version| {
-            // The feed does not count towards the quota, but keeps no more than that.
-            let settings = settings.change_feed.clone().map(|feed| FeedSettings {
-                max_bytes: feed.max_bytes.min(quota_bytes.unwrap_or(u64::MAX)),
-                ..feed
+        let feed =
+            DatabaseRecord::of(shard.database).map(|&DatabaseRecord { feed_version: version }| {
+                // The feed does not count towards the quota, but keeps no more than that.
+                let settings = settings.change_feed.clone().map(|feed| FeedSettings {
+                    max_bytes: feed.max_bytes.min(quota_bytes.unwrap_or(u64::MAX)),
+                    ..feed
+                });
+                let predecessor = shard.config.predecessor.as_ref();
+                let predecessor =
+                    predecessor.filter(|it| shard.shard.log <= it.last_log).map(|it| it.cluster);
+                Arc::new(FeedOrder { shard: shard_id(shard), predecessor, version, settings })
             });
-            let predecessor = shard.config.predecessor.as_ref();
-            let predecessor =
-                predecessor.filter(|it| shard.shard.log <= it.last_log).map(|it| it.cluster);
-            Arc::new(FeedOrder { shard: shard_id(shard), predecessor, version, settings })
-        });
         ShardPolicy {
             shard: Some(shard_id(shard)),
             write_quorum: shard.write_quorum(),

@@ -38,13 +38,13 @@ pub enum NotReady {
     #[error("not an active member: {0}")]
     NotMember(State),
     /// The cluster does not admit the node.
-    #[error("join refused: {0}")]
+    #[error("join refused: {}", crate::wording::rejection(.0))]
     JoinRefused(Box<Rejection>),
     /// The node stays only until no log needs its vote.
     #[error("an operator has removed this server from the cluster")]
     Removed,
     /// The configuration log has no leader.
-    #[error("NoQuorum: {0}")]
+    #[error("NoQuorum: {}", crate::wording::no_quorum(.0))]
     NoQuorum(NoQuorum),
     /// The cluster has not reached its initial size.
     #[error("--expect {expected}: {missing} more servers must join")]

@@ -3,8 +3,9 @@
 use super::cause::{Cause, MissingVoters};
 use super::condition::Subject;
 use crate::configuration::{Ailment, Rejection};
-use crate::node::{NoQuorum, State};
+use crate::node::{RecoveryAdvice, State};
 use crate::shard::WriteWait;
+use crate::wording;
 
 /// The maximum number of peer addresses in a message.
 const ADDRESSES_NAMED: usize = 8;
@@ -42,9 +43,9 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             "Start any servers that are down; it stops by itself when it is no longer needed".into(),
         ),
         Cause::NoQuorum { details } => (
-            format!("{}. Nothing can be changed", NoQuorum { advice: None, ..details.clone() }),
+            format!("{details}. Nothing can be changed"),
             match (&details.advice, details.missing.is_empty()) {
-                (Some(advice), _) => advice.to_string(),
+                (Some(advice), _) => wording::recovery(advice),
                 (None, true) => "If this persists, check the network between the voters and the \
                                  latency of their disks"
                     .to_owned(),
@@ -54,11 +55,11 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             },
         ),
         Cause::JoinWithoutQuorum { advice } => {
-            (format!("{subject} cannot join a cluster without a quorum"), advice.to_string())
+            (format!("{subject} cannot join a cluster without a quorum"), wording::recovery(advice))
         }
         Cause::Split { other, obstacle: Some(why @ Rejection::VersionsDiffer { .. }), .. } => (
             format!("cluster {} has the same group name. Both keep serving", other.short()),
-            format!("They cannot merge yet: {why}"),
+            format!("They cannot merge yet: {}", wording::rejection(why)),
         ),
         Cause::Split { other, is_predecessor: true, .. } => (
             format!("servers of cluster {}, from which this one was recovered, are running", other.short()),
@@ -68,7 +69,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::Split { other, obstacle, seen_by, .. } => {
             let other = other.short();
-            let why = obstacle.as_ref().map(ToString::to_string);
+            let why = obstacle.as_ref().map(wording::rejection);
             let why = why.as_deref().unwrap_or("both have several servers and hold databases");
             (
                 format!(
@@ -83,7 +84,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             )
         }
         Cause::JoinRefused { reason } => (
-            format!("the cluster does not admit {subject}: {reason}"),
+            format!("the cluster does not admit {subject}: {}", wording::rejection(reason)),
             "Correct that; the node keeps trying".to_owned(),
         ),
         Cause::NotMember { state } => {
@@ -528,8 +529,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
 /// The server whose data directory `--data DIR` stands for in the next step.
 pub(super) fn run_on<'a>(subject: &'a Subject, cause: &'a Cause) -> Option<&'a str> {
     match cause {
-        Cause::NoQuorum { details } => details.advice.as_ref()?.run_on(),
-        Cause::JoinWithoutQuorum { advice } => advice.run_on(),
+        Cause::NoQuorum { details } => recovery_server(details.advice.as_ref()?),
+        Cause::JoinWithoutQuorum { advice } => recovery_server(advice),
         Cause::Split { seen_by, is_predecessor: false, .. } => Some(seen_by),
         _ => subject.server(),
     }
@@ -589,6 +590,14 @@ pub(super) fn bytes(count: u64) -> String {
             let size = count as f64 / (1_u64 << (10 * power)) as f64;
             format!("{size:.2} {}", UNITS[power as usize - 1])
         }
+    }
+}
+
+/// The server on which to run the command that [`wording::recovery`] names.
+fn recovery_server(advice: &RecoveryAdvice) -> Option<&str> {
+    match advice.recovered_as {
+        Some(_) => Some(&advice.adviser),
+        None => advice.survivors.first().map(String::as_str),
     }
 }
 

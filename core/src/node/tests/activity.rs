@@ -15,7 +15,7 @@ pub(super) fn add_user(world: &mut World, name: &str, role: UserRole) -> Arc<Cal
 }
 
 fn change_user(world: &mut World, name: &str, requested: UserChange) {
-    let command = ConfigCommand::User { name: name.to_owned(), change: requested };
+    let command = HostCommand::User { name: name.to_owned(), change: requested }.into();
     assert_matches!(change(world, 0, command), CommandReply::Done { .. });
     world.run(SECOND / 5);
 }

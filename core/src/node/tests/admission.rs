@@ -4,7 +4,7 @@ use super::*;
 
 fn add_user(world: &mut World) {
     let change = UserChange::Add { grants: Grants::cluster(UserRole::Admin), password: None };
-    world.command(0, Command::Change(ConfigCommand::User { name: "ada".to_owned(), change }));
+    world.command(0, Command::Change(HostCommand::User { name: "ada".to_owned(), change }.into()));
     world.run(SECOND);
 }
 

@@ -654,7 +654,8 @@ fn key_set(letters: &str) -> RecipientKeys {
 }
 
 fn set_keys(world: &mut World, letters: &str) {
-    let command = ConfigCommand::SetBackupRecipients(key_set(letters), RecipientSource::Operator);
+    let command =
+        HostCommand::SetBackupRecipients(key_set(letters), RecipientSource::Operator).into();
     assert_matches!(change(world, 0, command), CommandReply::Done { .. });
 }
 
@@ -716,7 +717,7 @@ fn new_keys_replace_the_snapshot_and_the_manifest_of_an_idle_cluster() {
         let changed = TestStore::wall(world.now);
         set_keys(&mut world, letters);
         world.run(SECOND * 30);
-        let (id, store) = (world.config(0).backup_recipients.id(), &world.store);
+        let (id, store) = (HostState::of(world.config(0)).backup_recipients.id(), &world.store);
         assert_eq!(Vec::from_iter(store.snapshots.keys().map(|name| name.keys)), [id]);
         assert!(store.segments.keys().all(|name| name.sealed > changed), "{:?}", store.catalog());
         assert!(store.manifests.values().all(|manifest| manifest.recipients == key_set(letters)));
@@ -728,7 +729,7 @@ fn flag_on_one_server_encrypts_a_backup_that_never_had_keys() {
     let (mut world, log) = backed_up(3, |_| {});
     let other = (owner(&world, log) + 1) % 3;
     restart_with_keys(&mut world, other, "a");
-    assert_eq!(world.config(0).backup_recipients.keys, key_set("a"));
+    assert_eq!(HostState::of(world.config(0)).backup_recipients.keys, key_set("a"));
     assert!(world.store.snapshots.last_key_value().unwrap().0.keys.is_some());
 }
 

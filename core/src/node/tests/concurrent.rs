@@ -270,7 +270,9 @@ fn setting_makes_deferred_and_immediate_transactions_concurrent() {
     for (concurrent_transactions, locks) in
         [(false, [true, true, true, false]), (true, [false, false, true, false])]
     {
-        let settings = Settings { concurrent_transactions, ..Settings::default() };
+        let host_settings =
+            SqlSettings { concurrent_transactions, ..SqlSettings::default() }.encoded();
+        let settings = Settings { host_settings, ..Settings::default() };
         let mut db = Clients::with(&settings, |_| {});
         let has_locked = [Deferred, Immediate, Exclusive, Concurrent].map(|mode| {
             let txn = db.begin_with(mode, &[add(1, 1)]);

@@ -40,6 +40,7 @@ mod integrity;
 mod interactive;
 mod leave;
 mod lifecycle;
+mod local_peers;
 mod merge;
 mod outdated;
 mod ownership;

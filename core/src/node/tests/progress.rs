@@ -104,7 +104,8 @@ fn slow_upkeep_of_the_feed_is_not_cancelled_for_lack_of_a_client() {
     let (mut world, _) = demo(1);
     (world[0].engine, world[0].engine_is_working) = (SECOND * 3, true);
     let change_feed = Some(FeedSettings::default());
-    configure(&mut world, 0, Settings { change_feed, ..Settings::default() });
+    let host_settings = SqlSettings { change_feed, ..SqlSettings::default() }.encoded();
+    configure(&mut world, 0, Settings { host_settings, ..Settings::default() });
     world.run(SECOND * 3);
     assert!(world[0].supervision.contains(&Supervision::Probe));
     assert!(!world[0].supervision.contains(&Supervision::InterruptWriter));

@@ -2,7 +2,7 @@
 
 use quorate_core::configuration as core;
 use quorate_core::configuration::{
-    DatabaseRules, IGNORED_SHARD_NAMES, PlacementRule, Settings, WILDCARD,
+    DatabaseRules, IGNORED_SHARD_NAMES, PlacementRule, Settings, SqlSettings, WILDCARD,
 };
 
 use super::types::{DatabaseConfig, QuorumRule, ShardRules};
@@ -29,11 +29,14 @@ impl DatabaseConfig {
             zone: self.zone.clone(),
             read_quorum: quorum(wildcard.read_quorum.unwrap_or(self.read_quorum)),
             read_your_writes: wildcard.read_your_writes.unwrap_or(self.read_your_writes),
-            concurrent_transactions: self.concurrent_transactions,
-            max_megabytes: self.max_megabytes,
-            statement_timeout_ms: self.statement_timeout_ms,
-            change_feed: self.change_feed.clone(),
-            execution_mode: self.execution_mode,
+            host_settings: SqlSettings {
+                concurrent_transactions: self.concurrent_transactions,
+                max_megabytes: self.max_megabytes,
+                statement_timeout_ms: self.statement_timeout_ms,
+                change_feed: self.change_feed.clone(),
+                execution_mode: self.execution_mode,
+            }
+            .encoded(),
             auto_deploy: self.auto_deploy,
             roles: self.servers.clone(),
             placements: placement_rules(&wildcard.servers).unwrap_or(everywhere),

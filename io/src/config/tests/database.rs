@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use quorate_core::configuration as core;
 use quorate_core::configuration::{
     AutoRemove, DatabaseRules, Defaults, ExecutionMode, PlacementRule, Registration, Role,
+    SqlSettings,
 };
 
 use super::super::{DatabaseConfig, Level, Note, QuorumRule, ShardRules};
@@ -222,7 +223,7 @@ fn converted_rules_match_the_effective_rules() {
     assert_eq!(rules.settings.placements, [server("europe-0"), PlacementRule::NewNode]);
     assert_eq!(rules.settings.write_quorum, core::QuorumRule::Majority, "inherited from *");
     assert_eq!(rules.settings.read_quorum, core::QuorumRule::All, "inherited from the top level");
-    assert_eq!(rules.settings.execution_mode, core::ExecutionMode::Asynchronous);
+    assert_eq!(SqlSettings::of(&rules.settings).execution_mode, core::ExecutionMode::Asynchronous);
     assert_eq!(rules.settings.roles["archive"], Role::Replica);
     assert!(!rules.settings.auto_deploy && !rules.settings.read_your_writes);
     let names: Vec<&String> = rules.shards.keys().collect();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use quorate_core::backup::{Manifest, ManifestName, RestoreTarget, SnapshotName};
-use quorate_core::configuration::{AllowedOrigins, Credentials, DatabaseRules, Rejection};
+use quorate_core::configuration::{AllowedOrigins, Credentials, DatabaseRules, HostRejection};
 use quorate_core::{ClusterId, ClusterVersion, WallTime};
 use quorate_io::backup::{BackupReader, History, format_time};
 
@@ -163,7 +163,8 @@ impl Plan {
     /// Asks the cluster whether it would accept the databases.
     pub(super) fn validate(&self, client: &Client, status: &StatusView) -> Result<(), Failure> {
         if !status.databases.is_empty() && !status.restoring {
-            return Err(Failure::refused(Rejection::RestorationNeedsEmptyCluster));
+            let rejection = HostRejection::RestorationNeedsEmptyCluster.into();
+            return Err(Failure::refused(crate::advice::rejection(&rejection)));
         }
         let VersionView { cluster_version, .. } = client.get("/admin/version")?;
         if cluster_version < self.cluster_version {

@@ -79,7 +79,6 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         name: args.name.clone(),
         group: settings.group.clone(),
         default_password: settings.password_is_public(),
-        local_access: None,
         // A placeholder until the port is bound.
         addresses: NodeConfig::loopback("", 0).addresses,
         use_announce_source_ip: false,
@@ -109,6 +108,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         sqlite_version: quorate_io::sqlite::sqlite_version(),
         backup: backup_settings,
         backup_recipients: args.backup.recipients()?,
+        local_access: None,
         local_reads: local_reads.iter().map(|grant| grant.database.clone()).collect(),
     };
     let discovery = discovery::sources(args, &settings)?;

@@ -4,7 +4,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::{AllowedOrigins, ConfigCommand, RecipientSource, Rejection};
+use quorate_core::configuration::{
+    AllowedOrigins, ConfigCommand, HostCommand, HostRejection, HostState, RecipientSource,
+};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterId, Command};
 use quorate_io::backup::recipient_keys;
@@ -51,7 +53,8 @@ pub(crate) async fn set_backup_recipients(
     // Checked before it is logged, because the text may be a private key.
     let keys = recipient_keys(&request.recipients).map_err(ApiError::invalid)?;
     app.auth.audit.action(&principal, "change of the backup's keys requested", json!(request));
-    barrier::submit(&app, ConfigCommand::SetBackupRecipients(keys, RecipientSource::Operator)).await
+    barrier::submit(&app, HostCommand::SetBackupRecipients(keys, RecipientSource::Operator).into())
+        .await
 }
 
 pub(crate) async fn version(State(app): State<App>) -> Result<Json<VersionView>, Response> {
@@ -70,7 +73,7 @@ pub(crate) async fn finalize(
 
 pub(crate) async fn origins(State(app): State<App>) -> Result<Json<OriginsRequest>, Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
-    Ok(Json(OriginsRequest { origins: config.allowed_origins.clone() }))
+    Ok(Json(OriginsRequest { origins: HostState::of(&config).allowed_origins.clone() }))
 }
 
 pub(crate) async fn set_origins(
@@ -82,14 +85,14 @@ pub(crate) async fn set_origins(
     let origins = request.origins.0.iter().map(|origin| as_sent_by_browsers(origin));
     let origins = AllowedOrigins(origins.collect::<Result<_, _>>().map_err(ApiError::from)?);
     let lacks_users = !origins.0.is_empty()
-        && app.handle.configuration().is_some_and(|config| config.users.is_empty());
+        && app.handle.configuration().is_some_and(|config| HostState::of(&config).users.is_empty());
     let warning = "the origins have no effect until the cluster has users; see `quorate user add`";
-    let change = barrier::submit(&app, ConfigCommand::SetAllowedOrigins(origins)).await?;
+    let change = barrier::submit(&app, HostCommand::SetAllowedOrigins(origins).into()).await?;
     Ok(change.with_warnings(lacks_users.then(|| warning.to_owned())))
 }
 
 /// Writes the port of `origin` without leading zeros, and omits it if it is the scheme's default.
-fn as_sent_by_browsers(origin: &str) -> Result<String, Rejection> {
+fn as_sent_by_browsers(origin: &str) -> Result<String, HostRejection> {
     let has_port = |(_, port): &(&str, &str)| port.bytes().all(|byte| byte.is_ascii_digit());
     let Some((site, port)) = origin.rsplit_once(':').filter(has_port) else {
         return Ok(origin.to_owned());
@@ -97,7 +100,7 @@ fn as_sent_by_browsers(origin: &str) -> Result<String, Rejection> {
     match (site.split_once("://"), port.parse::<u16>()) {
         (Some(("http", _)), Ok(80)) | (Some(("https", _)), Ok(443)) => Ok(site.to_owned()),
         (_, Ok(port)) => Ok(format!("{site}:{port}")),
-        (_, Err(_)) => Err(Rejection::BadOrigin { origin: format!("{origin:.80}") }),
+        (_, Err(_)) => Err(HostRejection::BadOrigin { origin: format!("{origin:.80}") }),
     }
 }
 

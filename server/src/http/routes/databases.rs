@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::configuration::{
-    ConfigCommand, Configuration, DatabaseRules, MAIN, Rejection, ShardRef, UserRole,
+    ConfigCommand, Configuration, DatabaseRules, HostState, MAIN, Rejection, ShardRef, UserRole,
 };
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};
@@ -192,7 +192,9 @@ pub(super) async fn drop_database(app: &App, principal: &Principal, name: String
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     // Old tokens must not open a later database of this name. If the drop then fails, they stay
     // revoked.
-    if config.databases.contains_key(&name) && config.signed_tokens.keys().next().is_some() {
+    if config.databases.contains_key(&name)
+        && HostState::of(&config).signed_tokens.keys().next().is_some()
+    {
         keys::revoke(app, name.clone()).await?;
     }
     barrier::submit(app, ConfigCommand::DropDatabase { name }).await

@@ -6,7 +6,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
-use quorate_core::configuration::{ConfigCommand, SigningChange};
+use quorate_core::configuration::{HostCommand, HostState, SigningChange};
 use serde_json::json;
 
 use super::barrier::{self, Changed};
@@ -20,7 +20,7 @@ use crate::http::{ApiError, App};
 pub(crate) async fn list(State(app): State<App>) -> Result<Json<Vec<KeyView>>, Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let view = |(name, key): (&str, _)| KeyView { name: name.into(), key: format_public_key(key) };
-    Ok(Json(config.signed_tokens.keys().map(view).collect()))
+    Ok(Json(HostState::of(&config).signed_tokens.keys().map(view).collect()))
 }
 
 pub(crate) async fn add(
@@ -33,7 +33,7 @@ pub(crate) async fn add(
     // The rest of the text is not logged.
     let detail = json!({ "change": "add", "name": name, "key": format_public_key(key) });
     app.auth.audit.action(&principal, "key change requested", detail);
-    let command = ConfigCommand::Signing(SigningChange::AddKey { name, key });
+    let command = HostCommand::Signing(SigningChange::AddKey { name, key }).into();
     Ok((StatusCode::CREATED, barrier::submit(&app, command).await?))
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn remove(
 ) -> Changed {
     let detail = json!({ "change": "drop", "name": name });
     app.auth.audit.action(&principal, "key change requested", detail);
-    barrier::submit(&app, ConfigCommand::Signing(SigningChange::DropKey { name })).await
+    barrier::submit(&app, HostCommand::Signing(SigningChange::DropKey { name }).into()).await
 }
 
 pub(crate) async fn revoke_tokens(
@@ -65,7 +65,7 @@ pub(crate) async fn revoke_tokens(
 /// Revokes the signed tokens that have been issued for `database` so far.
 pub(super) async fn revoke(app: &App, database: String) -> Changed {
     let issued_by = unix_time();
-    let command = ConfigCommand::Signing(SigningChange::Revoke { database, issued_by });
+    let command = HostCommand::Signing(SigningChange::Revoke { database, issued_by }).into();
     let response = barrier::submit(app, command).await;
     // Tokens state whole seconds. One that is issued after the response must be valid.
     while unix_time() == issued_by {

@@ -20,7 +20,7 @@ const INSPECTED_SHARDS_MAX: usize = 16;
 /// Fails with every reason why `command` would be rejected. Applying it would stop at the first.
 pub(super) fn check(config: &Configuration, command: &ConfigCommand) -> Result<(), ApiError> {
     let problems = configuration::problems(config, command);
-    let message = Vec::from_iter(problems.iter().map(ToString::to_string)).join("\n");
+    let message = Vec::from_iter(problems.iter().map(crate::advice::rejection)).join("\n");
     problems.into_iter().next().map_or(Ok(()), |first| Err(ApiError { message, ..first.into() }))
 }
 

@@ -8,6 +8,7 @@ use axum::extract::{Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use quorate_core::configuration::HostState;
 use quorate_core::node::ReadyFor;
 use serde::Deserialize;
 use serde_json::json;
@@ -40,7 +41,8 @@ pub(crate) async fn serve(
     if app.shutdown.has_begun() {
         return readiness_response(Some(SHUTTING_DOWN.to_owned()));
     }
-    let has_users = app.handle.configuration().is_some_and(|config| !config.users.is_empty());
+    let has_users =
+        app.handle.configuration().is_some_and(|config| !HostState::of(&config).users.is_empty());
     let mut is_detailed = !has_users;
     if has_users && (probe.db.is_some() || headers.contains_key(header::AUTHORIZATION)) {
         match (auth::authenticate(&app, &peer, &headers).await, &probe.db) {

@@ -9,7 +9,7 @@ use quorate_core::configuration::{
     ConfigCommand, ImportOrigin, RecoveredContent, Rejection, ServerStatus, ShardRecovery,
 };
 use quorate_core::node::{Cause, Subject};
-use quorate_core::recovery::{RecoveryPlan, RecoveryRequest};
+use quorate_core::recovery::{RecoveryError, RecoveryPlan, RecoveryRequest};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterError, Command, CommandError, CommandReply};
 use serde_json::json;
@@ -65,7 +65,11 @@ async fn ask(app: &App, request: RecoveryRequest) -> Result<CommandReply, ApiErr
         match app.handle.command(Command::Recover(request.clone())).await {
             Ok(CommandReply::Failed(CommandError::Recovery(error))) => {
                 if !error.is_transient() || began.elapsed() >= PATIENCE {
-                    return Err(ApiError::conflict(format!("{error}. Nothing was changed")));
+                    let reason = match &error {
+                        RecoveryError::Refused(rejection) => crate::advice::rejection(rejection),
+                        other => other.to_string(),
+                    };
+                    return Err(ApiError::conflict(format!("{reason}. Nothing was changed")));
                 }
             }
             Ok(CommandReply::Failed(error)) => return Err(error.into()),

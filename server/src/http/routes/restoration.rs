@@ -3,7 +3,7 @@
 use axum::Extension;
 use axum::extract::State;
 use quorate_core::WallTime;
-use quorate_core::configuration::{ConfigCommand, Restoration, RestorationStep};
+use quorate_core::configuration::{HostCommand, Restoration, RestorationStep};
 use serde_json::json;
 
 use super::admin::cluster_id;
@@ -39,5 +39,5 @@ async fn commit(
     let restoration = Restoration { source: cluster_id(&source)?, at: at_micros.map(WallTime) };
     let detail = json!({ "source": source, "finish": step != RestorationStep::Begin });
     app.auth.audit.action(principal, "cluster restore requested", detail);
-    barrier::submit(app, ConfigCommand::Restoration(restoration, step)).await
+    barrier::submit(app, HostCommand::Restoration(restoration, step).into()).await
 }

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::{Extension, Json};
 use futures_util::{StreamExt as _, stream};
-use quorate_core::configuration::{ShardRef, UserRole};
+use quorate_core::configuration::{ShardRef, SqlSettings, UserRole};
 use quorate_core::load::Load;
 use quorate_core::sql::feed::{FeedQuery, Page};
 use quorate_core::sql::{Consistency, Op, Request, Statement, Statements, Value};
@@ -79,7 +79,9 @@ async fn report(
         database: shard.database_name.to_owned(),
         shard: shard.name.to_owned(),
         used_bytes,
-        quota_bytes: shard.database.settings.max_megabytes.map(|it| u64::from(it) * 1_000_000),
+        quota_bytes: SqlSettings::of(&shard.database.settings)
+            .max_megabytes
+            .map(|it| u64::from(it) * 1_000_000),
         load: load_of(shard),
     });
     Ok(UsageReport { shards: shards.collect(), statements, unanswered })
@@ -100,7 +102,7 @@ async fn used_bytes(app: &App, shard: ShardRef<'_>, deadline: Instant) -> Option
         _ => None,
     };
     let used = number(0)?.saturating_sub(number(1)?) * number(2)?;
-    if shard.database.settings.change_feed.is_none() {
+    if SqlSettings::of(&shard.database.settings).change_feed.is_none() {
         return Some(used);
     }
     let op = Op::ReadFeed(Consistency::Local, FeedQuery::Page(None));

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::Command;
 use quorate_core::configuration::{
-    AccessToken, ConfigCommand, Grants, Rejection, User, UserChange,
+    AccessToken, Grants, HostCommand, HostRejection, HostState, User, UserChange,
 };
 use serde_json::{Value, json};
 
@@ -39,8 +39,11 @@ pub(crate) async fn identity(
 pub(crate) async fn list(State(app): State<App>) -> Response {
     let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
     let now = unix_time();
-    let views: Vec<UserView> =
-        configuration.users.iter().map(|(name, user)| view(name, user, now)).collect();
+    let views: Vec<UserView> = HostState::of(&configuration)
+        .users
+        .iter()
+        .map(|(name, user)| view(name, user, now))
+        .collect();
     Json(views).into_response()
 }
 
@@ -66,8 +69,8 @@ pub(crate) async fn show(
     Path(name): Path<String>,
 ) -> Result<Json<UserView>, Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
-    let unknown = || ApiError::from(Rejection::UnknownUser { name: format!("{name:.80}") });
-    Ok(Json(view(&name, config.users.get(&name).ok_or_else(unknown)?, unix_time())))
+    let unknown = || ApiError::from(HostRejection::UnknownUser { name: format!("{name:.80}") });
+    Ok(Json(view(&name, HostState::of(&config).users.get(&name).ok_or_else(unknown)?, unix_time())))
 }
 
 pub(crate) async fn add(
@@ -138,13 +141,13 @@ pub(crate) async fn add_token(
 ) -> Result<(StatusCode, Json<NewToken>), Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let (secret, token) = new_token(request.expires_seconds, request.limit)?;
-    for name in expired(config.users.get(&user), request.name.as_deref()) {
+    for name in expired(HostState::of(&config).users.get(&user), request.name.as_deref()) {
         let change = UserChange::DropToken { name };
-        let command = ConfigCommand::User { name: user.clone(), change };
+        let command = HostCommand::User { name: user.clone(), change }.into();
         // If this fails, adding the new token reports the conflict.
         let _ = app.handle.command(Command::Change(command)).await;
     }
-    let name = request.name.unwrap_or_else(|| free_name(config.users.get(&user)));
+    let name = request.name.unwrap_or_else(|| free_name(HostState::of(&config).users.get(&user)));
     let change = UserChange::AddToken { name: name.clone(), token };
     let change = commit(&app, &principal, user, change).await?;
     Ok((StatusCode::CREATED, Json(NewToken { change, token: secret, name })))
@@ -180,7 +183,7 @@ async fn commit(app: &App, principal: &Principal, user: String, change: UserChan
     };
     (detail["change"], detail["user"]) = (json!(action), json!(user));
     app.auth.audit.action(principal, "user change requested", detail);
-    barrier::submit(app, ConfigCommand::User { name: user, change }).await
+    barrier::submit(app, HostCommand::User { name: user, change }.into()).await
 }
 
 /// Expired tokens that block a new one, because they have its name or the user is at the token

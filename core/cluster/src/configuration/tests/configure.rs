@@ -1,4 +1,4 @@
-//! Reconfiguring a running database, and previews of the changes.
+//! Reconfiguring a running database.
 
 use super::*;
 
@@ -7,11 +7,10 @@ fn changing_settings_leaves_shards_unchanged() {
     let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "b +")])));
     let mut db_rules = rules(&[("notes", "b +")]);
     db_rules.settings.write_quorum = QuorumRule::All;
-    db_rules.settings.execution_mode = ExecutionMode::Asynchronous;
+    db_rules.settings.host_settings = Some(HostValue::new(&1));
     db_rules.settings.auto_deploy = false;
     let changed = after(&config, &configure(&db_rules));
     assert_eq!(shard(&changed, "notes").write_quorum(), QuorumRule::All);
-    assert_eq!(placement_changes(&config, &changed), []);
     for (old, new) in config.shards().zip(changed.shards()) {
         assert_eq!(old.shard, new.shard);
     }
@@ -19,19 +18,9 @@ fn changing_settings_leaves_shards_unchanged() {
 }
 
 #[test]
-fn preview_shows_a_shard_move() {
+fn move_keeps_the_log_and_the_copies_that_stay() {
     let config = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a b")])));
     let command = configure(&rules(&[("notes", "c b x")]));
-    let moves = preview(&config, &command).unwrap();
-    let [moves] = moves.as_slice() else { panic!("{moves:?}") };
-    assert_eq!((moves.database.as_str(), moves.shard.as_str()), ("demo", "notes"));
-    assert_eq!((moves.gains.clone(), moves.loses.clone()), (vec!["c".into()], vec!["a".into()]));
-    assert_eq!(moves.awaited, ["x"]);
-    assert_eq!(moves.presence, ShardPresence::Kept);
-    assert_eq!(moves.owner_before.as_deref(), Some("a"));
-    assert_eq!(moves.owner_after.as_deref(), Some("b"), "c is not online yet");
-    let expected = "demo/notes: on c; no longer on a; waiting for x; owner b (was a)";
-    assert_eq!(moves.to_string(), expected);
     let changed = after(&config, &command);
     let notes = shard(&changed, "notes").shard;
     assert_eq!(notes.copies[&node(3)], CopyStatus::NotAvailable);
@@ -72,10 +61,6 @@ fn rules_add_shards_and_unnamed_shards_follow_the_wildcard() {
     let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a")])));
     let mut db_rules = rules(&[("mail", "b")]);
     db_rules.settings.placements = places("b a");
-    let moves = preview(&config, &configure(&db_rules)).unwrap();
-    let shown: Vec<(&str, ShardPresence)> =
-        moves.iter().map(|moves| (moves.shard.as_str(), moves.presence)).collect();
-    assert_eq!(shown[0], ("mail", ShardPresence::Added));
     let config = after(&config, &configure(&db_rules));
     assert_eq!(placed(&config, "notes"), "b a");
     assert_eq!(shard(&config, "mail").shard.log, config.last_log);
@@ -109,25 +94,6 @@ fn invalid_rules_change_nothing_and_name_the_shard() {
     assert_ne!(DEMO, DatabaseId(5));
 }
 
-#[test]
-fn preview_shows_drops_and_owner_changes() {
-    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
-    let owned = preview(&config, &set_owner("notes", Some("b"))).unwrap();
-    assert_eq!(owned[0].to_string(), "demo/notes: owner b (was a)");
-    let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
-    let moves = preview(&config, &drop).unwrap();
-    let is_dropped = |change: &ShardChange| change.presence == ShardPresence::Dropped;
-    assert!(moves.iter().all(|change| is_dropped(change) && !change.loses.is_empty()));
-    assert_eq!(moves.len(), 2);
-    // Recreated under the same name: the old shards are dropped and new ones are added.
-    let recreated = after(&after(&config, &drop), &create(&rules(&[("notes", "a b")])));
-    let presence: Vec<ShardPresence> =
-        placement_changes(&config, &recreated).iter().map(|moves| moves.presence).collect();
-    assert_eq!(presence, [ShardPresence::Dropped, ShardPresence::Added].repeat(2));
-    let unused = on("a");
-    assert_eq!(unused.placements, Some(places("a")));
-}
-
 fn dropping(db_rules: &DatabaseRules, shards: &[&str]) -> ConfigCommand {
     let ConfigCommand::Configure { name, id, rules, .. } = configure(db_rules) else {
         unreachable!()
@@ -142,11 +108,9 @@ fn shard_is_dropped_only_when_listed_explicitly() {
     let left_out = after(&config, &configure(&rules(&[("mail", "b")])));
     assert!(left_out.shard("demo", "notes").is_some(), "omitting a shard does not drop it");
     let command = dropping(&rules(&[("mail", "b")]), &["notes"]);
-    let moves = preview(&config, &command).unwrap();
-    assert_eq!(moves.len(), 1);
-    assert_eq!((moves[0].shard.as_str(), moves[0].presence), ("notes", ShardPresence::Dropped));
     let dropped = after(&config, &command);
     assert!(dropped.shard("demo", "notes").is_none());
+    assert_eq!(dropped.databases.shard_count(), config.databases.shard_count() - 1);
     let recreated = after(&dropped, &configure(&rules(&[("notes", "a b"), ("mail", "b")])));
     assert_ne!(shard(&recreated, "notes").shard.log, shard(&config, "notes").shard.log);
     let named = dropping(&rules(&[("notes", "a")]), &["notes"]);
@@ -181,7 +145,7 @@ fn problems_reports_every_invalid_shard() {
 fn rules_derived_from_a_database_reproduce_it() {
     let mut db_rules = rules(&[("notes", "b +"), ("mail", "a")]);
     db_rules.shards.get_mut("mail").unwrap().write_quorum = Some(QuorumRule::All);
-    db_rules.settings.execution_mode = ExecutionMode::Synchronous;
+    db_rules.settings.host_settings = Some(HostValue::new(&1));
     let config = after(&cluster(&["a", "b", "c"]), &create(&db_rules));
     let mut expected = db_rules.clone();
     expected.shards.insert(MAIN.to_owned(), Default::default());
@@ -191,7 +155,7 @@ fn rules_derived_from_a_database_reproduce_it() {
     let reported = reported(&owned);
     assert_eq!(reported.shards[MAIN].placements, Some(places("c +")));
     assert_eq!(reported.shards[MAIN].owner.as_deref(), Some("c"));
-    assert_eq!(preview(&owned, &dropping(&reported, &[])), Ok(vec![]));
+    assert_unchanged(&owned, &dropping(&reported, &[]));
     assert_eq!(BTreeSet::from_iter(reported.shards.into_keys()).len(), 3);
 }
 
@@ -219,9 +183,9 @@ fn change_does_not_undo_one_that_it_has_not_seen() {
         edit(&mut rules.settings);
         ConfigCommand::Configure { name: "demo".into(), id: DEMO, rules, drop: [].into(), based_on }
     };
-    let quota = change(|settings| settings.max_megabytes = Some(5));
+    let quota = change(|settings| settings.host_settings = Some(HostValue::new(&5)));
     let config = after(&config, &quota);
     assert_unchanged(&config, &quota);
-    let rejection = refused(&config, &change(|settings| settings.concurrent_transactions = true));
+    let rejection = refused(&config, &change(|settings| settings.read_your_writes = false));
     assert_eq!(rejection, Rejection::SettingsChanged { name: "demo".into() });
 }

@@ -270,7 +270,14 @@ fn role_changes_after_the_reservation_do_not_block_the_import() {
     request.databases[0].rules.settings.owner = Some("b".into());
     let config = after(&cluster(&["a", "b"]), &reserve(&request));
     let b = config.by_name("b").unwrap().0;
-    let config = after(&config, &ConfigCommand::SetRole { node: b, role: Role::Replica });
+    let config = after(
+        &config,
+        &ConfigCommand::Operator {
+            node: b,
+            name: None,
+            change: OperatorChange::Role(Role::Replica),
+        },
+    );
     let config = after(&config, &importer_join("guest"));
     let shard = config.shard("shop", MAIN).unwrap();
     assert_eq!(shard.masters().map(|(id, _)| id).collect::<Vec<_>>(), [IMPORTER_NEW_ID]);
@@ -284,7 +291,12 @@ fn single_server() -> Configuration {
 }
 
 fn dissolve_with(databases: Vec<ImportedDatabase>) -> ConfigCommand {
-    ConfigCommand::DissolveImporting { into: SOURCE, addresses: Vec::new(), databases }
+    ConfigCommand::DissolveImporting {
+        into: SOURCE,
+        addresses: Vec::new(),
+        databases,
+        archived: [].into(),
+    }
 }
 
 #[test]

@@ -19,53 +19,8 @@ pub(super) enum Action {
     Copy(usize, u128, CopyStatus),
     Offline(usize, u128, bool),
     LogInitialized(usize, Vec<u128>),
-    User(u8, UserAction),
-}
-
-/// A change to a user. Tokens are identified by number.
-#[derive(Clone, Debug)]
-pub(super) enum UserAction {
-    Add(UserRole, bool),
-    Drop,
-    Role(UserRole),
-    Password(bool),
-    AddToken(u8),
-    DropToken(u8),
-}
-
-fn any_user_action() -> impl Strategy<Value = UserAction> {
-    let role = prop_oneof![
-        2 => Just(UserRole::Admin),
-        1 => Just(UserRole::Writer),
-        1 => Just(UserRole::Reader),
-    ];
-    prop_oneof![
-        3 => (role.clone(), any::<bool>()).prop_map(|(role, known)| UserAction::Add(role, known)),
-        2 => Just(UserAction::Drop),
-        2 => role.prop_map(UserAction::Role),
-        1 => any::<bool>().prop_map(UserAction::Password),
-        2 => (0_u8..3).prop_map(UserAction::AddToken),
-        1 => (0_u8..3).prop_map(UserAction::DropToken),
-    ]
-}
-
-fn user_change(action: &UserAction) -> UserChange {
-    let password = |is_set: bool| is_set.then(|| PasswordHash("$argon2id$v=19$x".to_owned()));
-    let name = |number: &u8| format!("t{number}");
-    match action {
-        UserAction::Add(role, is_set) => {
-            UserChange::Add { grants: Grants::cluster(*role), password: password(*is_set) }
-        }
-        UserAction::Drop => UserChange::Drop,
-        UserAction::Role(role) => UserChange::Grant { pattern: "*".to_owned(), role: *role },
-        UserAction::Password(is_set) => UserChange::Password(password(*is_set)),
-        UserAction::AddToken(n) => {
-            let token =
-                AccessToken { hash: TokenHash([*n; 32]), created: 1, expires: None, limit: None };
-            UserChange::AddToken { name: name(n), token }
-        }
-        UserAction::DropToken(n) => UserChange::DropToken { name: name(n) },
-    }
+    /// Sets the value of the host, which refuses an empty one.
+    Host(&'static str),
 }
 
 fn any_shard_rules() -> impl Strategy<Value = ShardRules> {
@@ -140,7 +95,7 @@ pub(super) fn any_action() -> impl Strategy<Value = Action> {
             .prop_map(|(log, n, offline)| Action::Offline(log, n, offline)),
         2 => (any::<usize>(), proptest::collection::vec(number.clone(), 1..4))
             .prop_map(|(log, nodes)| Action::LogInitialized(log, nodes)),
-        4 => (0_u8..4, any_user_action()).prop_map(|(user, action)| Action::User(user, action)),
+        2 => prop::sample::select(&["", "a", "b"][..]).prop_map(Action::Host),
         1 => number.prop_map(|n| {
             Action::Plain(ConfigCommand::Recover { cluster: ClusterId(n), survivors: [node(n)].into() })
         }).prop_filter("recoveries must be rare because they reset the cluster", |action| {
@@ -195,9 +150,7 @@ pub(super) fn command(config: &Configuration, action: Action) -> ConfigCommand {
         Action::LogInitialized(at, numbers) => {
             ConfigCommand::LogInitialized { log: log(at), nodes: nodes(&numbers) }
         }
-        Action::User(number, action) => {
-            ConfigCommand::User { name: format!("u{number}"), change: user_change(&action) }
-        }
+        Action::Host(text) => Secret::set(text),
     }
 }
 
@@ -242,17 +195,6 @@ fn check(config: &Configuration) {
     let slots: BTreeSet<NodeId> = config.owner_slots.iter().copied().collect();
     assert_eq!(slots.len(), config.owner_slots.len(), "a server has two owner slots");
     assert!(config.servers.keys().all(|id| slots.contains(id)), "a server has no owner slot");
-    check_users(config);
-}
-
-fn check_users(config: &Configuration) {
-    let admin =
-        config.users.values().any(|user| user.grants.cluster_role() == Some(UserRole::Admin));
-    assert!(admin || config.users.is_empty(), "there are users but no admin: {:?}", config.users);
-    assert!(config.users.len() <= Configuration::USERS_MAX);
-    for (name, user) in &config.users {
-        assert!(check_user_name(name).is_ok() && user.tokens.len() <= User::TOKENS_MAX);
-    }
 }
 
 /// Checks that applying a database's own derived rules moves no copy.
@@ -266,12 +208,11 @@ fn check_rules_round_trip(config: &Configuration) {
             based_on: None,
         };
         // The rules are rejected if none of the listed servers is left.
-        let Ok(moves) = preview(config, &command) else { continue };
-        let unmoved = |m: &ShardChange| {
-            let lists = [&m.gains, &m.loses, &m.awaited];
-            m.presence == ShardPresence::Kept && lists.iter().all(|list| list.is_empty())
-        };
-        assert!(moves.iter().all(unmoved), "{moves:?}");
+        let configured = after_or_same(config, &command);
+        assert_eq!(copies_by_log(&configured), copies_by_log(config));
+        for (old, new) in config.shards().zip(configured.shards()) {
+            assert!(new.missing_servers().eq(old.missing_servers()));
+        }
     }
 }
 

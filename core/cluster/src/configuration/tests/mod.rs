@@ -1,11 +1,11 @@
 //! Tests of configuration commands and membership planning, and their shared helpers.
 
-mod access;
 mod bootstrap;
 mod bounds;
 mod configure;
 mod copies;
 mod databases;
+mod host;
 mod import;
 mod invariants;
 mod ownership;
@@ -15,14 +15,27 @@ mod recorded;
 mod shard_plan;
 mod sharded;
 mod transitions;
-mod users;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::*;
 use crate::configuration::CopyUpdate;
+use crate::fixture::Secret;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
+
+fn apply(state: &mut Option<Configuration>, command: &ConfigCommand) -> Result<Applied, Rejection> {
+    super::apply(state, command, &Secret)
+}
+
+fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<Rejection> {
+    super::problems(config, command, &Secret)
+}
+
+/// The servers of every shard's copies, by its log.
+fn copies_by_log(config: &Configuration) -> Vec<(LogId, Vec<NodeId>)> {
+    config.shards().map(|it| (it.shard.log, it.shard.copies.keys().copied().collect())).collect()
+}
 
 fn node(number: u128) -> NodeId {
     NodeId(number)
@@ -129,7 +142,7 @@ fn remove(number: u128, reason: RemoveReason) -> ConfigCommand {
 }
 
 fn role(number: u128, role: Role) -> ConfigCommand {
-    ConfigCommand::SetRole { node: node(number), role }
+    ConfigCommand::Operator { node: node(number), name: None, change: OperatorChange::Role(role) }
 }
 
 /// The id of the database that tests create.

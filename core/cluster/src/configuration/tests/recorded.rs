@@ -23,18 +23,7 @@ const LIMITS: &[usize] = &[
     Configuration::DATABASES_MAX,
     Configuration::SHARDS_MAX,
     Configuration::LOGS_MAX,
-    Configuration::USERS_MAX,
     Configuration::BYTES_MAX,
-    FeedSettings::TABLES_MAX,
-    Grants::PATTERNS_MAX,
-    BackupRecipients::KEYS_MAX,
-    BackupRecipients::KEY_BYTES_MAX,
-    SignedTokens::KEYS_MAX,
-    SignedTokens::REVOCATIONS_MAX,
-    PasswordHash::BYTES_MAX,
-    User::TOKENS_MAX,
-    AllowedOrigins::COUNT_MAX,
-    AllowedOrigins::BYTES_MAX,
 ];
 
 /// A command that [`any_action`] lacks: zones, placement by the cluster, and merges.
@@ -80,12 +69,6 @@ fn rare_command(config: &Configuration, kind: u8, number: u8) -> ConfigCommand {
             };
             ConfigCommand::Reserve { cluster: other, reservation: reservation.into() }
         }
-        13 => {
-            let origin =
-                ["*", "https://a.example", "http://[::1]:80", "https://A", "http://a/", "a"]
-                    [usize::from(number) % 6];
-            ConfigCommand::SetAllowedOrigins(AllowedOrigins([origin.to_owned()].into()))
-        }
         _ => ConfigCommand::Join {
             node: node(10),
             name: "guest".into(),
@@ -104,7 +87,7 @@ fn generate(runner: &mut TestRunner) -> Log {
     let steps =
         steps.new_tree(runner).unwrap().current().into_iter().map(|(action, kind, number)| {
             let config = state.as_ref().unwrap();
-            let command = if kind < 15 {
+            let command = if kind < 14 {
                 rare_command(config, kind, number)
             } else {
                 command(config, action)

@@ -29,18 +29,8 @@ fn shard_placed_only_on_a_missing_server_is_rejected() {
 #[test]
 fn shards_are_placed_as_listed_and_a_missing_server_is_added_on_join() {
     let config = cluster(&["usa", "europe"]);
-    let moves = preview(&config, &create(&example())).unwrap();
-    let shown: Vec<String> = moves.iter().map(ToString::to_string).collect();
-    assert_eq!(
-        shown,
-        [
-            "demo/client_china: is new; on usa, europe; waiting for china; owner usa (was none)",
-            "demo/client_europe: is new; on europe; owner europe (was none)",
-            "demo/client_usa: is new; on usa, europe; owner usa (was none)",
-            "demo/main: is new; on usa, europe; owner usa (was none)",
-        ]
-    );
     let created = after(&config, &create(&example()));
+    assert_eq!(placed(&created, "client_china"), "[china] usa europe");
     let first = &shard(&created, "client_china").shard.bootstrap.as_ref().unwrap().first;
     assert_eq!(first.incoming.voters, nodes(&[1, 2]));
     let joined = after(&created, &join(3, "china"));

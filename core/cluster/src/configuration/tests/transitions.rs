@@ -76,7 +76,11 @@ fn joining_again_only_updates_what_changed() {
 #[test]
 fn last_master_cannot_be_removed_or_demoted() {
     let config = bootstrapped(2, Defaults::default());
-    let replica = |n| ConfigCommand::SetRole { node: node(n), role: Role::Replica };
+    let replica = |n| ConfigCommand::Operator {
+        node: node(n),
+        name: None,
+        change: OperatorChange::Role(Role::Replica),
+    };
     let config = after(&config, &replica(2));
     let reason = Rejection::LastMaster { name: "n1".to_owned() };
     assert_eq!(refused(&config, &replica(1)), reason);
@@ -220,9 +224,10 @@ fn any_command() -> impl Strategy<Value = ConfigCommand> {
         }),
         (number.clone(), any::<bool>())
             .prop_map(|(n, master)| role(n, if master { Role::Master } else { Role::Replica })),
-        number.prop_map(|n| ConfigCommand::SetRegistration {
+        number.prop_map(|n| ConfigCommand::Operator {
             node: node(n),
-            registration: Registration::Dynamic,
+            name: None,
+            change: OperatorChange::Registration(Registration::Dynamic)
         }),
         Just(ConfigCommand::create_database("demo", DatabaseId(1))),
         Just(ConfigCommand::DropDatabase { name: "demo".to_owned() }),
@@ -287,7 +292,14 @@ fn cluster_cannot_dissolve_into_one_it_has_absorbed() {
 #[test]
 fn last_master_is_not_removed_automatically() {
     let config = cluster(&["a", "b"]);
-    let config = after(&config, &ConfigCommand::SetRole { node: node(2), role: Role::Replica });
+    let config = after(
+        &config,
+        &ConfigCommand::Operator {
+            node: node(2),
+            name: None,
+            change: OperatorChange::Role(Role::Replica),
+        },
+    );
     assert!(!config.is_auto_removable(node(1), |_| true));
     assert!(config.is_auto_removable(node(2), |_| true));
 }

@@ -394,7 +394,7 @@ impl Conflicts {
         command: &ConfigCommand,
     ) -> Result<(), Rejection> {
         if self.resolver.proposal.is_none_or(|entry| !cx.view().is_entry_pending(entry)) {
-            configuration::apply(&mut Some(config.clone()), command)?;
+            configuration::apply(&mut Some(config.clone()), command, cx.host_rules)?;
             self.resolver.proposal = cx.node.propose(command);
         }
         Ok(())

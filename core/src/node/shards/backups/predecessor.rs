@@ -4,7 +4,7 @@
 //! Only the backup location shows that there has been another.
 
 use crate::backup::{BackupOp, BackupOutput, BackupSettings};
-use crate::configuration::Configuration;
+use crate::configuration::{Configuration, HostState};
 use crate::ids::{ClusterId, LogId};
 use crate::time::Time;
 
@@ -19,7 +19,7 @@ pub(super) struct PredecessorSearch {
 
 /// Whether the cluster has never had a database, and no operator is restoring any.
 fn is_new(config: &Configuration) -> bool {
-    config.last_log == LogId::CONFIGURATION && config.restoration.is_none()
+    config.last_log == LogId::CONFIGURATION && HostState::of(config).restoration.is_none()
 }
 
 impl PredecessorSearch {

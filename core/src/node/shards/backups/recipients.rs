@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 
 use super::Backups;
 use crate::configuration::{
-    BackupRecipients, ConfigCommand, Configuration, RecipientKeys, RecipientSource,
+    BackupRecipients, ConfigCommand, Configuration, HostCommand, HostState, RecipientKeys,
+    RecipientSource,
 };
 use crate::ids::{ConfigVersion, NodeId};
 use crate::node::State;
@@ -30,12 +31,15 @@ pub(super) struct RecipientChoice {
 
 /// The newest setting that this node knows.
 pub(super) fn current(view: &View) -> BackupRecipients {
-    view.latest_config().map(|config| config.backup_recipients.clone()).unwrap_or_default()
+    view.latest_config()
+        .map(|config| HostState::of(config).backup_recipients.clone())
+        .unwrap_or_default()
 }
 
 /// Whether the cluster has yet to make its first setting, as far as this node knows.
 pub(super) fn is_undecided(view: &View) -> bool {
-    view.latest_config().is_none_or(|config| config.backup_recipients.since.is_none())
+    view.latest_config()
+        .is_none_or(|config| HostState::of(config).backup_recipients.since.is_none())
 }
 
 impl RecipientChoice {
@@ -84,21 +88,23 @@ impl RecipientChoice {
 
     /// The command that makes the first setting, if that is due and can be committed.
     pub(super) fn first_setting(&self, view: &View) -> Option<ConfigCommand> {
-        let is_used =
-            |config: &Configuration| !config.databases.is_empty() || !config.users.is_empty();
+        let is_used = |config: &Configuration| {
+            !config.databases.is_empty() || !HostState::of(config).users.is_empty()
+        };
         let is_due = is_undecided(view)
             && view.state == State::Member
             && view.known_coordinator().is_some()
             && is_used(view.latest_config()?);
         let keys = is_due.then(|| self.expected(view)).filter(|keys| !keys.is_empty())?;
-        Some(ConfigCommand::SetBackupRecipients(keys, RecipientSource::Flags))
+        Some(HostCommand::SetBackupRecipients(keys, RecipientSource::Flags).into())
     }
 
     /// Why this node must not upload any content with the [`current`] setting.
     pub(super) fn obstacle(&self, view: &View) -> Option<&'static str> {
         // A restarted node may have forgotten that the last change was committed.
         let is_changing = unapplied_commands(view)
-            .any(|command| matches!(command, Some(ConfigCommand::SetBackupRecipients(..))));
+            .flatten()
+            .any(|it| matches!(HostCommand::of(&it), Some(HostCommand::SetBackupRecipients(..))));
         let has_own_keys = !view.node_config.backup_recipients.is_empty();
         let is_awaited = is_undecided(view) && (has_own_keys || !self.expected(view).is_empty());
         if is_changing || is_awaited || view.latest_config().is_none() {

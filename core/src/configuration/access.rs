@@ -5,23 +5,25 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Configuration, Grants, PasswordHash, PublicKey, SignedTokens, TokenHash, UserRole};
+use super::{
+    Configuration, Grants, HostState, PasswordHash, PublicKey, SignedTokens, TokenHash, UserRole,
+};
 
 /// The verified credentials of a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Caller {
     /// A user's stored token.
     Token {
-        /// The user's name.
+        /// The name of the user to whom it belongs.
         user: String,
-        /// The token's name.
+        /// The token's name among those of that user.
         token: String,
         /// Distinguishes it from a later token of the same name.
         hash: TokenHash,
     },
     /// A user's password.
     Password {
-        /// The user's name.
+        /// The name of the user to whom it belongs.
         user: String,
         /// The hash against which the password was verified.
         hash: PasswordHash,
@@ -54,22 +56,23 @@ impl Caller {
     /// The caller's rights, or `None` if its credentials have been revoked.
     #[must_use]
     pub fn rights<'a>(&'a self, config: &'a Configuration) -> Option<Rights<'a>> {
+        let state = HostState::of(config);
         let unlimited = |grants| Rights { grants, limit: None, signed: None, expires: None };
         match self {
             Self::Token { user, token, hash } => {
-                let user = config.users.get(user)?;
+                let user = state.users.get(user)?;
                 let token = user.tokens.get(token).filter(|token| token.hash == *hash)?;
                 let (limit, expires) = (token.limit.as_ref(), token.expires);
                 Some(Rights { limit, expires, ..unlimited(&user.grants) })
             }
             Self::Password { user, hash } => {
-                let user = config.users.get(user)?;
+                let user = state.users.get(user)?;
                 (user.password.as_ref() == Some(hash)).then(|| unlimited(&user.grants))
             }
             Self::Signed { key, grants, issued, expires, .. } => {
-                let signed = Some((&*config.signed_tokens, *issued));
+                let signed = Some((&*state.signed_tokens, *issued));
                 let rights = Rights { signed, expires: Some(*expires), ..unlimited(grants) };
-                let has_key = config.signed_tokens.keys().any(|(_, known)| known == *key);
+                let has_key = state.signed_tokens.keys().any(|(_, known)| known == *key);
                 let has_database = || grants.iter().any(|(name, _)| rights.role_on(name).is_some());
                 (has_key && has_database()).then_some(rights)
             }
@@ -94,13 +97,14 @@ impl Rights<'_> {
     #[must_use]
     pub fn role_on(&self, database: &str) -> Option<UserRole> {
         let is_revoked = self.signed.is_some_and(|(all, issued)| all.is_revoked(database, issued));
-        self.role(|grants| grants.role_on(database)).filter(|_| !is_revoked)
+        if is_revoked { None } else { self.role(|grants| grants.role_on(database)) }
     }
 
     /// The role on the cluster and on all of its databases.
     #[must_use]
     pub fn cluster_role(&self) -> Option<UserRole> {
-        self.role(Grants::cluster_role).filter(|_| self.signed.is_none())
+        // A signed token names only databases.
+        if self.signed.is_some() { None } else { self.role(Grants::cluster_role) }
     }
 
     /// Whether the caller may have the admin role on some database.

@@ -4,7 +4,7 @@ use super::*;
 use crate::configuration::UserRole::{Admin, Reader, Writer};
 
 fn user(name: &str, change: UserChange) -> ConfigCommand {
-    ConfigCommand::User { name: name.to_owned(), change }
+    HostCommand::User { name: name.to_owned(), change }.into()
 }
 
 fn add(name: &str, role: UserRole) -> ConfigCommand {
@@ -53,42 +53,45 @@ fn roles_are_ordered_by_privilege() {
 #[test]
 fn the_first_user_is_an_admin() {
     let config = cluster(&["n1"]);
-    assert!(config.users.is_empty());
+    assert!(HostState::of(&config).users.is_empty());
     for role in [Reader, Writer] {
-        let expected = Rejection::FirstUser { name: "ada".to_owned() };
+        let expected = HostRejection::FirstUser { name: "ada".to_owned() };
         assert_eq!(refused(&config, &add("ada", role)), expected);
     }
-    assert_eq!(after(&config, &add("ada", Admin)).users["ada"].grants, Grants::cluster(Admin));
+    assert_eq!(
+        HostState::of(&after(&config, &add("ada", Admin))).users["ada"].grants,
+        Grants::cluster(Admin)
+    );
 }
 
 #[test]
 fn user_names_are_unique_and_validated() {
     let config = three_users();
-    let expected = Rejection::UserExists { name: "bob".to_owned() };
+    let expected = HostRejection::UserExists { name: "bob".to_owned() };
     assert_eq!(refused(&config, &add("bob", Writer)), expected);
     for name in ["a", "ada.l@example.com", "0-_", &"x".repeat(64)] {
         assert_eq!(check_user_name(name), Ok(()), "{name}");
     }
     for name in ["", ".", "..", "-a", "a:b", "a b", "a/b", "a\n", "é", &"x".repeat(65)] {
         let wrong = refused(&config, &add(name, Reader));
-        assert!(matches!(wrong, Rejection::BadUserName { .. }), "{name}: {wrong}");
+        assert!(matches!(wrong, HostRejection::BadUserName { .. }), "{name}: {wrong}");
         let wrong = refused(&config, &add_token("bob", name, 1));
-        assert!(matches!(wrong, Rejection::BadUserName { .. }), "{name}: {wrong}");
+        assert!(matches!(wrong, HostRejection::BadUserName { .. }), "{name}: {wrong}");
     }
 }
 
 #[test]
 fn last_admin_cannot_be_removed_while_other_users_exist() {
     let config = three_users();
-    let expected = Rejection::LastAdmin { name: "ada".to_owned() };
+    let expected = HostRejection::LastAdmin { name: "ada".to_owned() };
     assert_eq!(refused(&config, &user("ada", UserChange::Drop)), expected);
     for role in [Reader, Writer] {
         assert_eq!(refused(&config, &user("ada", set_role(role))), expected);
     }
     let two = after(&config, &user("eve", set_role(Admin)));
     let dropped = after(&two, &user("ada", UserChange::Drop));
-    assert_eq!(dropped.users.keys().collect::<Vec<_>>(), ["bob", "eve"]);
-    let expected = Rejection::LastAdmin { name: "eve".to_owned() };
+    assert_eq!(HostState::of(&dropped).users.keys().collect::<Vec<_>>(), ["bob", "eve"]);
+    let expected = HostRejection::LastAdmin { name: "eve".to_owned() };
     assert_eq!(refused(&dropped, &user("eve", set_role(Writer))), expected);
 }
 
@@ -98,9 +101,9 @@ fn only_remaining_user_can_be_dropped() {
     for name in ["bob", "eve", "ada"] {
         config = after(&config, &user(name, UserChange::Drop));
     }
-    assert!(config.users.is_empty());
+    assert!(HostState::of(&config).users.is_empty());
     let alone = after(&config, &add("ada", Admin));
-    let expected = Rejection::LastAdmin { name: "ada".to_owned() };
+    let expected = HostRejection::LastAdmin { name: "ada".to_owned() };
     assert_eq!(refused(&alone, &user("ada", set_role(Reader))), expected);
 }
 
@@ -115,7 +118,7 @@ fn changes_to_an_unknown_user_are_rejected() {
         UserChange::DropToken { name: "t".to_owned() },
     ];
     for change in changes {
-        let expected = Rejection::UnknownUser { name: "zoe".to_owned() };
+        let expected = HostRejection::UnknownUser { name: "zoe".to_owned() };
         assert_eq!(refused(&config, &user("zoe", change)), expected);
     }
 }
@@ -125,31 +128,34 @@ fn password_must_be_an_argon2id_hash() {
     let config = three_users();
     let set = |text: Option<PasswordHash>| user("bob", UserChange::Password(text));
     let with = after(&config, &set(hash("one")));
-    assert_eq!(with.users["bob"].password, hash("one"));
-    assert_eq!(after(&with, &set(None)).users["bob"].password, None);
+    assert_eq!(HostState::of(&with).users["bob"].password, hash("one"));
+    assert_eq!(HostState::of(&after(&with, &set(None))).users["bob"].password, None);
     let wrong = ["secret", "$2b$12$abc", "$argon2i$v=19$x", "$argon2id$ x", "$argon2id$\n"];
     let long = format!("$argon2id${}", "x".repeat(PasswordHash::BYTES_MAX));
     for text in wrong.into_iter().chain([long.as_str()]) {
         let malformed = Some(PasswordHash(text.to_owned()));
-        let expected = Rejection::BadPasswordHash { name: "bob".to_owned() };
+        let expected = HostRejection::BadPasswordHash { name: "bob".to_owned() };
         assert_eq!(refused(&config, &set(malformed.clone())), expected);
         let add = UserChange::Add { grants: Grants::cluster(Reader), password: malformed };
-        assert!(matches!(refused(&config, &user("zoe", add)), Rejection::BadPasswordHash { .. }));
+        assert!(matches!(
+            refused(&config, &user("zoe", add)),
+            HostRejection::BadPasswordHash { .. }
+        ));
     }
 }
 
 #[test]
 fn tokens_are_added_and_dropped_by_name() {
     let config = after(&three_users(), &add_token("bob", "ci", 1));
-    assert_eq!(config.users["bob"].tokens["ci"], token(1));
+    assert_eq!(HostState::of(&config).users["bob"].tokens["ci"], token(1));
     let names = || ("bob".to_owned(), "ci".to_owned());
     let (user, token) = names();
-    let expected = Rejection::TokenExists { user, token };
+    let expected = HostRejection::TokenExists { user, token };
     assert_eq!(refused(&config, &add_token("bob", "ci", 2)), expected);
     let config = after(&config, &drop_token("bob", "ci"));
-    assert!(config.users["bob"].tokens.is_empty());
+    assert!(HostState::of(&config).users["bob"].tokens.is_empty());
     let (user, token) = names();
-    let expected = Rejection::UnknownToken { user, token };
+    let expected = HostRejection::UnknownToken { user, token };
     assert_eq!(refused(&config, &drop_token("bob", "ci")), expected);
 }
 
@@ -159,10 +165,10 @@ fn changing_a_user_leaves_the_others_unchanged() {
     let changed = after(&before, &user("bob", set_role(Reader)));
     let changed = after(&changed, &add_token("bob", "ci", 1));
     for name in ["ada", "eve"] {
-        assert_eq!(changed.users[name], before.users[name]);
+        assert_eq!(HostState::of(&changed).users[name], HostState::of(&before).users[name]);
     }
     assert_eq!(
-        before.users["bob"].grants,
+        HostState::of(&before).users["bob"].grants,
         Grants::cluster(Writer),
         "an earlier version is not modified"
     );
@@ -172,18 +178,18 @@ fn changing_a_user_leaves_the_others_unchanged() {
 #[test]
 fn user_and_token_counts_are_limited() {
     let mut state = Some(cluster(&["n1"]));
-    for number in 0..Configuration::USERS_MAX {
+    for number in 0..HostState::USERS_MAX {
         apply(&mut state, &add(&format!("u{number}"), Admin)).unwrap();
     }
     let full = state.unwrap();
-    let max = Configuration::USERS_MAX;
-    assert_eq!(refused(&full, &add("more", Reader)), Rejection::TooManyUsers { max });
+    let max = HostState::USERS_MAX;
+    assert_eq!(refused(&full, &add("more", Reader)), HostRejection::TooManyUsers { max });
     let mut state = Some(full);
     for number in 0..User::TOKENS_MAX {
         apply(&mut state, &add_token("u0", &format!("t{number}"), 1)).unwrap();
     }
     let full = state.unwrap();
-    let expected = Rejection::TooManyTokens { user: "u0".to_owned(), max: User::TOKENS_MAX };
+    let expected = HostRejection::TooManyTokens { user: "u0".to_owned(), max: User::TOKENS_MAX };
     assert_eq!(refused(&full, &add_token("u0", "more", 1)), expected);
 }
 
@@ -196,7 +202,9 @@ fn maximum_users_with_three_tokens_take_under_a_quarter_of_the_config() {
     let tokens = (0..3).map(|n| (long(n), token(1)));
     let user =
         User { grants: Grants::from_iter([(long(0), Writer)]), password, tokens: tokens.collect() };
-    config.users = (0..Configuration::USERS_MAX).map(|n| (long(n), user.clone().into())).collect();
+    edit(&mut config, |state| {
+        state.users = (0..HostState::USERS_MAX).map(|n| (long(n), user.clone().into())).collect()
+    });
     let bytes = config.encoded_bytes() - before;
     println!("all users: {bytes} bytes");
     assert!(bytes < Configuration::BYTES_MAX / 4, "{bytes}");
@@ -212,9 +220,12 @@ fn no_hash_is_ever_printed() {
     let wrong = PasswordHash("do-not-print".to_owned());
     let wrong = user("ada", UserChange::Password(Some(wrong)));
     let rejection = refused(&config, &wrong);
-    for printed in
-        [format!("{config:?}"), format!("{commands:?}"), format!("{rejection:?} {rejection}")]
-    {
+    let decoded = (HostState::of(&config), commands.each_ref().map(HostCommand::of));
+    for printed in [
+        format!("{config:?} {commands:?}"),
+        format!("{decoded:?}"),
+        format!("{rejection:?} {rejection}"),
+    ] {
         assert!(!printed.contains("do-not-print") && !printed.contains("argon2"), "{printed}");
         assert!(!printed.contains("171"), "{printed}");
     }
@@ -225,7 +236,7 @@ fn users_survive_recovery_and_serialization() {
     let config = after(&three_users(), &add_token("bob", "ci", 1));
     let (cluster, survivors) = (ClusterId(9), [NodeId(1)].into());
     let recovered = after(&config, &ConfigCommand::Recover { cluster, survivors });
-    assert_eq!(recovered.users, config.users);
+    assert_eq!(HostState::of(&recovered).users, HostState::of(&config).users);
     let bytes = quorate_codec::encode(&config);
     assert_eq!(quorate_codec::decode::<Configuration>(&bytes).unwrap(), config);
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Rejection, check_server_name};
+use super::{HostRejection, Rejection, check_server_name};
 
 /// An Ed25519 public key, encoded as in RFC 8032.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -19,14 +19,14 @@ pub struct PublicKey(pub [u8; 32]);
 pub enum SigningChange {
     /// Accepts the tokens that this key verifies.
     AddKey {
-        /// The key's name.
+        /// The name under which operators list and drop the key.
         name: String,
-        /// The key.
+        /// The public half of the application's key.
         key: PublicKey,
     },
     /// Stops accepting the tokens of a key.
     DropKey {
-        /// The key's name.
+        /// The name under which the key was added.
         name: String,
     },
     /// Revokes the tokens for a database.
@@ -96,16 +96,17 @@ impl SignedTokens {
                 check_server_name(name)?;
                 let mut same = self.keys().filter(|(other, known)| other == name || known == key);
                 if let Some((name, _)) = same.next() {
-                    return Err(Rejection::KeyExists { name: name.to_owned() });
+                    return Err(HostRejection::KeyExists { name: name.to_owned() }.into());
                 }
                 drop(same);
                 if self.keys.len() >= Self::KEYS_MAX {
-                    return Err(Rejection::TooManyKeys { max: Self::KEYS_MAX });
+                    return Err(HostRejection::TooManyKeys { max: Self::KEYS_MAX }.into());
                 }
                 self.keys.insert(name.clone(), *key);
             }
             SigningChange::DropKey { name } => {
-                let unknown = || Rejection::UnknownKey { name: name.chars().take(80).collect() };
+                let unknown =
+                    || HostRejection::UnknownKey { name: name.chars().take(80).collect() };
                 self.keys.remove(name).ok_or_else(unknown)?;
             }
             SigningChange::Revoke { database, issued_by } => {

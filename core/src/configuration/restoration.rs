@@ -10,8 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::command::change;
-use super::{Applied, Configuration, Rejection, SignedTokens, User, users};
+use super::{Configuration, HostRejection, HostState, Rejection, SignedTokens, User, users};
 use crate::ids::ClusterId;
 use crate::time::WallTime;
 
@@ -37,7 +36,8 @@ impl Credentials {
     /// The credentials of `config`.
     #[must_use]
     pub fn of(config: &Configuration) -> Self {
-        Self { users: config.users.clone(), signed_tokens: Arc::clone(&config.signed_tokens) }
+        let state = HostState::of(config);
+        Self { users: state.users.clone(), signed_tokens: Arc::clone(&state.signed_tokens) }
     }
 }
 
@@ -51,22 +51,23 @@ pub enum RestorationStep {
 }
 
 pub(super) fn transition(
-    config: &mut Configuration,
+    state: &mut HostState,
+    config: &Configuration,
     restoration: Restoration,
     step: &RestorationStep,
-) -> Result<Applied, Rejection> {
-    let is_running = config.restoration == Some(restoration);
+) -> Result<(), Rejection> {
+    let is_running = state.restoration == Some(restoration);
     match step {
         RestorationStep::Begin if is_running || config.databases.is_empty() => {
-            Ok(change(&mut config.restoration, Some(restoration)))
+            state.restoration = Some(restoration);
         }
         RestorationStep::Finish(credentials) if is_running => {
-            users::add_all(config, &credentials.users)?;
-            Arc::make_mut(&mut config.signed_tokens).merge(&credentials.signed_tokens)?;
-            config.restored_from = Some(restoration.source);
-            Ok(change(&mut config.restoration, None))
+            users::add_all(state, &credentials.users)?;
+            Arc::make_mut(&mut state.signed_tokens).merge(&credentials.signed_tokens)?;
+            (state.restoration, state.restored_from) = (None, Some(restoration.source));
         }
-        _ if config.restoration.is_some() => Err(Rejection::OtherRestoration),
-        _ => Err(Rejection::RestorationNeedsEmptyCluster),
+        _ if state.restoration.is_some() => return Err(HostRejection::OtherRestoration.into()),
+        _ => return Err(HostRejection::RestorationNeedsEmptyCluster.into()),
     }
+    Ok(())
 }

@@ -10,15 +10,15 @@ fn grants<const N: usize>(roles: [(&str, UserRole); N]) -> Grants {
 }
 
 fn user(name: &str, change: UserChange) -> ConfigCommand {
-    ConfigCommand::User { name: name.to_owned(), change }
+    HostCommand::User { name: name.to_owned(), change }.into()
 }
 
 fn add_key(name: &str, key: PublicKey) -> ConfigCommand {
-    ConfigCommand::Signing(SigningChange::AddKey { name: name.to_owned(), key })
+    HostCommand::Signing(SigningChange::AddKey { name: name.to_owned(), key }).into()
 }
 
 fn revoke(database: &str, issued_by: u64) -> ConfigCommand {
-    ConfigCommand::Signing(SigningChange::Revoke { database: database.to_owned(), issued_by })
+    HostCommand::Signing(SigningChange::Revoke { database: database.to_owned(), issued_by }).into()
 }
 
 /// A cluster with the admin `ada` and the key `app`.
@@ -50,16 +50,16 @@ fn malformed_or_excessive_grants_are_refused() {
     let config = with_key();
     for pattern in ["", "**", "*a", "a*b", "a/b", "a b"] {
         let grant = UserChange::Grant { pattern: pattern.to_owned(), role: Reader };
-        let expected = Rejection::BadPattern { pattern: pattern.to_owned() };
+        let expected = HostRejection::BadPattern { pattern: pattern.to_owned() };
         assert_eq!(refused(&config, &user("ada", grant)), expected);
     }
     let max = Grants::PATTERNS_MAX;
     let grants = (0..=max).map(|number| (format!("db{number}"), Reader)).collect();
     let add = user("bob", UserChange::Add { grants, password: None });
-    assert_eq!(refused(&config, &add), Rejection::TooManyGrants { max });
+    assert_eq!(refused(&config, &add), HostRejection::TooManyGrants { max });
     let revoke = |pattern: &str| user("ada", UserChange::Revoke { pattern: pattern.to_owned() });
-    assert!(matches!(refused(&config, &revoke("shop")), Rejection::UnknownGrant { .. }));
-    assert!(matches!(refused(&config, &revoke("*")), Rejection::LastAdmin { .. }));
+    assert!(matches!(refused(&config, &revoke("shop")), HostRejection::UnknownGrant { .. }));
+    assert!(matches!(refused(&config, &revoke("*")), HostRejection::LastAdmin { .. }));
 }
 
 #[test]
@@ -88,14 +88,14 @@ fn signed_token_ends_with_its_key_or_with_a_revocation() {
     let roles = [0, 100, 101].map(|issued| signed_role(&revoked, issued, "shop"));
     assert_eq!(roles, [None, None, Some(Writer)]);
     assert_eq!(signed_role(&revoked, 100, "blog"), Some(Reader));
-    let drop = ConfigCommand::Signing(SigningChange::DropKey { name: "app".to_owned() });
+    let drop = HostCommand::Signing(SigningChange::DropKey { name: "app".to_owned() }).into();
     assert_eq!(signed_role(&after(&config, &drop), 200, "shop"), None);
 }
 
 #[test]
 fn key_needs_a_user_and_is_added_once() {
-    assert_eq!(refused(&cluster(&["n1"]), &add_key("app", KEY)), Rejection::KeyWithoutUsers);
-    let exists = Rejection::KeyExists { name: "app".to_owned() };
+    assert_eq!(refused(&cluster(&["n1"]), &add_key("app", KEY)), HostRejection::KeyWithoutUsers);
+    let exists = HostRejection::KeyExists { name: "app".to_owned() };
     assert_eq!(refused(&with_key(), &add_key("again", KEY)), exists);
     assert_eq!(refused(&with_key(), &add_key("app", PublicKey([8; 32]))), exists);
 }
@@ -104,10 +104,12 @@ fn key_needs_a_user_and_is_added_once() {
 fn evicted_revocation_applies_to_later_databases_only() {
     let create = |name, id| ConfigCommand::create_database(name, DatabaseId(id));
     let mut config = after(&after(&with_key(), &create("blog", 1)), &revoke("shop", 100));
-    for number in 0..SignedTokens::REVOCATIONS_MAX {
-        let revoke = SigningChange::Revoke { database: format!("db{number}"), issued_by: 200 };
-        std::sync::Arc::make_mut(&mut config.signed_tokens).apply(&revoke, |_| false).unwrap();
-    }
+    edit(&mut config, |state| {
+        for number in 0..SignedTokens::REVOCATIONS_MAX {
+            let revoke = SigningChange::Revoke { database: format!("db{number}"), issued_by: 200 };
+            std::sync::Arc::make_mut(&mut state.signed_tokens).apply(&revoke, |_| false).unwrap();
+        }
+    });
     let config = after(&config, &create("shop", 2));
     let roles = [100, 101].map(|issued| signed_role(&config, issued, "shop"));
     assert_eq!(roles, [None, Some(Writer)]);
@@ -115,7 +117,7 @@ fn evicted_revocation_applies_to_later_databases_only() {
 }
 
 fn restoration(source: u128, step: RestorationStep) -> ConfigCommand {
-    ConfigCommand::Restoration(Restoration { source: ClusterId(source), at: None }, step)
+    HostCommand::Restoration(Restoration { source: ClusterId(source), at: None }, step).into()
 }
 
 #[test]
@@ -123,13 +125,16 @@ fn restoration_begins_only_without_databases_and_finishes_once() {
     let (begin, fill) = (restoration(7, RestorationStep::Begin), create(&DatabaseRules::default()));
     let finish = restoration(7, RestorationStep::Finish(Credentials::default()));
     let used = after(&cluster(&["n1"]), &fill);
-    assert_eq!(refused(&used, &begin), Rejection::RestorationNeedsEmptyCluster);
+    assert_eq!(refused(&used, &begin), HostRejection::RestorationNeedsEmptyCluster);
 
     let begun = after(&after(&cluster(&["n1"]), &begin), &fill);
     assert_unchanged(&begun, &begin);
     let other = restoration(8, RestorationStep::Begin);
-    assert_eq!(refused(&begun, &other), Rejection::OtherRestoration);
-    assert_eq!(refused(&after(&begun, &finish), &finish), Rejection::RestorationNeedsEmptyCluster);
+    assert_eq!(refused(&begun, &other), HostRejection::OtherRestoration);
+    assert_eq!(
+        refused(&after(&begun, &finish), &finish),
+        HostRejection::RestorationNeedsEmptyCluster
+    );
 }
 
 #[test]
@@ -141,8 +146,8 @@ fn restoration_brings_back_users_keys_and_revocations() {
     let target = after(&target, &restoration(7, RestorationStep::Begin));
     let finish = restoration(7, RestorationStep::Finish(Credentials::of(&source)));
     let target = after(&target, &finish);
-    assert_eq!(Vec::from_iter(target.users.keys()), ["abe", "ada", "bob"]);
-    assert_eq!(target.users["abe"], source.users["abe"]);
+    assert_eq!(Vec::from_iter(HostState::of(&target).users.keys()), ["abe", "ada", "bob"]);
+    assert_eq!(HostState::of(&target).users["abe"], HostState::of(&source).users["abe"]);
     assert_eq!(signed_role(&target, 100, "shop"), None);
     assert_eq!(signed_role(&target, 101, "shop"), Some(Writer));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Rejection, UserRole, WILDCARD, check_server_name};
+use super::{HostRejection, UserRole, WILDCARD, check_server_name};
 
 /// Roles by *pattern*: a database's name, or a prefix of names followed by `*`. The pattern `*`
 /// alone also covers the cluster itself: its status, servers and users.
@@ -46,16 +46,16 @@ impl Grants {
     /// Validates the patterns and their number.
     ///
     /// # Errors
-    /// [`Rejection::BadPattern`] or [`Rejection::TooManyGrants`].
-    pub fn check(&self) -> Result<(), Rejection> {
+    /// [`HostRejection::BadPattern`] or [`HostRejection::TooManyGrants`].
+    pub fn check(&self) -> Result<(), HostRejection> {
         let is_valid = |pattern: &str| {
             let name = pattern.strip_suffix('*').unwrap_or(pattern);
             pattern == WILDCARD || check_server_name(name).is_ok()
         };
         match self.0.keys().find(|pattern| !is_valid(pattern)) {
-            Some(bad) => Err(Rejection::BadPattern { pattern: bad.chars().take(80).collect() }),
+            Some(bad) => Err(HostRejection::BadPattern { pattern: bad.chars().take(80).collect() }),
             None if self.0.len() > Self::PATTERNS_MAX => {
-                Err(Rejection::TooManyGrants { max: Self::PATTERNS_MAX })
+                Err(HostRejection::TooManyGrants { max: Self::PATTERNS_MAX })
             }
             None => Ok(()),
         }

@@ -20,9 +20,9 @@ pub enum ShardPresence {
 /// The effect of a change on one shard. Servers are listed by name, in placement order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardChange {
-    /// The database name.
+    /// The name of the database to which the shard belongs.
     pub database: String,
-    /// The shard name.
+    /// The name of the shard within that database.
     pub shard: String,
     /// Whether the shard is created, dropped or kept.
     pub presence: ShardPresence,

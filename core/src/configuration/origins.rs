@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::Rejection;
+use super::HostRejection;
 
 /// Origins as a browser sends them, such as `https://app.example.com`, or `*` for all.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AllowedOrigins(pub BTreeSet<String>);
 
 impl AllowedOrigins {
-    /// The most origins.
+    /// The maximum number of origins.
     pub const COUNT_MAX: usize = 32;
     /// The longest origin, in bytes.
     pub const BYTES_MAX: usize = 256;
@@ -22,12 +22,14 @@ impl AllowedOrigins {
         self.0.contains(origin) || self.0.contains("*")
     }
 
-    pub(super) fn check(&self) -> Result<(), Rejection> {
+    pub(super) fn check(&self) -> Result<(), HostRejection> {
         if self.0.len() > Self::COUNT_MAX {
-            return Err(Rejection::TooManyOrigins { max: Self::COUNT_MAX });
+            return Err(HostRejection::TooManyOrigins { max: Self::COUNT_MAX });
         }
         match self.0.iter().find(|origin| *origin != "*" && !is_origin(origin)) {
-            Some(origin) => Err(Rejection::BadOrigin { origin: origin.chars().take(80).collect() }),
+            Some(origin) => {
+                Err(HostRejection::BadOrigin { origin: origin.chars().take(80).collect() })
+            }
             None => Ok(()),
         }
     }

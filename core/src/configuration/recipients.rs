@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Applied, Configuration, Rejection};
+use super::HostRejection;
 use crate::ids::ConfigVersion;
 
 /// Public keys in the text form of age. The core only compares them.
@@ -35,7 +35,7 @@ impl BackupRecipients {
     /// Identifies the keys within their cluster; `None` if there are none.
     #[must_use]
     pub fn id(&self) -> Option<ConfigVersion> {
-        self.since.filter(|_| !self.keys.is_empty())
+        if self.keys.is_empty() { None } else { self.since }
     }
 }
 
@@ -44,23 +44,22 @@ impl BackupRecipients {
 pub enum RecipientSource {
     /// The flags of the servers, which make only the first setting.
     Flags,
-    /// An operator.
+    /// An operator, who may replace any earlier setting.
     Operator,
 }
 
+/// Applies [`HostCommand::SetBackupRecipients`](super::HostCommand), which leads to `version`.
 pub(super) fn set(
-    config: &mut Configuration,
+    current: &mut BackupRecipients,
     keys: &RecipientKeys,
     source: RecipientSource,
-) -> Result<Applied, Rejection> {
+    version: ConfigVersion,
+) -> Result<(), HostRejection> {
     if !BackupRecipients::admits(keys) {
-        return Err(Rejection::TooManyRecipients { max: BackupRecipients::KEYS_MAX });
+        return Err(HostRejection::TooManyRecipients { max: BackupRecipients::KEYS_MAX });
     }
-    let current = &config.backup_recipients;
-    if current.since.is_some() && (source == RecipientSource::Flags || current.keys == *keys) {
-        return Ok(Applied::Unchanged);
+    if current.since.is_none() || source == RecipientSource::Operator && current.keys != *keys {
+        *current = BackupRecipients { keys: Arc::clone(keys), since: Some(version) };
     }
-    let (keys, since) = (Arc::clone(keys), Some(config.version.next()));
-    config.backup_recipients = BackupRecipients { keys, since };
-    Ok(Applied::Changed)
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Members on one host recognize each other's admin tokens.
 
 use super::*;
+use crate::node::LocalAccess;
 
 fn set_token(world: &mut World, node: usize, token: u8) {
     let access = LocalAccess { client: None, admin_token: TokenHash([token; 32]) };

@@ -20,7 +20,7 @@ pub enum UserRole {
     Reader,
     /// May also write to databases.
     Writer,
-    /// May do everything.
+    /// May also manage databases, and with a grant on the cluster also its servers and users.
     Admin,
 }
 
@@ -84,10 +84,10 @@ pub struct AccessToken {
     pub limit: Option<Grants>,
 }
 
-/// An HTTP user.
+/// A user of the HTTP API and of the native port.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
-    /// The user's permissions.
+    /// The user's roles, on the cluster or on single databases.
     pub grants: Grants,
     /// `None` if the user authenticates only with tokens.
     pub password: Option<PasswordHash>,
@@ -105,7 +105,7 @@ impl User {
 pub enum UserChange {
     /// Adds a user without tokens. The first user must be an admin.
     Add {
-        /// The user's permissions.
+        /// The user's roles, on the cluster or on single databases.
         grants: Grants,
         /// The password hash, if any.
         password: Option<PasswordHash>,
@@ -114,28 +114,28 @@ pub enum UserChange {
     Drop,
     /// Sets the role for a pattern of the user's [`Grants`].
     Grant {
-        /// The pattern.
+        /// A database's name, or the start of names followed by `*`.
         pattern: String,
-        /// The role.
+        /// The role on the databases that match. It replaces an earlier one for the same pattern.
         role: UserRole,
     },
     /// Removes a pattern from them.
     Revoke {
-        /// The pattern.
+        /// A database's name, or the start of names followed by `*`.
         pattern: String,
     },
     /// Sets or clears the password.
     Password(Option<PasswordHash>),
-    /// Adds a token.
+    /// Adds a token under a name that the user does not have yet.
     AddToken {
-        /// The token's name.
+        /// The token's name, which is unique among the user's tokens.
         name: String,
         /// The token's hash and lifetime.
         token: AccessToken,
     },
-    /// Revokes a token.
+    /// Revokes a token at once, also for open connections.
     DropToken {
-        /// The token's name.
+        /// The token's name, which is unique among the user's tokens.
         name: String,
     },
 }

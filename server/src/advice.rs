@@ -1,0 +1,82 @@
+//! Adds the next step to the reason for which the cluster has refused a command.
+//!
+//! The configuration states only what is wrong. The commands that help are known to this crate.
+
+use quorate_core::configuration::{HostRejection, Rejection};
+use quorate_core::node::MergeError;
+use quorate_core::{ClusterError, wording};
+
+/// The message for a command that has failed.
+pub(crate) fn cluster_error(error: &ClusterError) -> String {
+    let not_merged = "clusters were not merged and no database was archived";
+    match error {
+        ClusterError::Refused(reason) => rejection(reason),
+        ClusterError::Merge(MergeError::Refused(reason)) => {
+            format!("{not_merged}: {}", rejection(reason))
+        }
+        ClusterError::Merge(MergeError::Unreachable) => {
+            format!("{error}; check `quorate status` on both sides")
+        }
+        ClusterError::Merge(MergeError::ShardUnavailable { database, shard }) => format!(
+            "{error}; nothing was changed. Start its servers. If they are lost or belong to the other \
+             cluster, run `quorate db recover {database}/{shard}` on this server, and `quorate db \
+             drop {database}` if that finds nothing to continue from. Then repeat the merge"
+        ),
+        ClusterError::NoQuorum(lost) => format!("no quorum: {}", wording::no_quorum(lost)),
+        ClusterError::OutcomeUnknown => format!("{error}; check `quorate status` before retrying"),
+        _ => error.to_string(),
+    }
+}
+
+/// The message for a change that the configuration does not allow.
+pub(crate) fn rejection(rejection: &Rejection) -> String {
+    if let Some(own) = HostRejection::of(rejection) {
+        return format!("{own}{}", next_step_after(own));
+    }
+    match rejection {
+        Rejection::UnknownServer { .. } => format!("{rejection}; `quorate status` lists them"),
+        Rejection::NameReserved { name, .. } => format!(
+            "{rejection}; start that server, or release the name with `quorate db drop {name}`"
+        ),
+        Rejection::TieBreakerIsReplica { name } => {
+            format!("{rejection}; run `quorate server set-role {name} master` first")
+        }
+        Rejection::ZoneTooSmall { .. } => format!(
+            "{rejection}; start more servers with --zone, or change \"zone\" or \"commitInZone\""
+        ),
+        Rejection::ZoneNeeded { server, .. } => format!(
+            "{rejection}; first start another server in its zone or in a new one. To give up that \
+             protection instead, run `quorate server remove {server}`"
+        ),
+        Rejection::UpgradeIncomplete { .. } => format!(
+            "{rejection}; start each with the new release, or use `quorate server remove` for one \
+             that will not return"
+        ),
+        Rejection::NotFinalized { .. } => {
+            format!("{rejection}. Upgrade all servers, and then run `quorate upgrade finalize`")
+        }
+        _ => wording::rejection(rejection),
+    }
+}
+
+/// The next step, with the punctuation that joins it to the message. Empty if that says enough.
+fn next_step_after(rejection: &HostRejection) -> &'static str {
+    use HostRejection as R;
+    match rejection {
+        R::UserExists { .. } => "; change it with `quorate user role`, `password` or `token`",
+        R::UnknownUser { .. } | R::UnknownGrant { .. } | R::UnknownToken { .. } => {
+            "; `quorate user list` lists them"
+        }
+        R::FirstUser { .. } => "; add one with `quorate user add NAME --role admin`",
+        R::LastAdmin { .. } => "; first promote another user with `quorate user role NAME admin`",
+        R::TokenExists { .. } => "; choose another name with --name, or drop that token first",
+        R::KeyWithoutUsers => "; first run `quorate user add NAME --role admin`",
+        R::KeyExists { .. } => "; `quorate key list` lists the keys",
+        R::UnknownKey { .. } => "; `quorate key list` lists them",
+        R::RestorationNeedsEmptyCluster => {
+            "; restore a whole cluster into a new one, or single databases with `quorate restore DB \
+             --from`"
+        }
+        _ => "",
+    }
+}
