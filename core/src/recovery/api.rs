@@ -1,4 +1,8 @@
 //! The request for a recovery, its plan and its errors. The HTTP API uses these types as they are.
+//!
+//! A recovery takes two requests. The first changes nothing, and returns a plan for the operator to
+//! read. The second repeats the plan's id and names the servers that are stopped. The node keeps
+//! nothing in between: it plans again, and proceeds only if the id is the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +22,8 @@ pub struct RecoveryRequest {
     /// The shards to consider, each as `DB` or `DB/SHARD`. All are considered if this is empty, or if
     /// the cluster is replaced.
     pub shards: BTreeSet<String>,
-    /// Where the continuous backup of each shard ends. The caller reads it, because only it has the keys.
+    /// Where the continuous backup of each shard ends. The caller reads it, because only it has the
+    /// keys.
     pub backups: BTreeMap<LogId, BackupEnd>,
     /// The servers that the operator has confirmed to be stopped.
     pub stopped: BTreeSet<String>,
@@ -32,14 +37,15 @@ pub struct RecoveryRequest {
 pub struct BackupEnd {
     /// The id of the cluster that stored it.
     pub cluster: String,
-    /// The entry.
+    /// The position of the last entry that can be restored.
     pub end: Position,
 }
 
 /// The changes that a recovery would make.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoveryPlan {
-    /// A checksum of what the plan keeps and gives up.
+    /// A checksum of what the plan keeps and gives up, to be passed as
+    /// [`RecoveryRequest::approved`].
     pub id: u32,
     /// Set if the survivors become a new cluster.
     pub cluster: Option<ClusterPlan>,
@@ -77,9 +83,9 @@ pub struct ClusterPlan {
 /// The recovery of one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardPlan {
-    /// The database.
+    /// The name of the database to which the shard belongs.
     pub database: String,
-    /// The shard.
+    /// The name of the shard within its database.
     pub shard: String,
     /// The id of the cluster whose history of the shard is continued.
     pub cluster: String,
@@ -89,8 +95,8 @@ pub struct ShardPlan {
     pub source: Source,
     /// The copies that are archived, best first.
     pub archived: Vec<CopyPlan>,
-    /// The survivors whose logs end later than the source, but whose files cannot be used. An operator may
-    /// still salvage rows from such a file.
+    /// The survivors whose logs end later than the source, but whose files cannot be used. An
+    /// operator may still salvage rows from such a file.
     pub unusable: BTreeSet<String>,
     /// The missing servers that may hold later writes.
     pub missing: BTreeSet<String>,
@@ -100,7 +106,7 @@ pub struct ShardPlan {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {
-    /// A surviving copy.
+    /// The best surviving copy, with the entries of its log applied.
     Copy(CopyPlan),
     /// The backup, up to this entry. The shard waits until the caller has restored it.
     Backup(Position),
@@ -108,10 +114,10 @@ pub enum Source {
     Nothing,
 }
 
-/// One surviving copy.
+/// A surviving copy of a shard, as the plan has compared it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyPlan {
-    /// Its server.
+    /// The name of the server that holds the copy.
     pub server: String,
     /// The last entry that it can supply.
     pub end: Position,

@@ -1,7 +1,10 @@
 //! Moves a survivor's data directory into the cluster that replaces its own.
 //!
-//! The node keeps its id and the logs of its shards, and with them every promise that it has made there.
-//! Only the cluster id and the configuration log change. The new id fences off the abandoned servers.
+//! The node keeps its id and the logs of its shards, and with them every promise that it has made
+//! there. A shard that still has a quorum can therefore simply continue. Only the cluster id and
+//! the configuration log change. The new id keeps the abandoned servers out if they return.
+//!
+//! Both change in one atomic write, so a crash leaves the node wholly in one cluster or the other.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +22,9 @@ use crate::storage::{HardState, Recovered, RecoveredLog, StorageOp};
 /// `copies` gives the position of each readable live copy. It is needed only if records are lost.
 ///
 /// # Errors
-/// [`RecoveryError::ConfigurationDamaged`] if the directory has a log that the recovery did not know
-/// of, and whose id the new cluster would give to another shard.
+/// [`RecoveryError::NoConfiguration`] if `snapshot` is not that of a successor.
+/// [`RecoveryError::ConfigurationDamaged`] if the directory has a log that the recovery did not
+/// know of, and whose id the new cluster would give to another shard.
 pub fn enter_successor(
     stored: &Recovered,
     copies: &BTreeMap<LogId, Position>,
@@ -41,6 +45,11 @@ pub fn enter_successor(
         StorageOp::Snapshot { log, snapshot: snapshot.clone(), reset: true },
         StorageOp::HardState { log, state },
     ];
+    // A node that has lost records may have forgotten votes and acknowledgements, so it abstains.
+    // If the plan needs this one, it has closed every log in which the node took part, and those
+    // promises no longer matter. The logs are rebuilt only so that their content can be salvaged.
+    // Test: `survivor_with_a_corrupt_log_is_recovered_from_its_copy`.
+    //
     // Damage that the plan did not know of remains, so the node abstains and is replaced as usual.
     if predecessor.damaged.contains(&stored.identity.node)
         && stored.logs.values().any(|log| log.damaged)
@@ -51,15 +60,17 @@ pub fn enter_successor(
         }
         ops.push(StorageOp::AcceptLoss);
     }
-    // The operator has accepted this directory, whatever the abandoned servers remember of it.
+    // A peer that remembers a higher write count of this directory would take it for a restored
+    // one, and make the node stop. The operator has accepted the directory as it is, so the count
+    // jumps past any that it can have reported.
     let began_at = stored.identity.incarnations.last().map_or(0, |last| last.writes_before);
     let writes = stored.write_count.max(began_at);
     ops.push(StorageOp::WriteCount(writes.saturating_add(LOST_WRITES_GAP)));
     Ok(ops)
 }
 
-/// Restarts a corrupt log from its copy, with the readable entries that directly follow. The recovery
-/// has closed that log, so it needs neither a vote nor members.
+/// Restarts a corrupt log from its copy, with the readable entries that directly follow. The
+/// recovery has closed that log, so it needs neither a vote nor members.
 fn rebuild(log: LogId, stored: &RecoveredLog, copy: Position) -> Vec<StorageOp> {
     let Some((generation, trust)) = stored.copy_record() else { return Vec::new() };
     let snapshot = Snapshot { index: copy.index, term: copy.term, ..Snapshot::default() };

@@ -1,4 +1,17 @@
 //! Decides from the survivors' reports which logs are recovered, and from what.
+//!
+//! The planner first tries to stay within the cluster. If the configuration log has a quorum, one
+//! entry in it gives each lost shard a new log. Otherwise, and only if the request allows it, the
+//! planner builds the first snapshot of a new cluster, which includes the same change.
+//!
+//! # Invariants
+//!
+//! - The plan is a pure function of its arguments. It is computed for the operator, again when it
+//!   is approved, and once more with the logs frozen, and the results are compared by their id.
+//! - No plan is made while a node that is known to be running has not reported, or while a copy
+//!   that has to be compared is still opening. Either might have the latest writes.
+//! - A node that has lost records never votes again in a log in which it has made promises.
+//! - The source of every recovered shard is a survivor that stays in the cluster.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,8 +28,9 @@ use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::raft::{Membership, Quorum, Snapshot, VoterSet};
 use crate::sql::Position;
 
-/// The gap between the last term of the configuration log and the new cluster's first, so that no new
-/// entry shares an index and a term with one of the old cluster.
+/// The gap between the last term of the configuration log and the new cluster's first, so that no
+/// new entry shares an index and a term with one of the old cluster. The missing servers may have
+/// reached later terms than any survivor, but not by this many elections.
 const TERM_GAP: u64 = 1 << 32;
 
 /// The single step that carries a plan out.
@@ -28,21 +42,25 @@ pub(crate) enum Decision {
     Replace(Box<Snapshot>),
 }
 
-/// Plans a recovery on the node `me`, which has `applied` a configuration. All `survivors` belong to its
-/// cluster. If that has to be replaced, the new one gets the id `successor`.
+/// Plans a recovery on the node `me`, which has `applied` a configuration. All `survivors` belong
+/// to its cluster, and `me` is one of them. If the cluster has to be replaced, the new one gets the
+/// id `successor`.
 pub(crate) fn plan(
     (me, applied): (NodeId, Option<&Configuration>),
     survivors: &BTreeMap<NodeId, Survivor>,
     request: &RecoveryRequest,
     successor: ClusterId,
 ) -> Result<(RecoveryPlan, Decision), RecoveryError> {
-    // A server that only this node cannot reach is not stopped, and may have the best copy.
+    // A server that only this node cannot reach is not stopped, and may have the best copy. Test:
+    // `plan_is_refused_unless_it_is_confirmed_and_still_true`.
     let mut running = survivors.values().flat_map(|survivor| &survivor.peers);
     if let Some(node) = running.find(|node| !survivors.contains_key(node)) {
         return Err(RecoveryError::Silent(applied.map_or(node.short(), |it| it.name_of(*node))));
     }
     let voting = survivors.iter().filter(|(_, it)| !it.abstains).map(|(node, _)| *node).collect();
     let planner = Planner { me, survivors, request, voting, damaged: BTreeSet::new() };
+    // A node that abstains no longer applies the configuration log. Its configuration may be
+    // outdated, so it cannot plan a change to a cluster that still works.
     let within = match applied.filter(|_| planner.voting.contains(&me)) {
         _ if !planner.has_quorum(LogId::CONFIGURATION) => Err(RecoveryError::ClusterLost),
         Some(config) => planner.within_cluster(config),
@@ -58,19 +76,26 @@ pub(crate) fn plan(
     };
     plan.survivors = survivors.values().map(|survivor| survivor.name.clone()).collect();
     plan.has_backup = survivors.values().any(|survivor| survivor.has_backup);
+    // The id covers what the operator agrees to: the content that is kept, the servers that are
+    // given up, and the settings that change. It leaves out the id of the successor, which is drawn
+    // anew for each survey.
     let sources = Vec::from_iter(plan.shards.iter().map(|shard| (shard.log, &shard.source)));
     let promises = (&plan.cluster, &plan.missing, sources, &plan.leaving_zone, &plan.promoted);
     plan.id = crc32c::crc32c(&quorate_codec::encode(&promises));
     Ok((plan, decision))
 }
 
-/// Orders the ends of logs as a Raft election does. A longer log of an earlier term ends in entries that
-/// a later leader has discarded.
+/// Orders the ends of logs as a Raft election does. A longer log of an earlier term ends in entries
+/// that a later leader has discarded.
+///
+/// Test: `later_term_wins_over_a_longer_log`.
 fn recency(end: Position) -> (Term, Index) {
     (end.term, end.index)
 }
 
 struct Planner<'a> {
+    /// The node that plans, or another survivor if that one will not be in the new cluster. It
+    /// starts the shards whose content does not come from a copy.
     me: NodeId,
     survivors: &'a BTreeMap<NodeId, Survivor>,
     request: &'a RecoveryRequest,
@@ -82,6 +107,7 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
+    /// Plans the recovery of the requested shards as one change of the configuration.
     fn within_cluster(
         &self,
         config: &Configuration,
@@ -100,6 +126,9 @@ impl<'a> Planner<'a> {
         let is_selected =
             |it: &ShardRef<'_>| selected.is_empty() || selected.contains(&it.shard.log);
         let (mut plan, shards) = self.plan_shards(config.shards().filter(is_selected))?;
+        // The source becomes the first voter of the new log, and a node that abstains cannot vote.
+        // Only the replacement of the cluster ends an abstention without discarding the node's
+        // data. Test: `damaged_server_supplies_what_no_other_has`.
         if let Some(node) = self.abstaining_sources(&shards).first() {
             return Err(RecoveryError::SourceDamaged(self.survivors[node].name.clone()));
         }
@@ -111,6 +140,7 @@ impl<'a> Planner<'a> {
         Ok((plan, Decision::Commit(Box::new(command), logs)))
     }
 
+    /// Plans a new cluster that consists of the survivors, with every lost shard recovered.
     fn replace_cluster(
         mut self,
         successor: ClusterId,
@@ -119,11 +149,15 @@ impl<'a> Planner<'a> {
         let config =
             self.covering_all_survivors(found.clone(), self.survivors[&newest].abstains)?;
         self.voting.retain(|node| config.servers.contains_key(node));
-        // A damaged server stays only if it is needed. The others rejoin under new identities.
+        // A damaged server stays only if it is needed: because no other is left, or because it has
+        // the best copy of a shard. The others rejoin under new identities.
         self.damaged.extend(self.voting.is_empty().then_some(newest));
         if !self.voting.contains(&self.me) {
             self.me = self.voting.first().copied().unwrap_or(newest);
         }
+        // Keeping a damaged server closes all of its logs, and the best copy of one of those may be
+        // on another damaged server. Repeat until no further one is needed. The set only grows, so
+        // the loop ends.
         let (mut plan, shards) = loop {
             let (plan, shards) = self.plan_shards(config.shards())?;
             let needed = self.abstaining_sources(&shards);
@@ -142,7 +176,10 @@ impl<'a> Planner<'a> {
         });
         let absent = config.servers.keys().copied().filter(|it| !survivors.contains(it)).collect();
         let mut next = after(config.clone(), &ConfigCommand::RecoverShards { shards, absent })?;
-        // A shard that was moving to the missing servers stays with its voters.
+        // A shard that was moving to the missing servers may still have a quorum of its former
+        // voters, and so was not recovered. It would be placed on no server of the new cluster, so
+        // it stays with those voters. Test:
+        // `survivor_keeps_a_shard_that_was_moving_to_lost_servers`.
         let is_stranded =
             |it: &ShardRef<'_>| it.servers().all(|(node, _)| !survivors.contains(&node));
         for log in Vec::from_iter(next.shards().filter(is_stranded).map(|it| it.shard.log)) {
@@ -158,7 +195,11 @@ impl<'a> Planner<'a> {
         Ok((plan, Decision::Replace(Box::new(self.first_snapshot(next)))))
     }
 
-    /// The survivor whose configuration log ends last, and the configuration there.
+    /// The survivor whose configuration log ends last, and the configuration there. An intact log
+    /// wins a tie.
+    ///
+    /// The planning node may have missed changes, such as the revocation of a token, which must not
+    /// be undone. Test: `configuration_comes_from_the_survivor_that_has_the_newest`.
     fn newest_configuration(&self) -> Result<(NodeId, &'a Configuration), RecoveryError> {
         let all = self.replicas(LogId::CONFIGURATION).filter_map(|(node, replica)| {
             let survivor = &self.survivors[&node];
@@ -173,6 +214,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Extends `config` to the log ids, versions and nodes that the survivors know and it does not.
+    /// `is_damaged` says that it comes from a log that has lost records.
     fn covering_all_survivors(
         &self,
         mut config: Configuration,
@@ -181,12 +223,17 @@ impl<'a> Planner<'a> {
         config.dissolved_into = None;
         for (node, survivor) in self.survivors {
             for (log, replica) in &survivor.replicas {
+                // A survivor has a log that the configuration has never assigned. If the
+                // configuration is damaged, the record of that shard is among the lost ones, and
+                // going on would give up its data. Otherwise it is enough that no new shard gets
+                // the same id.
                 if *log > config.last_log && is_damaged {
                     return Err(RecoveryError::ConfigurationDamaged);
                 }
                 config.last_log = config.last_log.max(*log);
-                // A lost owner may have acted on a version that reached no survivor, and a membership
-                // never follows an older configuration than its own.
+                // A lost owner may have acted on a version that reached no survivor. A log rejects
+                // a membership for an older version than its current one, so the new cluster must
+                // not start below it, or it could not change that shard's voters.
                 config.version = config.version.max(replica.membership.version);
             }
             // A dynamic server that was removed while it was down has returned with its copies.
@@ -205,6 +252,8 @@ impl<'a> Planner<'a> {
         Ok(config)
     }
 
+    /// The snapshot from which the configuration log of the new cluster starts. It lies beyond the
+    /// end of every survivor's log, and makes the masters of `config` the voters.
     fn first_snapshot(&self, config: Configuration) -> Snapshot {
         let ends = || self.replicas(LogId::CONFIGURATION).map(|(_, replica)| replica.last);
         let index = ends().map(|end| end.index).max().unwrap_or_default().next();
@@ -222,6 +271,7 @@ impl<'a> Planner<'a> {
         Snapshot { index, term: Term(term), membership, data }
     }
 
+    /// Plans the recovery of those of `shards` that need one, and counts the others.
     fn plan_shards<'c>(
         &self,
         shards: impl Iterator<Item = ShardRef<'c>>,
@@ -230,6 +280,11 @@ impl<'a> Planner<'a> {
         for shard in shards {
             let log = shard.shard.log;
             let is_working = self.has_quorum(log) || self.can_start(shard);
+            // A recovery ends a shard's sessions, tokens and change feed, so a shard that works is
+            // left alone. The exception is one with a damaged member that is going to vote again:
+            // it could contradict a vote or an acknowledgement that it has forgotten. Tests:
+            // `every_database_that_any_survivor_holds_comes_back`,
+            // `damaged_server_supplies_what_no_other_has`.
             if !is_working || self.members(shard, log).any(|node| self.damaged.contains(&node)) {
                 let (planned, origin) = self.plan_shard(shard)?;
                 plan.shards.push(planned);
@@ -243,15 +298,22 @@ impl<'a> Planner<'a> {
         Ok((plan, recoveries))
     }
 
+    /// Chooses the source of one shard: its best copy, its backup, or nothing.
     fn plan_shard(&self, shard: ShardRef<'_>) -> Result<(ShardPlan, ImportOrigin), RecoveryError> {
         let (mut cluster, mut log) = (shard.config.cluster, shard.shard.log);
-        // If an earlier recovery has left nothing, the history that it closed is still the latest.
+        // An earlier recovery may have given the shard a new log and then lost its source. If no
+        // copy of that log exists, the history that it closed is still the latest, and the
+        // survivors have kept it for this case. Test:
+        // `next_best_copy_is_used_if_the_chosen_server_is_lost`.
         if let Some(earlier) = shard.shard.unfinished_recovery()
             && self.ranked_copies(shard, log)?.is_empty()
         {
             (cluster, log) = (earlier.cluster, earlier.log);
         }
         let mut copies = self.ranked_copies(shard, log)?;
+        // The backup wins only if every copy is damaged or ends earlier. It must also be of the
+        // same cluster, because positions in different histories cannot be compared. Test:
+        // `backup_wins_only_if_it_ends_later_in_the_same_history`.
         let backup = self.request.backups.get(&log).filter(|backup| {
             let loses =
                 |copy: &CopyPlan| copy.is_damaged || recency(copy.end) < recency(backup.end);
@@ -263,6 +325,8 @@ impl<'a> Planner<'a> {
             None if copies.is_empty() => (self.me, RecoveredContent::Awaited, Source::Nothing),
             None => {
                 let (node, best) = copies.remove(0);
+                // Only a server can start the new log. Taking the next copy instead could lose
+                // writes that this one has, so the operator has to decide.
                 if !shard.config.servers.contains_key(&node) {
                     return Err(RecoveryError::SourceRemoved(best.server));
                 }
@@ -273,6 +337,8 @@ impl<'a> Planner<'a> {
             Source::Copy(CopyPlan { end, .. }) | Source::Backup(end) => *end,
             Source::Nothing => Position::ZERO,
         };
+        // These survivors have later entries than the source, but no file to apply them to. Test:
+        // `copy_without_a_file_loses_although_its_log_ends_last`.
         let unusable = self.replicas(log).filter(|(_, replica)| {
             replica.copy == SurvivingCopy::Unusable && recency(replica.last) > recency(kept)
         });
@@ -289,7 +355,11 @@ impl<'a> Planner<'a> {
         Ok((plan, ImportOrigin { cluster, node, log, recovered: Some(content) }))
     }
 
-    /// The surviving copies of `log`, best first. Roles and placement only break ties.
+    /// The surviving copies of `log`, best first: sound ones before damaged ones, and then by where
+    /// they end. Roles and placement only break ties, because a replica or a copy that was moving
+    /// away may be the only one with an acknowledged write.
+    ///
+    /// Test: `replica_with_the_best_log_supplies_the_shard_and_stays_a_replica`.
     fn ranked_copies(
         &self,
         shard: ShardRef<'_>,
@@ -306,7 +376,9 @@ impl<'a> Planner<'a> {
             let suitability = shard.config.servers.get(&node).map(|server| {
                 let is_master = shard.masters().any(|(master, _)| master == node);
                 let votes = replica.membership.is_voter(node);
-                // A copy that was refilled after the loss of a disk only descends from an older one.
+                // The last criterion prefers the server that joined first. One that has lost its
+                // disk and joined again has only a copy that was refilled from an older one. Test:
+                // `wiped_server_is_not_chosen_over_the_survivor`.
                 (self.voting.contains(&node), is_master, votes, Reverse(server.joined))
             });
             let rank = (!is_damaged, recency(end), suitability);
@@ -320,7 +392,11 @@ impl<'a> Planner<'a> {
         self.survivors.iter().filter_map(move |(node, it)| Some((*node, it.replicas.get(&log)?)))
     }
 
-    /// Whether a survivor can win an election in `log`. A replica with an empty log does not vote.
+    /// Whether a survivor can win an election in `log`.
+    ///
+    /// This follows Raft's rules, because counting the running voters is not enough. Each candidate
+    /// goes by the membership in its own log, and gets only the votes of replicas whose logs end no
+    /// later. A replica with an empty log does not vote.
     fn has_quorum(&self, log: LogId) -> bool {
         let mut electors = BTreeMap::from_iter(self.replicas(log));
         electors.retain(|node, it| self.voting.contains(node) && it.last.index > Index::ZERO);
@@ -331,11 +407,15 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Whether the shard's log is new, and will have a quorum once the survivors have initialized it.
+    /// Whether the shard's log is new, and will have a quorum once the survivors have initialized
+    /// it. Such a shard has no quorum yet, but needs no recovery.
     fn can_start(&self, shard: ShardRef<'_>) -> bool {
         let (log, Some(bootstrap)) = (shard.shard.log, &shard.shard.bootstrap) else {
             return false;
         };
+        // A survivor that has tried to start the log and failed does not count, so that the next
+        // plan can choose another source. Test:
+        // `copy_that_falls_short_of_the_plan_does_not_start_the_shard`.
         let starts =
             |node| self.voting.contains(&node) && !self.survivors[&node].failed.contains(&log);
         let is_new = |(node, it): (NodeId, &ReplicaReport)| {
@@ -365,6 +445,7 @@ impl<'a> Planner<'a> {
         missing.filter_map(|node| Some(config.servers.get(&node)?.name.clone())).collect()
     }
 
+    /// The nodes that would have to start one of `shards` although they have lost records.
     fn abstaining_sources(&self, shards: &[ShardRecovery]) -> BTreeSet<NodeId> {
         shards
             .iter()
@@ -374,12 +455,18 @@ impl<'a> Planner<'a> {
     }
 }
 
+/// The configuration that results from applying `command` to `config`.
 fn after(config: Configuration, command: &ConfigCommand) -> Result<Configuration, RecoveryError> {
     let mut state = Some(config);
     configuration::apply(&mut state, command)?;
     state.ok_or(RecoveryError::NoConfiguration)
 }
 
+/// Lists in `plan` the settings that the recovery has to override, so that the operator sees them
+/// before approving it. Both configurations must have the same databases.
+///
+/// Tests: `replica_is_promoted_if_no_master_survives`,
+/// `database_that_committed_in_a_lost_zone_gets_its_voters_in_another`.
 fn note_changed_settings(plan: &mut RecoveryPlan, before: &Configuration, after: &Configuration) {
     let pairs = || before.databases.iter().zip(after.databases.values());
     let leaving = pairs().filter(|((_, old), new)| old.settings.zone != new.settings.zone);

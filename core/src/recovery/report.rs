@@ -1,4 +1,7 @@
 //! The survivors' reports to the node that plans a recovery, and the messages between them.
+//!
+//! The planner sees nothing of a survivor but its report. The report therefore has enough to
+//! predict an election in each log, and to compare what the copies can supply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,25 +12,27 @@ use crate::ids::{LogId, NodeId};
 use crate::raft::{Membership, Raft, Snapshot};
 use crate::sql::Position;
 
-/// The state of one running node.
+/// The state of one running node, as it reports it to the planner of a recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Survivor {
-    /// Its name.
+    /// The server name under which the node runs.
     pub name: String,
-    /// Its addresses.
+    /// Where the node can be reached. Used to list it again if the configuration has dropped it.
     pub addresses: Addresses,
     /// Whether its log store has lost records, so that it does not vote.
     pub abstains: bool,
     /// Whether it has a continuous backup.
     pub has_backup: bool,
-    /// The nodes of the cluster to which it is connected.
+    /// The nodes of the cluster to which it is connected. They are running, so the planner needs
+    /// their reports too.
     pub peers: BTreeSet<NodeId>,
     /// The logs that an earlier recovery has told it to start, and that it has failed to start.
     pub failed: BTreeSet<LogId>,
-    /// If requested, the configuration at the end of its log. Uncommitted entries count, because a lost
-    /// coordinator may have acknowledged them.
+    /// If requested, the configuration at the end of its log. Uncommitted entries count, because a
+    /// lost coordinator may have acknowledged them.
     pub configuration: Option<Configuration>,
-    /// Its replicas, including that of the configuration log and those that are no longer placed on it.
+    /// Its replicas, including that of the configuration log and those that are no longer placed on
+    /// it.
     pub replicas: BTreeMap<LogId, ReplicaReport>,
 }
 
@@ -65,7 +70,7 @@ pub enum SurvivingCopy {
     Unusable,
     /// The content up to an entry, whether or not that is committed.
     Reaches {
-        /// The entry.
+        /// The position of the last entry that the content includes.
         end: Position,
         /// Whether the file is damaged, or other copies contradict it.
         is_damaged: bool,
@@ -75,7 +80,7 @@ pub enum SurvivingCopy {
 /// The logs in which a survivor stops voting and acknowledging before it reports.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Freeze {
-    /// Those of some shards.
+    /// The logs of the shards that are about to be recovered.
     Shards(BTreeSet<LogId>),
     /// All, because the cluster is about to be replaced.
     Cluster,
@@ -84,9 +89,10 @@ pub enum Freeze {
 /// A message of a recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RecoveryMessage {
-    /// Asks for a report.
+    /// Asks for a report. The answer is any number of `Replicas` and then a `Report`, or `Busy`.
     Survey {
-        /// Echoed in the answers.
+        /// Identifies the survey. The answers repeat it, so that a late one is not counted in the
+        /// next survey.
         number: u64,
         /// The logs to freeze first.
         freeze: Option<Freeze>,

@@ -1,7 +1,15 @@
 //! Runs a [recovery], as the node that plans it and as a survivor.
 //!
-//! An approved plan takes two surveys. The first finds the logs that it concerns. The second freezes
-//! them on every survivor and must lead to the same plan, so nothing is acknowledged after the comparison.
+//! An approved plan is carried out in three steps:
+//!
+//! 1. A first survey finds the logs that the plan concerns.
+//! 2. A second survey freezes those logs on every survivor before it reports. It must lead to the
+//!    same plan, so nothing is acknowledged after the comparison that chose the sources.
+//! 3. The node proposes the one command that recovers the shards, or sends all survivors the first
+//!    snapshot of the cluster that replaces theirs.
+//!
+//! Nothing durable changes before the last step. If the planning node fails earlier, the freezes
+//! expire and the operator can run the command again.
 
 pub(super) mod freezes;
 pub(super) mod surveys;
@@ -25,7 +33,8 @@ use crate::recovery::{
 };
 use crate::wire::{COPIES_MAX, Packet};
 
-/// The connected nodes of this cluster, including those that are no longer servers.
+/// The connected nodes of this cluster. That includes those that are no longer servers, because
+/// they may still have copies.
 fn fellows(cx: &View) -> BTreeMap<NodeId, LinkId> {
     let peers = cx.links.peers().into_iter().filter(|(_, (link, info))| {
         info.cluster.is_some() && info.cluster == cx.identity.cluster && !is_untrusted(cx, *link)
@@ -41,8 +50,10 @@ fn broadcast(cx: &mut Context, message: &RecoveryMessage) {
     fellows(cx).into_values().for_each(|link| send(cx, link, message.clone()));
 }
 
-/// Sends this cluster's snapshot to a survivor that is still in the cluster which it has replaced. A
-/// replacement that has reached one survivor thus reaches all, whichever of them crash meanwhile.
+/// Sends this cluster's snapshot to a survivor that is still in the cluster which it has replaced.
+/// A replacement that has reached one survivor thus reaches all, whichever of them crash meanwhile.
+///
+/// Test: `replacement_of_the_cluster_survives_a_crash_of_either_survivor`.
 pub(super) fn invite_survivor(cx: &mut Context, id: LinkId) {
     if let (Some(config), Some(raft)) = (cx.cluster_config, cx.raft)
         && let (Some(predecessor), Some(link)) = (&config.predecessor, cx.links.all.get(&id))
@@ -58,7 +69,11 @@ fn is_own_successor(cx: &View, snapshot: &Snapshot) -> bool {
     let Ok(Some(next)) = quorate_codec::decode::<Option<Configuration>>(&snapshot.data) else {
         return false;
     };
-    // If the old cluster has gone on since, this node may hold what the plan did not know of.
+    // An invitation can arrive long after the plan was made. If the old cluster has gone on to a
+    // later version since, this node may hold what the plan did not know of, and so it stays.
+    //
+    // The sender is already in another cluster, so its membership cannot be checked. The secret
+    // shows that the snapshot descends from this node's own configuration.
     next.predecessor.is_some_and(|it| {
         Some(it.cluster) == cx.identity.cluster && cx.config_version() <= it.version
     }) && next.servers.contains_key(&cx.id())
@@ -77,6 +92,7 @@ fn final_configuration(cx: &View) -> Option<Configuration> {
 
 /// The node that plans.
 impl ShardHost {
+    /// Starts the first survey for the command `id`, which is answered when the recovery ends.
     pub(super) fn start_recovery(
         &mut self,
         cluster: &mut Cluster,
@@ -100,14 +116,18 @@ impl ShardHost {
         self.surveys.start(&mut self.common.context(cluster), purpose, own);
     }
 
+    /// Ends the freezes that have expired, and acts on a survey that has finished.
     pub(super) fn run_recovery(&mut self, cluster: &mut Cluster) {
         if self.freezes.expire(self.now) {
             self.apply_freezes(cluster);
         }
+        // Acting on the first survey starts the second, which is finished at once if this node is
+        // the only survivor.
         while let Some((purpose, reports)) = self.surveys.take_finished(&self.common.view(cluster))
         {
             let (id, is_frozen) = (purpose.id, purpose.freeze.is_some());
             if let Err(error) = self.on_surveyed(cluster, purpose, reports) {
+                // The plan is given up, so do not keep the logs frozen until the leases expire.
                 if is_frozen {
                     broadcast(&mut self.common.context(cluster), &RecoveryMessage::Thaw);
                     self.thaw(cluster, self.id);
@@ -117,6 +137,8 @@ impl ShardHost {
         }
     }
 
+    /// Plans from the reports of a survey, and takes the next step: shows the plan, freezes its
+    /// logs, or carries it out.
     fn on_surveyed(
         &mut self,
         cluster: &mut Cluster,
@@ -128,6 +150,9 @@ impl ShardHost {
             ClusterId(u128::from(cx.rng.next_u64()) << 64 | u128::from(cx.rng.next_u64()));
         let own = (cx.id(), cx.cluster_config.map(AsRef::as_ref));
         let (plan, decision) = recovery::plan(own, &reports?, &request, successor)?;
+        // A server that was missing during a recovery has no quorum when it returns, and could be
+        // made into a second successor. It refuses if a peer says that the cluster has already been
+        // replaced. Test: `every_database_that_any_survivor_holds_comes_back`.
         let is_abandoned =
             cx.links.peers().values().any(|(_, it)| it.your_cluster == Some(Absorption::Abandoned));
         if plan.cluster.is_some() && is_abandoned {
@@ -137,6 +162,9 @@ impl ShardHost {
             cx.reply(id, CommandReply::RecoveryPlan(Box::new(plan)));
             return Ok(());
         };
+        // The operator has accepted the losses of one particular plan. And a missing server that is
+        // only cut off could go on acknowledging writes, which no node can rule out. Test:
+        // `plan_is_refused_unless_it_is_confirmed_and_still_true`.
         if approved != plan.id {
             return Err(RecoveryError::PlanChanged);
         }
@@ -148,12 +176,15 @@ impl ShardHost {
             Decision::Replace(_) => Freeze::Cluster,
         };
         match decision {
+            // These reports were made while the logs could still change. Freeze them and ask again.
             _ if freeze.as_ref() != Some(&needed) => {
                 self.start_survey(cluster, Purpose { id, request, freeze: Some(needed) });
             }
             Decision::Commit(command, _) => self.on_command(cluster, id, Command::Change(*command)),
             Decision::Replace(snapshot) => {
                 cx.reply(id, CommandReply::Replacing { version: snapshot.membership.version });
+                // Following the successor stops this node, so it tells the others first. Any that
+                // miss the message are invited when they next meet a member of the new cluster.
                 broadcast(cx, &RecoveryMessage::Successor(snapshot.clone()));
                 self.follow_successor(cluster, snapshot);
             }
@@ -164,6 +195,7 @@ impl ShardHost {
 
 /// Every survivor.
 impl ShardHost {
+    /// Handles a message from a planning node, or an answer to this node's own survey.
     pub(super) fn on_recovery_message(
         &mut self,
         cluster: &mut Cluster,
@@ -171,6 +203,8 @@ impl ShardHost {
         message: RecoveryMessage,
     ) {
         match message {
+            // This is the one message that may come from another cluster, so the snapshot is
+            // checked instead of its sender.
             RecoveryMessage::Successor(snapshot) => self.follow_successor(cluster, snapshot),
             _ if !fellows(&self.common.view(cluster)).contains_key(&peer) => {}
             RecoveryMessage::Survey { number, freeze, wants_configuration } => {
@@ -193,13 +227,16 @@ impl ShardHost {
         }
     }
 
+    /// Stops the node if `snapshot` is that of its successor. The driver then persists the writes
+    /// of [`recovery::enter_successor`], and starts it again in the new cluster.
     fn follow_successor(&mut self, cluster: &mut Cluster, snapshot: Box<Snapshot>) {
         if is_own_successor(&self.common.view(cluster), &snapshot) {
             cluster.handle_host(HostInput::Stop(StopReason::Recovered { snapshot }), self);
         }
     }
 
-    /// Freezes what `planner` asks for, and then describes this node. `None` if the freeze is refused.
+    /// Freezes what `planner` asks for, and then describes this node. Returns `None` if the freeze
+    /// is refused. The order matters: the logs must not grow after they have been described.
     fn report(
         &mut self,
         cluster: &mut Cluster,
@@ -234,10 +271,12 @@ impl ShardHost {
         self.apply_freezes(cluster);
     }
 
+    /// Freezes or thaws each local log, so that it agrees with the leases and the closed logs.
     fn apply_freezes(&mut self, cluster: &mut Cluster) {
         cluster
             .handle_host(HostInput::SetFrozen(self.freezes.contains(LogId::CONFIGURATION)), self);
         for log in Vec::from_iter(self.common.shards.logs()) {
+            // Touching a shard wakes it, so only those whose state has to change are touched.
             let is_frozen = self.freezes.contains(log);
             if self
                 .common

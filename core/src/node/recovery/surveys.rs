@@ -1,4 +1,8 @@
 //! Collects the survivors' reports for one command at a time.
+//!
+//! A *survey* asks every connected node of the cluster for its report. It succeeds only if all of
+//! them answer in time. A majority is not enough, because any one of them may have the only copy of
+//! an acknowledged write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +16,8 @@ use crate::recovery::{
 };
 use crate::time::Time;
 
+/// How long a survey waits for the reports. It is far shorter than the lease of a freeze, so most
+/// of the lease is left for carrying the plan out.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reports of all survivors, or why one is missing.
@@ -32,11 +38,13 @@ struct Survey {
     deadline: Time,
     /// The nodes whose reports are incomplete, with the replicas that have arrived.
     waiting: BTreeMap<NodeId, BTreeMap<LogId, ReplicaReport>>,
+    /// The complete reports so far, or the reason why the survey has failed.
     reports: Reports,
 }
 
 #[derive(Default, Debug)]
 pub(crate) struct Surveys {
+    /// The number of the latest survey. Answers with any other are late, and are ignored.
     number: u64,
     current: Option<Survey>,
 }
@@ -48,6 +56,7 @@ impl Surveys {
     }
 
     /// Asks all connected nodes of the cluster. `own` is this node's report, unless it has refused.
+    /// No other survey may be in progress.
     pub(super) fn start(&mut self, cx: &mut Context, purpose: Purpose, own: Option<Survivor>) {
         self.number += 1;
         let message = RecoveryMessage::Survey {
@@ -64,11 +73,13 @@ impl Surveys {
         self.current = Some(Survey { purpose, deadline: cx.now + TIMEOUT, waiting, reports });
     }
 
+    /// Records a part of the answer of `from`, if the current survey is waiting for it.
     pub(super) fn on_answer(&mut self, from: NodeId, answer: RecoveryMessage) {
         let Some(survey) = &mut self.current else { return };
         let Some(replicas) = survey.waiting.get_mut(&from) else { return };
         match answer {
-            // A node has at most a current and a closed log of each shard. One that sends more times out.
+            // Bound what a peer can make this node store. A node has at most a current and a closed
+            // log of each shard, and the configuration log. One that sends more times out.
             _ if replicas.len() > 2 * Configuration::LOGS_MAX + 1 => {}
             RecoveryMessage::Replicas(number, part) if number == self.number => {
                 replicas.extend(part)
@@ -90,7 +101,8 @@ impl Surveys {
     /// Takes the survey if it is complete or has failed.
     pub(super) fn take_finished(&mut self, cx: &View) -> Option<(Purpose, Reports)> {
         let survey = self.current.as_mut()?;
-        // Complete reports are not used late either, because their freezes may have expired.
+        // Even complete reports are not used after the deadline. This node may have been paused for
+        // so long that their freezes have expired, and it then names itself as the silent one.
         let late = (cx.now >= survey.deadline)
             .then(|| survey.waiting.keys().next().copied().unwrap_or(cx.id()));
         if let Some(node) =
