@@ -1,4 +1,9 @@
 //! Finds the server to ask about a shard, and explains why there is none.
+//!
+//! SQL requests and operator commands both have to reach a shard's owner, also from a server that
+//! has no copy of it. These functions go by the shard reports, and use the placement in the
+//! configuration only if no report names the voters. Their answers are estimates: they choose a
+//! route or an error message, and never permit anything.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +13,16 @@ use crate::raft::{Membership, Quorum};
 use crate::sql::RequestError;
 use crate::time::Time;
 
-/// The peer that should get a request for the owner of `log`. `hint` is from the last redirect, which
-/// may be ahead of the reports.
+/// The peer that should get a request for the owner of `log`. `hint` is from the last redirect,
+/// which may be ahead of the reports.
 ///
-/// Without an owner that is a voter, whose replica the request wakes, so that the election does not wait
-/// for its turn. If no voter has reported, it is a server on which the shard is placed.
+/// If no owner is known, this returns a voter. The request wakes that voter's replica, so that the
+/// election does not wait for the shard's turn to wake. If no voter has reported, it returns a
+/// server on which the shard is placed.
+///
+/// The server's role in the configuration does not matter, because an owner keeps leading until a
+/// successor can take over. Test:
+/// `owner_that_has_become_a_replica_serves_all_servers_while_its_successor_is_down`.
 pub(crate) fn server_to_ask(cx: &Context, log: LogId, hint: Option<NodeId>) -> Option<NodeId> {
     let has_route =
         |it: &NodeId| cx.links.usable(*it).is_some() || cx.links.relay_to(*it).is_some();
@@ -28,7 +38,8 @@ fn voters_or_copies(cx: &Context, log: LogId) -> BTreeSet<NodeId> {
     voters.map_or_else(|| BTreeSet::from_iter(cx.placed_on(log)), Membership::voters)
 }
 
-/// Whether the connected servers form a quorum of the shard's log. Without a report, any copy may.
+/// Whether the connected servers form a quorum of the shard's log. If no report names the voters, a
+/// link to any server on which the shard is placed counts, because that might be the only voter.
 pub(crate) fn reaches_quorum(cx: &Context, log: LogId) -> bool {
     match cx.shards.reports.voters(cx, log) {
         Some(voters) => Quorum::of(voters).is_met(|node| cx.peer(node).is_connected),
@@ -36,14 +47,18 @@ pub(crate) fn reaches_quorum(cx: &Context, log: LogId) -> bool {
     }
 }
 
-/// Whether a request should give up, because the quorum has been out of reach for longer than an election
-/// takes. `since` is when the request first found it so, and is updated.
+/// Whether a request should give up, because the quorum has been out of reach for longer than an
+/// election takes. `since` is when the request first found it so, and is updated.
+///
+/// The delay keeps a brief interruption, such as a quick restart, from reaching the client. Test:
+/// `write_without_a_reachable_quorum_fails_early`.
 pub(crate) fn has_lost_quorum(cx: &Context, log: LogId, since: &mut Option<Time>) -> bool {
     *since = since.or(Some(cx.now)).filter(|_| !reaches_quorum(cx, log));
     since.is_some_and(|since| cx.now.since(since) >= cx.options.timings.election_max * 2)
 }
 
-/// The error for a request that found no server to run it.
+/// The error for a request that found no server to run it. It names the unreachable voters, or is a
+/// plain timeout if there are none.
 pub(crate) fn unavailability_error(cx: &Context, log: LogId) -> RequestError {
     let voters = voters_or_copies(cx, log);
     let missing = Vec::from_iter(voters.iter().copied().filter(|it| !cx.peer(*it).is_reachable));

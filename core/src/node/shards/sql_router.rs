@@ -1,5 +1,30 @@
 //! Routes SQL requests to a copy that can run them, locally or on a peer, and retries them when
 //! that is safe.
+//!
+//! A client may send any request to any node, but most requests can run in only one place:
+//!
+//! - A write, a linearizable read or a transaction that may write needs the shard's owner.
+//! - A step of a read-only transaction, or a request for a spooled result, needs the *holder*: the
+//!   server that has the snapshot or the spool.
+//! - Any other read can use any online copy.
+//!
+//! The router keeps each request in a table until it answers it, and makes one *attempt* at a time:
+//! it passes the request to the local shard or forwards it on a link. `dispatch` starts an attempt,
+//! `on_response` decides whether its result is the answer, and `expire` handles the deadline. The
+//! node's knowledge of the owner may be outdated. That costs only time, because a shard checks for
+//! itself whether it may run a request.
+//!
+//! # Invariants
+//!
+//! - A request is answered once. `finish` removes it from the table, and a response counts only if
+//!   it comes from the place of the current attempt.
+//! - A request that may have committed is sent again only with an idempotency key, by which the
+//!   owner recognizes it. [`sessions`] provides a key if the client has not.
+//! - Once an attempt may have committed, no later failure is reported as "not applied", unless it
+//!   is the outcome of all attempts.
+//! - Only the node that received a request from its client searches for a server. A peer runs the
+//!   request or refuses it, and a relay passes it on once, so requests cannot circulate.
+//! - Every request in the table has a timer, and holds memory from the node's budget.
 
 mod activity;
 mod crashes;
@@ -45,6 +70,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a read waits for the local copy to reach its required position before it falls back.
 const LOCAL_READ_WAIT: Duration = Duration::from_secs(1);
 
+/// The party that waits for the response to a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SqlRequester {
     /// A client of this node.
@@ -57,6 +83,7 @@ enum SqlRequester {
     Confirmation(LogId, Time),
 }
 
+/// A request that has been admitted and not yet answered.
 #[derive(Debug)]
 struct PendingSql {
     requester: SqlRequester,
@@ -66,11 +93,13 @@ struct PendingSql {
     arrived: Time,
     /// When the current attempt began or last reported progress.
     progressed: Time,
+    /// When the request expires. Each report of progress can postpone this.
     deadline: Time,
     /// Where the request is running; `None` while it waits for a retry.
     location: Option<SqlLocation>,
+    /// The time of the retry that was scheduled last.
     next: Time,
-    /// The owner according to the last redirect.
+    /// The server to try next. It is usually the owner according to the last redirect.
     owner_hint: Option<NodeId>,
     /// The servers whose copies have turned out to be unusable.
     unusable: BTreeSet<NodeId>,
@@ -84,20 +113,26 @@ struct PendingSql {
     quorum_lost_since: Option<Time>,
     /// The error for a write that is being cancelled, unless it is applied after all.
     termination: Option<Box<RequestError>>,
+    /// The request's share of the memory budget, which is released when it leaves the table.
     _memory: Reservation,
 }
 
+/// The place of a request's current attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SqlLocation {
     Local,
     Remote(LinkId),
 }
 
+/// The table of this node's unanswered SQL requests.
 #[derive(Default, Debug)]
 pub(crate) struct SqlRouter {
+    /// The last request id that was used. Ids are not reused, so a late response cannot be mistaken
+    /// for that of another request.
     last_id: u64,
     pending: BTreeMap<RequestId, PendingSql>,
-    /// Retry times and deadlines, in order.
+    /// Retry times and deadlines, in order. An entry may be outdated, so `drive` looks at the
+    /// request before it acts.
     waiting: BTreeSet<(Time, RequestId)>,
     sessions: Sessions,
     stopping: activity::Stopping,
@@ -138,6 +173,7 @@ impl<'a> Context<'a> {
 }
 
 impl SqlRouter {
+    /// The time at which [`Self::drive`] must be called next.
     pub(crate) fn next(&self) -> Option<Time> {
         self.waiting.first().map(|(at, _)| *at)
     }
@@ -147,9 +183,14 @@ impl SqlRouter {
         self.pending.is_empty()
     }
 
+    /// Handles a request of a local client.
+    ///
+    /// The names in the request are resolved here, and its transaction is tied to its user. A peer
+    /// to which it is forwarded repeats neither.
     pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: Request<Work>) {
         let Request { database, shard, mut op, transaction, timeout } = request;
-        // A node that is shutting down lets open transactions finish.
+        // A node that is shutting down accepts no new work, but lets open transactions finish and
+        // spooled results be read.
         let is_draining = cx.state == State::Leaving && op.is_essential();
         let target = shard_named(cx, &database, shard.as_deref(), is_draining);
         let target = target.and_then(|target| {
@@ -161,7 +202,9 @@ impl SqlRouter {
                 let requester = SqlRequester::Local { id, shard };
                 self.enqueue(cx, requester, (shard.log, op, transaction, timeout));
             }
-            // A rollback of a transaction that no longer exists succeeds.
+            // A rollback of a transaction that no longer exists succeeds, because the client has
+            // what it asked for. Test:
+            // `transaction_of_a_dropped_database_is_invalid_in_the_recreated_one`.
             Err(RequestError::TransactionLost { .. }) if matches!(op, Op::Rollback(_)) => {
                 cx.out.push_back(Output::SqlReply { id, response: Reply::EMPTY.into() });
             }
@@ -169,17 +212,19 @@ impl SqlRouter {
         }
     }
 
-    /// Asks the owner for an index that includes every change committed so far.
+    /// Asks the owner for an index that includes every change committed so far, by means of a
+    /// linearizable read without statements. The permits for local reads are based on the result.
     pub(crate) fn confirm(&mut self, cx: &mut SqlContext, log: LogId, timeout: Duration) {
         let request = (log, Op::Read(Consistency::Linearizable), Work::default(), timeout);
         self.enqueue(cx, SqlRequester::Confirmation(log, cx.now), request);
     }
 
+    /// Takes the results of the calls to [`Self::confirm`] that have ended.
     pub(crate) fn take_confirmations(&mut self) -> Vec<Confirmation> {
         std::mem::take(&mut self.confirmations)
     }
 
-    /// Handles a forwarded request. Only servers of the cluster may send one.
+    /// Handles a forwarded request.
     pub(crate) fn on_peer_sql(
         &mut self,
         cx: &mut SqlContext,
@@ -188,8 +233,11 @@ impl SqlRouter {
         may_relay: bool,
     ) {
         let requester = SqlRequester::Peer { link, id, may_relay };
-        // While this node shuts down, new transactions wait for the next owner.
+        // A node that is shutting down waits for its open transactions, so new ones would prolong
+        // the shutdown. They are sent back, and wait for the next owner.
         let is_too_late = cx.state == State::Leaving && request.1.begins().is_some();
+        // The sender vouches for the caller, so it must be a server of this cluster. Any node of
+        // the group can open a link. Test: `only_cluster_servers_may_forward_requests`.
         if !cx.is_server(peer) || is_too_late {
             let error = RequestError::NotOwner { owner: None };
             return self.respond(cx, requester, error.into());
@@ -197,6 +245,7 @@ impl SqlRouter {
         self.enqueue(cx, requester, request);
     }
 
+    /// Admits a request and makes its first attempt, or answers that the node is busy.
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
         let (log, op, mut transaction, timeout) = request;
         let Some(memory) = self.admit(cx, requester, log, (&op, &transaction)) else {
@@ -204,6 +253,8 @@ impl SqlRouter {
         };
         self.last_id += 1;
         let (id, deadline) = (RequestId(self.last_id), cx.now + timeout);
+        // The router makes a write safe to resend only if no one else takes care of its retries. A
+        // peer does that for the writes that it forwards, and so does a client that keeps suspects.
         let is_own_write = op == Op::Write
             && transaction.suspects.is_none()
             && matches!(requester, SqlRequester::Local { .. });
@@ -232,7 +283,8 @@ impl SqlRouter {
         self.dispatch(cx, id);
     }
 
-    /// Reserves memory for a request until it is answered. Returns `None` if the node is overloaded.
+    /// Reserves memory for a request until it is answered. Returns `None` if the node is
+    /// overloaded, which means that its table or its memory budget is full.
     fn admit(
         &self,
         cx: &View,
@@ -242,22 +294,35 @@ impl SqlRouter {
     ) -> Option<Reservation> {
         let bytes = op.bytes_with(work);
         let (limits, is_essential) = (&cx.node_config.node_limits, op.is_essential());
-        // Each shard may always have one request, if it is tiny. Otherwise the requests that wait
-        // for one shard could starve all others, and two full nodes could wait for each other.
-        // Polls of the feed and confirmations never stop coming, so each kind has a place of its own.
+        // Each shard may always have one request, if it is tiny. The limits apply to the whole
+        // node, so the requests that wait for one unavailable shard could otherwise starve all
+        // others. Two nodes that are full of requests for each other's shards would also refuse
+        // each other forever. Tests: `shard_is_not_starved_by_memory_that_other_shards_hold`,
+        // `node_with_a_full_request_table_admits_one_request_per_shard`.
+        //
+        // Polls of the feed and confirmations never stop coming, and would occupy that one place
+        // all the time. So each of these kinds has a place of its own. Tests:
+        // `polls_of_the_feed_do_not_keep_out_a_write`,
+        // `confirmations_for_local_reads_do_not_keep_out_a_write`.
         let kind = |op: &Op, work: &Work| {
             (op.polls_feed(), op.is_read_only() && work.statements().is_empty())
         };
         let is_rival =
             |it: &PendingSql| it.log == log && kind(&it.op, &it.transaction) == kind(op, work);
         let is_exempt = || bytes <= TINY_BYTES_MAX && !self.pending.values().any(is_rival);
+        // The table may be full of writes that wait for the holder of the write lock. Refusing that
+        // holder's steps or its commit would keep them all waiting, so such requests have
+        // additional room, here and in the budget. Test:
+        // `owner_without_memory_refuses_forwarded_writes_but_not_the_lock_holder`.
         let reserve = usize::from(is_essential) * limits.essential_reserve;
         if self.pending.len() >= limits.sql_requests_max + reserve && !is_exempt() {
             return None;
         }
         let budget = &cx.node_config.request_memory;
         match requester {
-            // A listener has admitted it, but this copy stays even if the client disconnects.
+            // A listener has already admitted a client's request, so it is not refused here. It is
+            // still charged, because the router keeps it even if the client disconnects and the
+            // listener releases its own reservation.
             SqlRequester::Local { .. }
             | SqlRequester::Session(_)
             | SqlRequester::Confirmation(..) => Some(budget.charge(bytes)),
@@ -270,7 +335,8 @@ impl SqlRouter {
         }
     }
 
-    /// Runs a request locally, forwards it, or schedules a retry.
+    /// Starts an attempt: runs a request locally or forwards it. If neither is possible, schedules
+    /// a retry or fails the request.
     fn dispatch(&mut self, cx: &mut SqlContext, id: RequestId) {
         if !self.screen(cx, id) {
             return;
@@ -278,20 +344,29 @@ impl SqlRouter {
         let Some(pending) = self.pending.get(&id) else { return };
         let (log, op) = (pending.log, &pending.op);
         let forwarded = matches!(pending.requester, SqlRequester::Peer { .. });
+        // A transaction ends with the term in which it began. If the local log is in a later term,
+        // the client can be told at once, without a search for the new owner. Test:
+        // `step_at_a_silent_owner_fails_once_its_successor_is_known`.
         if let Some(reply) = closed_transaction_reply(cx.shards, log, op).filter(|_| !forwarded) {
             return self.finish(cx, id, reply.into());
         }
-        // A new read or write would otherwise time out.
+        // If waiting cannot help, give the reason now instead of a timeout later. This is checked
+        // on every attempt, because a shard can be dropped or recovered while a request waits.
+        // Test: `write_at_a_returning_server_does_not_wait_for_the_former_log`.
         if !op.is_essential()
             && let Some(reason) = lasting_refusal(cx, log)
         {
             return self.fail(cx, id, RequestError::Unavailable(reason));
         }
-        // Leave time for a fallback in case the copy does not reach the required position.
+        // A copy may never reach the position that a read requires. It gets at most half of the
+        // remaining time, so that the other half is left for the fallback to the owner.
         let deadline = match fallback(pending) {
             Some((_, wait)) => cx.now + (pending.deadline.since(cx.now) / 2).min(wait),
             None => pending.deadline,
         };
+        // This node is the relay of a peer that cannot reach the target. It uses only its own link
+        // to the target and does not retry, which limits a route to two hops. Test:
+        // `request_reaches_an_unreachable_owner_through_a_third_server`.
         if let Some(target) = pending.relay_target(cx) {
             sometimes!(RequestRelayed);
             return match (Route::direct(cx, target), op) {
@@ -302,13 +377,22 @@ impl SqlRouter {
                 (None, _) => self.fail(cx, id, RequestError::NotOwner { owner: None }),
             };
         }
+        // A read that any copy may serve normally uses the local one. It does not if that copy has
+        // already failed it, if a peer would be faster, or if it has been redirected to a connected
+        // server. Without the last rule, a copy that is behind would get back the read that it has
+        // just turned away. Test: `a_copy_that_is_behind_sends_default_reads_to_the_owner`.
         let is_avoided = op.can_use_any_copy()
             && (pending.unusable.contains(&cx.id())
                 || pending.better_copy(cx).is_some()
                 || pending.owner_hint.is_some_and(|owner| cx.links.usable(owner).is_some()));
         let runs_here = || !is_avoided && can_run_locally(cx, log, op);
+        // A forwarded request always goes to the local shard, which refuses it if it cannot run it.
+        // The sender then chooses the next server.
         if forwarded || op.holder().map_or_else(runs_here, |holder| holder == cx.id()) {
-            // A peer may have guessed wrongly that this node is the owner.
+            // A request with suspects runs only on the process that its sender has named; see
+            // `crashes`. A peer may have guessed wrongly that this node is the owner. This node
+            // then does not offer to run the request, and lets the shard redirect it instead. Test:
+            // `request_with_a_suspect_runs_only_on_its_executor`.
             if let Some(announcement) = pending.suspicion.announcement(cx, op)
                 && (op.is_read_only() || can_run_locally(cx, log, op))
             {
@@ -330,18 +414,26 @@ impl SqlRouter {
                     self.forward(cx, id, route, deadline);
                 }
             }
-            // No other server has the rows, so wait for a broken link to come back.
+            // No other server has the rows, so wait for a broken link to come back. Test:
+            // `spool_requests_reach_their_holder_and_no_other_server`.
             (None, Op::Spool(_)) => self.retry_later(cx.now, id),
+            // No other server has the snapshot either, but a failover client can replay the
+            // transaction on another copy as soon as it learns of the loss. Test:
+            // `snapshot_is_lost_with_its_holder`.
             (None, op) if op.holder().is_some() => {
                 self.fail(cx, id, RequestError::lost(Failover::HolderUnreachable));
             }
-            // The configuration lists no copy that can serve the read. Any other serves only as the owner.
+            // This node is connected to no copy that the configuration lists as online, but the
+            // shard has an owner, or may have one behind a relay. A linearizable read finds that
+            // owner by the shard reports and can be relayed, and it satisfies every weaker level.
+            // Test: `only_copy_serves_through_a_relay_without_an_alarm`.
             (None, op) if op.can_use_any_copy() && has_owner() => self.read_at_owner(cx, id),
             (None, _) => self.await_route(cx, id),
         }
     }
 
-    /// Dispatches a read again, as a linearizable one.
+    /// Dispatches a read again as a linearizable one, which keeps the position that it must reach.
+    /// The level of an [`Op::Resume`] cannot be changed, so that is only retried.
     fn read_at_owner(&mut self, cx: &mut SqlContext, id: RequestId) {
         let pending = self.pending.get_mut(&id);
         match pending.and_then(|pending| pending.op.consistency_mut()) {
@@ -355,12 +447,14 @@ impl SqlRouter {
         }
     }
 
+    /// Sends a request along `route`, with the time until `deadline` as its timeout.
     fn forward(&mut self, cx: &mut Context, id: RequestId, route: Route, deadline: Time) {
         let Route { link, is_relayed } = route;
         let Some(pending) = self.pending.get_mut(&id) else { return };
         pending.is_relayed = is_relayed;
         let pending = &self.pending[&id];
-        // Forward one large request at a time, because a link's write queue is bounded.
+        // A link's write queue is bounded, so only one request that exceeds a packet is in flight
+        // on each link. The others wait here, where the memory budget covers them.
         let is_large = |p: &PendingSql| p.op.bytes_with(&p.transaction) > PACKET_BYTES_MAX;
         let is_in_the_way = |(other, p): (&RequestId, &PendingSql)| {
             *other != id && p.location == Some(SqlLocation::Remote(link)) && is_large(p)
@@ -374,7 +468,9 @@ impl SqlRouter {
         transaction.suspects = pending.suspicion.forwarded(is_relayed);
         self.set_location(cx.now, id, SqlLocation::Remote(link));
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
-        // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
+        // The peer's timeout is a sixteenth shorter, so that its reply arrives before the deadline
+        // here. That reply can state the outcome, whereas this node could only report it as
+        // unknown.
         let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
 
         let packet = Packet::Sql {
@@ -407,6 +503,7 @@ impl SqlRouter {
         self.retry_at(now + RETRY_INTERVAL, id);
     }
 
+    /// Ends the current attempt, if there is one, and schedules the next.
     fn retry_at(&mut self, at: Time, id: RequestId) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.location = None;
@@ -416,6 +513,10 @@ impl SqlRouter {
     }
 
     /// Retries a request that has no server to go to, unless it needs a quorum that is lost.
+    ///
+    /// An election ends soon, so it is worth waiting for. Without a quorum there will be none, and
+    /// the client is told which servers are missing long before its timeout. Test:
+    /// `write_without_a_reachable_quorum_fails_early`.
     fn await_route(&mut self, cx: &mut Context, id: RequestId) {
         let Some(PendingSql { log, op, quorum_lost_since, .. }) = self.pending.get_mut(&id) else {
             return;
@@ -428,6 +529,8 @@ impl SqlRouter {
         self.fail(cx, id, error);
     }
 
+    /// Handles a response of a local shard or spool. The request may have been answered or
+    /// restarted elsewhere in the meantime.
     pub(crate) fn on_shard_response(
         &mut self,
         cx: &mut SqlContext,
@@ -441,6 +544,8 @@ impl SqlRouter {
         }
     }
 
+    /// Handles a response that has arrived on `link`. It is ignored unless the current attempt went
+    /// out on that link.
     pub(crate) fn on_peer_response(
         &mut self,
         cx: &mut SqlContext,
@@ -453,7 +558,10 @@ impl SqlRouter {
         }
     }
 
+    /// Handles the response to the current attempt: makes another attempt, or answers the request.
     fn on_response(&mut self, cx: &mut SqlContext, id: RequestId, response: Response) {
+        // The client did not ask for this node's session, so an error that the session has caused
+        // should not reach it.
         let is_wanted = |it: &PendingSql| it.termination.is_none() && cx.now < it.deadline;
         if let Some(error) = response.reply.error()
             && self.pending.get(&id).is_some_and(is_wanted)
@@ -462,14 +570,19 @@ impl SqlRouter {
             return;
         }
         let Some(pending) = self.pending.get_mut(&id) else { return };
+        // The write was being cancelled. The cancellation is reported only if the shard confirms
+        // that the write was not applied, and has no result of its own for it.
         if let Some(termination) = pending.termination.take() {
             let has_not_run = |it: &RequestError| it.applied() == Applied::No && !it.is_final();
             let has_not_run = response.reply.error().is_some_and(has_not_run);
             return self.finish(cx, id, if has_not_run { (*termination).into() } else { response });
         }
+        // A peer's request is retried by that peer, which knows about its earlier attempts.
         let is_local = !matches!(pending.requester, SqlRequester::Peer { .. });
         let can_retry = is_local && cx.now < pending.deadline;
         match (response.reply.error(), fallback(pending)) {
+            // The copy has not reached the read's position in its share of the time. The owner
+            // either has that entry, or can tell that the position belongs to another history.
             (Some(RequestError::TimedOut), Some((stronger, _))) if can_retry => {
                 if let Some(consistency) = pending.op.consistency_mut() {
                     *consistency = stronger;
@@ -481,6 +594,9 @@ impl SqlRouter {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
                 pending.owner_hint = owner;
                 let shard = cx.listed_shard(pending.log).filter(|_| follows_owner(&pending.op));
+                // A redirect to another server than last time is followed at once. A repeated one
+                // means that the servers disagree about the owner, and following it at once would
+                // only spin.
                 match new_owner {
                     // An owner that has lost its placement serves only linearizable reads.
                     Some(owner) if shard.is_some_and(|shard| !is_online(shard, owner)) => {
@@ -491,12 +607,17 @@ impl SqlRouter {
                     None => self.await_route(cx, id),
                 }
             }
+            // The process has not run the request, and asks to be named as its executor. Whoever
+            // keeps the suspects has to do that: this router, or else the sender.
             (Some(&RequestError::WouldRunOn(process)), _) => {
                 match pending.suspicion.accept_executor(process) {
                     true => self.dispatch(cx, id),
                     false => self.finish(cx, id, response),
                 }
             }
+            // The server does not know what became of the request. With an idempotency key, another
+            // attempt either finds the result in the session or runs the request for the first
+            // time. Opening a session twice only leaves an unused one, which expires.
             (Some(RequestError::OutcomeUnknown), _)
                 if can_retry
                     && (pending.op.idempotency_key().is_some()
@@ -508,7 +629,12 @@ impl SqlRouter {
             (Some(&RequestError::Interrupted(process)), _) => {
                 self.on_attempt_lost(cx, id, Some(process))
             }
-            // An owner without a majority is about to be replaced.
+            // The owner reaches too few voters, and has not run the request. If this node reaches a
+            // quorum, it is the owner that is cut off, and it is about to be replaced.
+            //
+            // Waiting helps only if the successor can meet the write quorum without the present
+            // owner. So that quorum must be at most a majority, and there must be at least three
+            // voters, because a majority of two includes both.
             (Some(&RequestError::NoQuorum { needed, voters, .. }), _)
                 if can_retry
                     && voters > 2
@@ -525,7 +651,8 @@ impl SqlRouter {
         }
     }
 
-    /// Retries a request although its last attempt may have run.
+    /// Retries a request although its last attempt may have run. The request must be unable to
+    /// commit twice.
     fn repeat(&mut self, now: Time, id: RequestId) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.maybe_applied |= pending.op.may_commit();
@@ -533,8 +660,10 @@ impl SqlRouter {
         self.retry_later(now, id);
     }
 
-    /// Retries a request that met an unusable copy, if another copy may be able to run it. A request
-    /// for the owner waits until the shard has moved.
+    /// Retries a request that met an unusable copy, if another copy may be able to run it. A
+    /// request for the owner waits until another server has taken the shard over.
+    ///
+    /// Test: `a_request_that_meets_a_bad_page_is_answered_from_an_intact_copy`.
     fn try_another_copy(&mut self, cx: &mut SqlContext, id: RequestId, reason: String) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
         if pending.op.holder().is_some() {
@@ -544,7 +673,8 @@ impl SqlRouter {
             Some(SqlLocation::Remote(link)) => cx.links.all.get(&link).map(|link| link.peer),
             Some(SqlLocation::Local) | None => Some(cx.id()),
         });
-        // A copy with an obstacle may still win a comparison.
+        // A copy that needs a snapshot cannot help. The exception is one with an obstacle: its file
+        // is readable, and it returns to service if it wins the comparison of the copies.
         let may_serve = |node: NodeId| {
             cx.copies.report_of(cx, cx.shards, pending.log, node).is_some_and(|report| {
                 report.trust.obstacle.is_some()
@@ -553,6 +683,7 @@ impl SqlRouter {
         };
         let mut others =
             cx.placed_on(pending.log).into_iter().filter(|n| !pending.unusable.contains(n));
+        // A retry at the deadline would replace the copy's reason with a plain timeout.
         let has_time = cx.now + RETRY_INTERVAL < pending.deadline;
         if has_time && others.any(|node| cx.peer(node).is_connected && may_serve(node)) {
             sometimes!(RetriedAtIntactCopy);
@@ -566,12 +697,16 @@ impl SqlRouter {
         self.finish(cx, id, error.into());
     }
 
+    /// Removes a request from the table and answers it. Does nothing if it has been answered.
     fn finish(&mut self, cx: &mut Context, id: RequestId, response: Response) {
         let Some(pending) = self.pending.remove(&id) else { return };
         if response.reply.error().is_some() {
             self.stopping.observe_failure(cx.shards, id, &pending);
         }
-        // The failure of this attempt says nothing about an earlier one with an unknown outcome.
+        // The failure of this attempt says nothing about an earlier one with an unknown outcome. A
+        // client that was told "not applied" would send the write again, and might apply it twice.
+        // A final reply covers all attempts, and `Interrupted` already means that the outcome is
+        // unknown.
         let unknown = pending.maybe_applied
             && !response.reply.is_final()
             && !matches!(response.reply.error(), Some(RequestError::Interrupted(_)));
@@ -585,18 +720,23 @@ impl SqlRouter {
     fn respond(&mut self, cx: &mut Context, requester: SqlRequester, mut response: Response) {
         match requester {
             SqlRequester::Local { id, shard } => {
-                // Log and database ids are meaningless in another cluster.
+                // The client builds its consistency token from this id. Log and database ids are
+                // meaningless in another cluster, so it gets none if this node has changed clusters
+                // since the request arrived.
                 response.shard = Some(shard).filter(|shard| serves_cluster(cx, shard.cluster));
                 cx.out.push_back(Output::SqlReply { id, response });
             }
             SqlRequester::Peer { link, id, .. } if cx.links.all.contains_key(&link) => {
                 let applied_at = response.reply.applied_at();
+                // If the response is too large to send, the peer still learns whether the request
+                // was committed.
                 if send_sql(cx, link, &Packet::SqlReply { id, response }).is_err() {
                     let done = |at| RequestError::AlreadyDone { at };
                     let response = applied_at.map_or(RequestError::OutcomeUnknown, done).into();
                     cx.send_packet(link, &Packet::SqlReply { id, response });
                 }
             }
+            // The link has closed. Test: `orphaned_transaction_does_not_block_writes`.
             SqlRequester::Peer { .. } => discard(cx, &response),
             SqlRequester::Session(name) => self.on_session_reply(cx, name, &response.reply),
             SqlRequester::Confirmation(log, began) => {
@@ -622,6 +762,8 @@ impl SqlRouter {
         }
     }
 
+    /// Handles a request that has reached its deadline. It fails with an error that states its
+    /// outcome, unless it is worth waiting for.
     fn expire(&mut self, cx: &mut Context, id: RequestId) {
         let Some(pending) = self.pending.get(&id) else { return };
         if let Some(until) = extended_read_deadline(cx, id, pending) {
@@ -629,13 +771,18 @@ impl SqlRouter {
             return;
         }
         let error = match (pending.location, &pending.op) {
-            // The engine may be stuck in this read or an earlier one. A late result is discarded.
+            // The engine may be stuck in this read or an earlier one, so the shard may never
+            // answer. A read changes nothing, and a late result can be discarded. Test:
+            // `reads_time_out_when_the_engine_hangs`.
             (Some(_), op) if op.is_read_only() => RequestError::TimedOut,
             // The local shard enforces the deadline itself and knows whether the write was applied.
+            // The router could only report an unknown outcome, so it waits for the shard.
             (Some(SqlLocation::Local), _) => {
                 self.waiting.insert((cx.now + RETRY_INTERVAL * 5, id));
                 return;
             }
+            // The step may or may not have run, so the transaction cannot continue. It is safe to
+            // report it as aborted, because a step commits nothing.
             (Some(SqlLocation::Remote(link)), &Op::Step(transaction, _)) => {
                 // Roll back without waiting for a reply. If the packet is lost, the idle timeout
                 // ends the transaction.
@@ -655,13 +802,17 @@ impl SqlRouter {
                 let reason = "the server that holds the result is unreachable";
                 RequestError::Unavailable(reason.to_owned())
             }
+            // The write waited behind others in this node's session, not for the shard.
             (None, _) if self.awaits_sequence(pending) => RequestError::Busy,
             (None, _) => availability::unavailability_error(cx, pending.log),
         };
         self.fail(cx, id, error);
     }
 
-    /// Fails the requests that were running on the local copy of a dropped shard.
+    /// Fails the requests that were running on the local copy of a dropped shard, which will never
+    /// answer them. A write may have been committed just before.
+    ///
+    /// Test: `pending_requests_fail_when_the_database_is_dropped`.
     pub(crate) fn on_shard_dropped(&mut self, cx: &mut Context, log: LogId) {
         let here = |p: &PendingSql| p.log == log && p.location == Some(SqlLocation::Local);
         for (id, op) in self.matching(here) {
@@ -675,8 +826,12 @@ impl SqlRouter {
         }
     }
 
-    /// Reroutes requests to a shard's new owner if they are safe to repeat. The previous owner may
-    /// be paused and never reply.
+    /// Reroutes requests to a shard's new owner if they are safe to repeat.
+    ///
+    /// The previous owner may be paused or cut off with its links still open. Its requests would
+    /// then wait until a link times out, which takes much longer than the election. A request that
+    /// is not safe to repeat does wait, because only that server can still report its outcome.
+    /// Test: `requests_forwarded_to_a_paused_owner_are_rerouted_after_the_election`.
     pub(crate) fn on_owner_changed(&mut self, cx: &mut Context, log: LogId, owner: NodeId) {
         let needs_owner =
             |op: &Op| follows_owner(op) || !op.can_use_any_copy() && op.holder().is_none();
@@ -687,9 +842,12 @@ impl SqlRouter {
             _ => false,
         };
         for (id, op) in self.matching(elsewhere) {
-            // The retry of such a step reports that its transaction is lost.
+            // A step is never run twice. But if its transaction's term is over, the retry does not
+            // run it: `dispatch` reports that the transaction is lost.
             let is_lost = matches!(op, Op::Step(transaction, _)
                 if cx.shards.shard(log).is_some_and(|shard| shard.is_term_over(transaction)));
+            // The previous owner may have crashed because of this request. A relay has only passed
+            // the request on, and is not suspected.
             let direct = self.pending.get(&id).filter(|pending| !pending.is_relayed);
             let suspect = match direct.and_then(|pending| pending.location) {
                 Some(SqlLocation::Remote(link)) => {
@@ -700,6 +858,8 @@ impl SqlRouter {
             if (is_lost || op.is_repeatable())
                 && let Some(pending) = self.pending.get_mut(&id)
             {
+                // A read that any copy may serve gets no hint, which would keep it from using the
+                // local copy.
                 pending.owner_hint = Some(owner).filter(|_| !op.can_use_any_copy());
                 if self.on_unanswered(cx, id, suspect) {
                     self.repeat(cx.now, id);
@@ -719,6 +879,8 @@ impl SqlRouter {
             let before = cx.shards.reports.owner(cx, log);
             cx.shards.reports.receive(link, log, report);
             let new = cx.shards.reports.owner(cx, log).filter(|owner| Some(*owner) != before);
+            // A server with a replica learns of the new owner from its own log instead. Test:
+            // `server_without_a_copy_resends_a_write_as_soon_as_another_owner_is_reported`.
             if let (Some(owner), None) = (new, cx.shards.shard(log)) {
                 self.on_owner_changed(cx, log, owner);
             }
@@ -726,6 +888,7 @@ impl SqlRouter {
     }
 
     /// Retries or fails the requests that were forwarded on a closed link. They may have run.
+    /// `suspect` is the process at the other end, unless it was stopping on purpose.
     pub(crate) fn link_down(
         &mut self,
         cx: &mut SqlContext,
@@ -733,7 +896,7 @@ impl SqlRouter {
         suspect: Option<ServerProcess>,
     ) {
         for (id, _) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
-            // A relay has only passed the request on.
+            // A relay has only passed the request on, so the request cannot have crashed it.
             let is_direct = self.pending.get(&id).is_some_and(|pending| !pending.is_relayed);
             self.on_attempt_lost(cx, id, suspect.filter(|_| is_direct));
         }
@@ -746,7 +909,12 @@ impl SqlRouter {
         }
         match self.pending.get(&id).map(|pending| &pending.op) {
             Some(op) if op.is_repeatable() => self.repeat(cx.now, id),
+            // Test:
+            // `a_forwarded_write_without_a_session_has_an_unknown_outcome_when_its_link_closes`.
             Some(op) if op.may_commit() => self.fail(cx, id, RequestError::OutcomeUnknown),
+            // What remains is a step of a transaction that may write. Whether it has run is
+            // unknown, so the transaction cannot continue. Test:
+            // `step_in_flight_on_a_broken_link_loses_the_transaction`.
             _ => self.fail(cx, id, RequestError::lost(Failover::OwnerDisconnected)),
         }
     }
@@ -754,6 +922,11 @@ impl SqlRouter {
 
 /// Keeps `op` from reaching the transaction of any user but the sender of `request`, whether by its
 /// id or by its key. Both are easy to guess.
+///
+/// An id names its user, and is refused if that is someone else. A key is chosen by the client, so
+/// it is replaced by one that also depends on the user. Tests:
+/// `another_user_can_neither_continue_nor_end_a_transaction`,
+/// `key_of_a_transaction_means_nothing_to_another_user`.
 fn confine_to_user(op: &mut Op, request: &Work) -> Result<(), RequestError> {
     let named = match op {
         Op::Begin(key, _) | Op::Abandon(key) => {
@@ -786,7 +959,10 @@ fn resolve(
     if let Some(consistency) = op.consistency_mut() {
         *consistency = resolve_consistency(shard, *consistency, statements)?;
     }
-    // The session belongs to a dropped database of the same name, or to another cluster.
+    // A session id is unique only within one log of one cluster. If the session belongs to a
+    // dropped database of the same name, or to another cluster, this shard may have another one
+    // with that id. The write could then be acknowledged with the cached response of a different
+    // request, without having run. Test: `session_of_another_cluster_is_rejected`.
     if op
         .idempotency_key()
         .is_some_and(|key| key.log != target.log || !serves_cluster(cx, key.cluster))
@@ -795,12 +971,17 @@ fn resolve(
     }
     let transaction =
         if let Op::Resume(resume) = op { Some(resume.replaces) } else { op.transaction() };
+    // Likewise, a transaction of the former database must not continue in one of this shard that
+    // has the same number. It is reported as aborted only if it cannot have been committed. Test:
+    // `transaction_of_a_dropped_database_is_invalid_in_the_recreated_one`.
     if transaction.is_some_and(|transaction| transaction.shard != target) {
         let reason = "its database was dropped or belongs to another cluster";
         return Err(match op {
-            // Its client resends it, so an earlier attempt may have reached that database.
+            // A failover client resends this commit, so an earlier attempt may have reached that
+            // database.
             Op::Commit(_, _, None, true) => RequestError::Unconfirmed(reason.to_owned()),
-            // That cluster may have committed it for another client, and still has the data.
+            // That cluster may have committed it for another client, and still has the data. Test:
+            // `commit_that_reaches_another_cluster_has_an_unknown_outcome`.
             Op::Commit(id, ..) if id.shard.cluster != target.cluster => {
                 RequestError::Unconfirmed(reason.to_owned())
             }
@@ -827,6 +1008,8 @@ pub(super) fn resolve_consistency(
         }
         explicit => return Ok(explicit),
     };
+    // A token only adds a requirement to the database's default level, and never replaces it. Test:
+    // `read_with_a_token_is_never_weaker_than_the_default`.
     Ok(if shard.reads_are_linearizable() {
         token.map_or(Consistency::Linearizable, Consistency::LinearizableAtLeast)
     } else if shard.read_your_writes() || statements.refuses_stale {
@@ -852,6 +1035,8 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
         cx.shards.touch(log).ok_or(missing)?.request(now, request);
         return Ok(());
     }
+    // The request opens a snapshot. A shard limits only its own, so the limit for the whole node is
+    // enforced here.
     let snapshots_max = cx.node_config.node_limits.snapshots_max;
     if cx.shards.awake_shards().map(|(_, shard)| shard.snapshot_count()).sum::<usize>()
         >= snapshots_max
@@ -865,8 +1050,9 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
     Ok(())
 }
 
-/// Drops a local response that no one awaits. A transaction that it has begun would block all other
-/// writes, or pin the WAL.
+/// Drops a local response that no one awaits. If it has begun a transaction, no client will learn
+/// its id, so the shard is told. The transaction would otherwise block all other writes, or pin the
+/// WAL, until it timed out.
 fn discard(cx: &mut Context, response: &Response) {
     let now = cx.now;
     if let Reply::Began { transaction, .. } = response.reply
@@ -904,7 +1090,8 @@ fn fallback(pending: &PendingSql) -> Option<(Consistency, Duration)> {
     }
     match pending.op.consistency()? {
         Consistency::AtLeast(at) => Some((Consistency::LinearizableAtLeast(at), LOCAL_READ_WAIT)),
-        // The copy may spend half of this time waiting for the owner.
+        // The copy may first wait for the owner's answer and then for the token, so it gets the
+        // time for both.
         Consistency::Since(token) => {
             Some((Consistency::LinearizableAtLeast(token.at), LOCAL_READ_WAIT * 2))
         }
@@ -929,6 +1116,13 @@ fn serves_cluster(cx: &View, cluster: ClusterId) -> bool {
     cx.cluster_config.is_some_and(|config| config.cluster == cluster)
 }
 
+/// Looks up the shard that a client names, which is the main shard by default. With `is_draining`,
+/// a node that is shutting down still does so.
+///
+/// # Errors
+/// The node is not serving, or it does not know the shard. An application takes "unknown" to mean
+/// that the database does not exist, so a node that has reason to doubt its configuration reports
+/// only that it is unavailable.
 pub(crate) fn shard_named<'a>(
     cx: &View<'a>,
     database: &str,
@@ -948,11 +1142,12 @@ pub(crate) fn shard_named<'a>(
     let shard = shard.unwrap_or(MAIN);
     match (config.databases.contains_key(database), config.shard(database, shard)) {
         (_, Some(found)) => Ok(found),
-        // Its configuration stays as it is until it has rejoined.
+        // A node with a damaged log applies no changes until it has rejoined, so the database may
+        // have been created since. Test: `damaged_node_does_not_deny_a_newer_database`.
         _ if cx.raft.is_some_and(|raft| raft.abstains()) => Err(RequestError::Unavailable(
             "this node's log is damaged, so it does not know recent databases".to_owned(),
         )),
-        // It may be about to join the cluster that has the database.
+        // This node may be about to join the cluster that has the database.
         _ if !config.expect_met => Err(RequestError::Unavailable(format!(
             "this node's cluster does not have the {} servers of --expect yet",
             config.defaults.expect
@@ -972,11 +1167,14 @@ fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, op: &Op) -> Opti
     let shard = shards.shard(log).filter(|shard| shard.is_term_over(transaction))?;
     match (op, shard.ended_transaction_error(transaction, op)) {
         (Op::Rollback(_), _) => Some(Reply::EMPTY),
+        // The local log does not show yet whether the commit has survived the change of owner. The
+        // new owner may know.
         (Op::Commit(..), RequestError::OutcomeUnknown) => None,
         (_, error) => Some(Reply::Failed(error)),
     }
 }
 
+/// Whether the local copy is suited to a request that has no holder.
 fn can_run_locally(cx: &Context, log: LogId, op: &Op) -> bool {
     let Some(shard) = cx.shards.shard(log) else { return false };
     if !op.can_use_any_copy() {
@@ -986,8 +1184,12 @@ fn can_run_locally(cx: &Context, log: LogId, op: &Op) -> bool {
         && shard.broken().is_none()
 }
 
-/// The extended deadline of a read that is still executing at its deadline. Restarting it elsewhere
-/// would take just as long. A peer reports by itself if a forwarded read is not executing.
+/// The extended deadline of a read that is still executing at its deadline, or `None` if it has to
+/// fail. The extension is the default time limit of a transaction.
+///
+/// Restarting such a read elsewhere would take just as long, so a client that retried it would
+/// never get a result. A forwarded read is assumed to be executing, because the peer reports a
+/// timeout by itself if it is not. Test: `read_executing_at_its_deadline_is_allowed_to_finish`.
 fn extended_read_deadline(cx: &Context, id: RequestId, pending: &PendingSql) -> Option<Time> {
     let until = pending.deadline + Duration::from_millis(SqlLimits::default().time_ms);
     let runs = match pending.location {

@@ -1,12 +1,15 @@
 //! Tells every server who owns each shard and who votes in it.
 //!
-//! The configuration says where a shard should be. Only its log says where it is, and the two differ
-//! during every move, and on every server whose configuration is behind. So each replica sends a
-//! [`ShardReport`] to all servers, and routing and status go by the latest one. A new link gets all
-//! reports and then only the changes, so neither a write nor a sleeping shard costs anything.
+//! The configuration says where a shard should be. Only its log says where it is, and the two
+//! differ during every move, and on every server whose configuration is behind. So each replica
+//! sends a [`ShardReport`] to all servers, and routing and status go by the latest one. A new link
+//! gets all reports and then only the changes, so neither a write nor a sleeping shard costs
+//! anything.
 //!
-//! A report can be outdated. It therefore chooses where a request goes and what status says, but never
-//! permits a commit, a read or the removal of a copy: the log decides those.
+//! Reports are kept by link, so that they end with it and never outlive the process that made them.
+//!
+//! A report can be outdated. It therefore chooses where a request goes and what status says, but
+//! never permits a commit, a read or the removal of a copy: the log decides those.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,7 +27,7 @@ pub(crate) struct ShardReports {
     own: BTreeMap<LogId, ShardReport>,
     /// The logs whose own report has changed or ended since the last packets.
     changed: BTreeSet<LogId>,
-    /// The links that have been sent every report but those.
+    /// The links that have been sent every own report, except for the logs in `changed`.
     informed: Vec<LinkId>,
     received: BTreeMap<LinkId, BTreeMap<LogId, ShardReport>>,
     /// Thousands of shards have the same few sets of voters, so each set is stored once.
@@ -33,6 +36,10 @@ pub(crate) struct ShardReports {
 
 impl ShardReports {
     /// The reports on `log` with their authors: this node, and the peers that it has heard lately.
+    ///
+    /// The link to a peer that is cut off stays open for a while, and its last report would go on
+    /// naming it as the owner. Test:
+    /// `server_without_a_copy_follows_the_reports_until_their_authors_fall_silent`.
     pub(crate) fn all(
         &self,
         cx: &View,
@@ -45,8 +52,13 @@ impl ShardReports {
         received.chain(self.own.get(&log).map(|own| (cx.id(), own)))
     }
 
-    /// The owner with the latest term, among those that this node reaches directly or through a relay.
-    /// Followers keep naming a failed owner until it is their shard's turn to wake.
+    /// The owner with the latest term, among those that this node reaches directly or through a
+    /// relay.
+    ///
+    /// An unreachable owner is ignored, because followers keep naming a failed one until it is
+    /// their shard's turn to wake. One behind a relay counts, or each request would first have to
+    /// ask another voter for it. Test:
+    /// `request_for_an_unreachable_owner_avoids_a_slow_third_server`.
     pub(crate) fn owner(&self, cx: &View, log: LogId) -> Option<NodeId> {
         let named = self.all(cx, log).filter_map(|(_, report)| report.owner);
         let reached =
@@ -54,14 +66,20 @@ impl ShardReports {
         reached.max().map(|(_, owner)| owner)
     }
 
-    /// The latest voters. `None` if no reachable server has any entry of the log.
+    /// The voters in the most recent log that is reported. `None` if no reachable server has any
+    /// entry of the log.
+    ///
+    /// The local replica gets no preference, because it may have missed a change of the voters.
+    /// Test: `a_voter_with_an_outdated_membership_believes_a_peer_that_the_quorum_is_lost`.
     pub(crate) fn voters(&self, cx: &View, log: LogId) -> Option<&Membership> {
         let (_, latest) = self.all(cx, log).max_by_key(|(_, report)| report.position)?;
         (latest.position.1 > Index::ZERO).then_some(&latest.voters)
     }
 
-    /// Whether the reports are missing because only a relay reaches the copies. It passes on requests, and
-    /// its own conditions, but no reports.
+    /// Whether the reports are missing because only a relay reaches the copies. A relay passes on
+    /// requests and its own conditions, but no reports, so such a shard may be working.
+    ///
+    /// Test: `only_copy_serves_through_a_relay_without_an_alarm`.
     pub(crate) fn are_behind_relay(&self, cx: &View, log: LogId) -> bool {
         let is_relayed = |node| cx.links.relay_to(node).is_some();
         self.voters(cx, log).is_none() && cx.placed_on(log).into_iter().any(is_relayed)
@@ -70,6 +88,8 @@ impl ShardReports {
     /// Brings the report of a local replica up to date.
     pub(super) fn observe(&mut self, log: LogId, raft: &Raft) {
         let owner = raft.leader().map(|leader| (raft.term(), leader));
+        // The position has the index of the membership instead of the last index, so that a write
+        // does not change the report.
         let position =
             (raft.term_at(raft.last_index()).unwrap_or_default(), raft.membership_index());
         if self.own.get(&log).is_none_or(|it| (it.owner, it.position) != (owner, position)) {
@@ -87,12 +107,14 @@ impl ShardReports {
         self.changed.insert(log);
     }
 
-    /// Stores what has arrived on `link`, even for shards that this node has not heard of yet.
+    /// Stores what has arrived on `link`, even for shards that this node has not heard of yet,
+    /// because a report is not repeated. `None` withdraws the report.
     pub(crate) fn receive(&mut self, link: LinkId, log: LogId, report: Option<ShardReport>) {
         let report = report.map(|it| ShardReport { voters: self.intern(it.voters), ..it });
         let known = self.received.entry(link).or_default();
         known.remove(&log);
-        // During a recovery, a shard has two logs.
+        // Bound what a peer can make this node store. During a recovery a shard has two logs, so a
+        // correct peer sends at most twice as many reports as there can be shards.
         let has_room = known.len() < 2 * Configuration::LOGS_MAX;
         known.extend(report.filter(|_| has_room).map(|report| (log, report)));
     }
@@ -115,6 +137,7 @@ impl ShardReports {
         }
     }
 
+    /// The shared instance of `voters`. `send` drops those that no report uses any more.
     fn intern(&mut self, voters: Arc<Membership>) -> Arc<Membership> {
         let shared = self.voter_sets.get(&voters).cloned().unwrap_or(voters);
         self.voter_sets.insert(Arc::clone(&shared));

@@ -1,5 +1,12 @@
 //! Lists the work that runs on this node, and ends some of it: on an operator's command, when its
 //! caller loses access, or when its caller has more than its share of the snapshots.
+//!
+//! The list combines the router's requests, the open transactions of the local shards, and the
+//! requests that have failed but still occupy the engine. A forwarded request is listed and ended
+//! by the peer that runs it, so it appears only once in the cluster.
+//!
+//! Ending work never misstates its outcome. A read fails at once, but a running write fails only
+//! when its shard confirms that it was not applied.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +24,10 @@ use crate::sql::{Op, RequestError, TransactionId, UserId};
 use crate::time::Time;
 
 /// The requests that were answered while the engine was executing them, each with the time at which
-/// it arrived. SQLite cannot be interrupted within a function, so they may go on for a long time.
+/// it arrived. SQLite cannot be interrupted within a function, so they may go on for a long time,
+/// and an operator would otherwise see a busy engine without any work.
+///
+/// Test: `cancelled_work_is_listed_until_the_engine_has_stopped_it`.
 #[derive(Default, Debug)]
 pub(super) struct Stopping(BTreeMap<RequestId, (Time, Activity)>);
 
@@ -35,7 +45,9 @@ impl Stopping {
     ) {
         let PendingSql { log, op, transaction, arrived, .. } = pending;
         let Some(shard) = shards.shard(*log).filter(|shard| shard.is_executing(id)) else { return };
-        // Only at these sizes, so that many failures at once take little time.
+        // Forget the requests that have stopped since. That scans the whole table, so it is done
+        // only when the size is a power of two. Many failures at once would otherwise take
+        // quadratic time.
         if self.0.len().is_power_of_two() {
             self.0.retain(|id, (_, activity)| is_executing(shards, activity.log, *id));
         }
@@ -63,10 +75,12 @@ impl SqlRouter {
     /// The requests and transactions of this node: lock holders first, and then the oldest.
     pub(crate) fn activity(&self, now: Time, shards: &ShardRegistry) -> Vec<Activity> {
         let user = |caller: Option<&Caller>| caller.map(|caller| caller.name().to_owned());
+        // Polls of the feed are left out, because they are always there and mostly wait.
         let requests = self.own_requests().filter(|(_, it)| !it.op.polls_feed());
         let mut requests: BTreeMap<_, _> = requests.collect();
         let mut all = Vec::new();
         for (log, open) in open_transactions(shards) {
+            // A running step is shown as part of its transaction.
             if let Some(request) = open.request {
                 requests.remove(&request.id);
             }
@@ -99,7 +113,7 @@ impl SqlRouter {
                 sql: summary(&pending.op, &pending.transaction),
             });
         }
-        // A transaction can outlive a step that has timed out.
+        // A transaction can outlive a step that has timed out, and must not be listed twice.
         let mut listed = BTreeSet::from_iter(all.iter().map(|activity| activity.id));
         all.extend(self.stopping.list(now, shards).filter(|it| listed.insert(it.id)));
         all.sort_by_key(|activity| (Reverse((activity.holds_lock, activity.age)), activity.id));
@@ -120,9 +134,12 @@ impl SqlRouter {
         }
     }
 
-    /// Ends the work that was allowed `before` and that the current configuration forbids.
+    /// Ends the work that was allowed `before` and that the current configuration forbids. Rights
+    /// are checked when a request arrives, so a long request or an open transaction would otherwise
+    /// outlast a revocation.
     ///
-    /// Work that neither allows continues. The node that admitted it has a newer configuration.
+    /// Work that neither configuration allows continues. The node that admitted it has a newer one,
+    /// which grants the right. Test: `revocation_ends_only_the_work_that_is_no_longer_allowed`.
     pub(crate) fn end_revoked(&mut self, cx: &mut Context, before: &Configuration) {
         let view = cx.view;
         let Some(after) = view.cluster_config else { return };
@@ -187,13 +204,17 @@ impl SqlRouter {
                 pending.termination = Some(Box::new(error));
                 cancel_locally(cx, log, id);
             }
+            // The peer that runs it lists it, and applies revocations itself.
             Some(SqlLocation::Remote(_)) => {}
         }
     }
 }
 
-/// Makes room for a snapshot of `user` on a node that is at its limit. Returns false if no other user
-/// has more than its share.
+/// Makes room for a snapshot of `user` on a node that is at its limit, by aborting one of another
+/// user. Returns false if no other user has more than its share.
+///
+/// One user could otherwise take all snapshots and keep the others out. Test:
+/// `snapshots_of_a_full_node_are_shared_evenly_between_users`.
 pub(super) fn reclaim_snapshot(cx: &mut Context, user: UserId) -> bool {
     let open = open_transactions(cx.shards).map(|(_, open)| (open.idle_since, open.id));
     let victim = SnapshotShares::new(open).excess_for(user);

@@ -1,8 +1,15 @@
 //! Stops running a request once two servers have crashed with it; see [`Suspects`].
 //!
+//! A request may itself be what crashes a server. Retrying it at each new owner would then take
+//! down the whole cluster. So a process that leaves an attempt unanswered becomes a *suspect* of
+//! that request. Most suspects have only lost a link, and are cleared as soon as this node hears
+//! from them. If two stay silent, the request does not run again. Test:
+//! `forwarded_write_is_not_run_by_a_third_owner_after_two_have_crashed`.
+//!
 //! The router keeps the suspects of a plain client's request. A failover client keeps its own, and
 //! sends them with each attempt. Such a request is never resent here after its server has failed:
-//! this node could crash next, and the client would learn of only one of the two.
+//! this node could crash next, and the client would learn of only one of the two. Test:
+//! `node_leaves_the_retry_to_a_client_that_keeps_suspects`.
 
 use std::time::Duration;
 
@@ -21,9 +28,10 @@ const PATIENCE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Suspicion {
     suspects: Suspects,
-    /// Whether the sender keeps them.
+    /// Whether the sender of the request keeps the suspects. Otherwise this router does.
     is_senders: bool,
-    /// A suspect is alive if it has been heard from since then.
+    /// When the request arrived or last gained a suspect. A suspect counts as alive only if it has
+    /// been heard from after this, because it may have crashed since any earlier packet.
     since: Time,
 }
 
@@ -36,7 +44,10 @@ impl Suspicion {
         Self { suspects, is_senders, since: now }
     }
 
-    /// The suspects for a peer to which the request is forwarded. A relay must not keep its own.
+    /// The suspects for a peer to which the request is forwarded.
+    ///
+    /// A relay gets the list even if it is empty. That tells it that the sender keeps the suspects,
+    /// so it reports a lost attempt instead of repeating it with a list of its own.
     pub(super) fn forwarded(&self, is_relayed: bool) -> Option<Suspects> {
         Some(self.suspects.clone()).filter(|suspects| is_relayed || !suspects.is_empty())
     }
@@ -56,6 +67,8 @@ impl Suspicion {
         !self.is_senders
     }
 
+    /// Whether fewer than [`Suspects::CRASHES_MAX`] suspects are gone. A server that has restarted
+    /// is another process, and so does not clear its predecessor.
     fn permits_running(&self, cx: &View) -> bool {
         self.suspects.permit_running(|process| {
             let shows_life =
@@ -66,8 +79,8 @@ impl Suspicion {
 }
 
 impl SqlRouter {
-    /// Records that `suspect` has left a request unanswered. Returns whether the caller has to
-    /// repeat or fail it.
+    /// Records that `suspect` has left a request unanswered. Returns true if the caller still has
+    /// to repeat or fail the request, and false if that has been done here.
     pub(super) fn on_unanswered(
         &mut self,
         cx: &mut Context,
@@ -76,6 +89,9 @@ impl SqlRouter {
     ) -> bool {
         let pending = self.pending.get_mut(&id).filter(|pending| pending.op.runs_statements());
         let Some((pending, suspect)) = pending.zip(suspect) else { return true };
+        // The process was not named as the executor, so it cannot have run this attempt. Its
+        // failure does not count, or losing two servers in a row would fail harmless requests.
+        // Test: `crash_of_a_server_that_has_not_accepted_a_retried_write_does_not_count`.
         if !pending.suspicion.suspects.may_run_on(suspect) {
             self.retry_later(cx.now, id);
             return false;
@@ -93,7 +109,8 @@ impl SqlRouter {
     /// been refused. A write that must not run becomes a lookup.
     pub(super) fn screen(&mut self, cx: &mut SqlContext, id: RequestId) -> bool {
         let Some(pending) = self.pending.get_mut(&id) else { return false };
-        // Only the process that holds a transaction can run its steps and its commit.
+        // A forwarded request was screened by the node that routed it. A step or a commit needs no
+        // screening, because only the process that holds its transaction can run it.
         if pending.suspicion.permits_running(cx)
             || matches!(pending.requester, SqlRequester::Peer { .. })
             || !pending.op.runs_statements()
@@ -102,11 +119,16 @@ impl SqlRouter {
             return true;
         }
         let since = pending.suspicion.since;
+        // Wait for at most half of the time that the request had left, so that the other half
+        // remains for the lookup.
         if cx.now.since(since) < PATIENCE.min(pending.deadline.since(since) / 2) {
             self.retry_later(cx.now, id);
             return false;
         }
         sometimes!(CrashedTwice);
+        // An earlier attempt may have been committed. A lookup returns its response from the
+        // session without running any statement. Test:
+        // `request_is_only_looked_up_once_two_of_its_suspects_are_gone`.
         if let Op::IdempotentWrite(key) = pending.op {
             let caller = std::mem::take(&mut pending.transaction).caller;
             (pending.op, pending.transaction.caller) = (Op::Lookup(key), caller);

@@ -1,4 +1,16 @@
 //! Passes progress reports towards the client, and cancellations towards the engine.
+//!
+//! A request's timeout limits how long it waits, not how long it works. While the engine makes
+//! progress on it, the shard says so, and every router on the way to the client postpones its
+//! deadline. Test: `working_write_outlives_its_timeout_and_waiters_do_not`.
+//!
+//! Such a request could run forever after its client has gone. So a report that no one awaits is
+//! answered with a cancellation, which also makes up for a cancellation that was lost. Tests:
+//! `write_is_interrupted_and_rolled_back_when_its_client_or_forwarder_is_gone`,
+//! `progress_of_an_unknown_request_is_answered_with_a_cancellation`.
+//!
+//! A cancellation does not answer a request. It may come too late, and only the shard's response
+//! tells whether a write was applied.
 
 use std::time::Duration;
 
@@ -43,8 +55,8 @@ impl SqlRouter {
         });
     }
 
-    /// Extends a request's deadline and informs its requester. Returns false if no requester awaits
-    /// a reply from `location`, or if the request is to be ended. That may not be possible any more.
+    /// Extends a request's deadline and informs its requester. Returns false if the work should be
+    /// cancelled: no requester awaits a reply from `location`, or the request is being terminated.
     fn relay_progress(&mut self, cx: &mut Context, id: RequestId, location: SqlLocation) -> bool {
         let pending = self.pending.get_mut(&id);
         let Some(pending) = pending.filter(|p| p.location == Some(location)) else { return false };
@@ -60,9 +72,14 @@ impl SqlRouter {
             }
             SqlRequester::Session(_) | SqlRequester::Confirmation(..) => {}
         }
+        // A write that is being terminated has still reported its progress above. It may share a
+        // run of log entries with other writes and be impossible to stop, and its client must then
+        // keep waiting. Test: `cancelled_write_that_cannot_be_stopped_still_reports_progress`.
         pending.termination.is_none()
     }
 
+    /// Passes a cancellation on to the place where the request is running. It has no effect between
+    /// two attempts.
     fn cancel(&self, cx: &mut Context, is_requester: impl Fn(SqlRequester) -> bool) {
         let Some((id, pending)) = self.pending.iter().find(|(_, p)| is_requester(p.requester))
         else {

@@ -1,7 +1,20 @@
 //! Makes the writes that this node forwards safe to resend, as a failover client does for its own.
 //!
-//! The node keeps one [`Session`] per shard and user. A write that runs on this node needs none,
-//! because the local log shows what becomes of it.
+//! If the owner fails before it has answered a plain write, the write may or may not be committed.
+//! Resending it could apply it twice, and not resending it would show every failover to the client
+//! as an unknown outcome. So the node keeps one [`Session`] per shard and user, and turns the write
+//! into an [`Op::IdempotentWrite`] before it first forwards it. The next owner then finds it in the
+//! replicated session table if it was committed. Test:
+//! `forwarded_write_runs_once_whenever_its_owner_dies`.
+//!
+//! A write that runs on this node needs no session, because the local log shows what becomes of it.
+//!
+//! # Invariants
+//!
+//! - A write keeps its sequence number for as long as an attempt with it may have been applied.
+//! - Every sequence number is released when its write is answered or leaves the session. A session
+//!   acknowledges only consecutive numbers, so one that was not would eventually block it.
+//! - At most one request to open each session is in flight.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +37,8 @@ pub(super) enum Protection {
     None,
     /// It gets a sequence number when it is first forwarded.
     Wanted,
-    /// It has this number in a session of this node, and keeps it until it is answered.
+    /// It has this number in a session of this node, and keeps it until it is answered or [leaves
+    /// the session](SqlRouter::leave_session).
     Sequence(SessionKey, u64),
 }
 
@@ -33,8 +47,11 @@ pub(super) enum Protection {
 pub(super) struct Sessions(BTreeMap<SessionName, Session>);
 
 impl Sessions {
+    /// The session of that name, which is created unopened if there is none.
     fn entry(&mut self, now: Time, name: SessionName) -> &mut Session {
-        // Only at these sizes, so that opening many sessions takes little time.
+        // Forget the sessions that are unused and would have to be reopened anyway. That scans the
+        // whole table, so it is done only when the size is a power of two. Opening many sessions
+        // would otherwise take quadratic time.
         if self.0.len().is_power_of_two() && !self.0.contains_key(&name) {
             self.0.retain(|_, it| it.opening || !it.is_drained() || will_last(it, now));
         }
@@ -47,7 +64,8 @@ fn will_last(session: &Session, now: Time) -> bool {
     session.will_last(now, |_| true)
 }
 
-/// Leaves a margin below the number of responses that an owner keeps.
+/// The limits for this node's sessions. At most half as many writes are unacknowledged as an owner
+/// keeps responses for, which leaves a margin before it has to refuse one.
 fn limits(cx: &View) -> ClientLimits {
     let responses_max = cx.node_config.shards.unwrap_or_default().session_responses_max;
     ClientLimits { unacknowledged_max: responses_max.div_ceil(2), ..ClientLimits::default() }
@@ -66,13 +84,18 @@ impl PendingSql {
 }
 
 impl SqlRouter {
-    /// Gives a write its idempotency key. Returns false if it must first wait for its session.
+    /// Gives a write its idempotency key if it wants one. Returns whether the request can be
+    /// forwarded now. If not, it waits for its session to open or for a free sequence number, and
+    /// is dispatched again then.
     pub(super) fn protect(&mut self, cx: &mut SqlContext, id: RequestId) -> bool {
         let pending = self.pending.get_mut(&id).filter(|it| it.protection == Protection::Wanted);
         let Some((name, pending)) = pending.and_then(|it| Some((it.session_name()?, it))) else {
             return true;
         };
         let session = self.sessions.entry(cx.now, name);
+        // A session that has been idle for long may have been evicted. It is replaced before it is
+        // used, because a write that finds its session gone after a failover has an unknown
+        // outcome.
         if will_last(session, cx.now)
             && !session.opening
             && let Some((open, sequence)) = session.next_sequence(false, &limits(cx))
@@ -110,20 +133,26 @@ impl SqlRouter {
         for id in std::mem::take(&mut session.waiting).into_iter().map(|it| RequestId(it.0)) {
             let Some(pending) = self.pending.get_mut(&id) else { continue };
             match reply.error() {
+                // The session is open, or the write will try to open it again. The attempt had the
+                // deadline of the first write, and the others may have time left.
                 None | Some(RequestError::TimedOut | RequestError::OutcomeUnknown) => {}
+                // Opening a session needs the same quorum as the write itself.
                 Some(error @ RequestError::NoQuorum { .. }) => {
                     self.fail(cx, id, error.clone());
                     continue;
                 }
-                // The write may succeed all the same, as a `DELETE` on a full disk does.
+                // The shard refuses the session, but the write may succeed all the same, as a
+                // `DELETE` on a full disk does. It is sent without a key, and so is not repeated.
                 Some(_) => pending.protection = Protection::None,
             }
             self.retry_at(cx.now, id);
         }
     }
 
-    /// Takes a write out of its session if that is the reason for `error`, and retries it. Returns
-    /// false if it has to stay, because an earlier attempt may have been applied.
+    /// Takes a write out of its session if that may be the reason for `error`, and retries it.
+    /// Returns whether it has done so.
+    ///
+    /// Test: `write_moves_to_a_new_session_if_the_owner_has_evicted_its_own`.
     pub(super) fn leave_session(&mut self, cx: &View, id: RequestId, error: &RequestError) -> bool {
         let Some(pending) = self.pending.get_mut(&id) else { return false };
         let (Some(name), Protection::Sequence(key, sequence)) =
@@ -133,11 +162,15 @@ impl SqlRouter {
         };
         let session = self.sessions.entry(cx.now, name);
         let protection = match error {
-            // One that expires before its first use would be opened again and again.
+            // Normally the write moves to a new session. But if the session has expired before any
+            // write completed in it, the next one may do the same, and sessions would be opened
+            // again and again. The write then goes without one.
             RequestError::SessionExpired if !session.expired(key) => Protection::Wanted,
             RequestError::SessionExpired | RequestError::Unavailable(_) => Protection::None,
             _ => return false,
         };
+        // Only the old key identifies an earlier attempt, so the write could be applied twice under
+        // any other. A lookup has dropped its statements, and must not run in any case.
         if pending.maybe_applied || matches!(pending.op, Op::Lookup(_)) {
             return false;
         }
@@ -167,6 +200,8 @@ impl SqlRouter {
         self.wake_waiters(cx, name);
     }
 
+    /// Lets the session acknowledge a sequence number. `has_run` says that the shard is known to
+    /// have used the session just now, which postpones its expiry there.
     fn release_sequence(
         &mut self,
         cx: &View,
@@ -181,6 +216,7 @@ impl SqlRouter {
         }
     }
 
+    /// Retries as many of the session's waiting writes as can proceed.
     fn wake_waiters(&mut self, cx: &View, name: SessionName) {
         let session = self.sessions.0.get_mut(&name);
         let Some(session) = session.filter(|it| !it.opening && !it.waiting.is_empty()) else {

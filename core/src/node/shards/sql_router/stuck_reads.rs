@@ -1,7 +1,10 @@
 //! Takes reads away from a server whose storage hangs.
 //!
-//! A thread that waits for a disk cannot be interrupted, so its read is run a second time on another
-//! copy. That needs the verdict that this server is impaired: if all are slow, it would only add work.
+//! A thread that waits for a disk cannot be interrupted, so its read is run a second time on
+//! another copy. That is safe because a read changes nothing. It is done only after the verdict
+//! that this server is impaired: if all servers are slow, it would only add work.
+//!
+//! Test: `hung_read_impairs_its_server_and_runs_on_another_copy`.
 
 use std::time::Duration;
 
@@ -12,7 +15,8 @@ use crate::node::context::Context;
 use crate::shard::RequestId;
 use crate::sql::RequestError;
 
-/// A read that is working reports its progress more often than this.
+/// How long a read may go without progress. A shard probes its running requests every 500 ms, so
+/// this is two probes and half an interval to spare.
 const STUCK_AFTER: Duration = Duration::from_millis(1_250);
 
 impl SqlRouter {
@@ -27,6 +31,8 @@ impl SqlRouter {
         for (id, requester, target) in Vec::from_iter(moves) {
             sometimes!(StuckReadRedirected);
             match requester {
+                // The peer routes its own request. It treats the named server as a hint, and tries
+                // it next although it may not be the owner.
                 SqlRequester::Peer { .. } => {
                     self.fail(cx, id, RequestError::NotOwner { owner: Some(target) })
                 }
@@ -48,7 +54,8 @@ impl SqlRouter {
 }
 
 impl PendingSql {
-    /// A healthy server that can run this request, if it is a read that needs no open snapshot.
+    /// A healthy server that can run this request, if it is a read that needs no open snapshot. The
+    /// owner is preferred, and is the only choice for a linearizable read.
     fn other_copy(&self, cx: &Context) -> Option<NodeId> {
         let (level, shard) = (self.op.consistency()?, cx.listed_shard(self.log)?);
         let copies = shard.servers().map(|(node, _)| node).filter(|_| level.can_use_any_copy());

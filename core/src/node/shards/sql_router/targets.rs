@@ -1,4 +1,11 @@
 //! Chooses the peer to which a request is forwarded.
+//!
+//! A request for the owner or for a holder has one target. If the link to it does not work, one
+//! other server that reaches it acts as a *relay*. A read that any copy may serve is not relayed,
+//! and goes to the most suitable connected copy instead.
+//!
+//! These choices affect only how soon a request is answered. The server that receives it decides
+//! whether it may run it.
 
 use super::{PendingSql, SqlRequester, availability, is_online};
 use crate::configuration::Ailment;
@@ -37,6 +44,9 @@ impl PendingSql {
         if !self.op.can_use_any_copy() {
             return Route::to(cx, availability::server_to_ask(cx, self.log, self.owner_hint)?);
         }
+        // The order of preference is the server of the last redirect, a better copy than the local
+        // one, and then the other copies, with impaired and stopping servers last. The first of
+        // these that is answering gets the read, or else the first that is connected.
         let mut copies = Vec::from_iter(self.online_copies(cx));
         copies
             .sort_by_key(|node| (cx.peer(*node).is_shutting_down, cx.impairment(*node).is_some()));
@@ -59,12 +69,18 @@ impl PendingSql {
         let is_own = matches!(self.requester, SqlRequester::Local { .. });
         let level = self.op.consistency().filter(|level| is_own && level.can_use_any_copy())?;
         let is_slow = cx.impairment(cx.id()).is_some_and(|it| it.ailment == Ailment::Storage);
+        // Without a link to the owner, the local copy receives no entries and cannot ask how far it
+        // has to be. A read above the local level would wait for it in vain, whereas the relay is
+        // in contact with the owner.
         let lacks_owner = level != Consistency::Local && cx.shards.leader(self.log).is_none();
         let owner = lacks_owner.then(|| cx.shards.reports.owner(cx, self.log)).flatten();
         let relay = owner.and_then(|owner| cx.links.relay_to(owner));
         let copies = (is_slow || relay.is_some()).then(|| self.online_copies(cx))?;
         let is_impaired = |node| cx.impairment(node).is_some();
         let usable = copies.filter(|&it| cx.peer(it).is_answering && !cx.peer(it).is_shutting_down);
+        // An impaired peer is normally no improvement. The relay is an exception, because it may be
+        // the only server with a current copy that this node reaches. A healthy peer still comes
+        // first. Test: `server_on_probation_serves_reads_for_one_that_cannot_reach_the_owner`.
         let useful = usable.filter(|&it| !is_impaired(it) || relay == Some(it));
         useful.min_by_key(|&it| (is_impaired(it), relay != Some(it)))
     }
