@@ -79,7 +79,9 @@ fn rebuild(log: LogId, stored: &RecoveredLog, copy: Position) -> Vec<StorageOp> 
         StorageOp::Snapshot { log, snapshot, reset: true },
     ];
     let entries = readable_suffix(stored, copy);
-    ops.extend((!entries.is_empty()).then_some(StorageOp::Append { log, entries }));
+    if !entries.is_empty() {
+        ops.push(StorageOp::Append { log, entries });
+    }
     ops
 }
 

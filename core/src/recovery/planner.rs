@@ -61,10 +61,10 @@ pub(crate) fn plan(
     let planner = Planner { me, survivors, request, voting, damaged: BTreeSet::new() };
     // A node that abstains no longer applies the configuration log. Its configuration may be
     // outdated, so it cannot plan a change to a cluster that still works.
-    let within = match applied.filter(|_| planner.voting.contains(&me)) {
+    let within = match applied {
         _ if !planner.has_quorum(LogId::CONFIGURATION) => Err(RecoveryError::ClusterLost),
-        Some(config) => planner.within_cluster(config),
-        None => Err(RecoveryError::NoConfiguration),
+        Some(config) if planner.voting.contains(&me) => planner.within_cluster(config),
+        _ => Err(RecoveryError::NoConfiguration),
     };
     let (mut plan, decision) = match within {
         Err(RecoveryError::ClusterLost | RecoveryError::SourceDamaged(_))
@@ -151,7 +151,9 @@ impl<'a> Planner<'a> {
         self.voting.retain(|node| config.servers.contains_key(node));
         // A damaged server stays only if it is needed: because no other is left, or because it has
         // the best copy of a shard. The others rejoin under new identities.
-        self.damaged.extend(self.voting.is_empty().then_some(newest));
+        if self.voting.is_empty() {
+            self.damaged.insert(newest);
+        }
         if !self.voting.contains(&self.me) {
             self.me = self.voting.first().copied().unwrap_or(newest);
         }

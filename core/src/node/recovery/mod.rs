@@ -245,7 +245,9 @@ impl ShardHost {
         wants_configuration: bool,
     ) -> Option<Survivor> {
         if let Some(freeze) = freeze {
-            self.freezes.grant(self.now, planner, freeze).then_some(())?;
+            if !self.freezes.grant(self.now, planner, freeze) {
+                return None;
+            }
             self.apply_freezes(cluster);
         }
         self.open_unlisted_shards(cluster);

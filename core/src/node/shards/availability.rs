@@ -53,8 +53,12 @@ pub(crate) fn reaches_quorum(cx: &Context, log: LogId) -> bool {
 /// The delay keeps a brief interruption, such as a quick restart, from reaching the client. Test:
 /// `write_without_a_reachable_quorum_fails_early`.
 pub(crate) fn has_lost_quorum(cx: &Context, log: LogId, since: &mut Option<Time>) -> bool {
-    *since = since.or(Some(cx.now)).filter(|_| !reaches_quorum(cx, log));
-    since.is_some_and(|since| cx.now.since(since) >= cx.options.timings.election_max * 2)
+    if reaches_quorum(cx, log) {
+        *since = None;
+        return false;
+    }
+    // An election can take one timeout to begin, and another to end.
+    cx.now.since(*since.get_or_insert(cx.now)) >= cx.options.timings.election_max * 2
 }
 
 /// The error for a request that found no server to run it. It names the unreachable voters, or is a

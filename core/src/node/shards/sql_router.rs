@@ -70,6 +70,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a read waits for the local copy to reach its required position before it falls back.
 const LOCAL_READ_WAIT: Duration = Duration::from_secs(1);
 
+/// How often the router looks again at an expired request whose outcome the local shard has yet to
+/// report. The report is handled as soon as it arrives, so this interval delays nothing.
+const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How much of an unknown shard's name an error repeats. A client may send a name of any length.
+const ECHOED_NAME_CHARS_MAX: usize = 80;
+
 /// The party that waits for the response to a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SqlRequester {
@@ -347,7 +354,7 @@ impl SqlRouter {
         // A transaction ends with the term in which it began. If the local log is in a later term,
         // the client can be told at once, without a search for the new owner. Test:
         // `step_at_a_silent_owner_fails_once_its_successor_is_known`.
-        if let Some(reply) = closed_transaction_reply(cx.shards, log, op).filter(|_| !forwarded) {
+        if !forwarded && let Some(reply) = closed_transaction_reply(cx.shards, log, op) {
             return self.finish(cx, id, reply.into());
         }
         // If waiting cannot help, give the reason now instead of a timeout later. This is checked
@@ -593,7 +600,8 @@ impl SqlRouter {
             (Some(&RequestError::NotOwner { owner }), _) if can_retry => {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
                 pending.owner_hint = owner;
-                let shard = cx.listed_shard(pending.log).filter(|_| follows_owner(&pending.op));
+                let shard =
+                    if follows_owner(&pending.op) { cx.listed_shard(pending.log) } else { None };
                 // A redirect to another server than last time is followed at once. A repeated one
                 // means that the servers disagree about the owner, and following it at once would
                 // only spin.
@@ -778,7 +786,7 @@ impl SqlRouter {
             // The local shard enforces the deadline itself and knows whether the write was applied.
             // The router could only report an unknown outcome, so it waits for the shard.
             (Some(SqlLocation::Local), _) => {
-                self.waiting.insert((cx.now + RETRY_INTERVAL * 5, id));
+                self.waiting.insert((cx.now + OVERDUE_CHECK_INTERVAL, id));
                 return;
             }
             // The step may or may not have run, so the transaction cannot continue. It is safe to
@@ -860,7 +868,7 @@ impl SqlRouter {
             {
                 // A read that any copy may serve gets no hint, which would keep it from using the
                 // local copy.
-                pending.owner_hint = Some(owner).filter(|_| !op.can_use_any_copy());
+                pending.owner_hint = if op.can_use_any_copy() { None } else { Some(owner) };
                 if self.on_unanswered(cx, id, suspect) {
                     self.repeat(cx.now, id);
                 }
@@ -898,7 +906,7 @@ impl SqlRouter {
         for (id, _) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
             // A relay has only passed the request on, so the request cannot have crashed it.
             let is_direct = self.pending.get(&id).is_some_and(|pending| !pending.is_relayed);
-            self.on_attempt_lost(cx, id, suspect.filter(|_| is_direct));
+            self.on_attempt_lost(cx, id, if is_direct { suspect } else { None });
         }
     }
 
@@ -1129,7 +1137,7 @@ pub(crate) fn shard_named<'a>(
     shard: Option<&str>,
     is_draining: bool,
 ) -> Result<ShardRef<'a>, RequestError> {
-    let config = cx.cluster_config.filter(|_| cx.accepts_requests() || is_draining);
+    let config = if cx.accepts_requests() || is_draining { cx.cluster_config } else { None };
     let Some(config) = config else {
         let reason = match cx.state {
             State::Member | State::Returning => {
@@ -1154,7 +1162,7 @@ pub(crate) fn shard_named<'a>(
         ))),
         (true, None) => Err(RequestError::UnknownShard {
             database: database.to_owned(),
-            shard: shard.chars().take(80).collect(),
+            shard: shard.chars().take(ECHOED_NAME_CHARS_MAX).collect(),
         }),
         (false, None) => Err(RequestError::unknown_database(database)),
     }
@@ -1163,7 +1171,10 @@ pub(crate) fn shard_named<'a>(
 /// The reply for a transaction whose term is known to be over, if this node can tell it. Only the
 /// owner knows the outcome of a commit with an idempotency key.
 fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, op: &Op) -> Option<Reply> {
-    let transaction = op.transaction().filter(|_| op.idempotency_key().is_none())?;
+    if op.idempotency_key().is_some() {
+        return None;
+    }
+    let transaction = op.transaction()?;
     let shard = shards.shard(log).filter(|shard| shard.is_term_over(transaction))?;
     match (op, shard.ended_transaction_error(transaction, op)) {
         (Op::Rollback(_), _) => Some(Reply::EMPTY),

@@ -37,7 +37,10 @@ pub(in crate::node) fn stuck_shard(
         Some(local) => is_stopped(local),
         None => copies.reports.reports_for(log).any(|(_, report)| report.trust.obstacle.is_some()),
     };
-    let shard = cx.cluster_config.filter(|_| suspect)?.shard_of(log)?;
+    if !suspect {
+        return None;
+    }
+    let shard = cx.cluster_config?.shard_of(log)?;
     let me = cx.id();
     // A server that has moved to another cluster is still connected, but sends no reports. It
     // counts as unreachable. Test: `a_server_in_another_cluster_does_not_hide_a_stuck_shard`.

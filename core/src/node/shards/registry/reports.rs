@@ -116,7 +116,9 @@ impl ShardReports {
         // Bound what a peer can make this node store. During a recovery a shard has two logs, so a
         // correct peer sends at most twice as many reports as there can be shards.
         let has_room = known.len() < 2 * Configuration::LOGS_MAX;
-        known.extend(report.filter(|_| has_room).map(|report| (log, report)));
+        if has_room && let Some(report) = report {
+            known.insert(log, report);
+        }
     }
 
     /// Brings all peers up to date, and forgets the reports of closed links.

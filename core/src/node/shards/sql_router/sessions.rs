@@ -118,8 +118,10 @@ impl SqlRouter {
 
     /// Whether a write waits for a sequence number because too many others are in flight.
     pub(super) fn awaits_sequence(&self, pending: &PendingSql) -> bool {
-        let name = pending.session_name().filter(|_| pending.protection == Protection::Wanted);
-        let session = name.and_then(|name| self.sessions.0.get(&name));
+        if pending.protection != Protection::Wanted {
+            return false;
+        }
+        let session = pending.session_name().and_then(|name| self.sessions.0.get(&name));
         session.is_some_and(|session| !session.opening && !session.waiting.is_empty())
     }
 

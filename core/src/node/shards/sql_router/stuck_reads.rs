@@ -58,9 +58,13 @@ impl PendingSql {
     /// owner is preferred, and is the only choice for a linearizable read.
     fn other_copy(&self, cx: &Context) -> Option<NodeId> {
         let (level, shard) = (self.op.consistency()?, cx.listed_shard(self.log)?);
-        let copies = shard.servers().map(|(node, _)| node).filter(|_| level.can_use_any_copy());
-        cx.shards.leader(self.log).into_iter().chain(copies).find(|node| {
+        let is_healthy = |node: &NodeId| {
             is_online(shard, *node) && cx.peer(*node).is_answering && cx.impairment(*node).is_none()
-        })
+        };
+        let owner = cx.shards.leader(self.log).filter(is_healthy);
+        if owner.is_some() || !level.can_use_any_copy() {
+            return owner;
+        }
+        shard.servers().map(|(node, _)| node).find(is_healthy)
     }
 }

@@ -75,7 +75,10 @@ impl PendingSql {
         let lacks_owner = level != Consistency::Local && cx.shards.leader(self.log).is_none();
         let owner = lacks_owner.then(|| cx.shards.reports.owner(cx, self.log)).flatten();
         let relay = owner.and_then(|owner| cx.links.relay_to(owner));
-        let copies = (is_slow || relay.is_some()).then(|| self.online_copies(cx))?;
+        if !is_slow && relay.is_none() {
+            return None;
+        }
+        let copies = self.online_copies(cx);
         let is_impaired = |node| cx.impairment(node).is_some();
         let usable = copies.filter(|&it| cx.peer(it).is_answering && !cx.peer(it).is_shutting_down);
         // An impaired peer is normally no improvement. The relay is an exception, because it may be
@@ -88,9 +91,10 @@ impl PendingSql {
     /// For a request that a peer has sent to be passed on: the server that should run it, unless
     /// that is this one or is unknown.
     pub(super) fn relay_target(&self, cx: &Context) -> Option<NodeId> {
-        let may_relay = matches!(self.requester, SqlRequester::Peer { may_relay: true, .. });
-        let owner = || cx.shards.reports.owner(cx, self.log);
-        let target = may_relay.then(|| self.op.holder().or_else(owner))?;
+        if !matches!(self.requester, SqlRequester::Peer { may_relay: true, .. }) {
+            return None;
+        }
+        let target = self.op.holder().or_else(|| cx.shards.reports.owner(cx, self.log));
         target.filter(|node| *node != cx.id())
     }
 }
