@@ -51,6 +51,7 @@ pub(crate) fn plan(
     request: &RecoveryRequest,
     successor: ClusterId,
 ) -> Result<(RecoveryPlan, Decision), RecoveryError> {
+    debug_assert!(survivors.contains_key(&me), "the planner has reported too");
     // A server that only this node cannot reach is not stopped, and may have the best copy. Test:
     // `plan_is_refused_unless_it_is_confirmed_and_still_true`.
     let mut running = survivors.values().flat_map(|survivor| &survivor.peers);
@@ -169,6 +170,10 @@ impl<'a> Planner<'a> {
             self.damaged.extend(needed);
         };
         let survivors = &self.voting | &self.damaged;
+        debug_assert!(
+            shards.iter().all(|shard| survivors.contains(&shard.origin.node)),
+            "every source stays in the cluster"
+        );
         plan.missing = self.missing(&config, config.servers.keys().copied());
         plan.cluster = Some(ClusterPlan {
             id: config.cluster.to_string(),

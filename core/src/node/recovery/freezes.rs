@@ -41,6 +41,10 @@ impl Freezes {
             return false;
         }
         self.leases.insert(planner, (freeze, now + LEASE));
+        debug_assert!(
+            self.leases.values().filter(|(it, _)| *it == Freeze::Cluster).count() <= 1,
+            "at most one node may replace the cluster"
+        );
         true
     }
 

@@ -58,6 +58,7 @@ impl Surveys {
     /// Asks all connected nodes of the cluster. `own` is this node's report, unless it has refused.
     /// No other survey may be in progress.
     pub(super) fn start(&mut self, cx: &mut Context, purpose: Purpose, own: Option<Survivor>) {
+        debug_assert!(self.current.is_none(), "the command of the current survey would be lost");
         self.number += 1;
         let message = RecoveryMessage::Survey {
             number: self.number,

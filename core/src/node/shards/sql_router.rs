@@ -458,6 +458,10 @@ impl SqlRouter {
     fn forward(&mut self, cx: &mut Context, id: RequestId, route: Route, deadline: Time) {
         let Route { link, is_relayed } = route;
         let Some(pending) = self.pending.get_mut(&id) else { return };
+        debug_assert_ne!(pending.protection, Protection::Wanted, "a write gets its key first");
+        if let SqlRequester::Peer { may_relay, .. } = pending.requester {
+            debug_assert!(may_relay && !is_relayed, "a request passes through at most one relay");
+        }
         pending.is_relayed = is_relayed;
         let pending = &self.pending[&id];
         // A link's write queue is bounded, so only one request that exceeds a packet is in flight
@@ -663,6 +667,10 @@ impl SqlRouter {
     /// commit twice.
     fn repeat(&mut self, now: Time, id: RequestId) {
         if let Some(pending) = self.pending.get_mut(&id) {
+            debug_assert!(
+                !pending.op.may_commit() || pending.op.idempotency_key().is_some(),
+                "a request without an idempotency key could commit twice"
+            );
             pending.maybe_applied |= pending.op.may_commit();
         }
         self.retry_later(now, id);
@@ -768,6 +776,7 @@ impl SqlRouter {
                 self.dispatch(cx, id);
             }
         }
+        debug_assert!(self.waiting.len() >= self.pending.len(), "every request has a timer");
     }
 
     /// Handles a request that has reached its deadline. It fails with an error that states its

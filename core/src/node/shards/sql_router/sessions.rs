@@ -92,6 +92,10 @@ impl SqlRouter {
         let Some((name, pending)) = pending.and_then(|it| Some((it.session_name()?, it))) else {
             return true;
         };
+        debug_assert!(
+            pending.op == Op::Write && !pending.maybe_applied,
+            "only a plain write that has not been applied gets a new key"
+        );
         let session = self.sessions.entry(cx.now, name);
         // A session that has been idle for long may have been evicted. It is replaced before it is
         // used, because a write that finds its session gone after a failover has an unknown
@@ -128,6 +132,7 @@ impl SqlRouter {
     /// Handles the reply to the request that opens a session.
     pub(super) fn on_session_reply(&mut self, cx: &mut Context, name: SessionName, reply: &Reply) {
         let session = self.sessions.entry(cx.now, name);
+        debug_assert!(session.opening, "each request to open a session is answered once");
         session.opening = false;
         if let Reply::Session { session: id } = reply {
             session.opened(name.0, *id, cx.now);
@@ -177,6 +182,7 @@ impl SqlRouter {
             return false;
         }
         sometimes!(WriteLeftSession);
+        debug_assert!(matches!(pending.op, Op::IdempotentWrite(_)), "only writes have a number");
         (pending.op, pending.protection) = (Op::Write, protection);
         self.release_sequence(cx, name, (key, sequence), false);
         self.retry_at(cx.now, id);

@@ -44,6 +44,7 @@ impl SqlRouter {
     /// Dispatches a request under a new id, because the local copy may yet answer the old one.
     fn restart_at(&mut self, cx: &mut SqlContext, old: RequestId, target: NodeId) {
         let Some(pending) = self.pending.remove(&old) else { return };
+        debug_assert!(pending.op.is_read_only(), "only a read may run in two places at once");
         self.last_id += 1;
         let id = RequestId(self.last_id);
         self.waiting.remove(&(pending.deadline, old));
