@@ -19,8 +19,8 @@ use crate::sql::Position;
 pub struct RecoveryRequest {
     /// Whether the survivors may become a new cluster, if that is necessary.
     pub may_replace_cluster: bool,
-    /// The shards to consider, each as `DB` or `DB/SHARD`. All are considered if this is empty, or if
-    /// the cluster is replaced.
+    /// The shards to consider, each as `DB` or `DB/SHARD`. All are considered if this is empty, or
+    /// if the cluster is replaced.
     pub shards: BTreeSet<String>,
     /// Where the continuous backup of each shard ends. The caller reads it, because only it has the
     /// keys.
@@ -74,7 +74,8 @@ pub struct ClusterPlan {
     pub id: String,
     /// The servers of the new cluster.
     pub servers: BTreeSet<String>,
-    /// The server with the newest configuration, which supplies the users, revocations and settings.
+    /// The server with the newest configuration, which supplies the users, revocations and
+    /// settings.
     pub configuration_from: String,
     /// The version of that configuration.
     pub configuration_version: ConfigVersion,

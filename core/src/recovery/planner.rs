@@ -78,8 +78,8 @@ pub(crate) fn plan(
     plan.survivors = survivors.values().map(|survivor| survivor.name.clone()).collect();
     plan.has_backup = survivors.values().any(|survivor| survivor.has_backup);
     // The id covers what the operator agrees to: the content that is kept, the servers that are
-    // given up, and the settings that change. It leaves out the id of the successor, which is drawn
-    // anew for each survey.
+    // given up, and the settings that change. It leaves out the id of the successor, which is
+    // random and differs for each survey.
     let sources = Vec::from_iter(plan.shards.iter().map(|shard| (shard.log, &shard.source)));
     let promises = (&plan.cluster, &plan.missing, sources, &plan.leaving_zone, &plan.promoted);
     plan.id = crc32c::crc32c(&quorate_codec::encode(&promises));
@@ -102,8 +102,8 @@ struct Planner<'a> {
     request: &'a RecoveryRequest,
     /// The survivors that count towards a quorum.
     voting: BTreeSet<NodeId>,
-    /// The survivors that will vote again although they have lost records. No log in which they have
-    /// made promises can be left alone.
+    /// The survivors that will vote again although they have lost records. No log in which they
+    /// have made promises can be left alone.
     damaged: BTreeSet<NodeId>,
 }
 

@@ -90,7 +90,7 @@ fn final_configuration(cx: &View) -> Option<Configuration> {
     config
 }
 
-/// The node that plans.
+/// The steps of the node that received the operator's command, and plans the recovery.
 impl ShardHost {
     /// Starts the first survey for the command `id`, which is answered when the recovery ends.
     pub(super) fn start_recovery(
@@ -193,7 +193,7 @@ impl ShardHost {
     }
 }
 
-/// Every survivor.
+/// The steps of every survivor, including the one that plans.
 impl ShardHost {
     /// Handles a message from a planning node, or an answer to this node's own survey.
     pub(super) fn on_recovery_message(

@@ -619,8 +619,8 @@ impl SqlRouter {
                     None => self.await_route(cx, id),
                 }
             }
-            // The process has not run the request, and asks to be named as its executor. Whoever
-            // keeps the suspects has to do that: this router, or else the sender.
+            // The process has not run the request, and asks to be named as its executor. This
+            // router does that if it keeps the suspects, and otherwise leaves it to the sender.
             (Some(&RequestError::WouldRunOn(process)), _) => {
                 match pending.suspicion.accept_executor(process) {
                     true => self.dispatch(cx, id),
@@ -1222,7 +1222,8 @@ fn extended_read_deadline(cx: &Context, id: RequestId, pending: &PendingSql) -> 
 
 /// The reason why waiting will not get a request for `log` served, if that is so.
 fn lasting_refusal(cx: &SqlContext, log: LogId) -> Option<String> {
-    // This runs for every request, and a log with a local copy needs no search of the configuration.
+    // This runs for every request, and a log with a local copy needs no search of the
+    // configuration.
     if cx.shards.shard(log).is_none() {
         if cx.is_dropped(log) {
             return Some("its database was dropped or recovered".to_owned());
