@@ -1,5 +1,10 @@
 //! Shard placement: resolves names and `<NEW_NODE>` markers to servers, and keeps each shard's
 //! copies in line with them.
+//!
+//! After every command, exactly the servers that a shard's list resolves to have an entry in its
+//! `copies`. A transition that changes servers or lists restores that with [`reconcile`] or
+//! [`reconcile_database`]. All of this runs within `configuration::apply`, so it must be
+//! deterministic, and a change of its results needs a cluster version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,14 +16,10 @@ use super::{
 use crate::ids::{ConfigVersion, NodeId};
 
 /// Server ids by name, so that resolving thousands of shards needs no repeated scans.
-pub(super) type ServerIndex = BTreeMap<String, NodeId>;
-
-pub(super) fn names(config: &Configuration) -> ServerIndex {
-    config.servers.iter().map(|(id, server)| (server.name.clone(), *id)).collect()
-}
+type ServerIndex = BTreeMap<String, NodeId>;
 
 /// The server that a placement entry currently refers to, if any.
-pub(super) fn resolve(place: &PlacementEntry, names: &ServerIndex) -> Option<NodeId> {
+fn resolve(place: &PlacementEntry, names: &ServerIndex) -> Option<NodeId> {
     match place {
         PlacementEntry::Named(name) => names.get(name).copied(),
         PlacementEntry::Joined(node) => Some(*node),
@@ -56,6 +57,7 @@ pub(super) fn placements(
             }
         }
     }
+    // Keep only the first occurrence of each name, and of the marker.
     let mut seen = BTreeSet::new();
     placements.retain(|place| match place {
         PlacementEntry::Named(name) => seen.insert(Some(name.clone())),
@@ -68,7 +70,7 @@ pub(super) fn placements(
 /// Places a new server: it takes over its predecessor's entries and is inserted before every
 /// `<NEW_NODE>` marker, except in the databases that have a number of copies.
 pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
-    let name = config.name_of(node);
+    let entries = [PlacementEntry::Joined(node), PlacementEntry::Named(config.name_of(node))];
     let place = |shard: &Shard, takes_every_server: bool| {
         let mut placements = shard.placements.clone();
         for place in &mut placements {
@@ -76,9 +78,7 @@ pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Opt
                 *place = PlacementEntry::Joined(node);
             }
         }
-        let listed = placements.iter().any(|p| {
-            *p == PlacementEntry::Joined(node) || *p == PlacementEntry::Named(name.clone())
-        });
+        let listed = entries.iter().any(|entry| placements.contains(entry));
         if takes_every_server && !listed && placements.contains(&PlacementEntry::NewNode) {
             insert(&mut placements, node);
         }
@@ -109,7 +109,8 @@ pub(super) fn rename(config: &mut Configuration, from: &str, to: &str) {
 }
 
 /// Gives a joining server an owner slot: its previous one, its predecessor's, a former server's, or
-/// a new one.
+/// a new one. Preferred owners rotate over the slots, so reusing one leaves the shards of the other
+/// servers where they are.
 fn assign_owner_slot(config: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
     if config.owner_slots.contains(&node) {
         return;
@@ -141,8 +142,7 @@ pub(super) fn mark_copies_unavailable(config: &mut Configuration, node: NodeId) 
 
 /// Brings every shard in line with its placement: exactly the placed servers have a copy.
 pub(super) fn reconcile(config: &mut Configuration) {
-    let reconcile = reconciler(config);
-    change_shards(config, reconcile);
+    change_shards(config, reconciler(config));
 }
 
 /// The same for a database that is about to be stored.
@@ -150,8 +150,10 @@ pub(super) fn reconcile_database(config: &Configuration, database: Database) -> 
     with_shards_changed(&database, &mut reconciler(config)).unwrap_or(database)
 }
 
+/// A function that returns a shard in line with its placement, or `None` if it already is. It does
+/// not borrow `config`, so that the caller can change that.
 fn reconciler(config: &Configuration) -> impl FnMut(&Shard) -> Option<Shard> + use<> {
-    let names = names(config);
+    let names: ServerIndex = config.servers.iter().map(|(id, it)| (it.name.clone(), *id)).collect();
     let servers: BTreeSet<NodeId> = config.servers.keys().copied().collect();
     let version = config.version.next();
     move |shard| reconciled(shard, &names, &servers, version)
@@ -167,6 +169,8 @@ fn reconciled(
         let mut all = shard.placements.iter().filter(|p| matches!(p, PlacementEntry::Named(_)));
         all.any(|place| resolve(place, names) == Some(*node))
     };
+    // A name stays in the list while no server has it. An entry by id goes with its server, or once
+    // the list also names that server.
     let stays = |place: &PlacementEntry| match place {
         PlacementEntry::Joined(node) => servers.contains(node) && !named(node),
         PlacementEntry::Named(_) | PlacementEntry::NewNode => true,
@@ -206,6 +210,7 @@ pub(super) fn change_shards(
     config.databases.update(|database| with_shards_changed(database, &mut change));
 }
 
+/// `database` with each shard replaced for which `change` returns a new value; `None` if none is.
 fn with_shards_changed(
     database: &Database,
     change: &mut impl FnMut(&Shard) -> Option<Shard>,

@@ -1,6 +1,11 @@
 //! Plans Raft membership changes, one step at a time, so that a log's membership follows the
 //! configuration. The configuration log and shard logs share these rules and differ only in their
 //! desired members.
+//!
+//! The leader of a log calls [`plan`] or [`plan_shard`], and passes the result through
+//! [`announce_first`]. Raft makes any change safe. These rules keep the log *available*, because a
+//! membership takes effect when it is appended, and one without a working quorum can be neither
+//! committed nor taken back. The functions keep no state, so a new leader continues from the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,9 +46,9 @@ struct DesiredMembership<'a> {
     admitted: BTreeSet<NodeId>,
     /// The number of voters that the settings ask for.
     wanted_voters: usize,
-    /// Voters that are no longer masters, but keep their vote until another takes it over. Any other
-    /// former master has been removed or demoted, and loses its vote at once.
-    lingering: BTreeSet<NodeId>,
+    /// Voters that are no longer masters, but keep their vote until another takes it over. Any
+    /// other former master has been removed or demoted, and loses its vote at once.
+    outgoing: BTreeSet<NodeId>,
     zone_of: &'a dyn Fn(NodeId) -> Option<&'a str>,
 }
 
@@ -69,10 +74,10 @@ pub fn plan(
         masters: config.masters().map(|(id, _)| (id, true)).collect(),
         admitted: config.servers.keys().copied().collect(),
         wanted_voters: config.masters().count(),
-        lingering: voters.filter(|id| is_replaced(config, *id)).collect(),
+        outgoing: voters.filter(|id| is_replaced(config, *id)).collect(),
         zone_of: &|id| config.servers.get(&id)?.zone.as_deref(),
     };
-    desired.next_change(membership, health)
+    desired.next_step(membership, health)
 }
 
 /// The next membership change for a shard's log, by the same rules as [`plan`].
@@ -100,10 +105,9 @@ pub fn plan_shard(
     if shard.shard.bootstrap.as_ref().is_some_and(|bootstrap| !bootstrap.led) {
         return None;
     }
-    let status = |id: NodeId| shard.shard.copies.get(&id).copied();
     let admitted = |id: &NodeId| {
         membership.contains(*id)
-            || match status(*id) {
+            || match shard.shard.copies.get(id) {
                 Some(CopyStatus::NotAvailable) => shard.database.settings.auto_deploy,
                 Some(CopyStatus::Offline) | None => false,
                 Some(CopyStatus::Synchronizing | CopyStatus::Online | CopyStatus::Backup) => true,
@@ -118,26 +122,28 @@ pub fn plan_shard(
     };
     let former = membership.incoming.voters.iter().filter(|id| !masters.contains_key(id));
     let (config, wanted_voters) = (shard.config, shard.wanted_voters());
-    let lingering =
-        former.copied().filter(|id| is_master(id) || is_replaced(config, *id)).collect();
+    let outgoing = former.copied().filter(|id| is_master(id) || is_replaced(config, *id)).collect();
     let zone_of = &|id| shard.zone_of(id);
-    DesiredMembership { config, masters, admitted, wanted_voters, lingering, zone_of }
-        .next_change(membership, health)
+    DesiredMembership { config, masters, admitted, wanted_voters, outgoing, zone_of }
+        .next_step(membership, health)
 }
 
-/// Whether `node` is gone, and a master with an empty disk has taken over its name.
+/// Whether `node` is gone, and a master with an empty disk has taken over its name. The vote then
+/// passes to that master in one change, so that the quorum does not shrink in between. Test:
+/// `a_wiped_server_takes_its_predecessors_vote_in_one_change`.
 fn is_replaced(config: &Configuration, node: NodeId) -> bool {
     !config.servers.contains_key(&node)
         && config.masters().any(|(_, server)| server.replaces.contains(&node))
 }
 
 /// The entry to append for the `planned` change: its announcement, and once the voters on which it
-/// relies have acknowledged that, the change itself. `has_stored` says whether a member holds the entry
-/// of `membership`.
+/// relies have acknowledged that, the change itself. `has_stored` says whether a member holds the
+/// entry of `membership`.
 ///
-/// A server looks healthy for an election timeout after it has failed, and a membership takes effect
-/// as soon as it is appended. A leader that made such a server the tie-breaker of two voters, or the
-/// only voter, could neither commit that entry nor take it back. An announcement can be taken back.
+/// A server looks healthy for an election timeout after it has failed, and a membership takes
+/// effect as soon as it is appended. A leader that made such a server the tie-breaker of two
+/// voters, or the only voter, could neither commit that entry nor take it back. An announcement can
+/// be taken back.
 #[must_use]
 pub fn announce_first(
     planned: Option<MembershipChange>,
@@ -147,6 +153,7 @@ pub fn announce_first(
 ) -> Option<MembershipChange> {
     let current = &membership.incoming;
     let Some(change) = planned else {
+        // Withdraw an announcement whose change is no longer planned.
         return membership.announced.as_ref().map(|_| MembershipChange {
             voter_set: current.clone(),
             announced: None,
@@ -159,8 +166,11 @@ pub fn announce_first(
     if next == current || next.voters == current.voters && next.voters.len() % 2 == 1 {
         return Some(change);
     }
-    // Another announcement waits too. A leader that commits alone could otherwise append them faster than
-    // its learners store them, so that the set of those that have caught up would never stop changing.
+    // Wait until the healthy voters of the current announcement have stored it, which proves that
+    // they were up after it was planned. A different announcement waits too. A leader that commits
+    // alone could otherwise append them faster than its learners store them, so that the set of
+    // those that have caught up would never stop changing. Test:
+    // `announcement_is_replaced_only_once_its_healthy_voters_have_stored_it`.
     let mut awaited = membership.announced.iter().flat_map(|announced| &announced.voters);
     if awaited.any(|id| health.is_healthy(*id) && !has_stored(*id)) {
         return None;
@@ -168,17 +178,14 @@ pub fn announce_first(
     if membership.announced.as_ref() == Some(next) {
         return Some(change);
     }
+    // The future voters must receive the announcement, so they are learners meanwhile.
     let learners = &(&change.learners | &next.voters) - &current.voters;
     let (announced, version) = (Some(change.voter_set), change.version);
     Some(MembershipChange { voter_set: current.clone(), announced, learners, version })
 }
 
 impl DesiredMembership<'_> {
-    fn next_change(
-        &self,
-        membership: &Membership,
-        health: &PeerHealth<'_>,
-    ) -> Option<MembershipChange> {
+    fn next_step(&self, membership: &Membership, health: &PeerHealth) -> Option<MembershipChange> {
         if membership.is_joint() || self.config.version < membership.version {
             // Raft leaves joint consensus by itself and allows no other change until then. A leader
             // with an older configuration must not undo a newer membership.
@@ -186,39 +193,40 @@ impl DesiredMembership<'_> {
         }
         let voters = self.voters(membership, health);
         let tie_breaker = self.tie_breaker(membership, &voters, health);
+        debug_assert!(tie_breaker.is_none_or(|id| voters.contains(&id)), "a tie-breaker must vote");
         let mut voter_set = VoterSet { voters, tie_breaker };
         if voter_set != membership.incoming && !health.has_healthy_quorum(&voter_set) {
             // The voters cannot change yet, but add learners so that future voters can catch up.
+            // Test: `learners_are_added_while_the_voters_cannot_change`.
             voter_set = membership.incoming.clone();
         }
         let learners = self.admitted.difference(&voter_set.voters).copied().collect();
         if voter_set == membership.incoming && learners == membership.learners {
             return None;
         }
-        Some(MembershipChange {
-            voter_set,
-            announced: None,
-            learners,
-            version: self.config.version,
-        })
+        let version = self.config.version;
+        Some(MembershipChange { voter_set, announced: None, learners, version })
     }
 
     /// The next voters on the way to the masters.
     fn voters(&self, membership: &Membership, health: &PeerHealth<'_>) -> BTreeSet<NodeId> {
+        // A node works if it is healthy and, in case it is a master, its copy is complete.
         let works = |id: NodeId| health.is_healthy(id) && self.masters.get(&id) != Some(&false);
         let masters = BTreeSet::from_iter(self.masters.keys().copied());
         let staying = &masters & &membership.incoming.voters;
         let mut ready = &masters & &membership.learners;
         ready.retain(|id| works(*id));
         let goal = &staying | &ready;
-        if self.lingering.is_empty() {
+        if self.outgoing.is_empty() {
             return goal;
         }
 
-        // If the whole move is not possible yet, a part of it may be.
-        let current = &staying | &self.lingering;
+        // If the whole move is not possible yet, a part of it may be. After the goal, try to fill a
+        // vacant vote with one ready master, and then to exchange one outgoing voter for one, those
+        // that do not work first. Take the first set that loses no resilience.
+        let current = &staying | &self.outgoing;
         let vacancy = (current.len() < self.wanted_voters).then_some(None);
-        let mut leaving = Vec::from_iter(self.lingering.iter().copied());
+        let mut leaving = Vec::from_iter(self.outgoing.iter().copied());
         leaving.sort_by_key(|id| works(*id));
         let exchange = |old: Option<NodeId>, new: NodeId| {
             current.iter().copied().filter(|id| Some(*id) != old).chain([new]).collect()
@@ -233,6 +241,7 @@ impl DesiredMembership<'_> {
         let intended = Resilience::of(masters.iter().map(|id| ((self.zone_of)(*id), true)));
         let required =
             resilience(&current).limited_to(Resilience { voters: self.wanted_voters, ..intended });
+        // Test: `a_shard_that_moves_keeps_the_copies_that_can_decide_its_dispute`.
         let is_needed = |id| health.keeps_former_voters && self.config.servers.contains_key(&id);
         let next = std::iter::once(goal).chain(partial).find(|next| {
             !next.is_empty()
@@ -242,6 +251,9 @@ impl DesiredMembership<'_> {
         next.unwrap_or(current)
     }
 
+    /// The tie-breaker for `voters`, by the rule in [`plan`]. It is one of them unless there are
+    /// none. Tests: `tie_breaker_moves_to_the_oldest_reachable_voter`,
+    /// `tie_breaker_follows_the_operators_order_of_healthy_voters`.
     fn tie_breaker(
         &self,
         membership: &Membership,

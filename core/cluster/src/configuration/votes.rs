@@ -1,12 +1,13 @@
 //! The rule for votes: no move or replacement of a copy lowers its shard's [`Resilience`].
 //!
-//! The rule is applied at two levels. The coordinator drops a copy from the configuration only if the
-//! remaining ones give voters that are as resilient. The shard's leader then checks the change again,
-//! because a server may have failed in between, and until it passes the former voter keeps its vote.
+//! The rule is applied at two levels. The coordinator drops a copy from the configuration only if
+//! the remaining ones give voters that are as resilient. The shard's leader then checks the change
+//! again, because a server may have failed in between, and until it passes the former voter keeps
+//! its vote.
 //!
-//! A shard has one copy too many during a move, but never a voter too many. Three voters in three zones
-//! survive the loss of a zone, whereas four voters in three zones do not. The additional copy is
-//! therefore a *standby*, which follows the log until it takes over a vote in one joint change.
+//! A shard has one copy too many during a move, but never a voter too many. Three voters in three
+//! zones survive the loss of a zone, whereas four voters in three zones do not. The additional copy
+//! is therefore a *standby*, which follows the log until it takes over a vote in one joint change.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +17,9 @@ use crate::ids::NodeId;
 /// The failures that a set of voters survives.
 ///
 /// A failure is survived if a strict majority of the voters is left with complete copies. The
-/// tie-breaker does not count: it can elect an owner, but not complete a majority for a write. A joint
-/// membership survives exactly the failures that both of its sets survive, so a change between two sets
-/// is at no moment weaker than the weaker of them.
+/// tie-breaker does not count: it can elect an owner, but not complete a majority for a write. A
+/// joint membership survives exactly the failures that both of its sets survive, so a change
+/// between two sets is at no moment weaker than the weaker of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Resilience {
     /// The number of voters, from which the write quorum follows.
@@ -39,7 +40,9 @@ impl Resilience {
         }
         let mut sizes = Vec::from_iter(complete_by_zone.into_values());
         sizes.sort_unstable();
+        // A majority of `count` voters is `count / 2 + 1`; the complete copies beyond it are spare.
         let servers = sizes.iter().sum::<isize>() - (count / 2 + 1).cast_signed();
+        // Assume the worst case, in which the zones with the most complete copies fail first.
         let (mut zones, mut spare) = (0, servers);
         while let Some(largest) = sizes.pop_if(|largest| *largest <= spare) {
             (zones, spare) = (zones + 1, spare - largest);
@@ -47,7 +50,8 @@ impl Resilience {
         Self { voters: count, servers, zones }
     }
 
-    /// The rule for votes: whether voters with this resilience may take over from those with `before`.
+    /// The rule for votes: whether voters with this resilience may take over from those with
+    /// `before`.
     #[must_use]
     pub fn may_replace(self, before: Self) -> bool {
         before.limited_to(self) == before
@@ -64,8 +68,8 @@ impl Resilience {
 }
 
 impl<'a> ShardRef<'a> {
-    /// The [`ShardRef::servers`] that should vote, and may own the shard: those with the role of a master
-    /// in its database, except the standbys.
+    /// The [`ShardRef::servers`] that should vote, and may own the shard: those with the role of a
+    /// master in its database, except the standbys.
     pub fn masters(self) -> impl Iterator<Item = (NodeId, &'a Server)> {
         self.choose_voters(self.servers())
     }
@@ -108,6 +112,8 @@ impl<'a> ShardRef<'a> {
             >= Resilience::of(self.masters().map(complete)).zones
     }
 
+    /// The number of votes that the placer gives out; zero if the shard is placed by its list
+    /// alone.
     fn voters_min(self) -> usize {
         match self.database.settings.commits_in_zone {
             true => Settings::ZONE_VOTERS_MIN,
@@ -131,9 +137,10 @@ impl<'a> ShardRef<'a> {
 
     /// Those of `eligible` that are left once all votes have been given out.
     ///
-    /// The servers that the shard's list names come first. Spreading over zones then comes before the
-    /// state of a copy, so that a brief outage does not move a vote into a zone that has one already.
-    /// Among equals, the copy that was placed first keeps its vote.
+    /// The servers that the shard's list names come first. Spreading over zones then comes before
+    /// the state of a copy, so that a brief outage does not move a vote into a zone that has one
+    /// already. Among equals, the copy that was placed first keeps its vote. Test:
+    /// `brief_outage_during_a_move_does_not_cost_a_zone`.
     fn standbys(self, eligible: Vec<(NodeId, &Server)>) -> Vec<NodeId> {
         let is_named = |server: &Server| {
             let mut places = self.shard.placements.iter();
