@@ -1,7 +1,9 @@
 //! Checks that the coordinator applies to a request before proposing it.
 //!
 //! Unlike the rules in `configuration::apply`, they depend on links and on replication progress, so
-//! their result is not the same on every node.
+//! their result is not the same on every node. They therefore run once, before the entry is
+//! proposed, and never when it is applied. A server can fail just after a check has passed, so they
+//! protect against mistakes but cannot guarantee an invariant of the configuration.
 
 use bytes::Bytes;
 
@@ -49,16 +51,13 @@ pub(crate) fn is_authorized(cx: &View, from: NodeId, request: &CoordinatorReques
 
 /// Rejects a join while this cluster is about to dissolve. The node joins the surviving cluster or
 /// retries. A finalization would make the versions of the two differ.
-pub(crate) fn reject_during_merge(
-    command: &ConfigCommand,
-    is_giving_way: bool,
-) -> Option<Rejection> {
+pub(crate) fn reject_during_merge(command: &ConfigCommand, gives_way: bool) -> Option<Rejection> {
     let interferes = matches!(command, ConfigCommand::Join { .. } | ConfigCommand::Finalize(_));
-    (interferes && is_giving_way).then_some(Rejection::MergeInProgress)
+    (interferes && gives_way).then_some(Rejection::MergeInProgress)
 }
 
-/// Rejects a finalization if a server has gone back to an older release, and the configuration does not
-/// say so yet.
+/// Rejects a finalization if a server has gone back to an older release, and the configuration does
+/// not say so yet.
 pub(crate) fn reject_after_rollback(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let ConfigCommand::Finalize(version) = *command else { return None };
     let older = cx.cluster_config?.servers.iter().filter(|(node, _)| {
@@ -73,28 +72,31 @@ pub(crate) fn reject_after_rollback(cx: &View, command: &ConfigCommand) -> Optio
 /// Rejects a join under the name of a connected server. A new node may replace only a server that
 /// is away and disconnected, whose disk is presumed lost. A connected server is never replaced,
 /// even if it is marked AWAY: it may still hold the last copy of a shard.
+/// Test: `stopping_server_keeps_its_name_until_it_has_stopped`.
 pub(crate) fn reject_name_in_use(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let ConfigCommand::Join { node, name, .. } = command else { return None };
     let (holder, server) = cx.cluster_config?.by_name(name)?;
-    let reachable = holder == cx.id() || cx.links.usable(holder).is_some();
-    (holder != *node && reachable)
+    (holder != *node && cx.peer(holder).is_connected)
         .then(|| Rejection::DuplicateName { name: name.clone(), holder: server.addresses.node })
 }
 
 /// Protects the last copy of a shard, unless its server is unreachable: then only the operator
 /// knows whether it will return.
 pub(crate) fn reject_last_copy(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
-    let unreachable = match command {
-        ConfigCommand::Operator { node, .. } => !cx.raft?.is_active(cx.now, *node),
-        _ => false,
-    };
-    cx.cluster_config.filter(|_| !unreachable)?.check_last_copy(command).err()
+    match command {
+        ConfigCommand::Operator { node, .. } if !cx.raft?.is_active(cx.now, *node) => None,
+        _ => cx.cluster_config?.check_last_copy(command).err(),
+    }
 }
 
 /// Rejects the first database until `--expect` servers have durably recorded their membership. A
 /// node that never learned of its admission could join another cluster and be counted there too.
+/// Test: `server_unaware_of_its_admission_does_not_count_for_expect`.
 pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let (raft, config) = (cx.raft?, cx.cluster_config?);
+    // Log ids are never reused, so this is false for good once a database has existed. A cluster
+    // that has shrunk since can still create one. Test:
+    // `expect_does_not_apply_again_after_the_only_database_is_dropped`.
     let is_first = config.last_log == LogId::CONFIGURATION;
     if !is_first || !matches!(command, ConfigCommand::CreateDatabase { .. }) {
         return None;
@@ -104,17 +106,21 @@ pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Optio
     (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
 }
 
-/// Whether the command has to wait, because it would start a log with a voter that has not learned of
-/// its admission. Such a node may form another cluster and give up its id, and the log could then lack
-/// a quorum for good. The wait ends when the node responds or is recorded as away.
+/// Whether the command has to wait, because it would start a log with a voter that has not learned
+/// of its admission. Such a node may form another cluster and give up its id, and the log could
+/// then lack a quorum for good. The wait ends when the node responds or is recorded as away. Test:
+/// `server_unaware_of_its_admission_is_no_initial_voter`.
 pub(crate) fn awaits_new_server(cx: &View, command: &ConfigCommand, after: &Configuration) -> bool {
-    let Some(raft) = cx.raft.filter(|_| command.is_operator_command()) else { return false };
-    let Some(before) = cx.cluster_config else { return false };
+    let (Some(raft), Some(before)) = (cx.raft, cx.cluster_config) else { return false };
+    if !command.is_operator_command() {
+        return false;
+    }
     let new = after.databases.logs_from(before.last_log.next());
     let firsts = new.filter_map(|log| Some(&after.shard_of(log)?.shard.bootstrap.as_ref()?.first));
     // The log starts without a voter that is away.
     let is_online = |node: &&NodeId| after.servers[*node].status == ServerStatus::Online;
     let mut voters = firsts.flat_map(|first| &first.incoming.voters).filter(is_online).peekable();
+    // A join that is applied before this command could add another such voter.
     let is_join = |command| matches!(command, Some(ConfigCommand::Join { .. }));
     voters.peek().is_some()
         && (voters.any(|node| !knows_its_membership(raft, *node))
@@ -128,23 +134,21 @@ fn knows_its_membership(raft: &Raft, node: NodeId) -> bool {
 
 /// Rejects removing or demoting a reachable master unless the remaining masters form a quorum. Half
 /// of them suffice, because the tie-breaker can move to a reachable one.
+/// Test: `removal_that_leaves_only_dead_servers_is_rejected`.
 pub(crate) fn reject_quorum_loss(
     cx: &View,
     command: &ConfigCommand,
     after: &Configuration,
     is_shutting_down: impl Fn(NodeId) -> bool,
 ) -> Option<Rejection> {
-    let node = match command {
+    use OperatorChange::{Remove, Role as SetRole};
+    let node = match *command {
         ConfigCommand::Remove { node, .. }
-        | ConfigCommand::Operator {
-            node,
-            change: OperatorChange::Remove | OperatorChange::Role(Role::Replica),
-            ..
-        } => *node,
+        | ConfigCommand::Operator { node, change: Remove | SetRole(Role::Replica), .. } => node,
         _ => return None,
     };
-    let (raft, before) = (cx.raft?, cx.cluster_config?);
-    let now = cx.now;
+    let (raft, before, now) = (cx.raft?, cx.cluster_config?, cx.now);
+    // An unreachable server contributes to no quorum now, so its removal cannot cost one.
     if !raft.is_active(now, node) {
         return None;
     }

@@ -1,5 +1,16 @@
 //! Requests to the coordinator: retrying this node's own, and responding to those that it serves as
 //! the coordinator.
+//!
+//! A request is sent again until it gets a definite response or its deadline passes. An attempt
+//! that ends without one, because the link closed or the coordinator changed, may still have been
+//! committed. Two rules follow from that:
+//!
+//! * A request is reported as not applied only if no attempt can have been. Test:
+//!   `command_that_may_have_been_applied_never_fails_with_no_quorum`.
+//! * A command that is unsafe to apply twice is not sent again after such an attempt.
+//!
+//! The coordinator responds once it has applied the request's entry. `commands.rs` connects both
+//! sides to the links and the log.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +21,17 @@ use crate::configuration::{Applied, ConfigCommand, CopyStatus, CopyUpdate, Rejec
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
 use crate::time::Time;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet};
-use crate::{CommandError, CommandReply, Context, NoQuorum, Replicas, View};
+use crate::{CommandError, CommandReply, Context, NoQuorum, Replicas, Timings, View};
+
+/// An attempt without a response is given up after this many retry intervals (3 s by default).
+const ATTEMPT_TIMEOUT: u32 = 6;
+/// A request fails after this many retry intervals, which leaves time for a second attempt.
+const REQUEST_TIMEOUT: u32 = 10;
 
 /// A requester waiting for the outcome of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Waiter {
-    /// A peer's request.
+    /// A peer's request, with the `id` that the peer gave it and the `link` on which it arrived.
     Peer { link: LinkId, id: u64 },
     /// One of this node's own requests, by id.
     Local(u64),
@@ -79,6 +95,7 @@ pub(super) enum Step {
 pub(crate) struct Requests {
     last_id: u64,
     pending: BTreeMap<u64, PendingRequest>,
+    /// The responses that wait for each proposed entry, and the term in which it was proposed.
     waiters: BTreeMap<Index, (Term, Vec<PendingReply>)>,
     /// Unapplied proposals from shard leaders, keyed by encoded command for deduplication.
     proposed: BTreeMap<Bytes, (Index, Term)>,
@@ -87,6 +104,7 @@ pub(crate) struct Requests {
     /// Successful commands whose reply waits until this node has applied their version, or until a
     /// deadline.
     awaiting_apply: Vec<(CommandId, ConfigVersion, Time)>,
+    /// When to check the pending requests next.
     next: Option<Time>,
     /// The response to the leave request, until the lifecycle takes it.
     leave_reply: Option<CommandReply>,
@@ -94,9 +112,8 @@ pub(crate) struct Requests {
 
 impl Requests {
     pub(crate) fn next(&self) -> Option<Time> {
-        let next = self.next.filter(|_| !self.pending.is_empty());
-        let awaiting_apply = self.awaiting_apply.iter().map(|(.., until)| *until).min();
-        next.into_iter().chain(awaiting_apply).min()
+        let next = if self.pending.is_empty() { None } else { self.next };
+        self.awaiting_apply.iter().map(|(.., until)| *until).chain(next).min()
     }
 
     /// A new id for a request to another node.
@@ -119,10 +136,8 @@ impl Requests {
     /// change here.
     fn reply_to_applied(&mut self, cx: &mut Context) {
         let (local, now) = (cx.cluster_config.map(|config| config.version), cx.now);
-        let due = self
-            .awaiting_apply
-            .extract_if(.., |(_, version, until)| local >= Some(*version) || now >= *until);
-        for (id, version, _) in due {
+        let is_due = |(_, version, until): &mut (_, _, _)| local >= Some(*version) || now >= *until;
+        for (id, version, _) in self.awaiting_apply.extract_if(.., is_due) {
             cx.reply(id, Ok(version));
         }
     }
@@ -143,29 +158,32 @@ impl Requests {
         if self.next.is_none_or(|next| cx.now < next) {
             return Vec::new();
         }
+        // Poll four times per retry interval (every 125 ms by default). A request that was turned
+        // away, or that found no link, is sent again at the next poll.
         self.next = Some(cx.now + cx.options.timings.retry / 4);
         self.pending.keys().copied().collect()
     }
 
+    /// What to do about the pending request `id` now.
     pub(super) fn next_step(&self, cx: &View, replicas: &dyn Replicas, id: u64) -> Step {
         let Some(pending) = self.pending.get(&id) else { return Step::Wait };
         if cx.now >= pending.deadline {
             return Step::Fail;
         }
-        if pending.sent.is_some_and(|(_, at)| cx.now.since(at) < cx.options.timings.retry * 6) {
+        let timeout = cx.options.timings.retry * ATTEMPT_TIMEOUT;
+        if pending.sent.is_some_and(|(_, at)| cx.now.since(at) < timeout) {
             return Step::Wait;
         }
-        let request = &pending.request;
-        let no_retry =
-            matches!(request, CoordinatorRequest::Change(command) if command.is_unsafe_to_retry());
-        if no_retry && pending.may_be_applied() {
-            return Step::Fail;
-        }
-        let mut request = request.clone();
-        if let CoordinatorRequest::Change(ConfigCommand::SetCopies(updates)) = &mut request {
-            updates.retain(|update| !is_stale_grant(replicas, update));
-            if updates.is_empty() {
+        let mut request = pending.request.clone();
+        if let CoordinatorRequest::Change(command) = &mut request {
+            if command.is_unsafe_to_retry() && pending.may_be_applied() {
                 return Step::Fail;
+            }
+            if let ConfigCommand::SetCopies(updates) = command {
+                updates.retain(|update| !is_stale_grant(replicas, update));
+                if updates.is_empty() {
+                    return Step::Fail;
+                }
             }
         }
         Step::Send(Box::new(request))
@@ -195,14 +213,16 @@ impl Requests {
         !self.leaving.is_empty()
     }
 
-    /// Responds to the committed leave requests, once the membership is settled.
+    /// Responds to the committed leave requests. The caller has checked that the membership is
+    /// settled.
     ///
-    /// It also counts as settled while no other server can take over a vote. A removed server that still has
-    /// its vote gets no response, because it would take that for permission never to return.
+    /// It also counts as settled while no other server can take over a vote. A removed server that
+    /// still has its vote gets no response, because it would take that for permission never to
+    /// return. Test: `dynamic_server_has_not_left_while_it_is_the_only_voter`.
     pub(super) fn release_leavers(&mut self, cx: &mut Context) {
         let is_needed = |node: NodeId| {
-            cx.cluster_config.as_ref().is_some_and(|it| !it.servers.contains_key(&node))
-                && cx.raft.as_ref().is_some_and(|it| it.membership().is_voter(node))
+            cx.cluster_config.is_some_and(|it| !it.servers.contains_key(&node))
+                && cx.raft.is_some_and(|it| it.membership().is_voter(node))
         };
         let released = self.leaving.extract_if(.., |node, _| !is_needed(*node));
         for waiter in Vec::from_iter(released.flat_map(|(_, waiters)| waiters)) {
@@ -210,6 +230,7 @@ impl Requests {
         }
     }
 
+    /// Records a new attempt. An earlier one that is still in flight may yet be applied.
     pub(super) fn mark_sent(&mut self, now: Time, id: u64, link: Option<LinkId>) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.mark_unresolved();
@@ -219,9 +240,9 @@ impl Requests {
 
     pub(super) fn submit(&mut self, cx: &View, request: CoordinatorRequest, purpose: Purpose) {
         let id = self.next_id();
-        let timings = &cx.options.timings;
-        let wait = if purpose == Purpose::Leave { timings.leave } else { timings.retry * 10 };
-        let deadline = cx.now + wait;
+        let Timings { leave, retry, .. } = cx.options.timings;
+        let deadline =
+            cx.now + if purpose == Purpose::Leave { leave } else { retry * REQUEST_TIMEOUT };
         let pending = PendingRequest { request, purpose, deadline, sent: None, unresolved: false };
         let previous = self.pending.insert(id, pending);
         assert!(previous.is_none(), "a request id was used twice");
@@ -248,12 +269,8 @@ impl Requests {
             }
         }
         let keep = |w: &Waiter| !matches!(w, Waiter::Peer { link: of, .. } if *of == link);
-        for (_, waiters) in self.waiters.values_mut() {
-            waiters.retain(|pending_reply| keep(&pending_reply.to));
-        }
-        for waiters in self.leaving.values_mut() {
-            waiters.retain(keep);
-        }
+        self.waiters.values_mut().for_each(|(_, replies)| replies.retain(|it| keep(&it.to)));
+        self.leaving.values_mut().for_each(|waiters| waiters.retain(keep));
     }
 
     /// Responds to the requesters waiting for the entry at `index`.
@@ -265,14 +282,14 @@ impl Requests {
         outcome: Option<Result<Applied, Rejection>>,
     ) {
         let Some((expected, waiters)) = self.waiters.remove(&index) else { return };
+        // With another term, the entry at this index is not the one that was proposed.
+        let outcome = if term == expected { outcome } else { None };
         for PendingReply { to, leaver } in waiters {
-            match (outcome.clone().filter(|_| expected == term), leaver) {
+            match (outcome.clone(), leaver) {
                 // Respond only once the membership works without the leaving server.
                 (Some(Ok(_)), Some(node)) => self.leaving.entry(node).or_default().push(to),
                 (Some(Ok(_)), None) => self.respond_done(cx, to),
-                (Some(Err(rejection)), _) => {
-                    self.respond(cx, to, CoordinatorResponse::Refused(rejection))
-                }
+                (Some(Err(why)), _) => self.respond(cx, to, CoordinatorResponse::Refused(why)),
                 (None, _) => self.respond(cx, to, CoordinatorResponse::Unknown),
             }
         }
@@ -295,13 +312,8 @@ impl Requests {
         }
     }
 
-    pub(super) fn respond(
-        &mut self,
-        cx: &mut Context,
-        waiter: Waiter,
-        response: CoordinatorResponse,
-    ) {
-        match waiter {
+    pub(super) fn respond(&mut self, cx: &mut Context, to: Waiter, response: CoordinatorResponse) {
+        match to {
             Waiter::Peer { link, .. } if !cx.links.all.contains_key(&link) => {}
             Waiter::Peer { link, id } => cx.send_packet(link, &Packet::Response { id, response }),
             Waiter::Local(id) => self.on_response(cx, None, id, response),
@@ -335,16 +347,14 @@ impl Requests {
         };
         let (purpose, deadline) = (pending.purpose, pending.deadline);
         self.pending.remove(&id);
-        match purpose {
-            Purpose::Command(command) => match reply {
-                Ok(version) => {
-                    self.awaiting_apply.push((command, version, deadline));
-                    self.reply_to_applied(cx);
-                }
-                other => cx.reply(command, other),
-            },
-            Purpose::ShardLeaderTask => {}
-            Purpose::Leave => self.leave_reply = Some(reply),
+        match (purpose, reply) {
+            (Purpose::Command(command), Ok(version)) => {
+                self.awaiting_apply.push((command, version, deadline));
+                self.reply_to_applied(cx);
+            }
+            (Purpose::Command(command), error) => cx.reply(command, error),
+            (Purpose::Leave, reply) => self.leave_reply = Some(reply),
+            (Purpose::ShardLeaderTask, _) => {}
         }
     }
 }
@@ -353,17 +363,15 @@ impl Requests {
 ///
 /// Shard leaders repeat a request until the configuration reflects it, so with slow commits the log
 /// would grow faster than it is applied. If a later entry undoes the change, the leader requests it
-/// again.
+/// again. Test: `repeated_leader_requests_are_deduplicated_while_commits_are_slow`.
 pub(super) fn deduplication_key(command: &ConfigCommand) -> Option<Bytes> {
     match command {
         // Ignore the version in the key: if the pending entry is outdated, the leader sends a new
         // request.
         ConfigCommand::SetCopies(updates) => {
-            let unversioned =
-                |it: &CopyUpdate| CopyUpdate { observed_version: ConfigVersion::ZERO, ..*it };
-            Some(encode_command(&ConfigCommand::SetCopies(
-                updates.iter().map(unversioned).collect(),
-            )))
+            let observed_version = ConfigVersion::ZERO;
+            let updates = updates.iter().map(|it| CopyUpdate { observed_version, ..*it });
+            Some(encode_command(&ConfigCommand::SetCopies(updates.collect())))
         }
         ConfigCommand::LogInitialized { .. } | ConfigCommand::MovesEnded { .. } => {
             Some(encode_command(command))
@@ -374,6 +382,7 @@ pub(super) fn deduplication_key(command: &ConfigCommand) -> Option<Bytes> {
 
 /// Whether the update would mark a copy online although this node no longer leads the shard. A
 /// newer leader may have committed entries that the copy lacks.
+/// Test: `deposed_owner_does_not_mark_a_copy_online`.
 fn is_stale_grant(replicas: &dyn Replicas, update: &CopyUpdate) -> bool {
     update.status == CopyStatus::Online
         && replicas.replica(update.log).is_none_or(|local| !local.log.is_leader())
