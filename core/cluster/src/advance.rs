@@ -43,7 +43,7 @@ impl Cluster {
                 return false;
             }
             Turn::Inputs => {
-                self.node.schedule.clear_dirty();
+                self.node.schedule.is_dirty = false;
                 self.run_timers(host);
                 Turn::TimersRun
             }
@@ -68,13 +68,13 @@ impl Cluster {
             let sent = self.send_configuration_messages();
             debug_assert!(!idle || sent == 0, "an idle node has configuration messages");
         }
-        if !idle || self.node.schedule.is_dirty() {
+        if !idle || self.node.schedule.is_dirty {
             self.update_idle_deadline();
         }
-        let own = self.node.schedule.cluster_due();
+        let own = self.node.schedule.cluster_due;
         // Never a time in the past: a component that could not act now is retried shortly.
         let due = host_due.unwrap_or(own).min(own).max(self.node.now + Duration::from_millis(1));
-        self.node.schedule.set_due((!self.is_stopped()).then_some(due));
+        self.node.schedule.due = (!self.is_stopped()).then_some(due);
         if let Some(reason) = self.stopping.take() {
             self.node.out.push_back(Output::Stop(reason));
         }
@@ -103,18 +103,19 @@ impl Cluster {
         let stays = !self.lifecycle.has_dissolved()
             && !self.coordinator.inputs_changed(&self.node.view())
             && !self.lifecycle.standing(&self.node.view()).is_expelled();
-        let idle = is_member && has_leader && self.reported.has_quorum() && stays;
-        self.node.schedule.set_cluster_due(self.cluster_due(), idle);
+        self.node.schedule.may_idle =
+            is_member && has_leader && self.reported.has_quorum() && stays;
+        self.node.schedule.cluster_due = self.cluster_due();
     }
 
     /// Debug builds only: asserts that the skipped cluster-level work has no effect.
     fn assert_cluster_idle(&mut self, host: &mut dyn Replicas) {
-        let (outputs, due) = (self.node.out.len(), self.node.schedule.cluster_due());
+        let (outputs, due) = (self.node.out.len(), self.node.schedule.cluster_due);
         self.run_timers(host);
         self.apply_committed(host);
         self.decide(host);
         assert_eq!(self.node.out.len(), outputs, "skipped cluster-level work produced output");
-        let unchanged = !self.node.schedule.is_dirty() && !self.is_stopped();
+        let unchanged = !self.node.schedule.is_dirty && !self.is_stopped();
         assert!(unchanged, "skipped cluster-level work changed state");
         assert_eq!(self.cluster_due(), due, "skipped cluster-level work changed its deadline");
     }
@@ -143,7 +144,7 @@ impl Cluster {
         if self.node.schedule.is_due(self.lifecycle.discovery.next()) {
             self.lifecycle.discovery.announce(&mut self.node.context());
         }
-        if self.node.schedule.dial_is_due() {
+        if self.node.schedule.is_due(self.node.schedule.next_dial) {
             let missing =
                 self.dialer.dial_missing(&mut self.node.context(), &self.lifecycle.discovery);
             // A fully connected member can poll slowly, because any disconnect triggers a dial
@@ -167,10 +168,10 @@ impl Cluster {
             self.persist.waiting_since(),
             host.stall(),
         );
-        self.node.links.detours = self.health.detours(&self.node.view());
+        self.node.links.routes = self.health.relay_routes(&self.node.view());
         let is_impaired = self.should_be_avoided();
         self.node.out.extend(self.reported.update_impairment(is_impaired).map(Output::Event));
-        self.node.raft.iter_mut().for_each(|raft| raft.set_paces(self.health.paces()));
+        self.node.raft.iter_mut().for_each(|raft| raft.set_paces(&self.health.paces));
         if self.health.has_fitness_changed(&self.node.view()) {
             self.node.notify(Notice::FitnessChanged);
         }

@@ -126,7 +126,7 @@ impl Cluster {
     #[inline]
     #[must_use]
     pub fn next_timeout(&self) -> Option<Time> {
-        self.node.schedule.due()
+        self.node.schedule.due
     }
 
     /// The node id.
@@ -224,8 +224,8 @@ impl Cluster {
             }
             Input::Packet { link, bytes } => self.on_bytes(host, link, bytes),
             Input::Persisted { id } => self.on_persisted(host, id),
-            Input::StorageProbed => self.health.gauges().on_storage_probed(self.node.now),
-            Input::Usage(usage) => self.health.gauges().on_usage(self.node.now, usage),
+            Input::StorageProbed => self.health.gauges.on_storage_probed(self.node.now),
+            Input::Usage(usage) => self.health.gauges.on_usage(self.node.now, usage),
             Input::StorageFailed { reason } => self.stop(StopReason::StorageFailed(reason)),
             Input::AddressesChanged { addresses } => self.on_addresses_changed(addresses),
             Input::Seeds { addrs, sources, join_targets } => {
@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     fn on_bytes(&mut self, host: &mut dyn Replicas, link: LinkId, bytes: Bytes) {
-        self.health.gauges().on_received(bytes.len());
+        self.health.gauges.on_received(bytes.len());
         if self.duplicates.contains(link) {
             let writes = self.persist.synced();
             if let Some(reason) =
@@ -351,15 +351,15 @@ impl Cluster {
             Packet::Alive { heard, missed } => {
                 self.detector.record_report(peer, &heard, missed, self.node.now)
             }
-            Packet::Probe { report, padding } => self.health.on_probe(
-                &mut self.node.context(),
-                (link, peer),
-                report,
-                !padding.is_empty(),
-            ),
+            Packet::Probe { report, padding } => {
+                if !padding.is_empty() {
+                    self.node.send_packet(link, &Packet::Echo);
+                }
+                self.health.on_report(&self.node.view(), peer, report);
+            }
             Packet::Echo => {
                 if self.health.on_echo(self.node.now, link, peer) {
-                    self.node.links.detours = self.health.detours(&self.node.view());
+                    self.node.links.routes = self.health.relay_routes(&self.node.view());
                 }
             }
             Packet::Request { id, request } => self.on_peer_request(host, link, peer, id, request),
@@ -389,7 +389,7 @@ impl Cluster {
         }
         // A shard may follow at once, if this node's probation has ended.
         if info.cluster == self.node.identity.cluster
-            && self.health.on_told(&self.node.view(), (info.version, info.your_impairment))
+            && self.health.on_peer_verdict(&self.node.view(), (info.version, info.your_impairment))
             && self.health.has_fitness_changed(&self.node.view())
         {
             self.node.notify(Notice::FitnessChanged);
@@ -410,7 +410,7 @@ impl Cluster {
 
     fn on_persisted(&mut self, host: &dyn Replicas, id: PersistId) {
         if let Some(issued) = self.persist.waiting_since() {
-            self.health.gauges().on_log_write(self.node.now, issued);
+            self.health.gauges.on_log_write(self.node.now, issued);
         }
         let (mut tickets, actions) = self.persist.complete(id);
         // A batch begins with the configuration log, if it has writes of that.
@@ -449,11 +449,11 @@ impl Cluster {
     /// the peers.
     fn detect_pause(&mut self) {
         let now = self.node.now;
-        let late = self.node.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
+        let late = self.node.schedule.due.map_or(Duration::ZERO, |due| now.since(due));
         if late <= self.node.options.timings.pause {
             // Every timer is a little late.
             if late > self.node.options.timings.heartbeat / 4 {
-                self.health.gauges().on_late_timer(late);
+                self.health.gauges.on_late_timer(late);
             }
             return;
         }

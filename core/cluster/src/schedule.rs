@@ -1,4 +1,8 @@
 //! The node's own timers, and the flag that lets it skip cluster work on most inputs.
+//!
+//! Most inputs concern only a shard. After them, the work of the cluster is skipped unless
+//! something has marked it dirty or its next deadline has come. A missing [`Schedule::mark_dirty`]
+//! therefore delays a reaction until that deadline; `advance.rs` checks for that in debug builds.
 
 use std::time::Duration;
 
@@ -7,18 +11,19 @@ use crate::time::Time;
 /// Tracks when periodic work is due, and whether cluster work can be skipped.
 #[derive(Debug)]
 pub(super) struct Schedule {
-    next_dial: Time,
+    pub next_dial: Time,
     next_keepalive: Time,
     /// Periodic work due up to this time runs with the current input. A timer input looks slightly
     /// ahead, so that nearby timers share one wakeup.
     timer_horizon: Time,
     /// The deadline for the next input. A much later input means that the process was paused.
-    due: Option<Time>,
+    pub due: Option<Time>,
     /// Whether something happened that may affect cluster-level state, and not only shards.
-    cluster_dirty: bool,
-    /// Cluster-level work can be skipped until this time, unless `cluster_dirty` is set.
-    cluster_idle_until: Option<Time>,
-    cluster_due: Time,
+    pub is_dirty: bool,
+    /// The next deadline of cluster-level work.
+    pub cluster_due: Time,
+    /// Whether that work can be skipped until `cluster_due`, unless `is_dirty` is set.
+    pub may_idle: bool,
 }
 
 impl Schedule {
@@ -28,8 +33,8 @@ impl Schedule {
             next_keepalive: now,
             timer_horizon: now,
             due: None,
-            cluster_dirty: true,
-            cluster_idle_until: None,
+            is_dirty: true,
+            may_idle: false,
             cluster_due: now,
         }
     }
@@ -44,47 +49,16 @@ impl Schedule {
         self.timer_horizon >= at
     }
 
-    pub(super) fn due(&self) -> Option<Time> {
-        self.due
-    }
-
-    pub(super) fn set_due(&mut self, due: Option<Time>) {
-        self.due = due;
-    }
-
     pub(super) fn mark_dirty(&mut self) {
-        self.cluster_dirty = true;
-    }
-
-    pub(super) fn clear_dirty(&mut self) {
-        self.cluster_dirty = false;
-    }
-
-    pub(super) fn is_dirty(&self) -> bool {
-        self.cluster_dirty
+        self.is_dirty = true;
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        !self.cluster_dirty
-            && self.cluster_idle_until.is_some_and(|until| self.timer_horizon < until)
-    }
-
-    pub(super) fn cluster_due(&self) -> Time {
-        self.cluster_due
-    }
-
-    /// Sets the next deadline of cluster work. If `idle`, that work can be skipped until then.
-    pub(super) fn set_cluster_due(&mut self, at: Time, idle: bool) {
-        self.cluster_due = at;
-        self.cluster_idle_until = idle.then_some(at);
+        self.may_idle && !self.is_dirty && !self.is_due(self.cluster_due)
     }
 
     pub(super) fn dial_at(&mut self, at: Time) {
         self.next_dial = at;
-    }
-
-    pub(super) fn dial_is_due(&self) -> bool {
-        self.is_due(self.next_dial)
     }
 
     /// Returns whether a keepalive is due, and if so schedules the following one for `next`.
@@ -109,9 +83,9 @@ mod tests {
     #[test]
     fn cluster_work_is_skipped_until_a_change_or_the_deadline() {
         let mut schedule = Schedule::new(Time(0));
-        schedule.set_cluster_due(Time(100), true);
+        (schedule.cluster_due, schedule.may_idle) = (Time(100), true);
         assert!(!schedule.is_idle());
-        schedule.clear_dirty();
+        schedule.is_dirty = false;
         assert!(schedule.is_idle());
         schedule.begin_input(Time(90), Duration::from_nanos(10));
         assert!(!schedule.is_idle());

@@ -135,7 +135,7 @@ impl Cluster {
     /// The factors for the timeouts of each peer. They change with the keepalives.
     #[must_use]
     pub fn paces(&self) -> &crate::raft::Paces {
-        self.health.paces()
+        &self.health.paces
     }
 
     /// Whether `node` is shutting down.
@@ -295,9 +295,9 @@ impl Cluster {
             log_conflicts: self.witness.conflicts(cx),
             splits: self.lifecycle.splits.all(),
             is_merge_requested: self.lifecycle.is_merge_requested(cx.now),
-            stalled_copies: placing.stalled_copies().collect(),
-            is_placement_at_rest: placing.is_at_rest(),
-            storage_wait: write_wait.max(self.health.read_wait()),
+            stalled_copies: placing.arrivals.stalled().collect(),
+            is_placement_at_rest: placing.is_at_rest,
+            storage_wait: write_wait.max(self.health.gauges.read_wait()),
             counters: Counters { campaigns, ..self.node.counters },
         }
     }

@@ -1,7 +1,7 @@
 //! Finds the incomplete copies that make no progress, so that the placer can give them up.
 //!
-//! Otherwise a copy that can never arrive, for example because its disk cannot be written, would count
-//! towards its shard's number for good, and no other server would get one.
+//! Otherwise a copy that can never arrive, for example because its disk cannot be written, would
+//! count towards its shard's number for good, and no other server would get one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,10 +11,12 @@ use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
 
 type CopyId = (LogId, NodeId);
+/// The latest progress that each incomplete copy has reported.
+pub(super) type Progress = BTreeMap<CopyId, ArrivalProgress>;
 
 /// The progress of the incomplete copies, as the coordinator has observed it.
 #[derive(Default, Debug)]
-pub(super) struct Arrivals {
+pub(crate) struct Arrivals {
     watched: BTreeMap<CopyId, Watch>,
     /// The copies that were stalled when they were last seen, and how long ago that was.
     stalled: BTreeMap<CopyId, Duration>,
@@ -22,21 +24,21 @@ pub(super) struct Arrivals {
 
 #[derive(Default, Debug)]
 struct Watch {
-    /// The highest values so far. A transfer that keeps failing at the same point does not raise them.
+    /// The highest values so far. A transfer that keeps failing at the same point does not raise
+    /// them. Test: `a_transfer_that_keeps_starting_over_is_no_progress`.
     furthest: ArrivalProgress,
+    /// For how long no copy on its server has made progress.
     idle: Duration,
 }
 
 impl Arrivals {
     /// Records the `current` incomplete copies, `elapsed` after the last call. A copy stalls after
-    /// `patience` without progress, and is remembered for as long again after it has been dropped.
-    pub(super) fn observe(
-        &mut self,
-        current: &BTreeMap<CopyId, ArrivalProgress>,
-        elapsed: Duration,
-        patience: Duration,
-    ) {
-        // A server receives only a few copies at a time, so the progress of one excuses the others.
+    /// `timeout` without progress. It is remembered for as long again after it has been dropped, or
+    /// the placer would give it straight back to the same server.
+    pub(super) fn observe(&mut self, current: &Progress, elapsed: Duration, timeout: Duration) {
+        // A server receives only a few copies at a time, so the progress or the end of one excuses
+        // the others. While it checks a received file, their time stands still. Test:
+        // `a_long_transfer_or_check_stalls_neither_its_copy_nor_those_behind_it`.
         let ended = self.watched.extract_if(.., |copy, _| !current.contains_key(copy));
         let mut advancing = BTreeSet::from_iter(ended.map(|((_, node), _)| node));
         let mut checking = BTreeSet::new();
@@ -50,9 +52,10 @@ impl Arrivals {
             }
             checking.extend(progress.is_checking.then_some(*node));
         }
+        debug_assert!(self.watched.keys().eq(current.keys()));
         self.stalled.retain(|copy, absent| {
             *absent = if current.contains_key(copy) { Duration::ZERO } else { *absent + elapsed };
-            *absent < patience
+            *absent < timeout
         });
         for (copy @ (_, node), watch) in &mut self.watched {
             if advancing.contains(node) {
@@ -60,14 +63,15 @@ impl Arrivals {
             } else if !checking.contains(node) {
                 watch.idle += elapsed;
             }
-            if watch.idle >= patience {
+            if watch.idle >= timeout {
                 sometimes!(CopyStalled);
                 self.stalled.insert(*copy, Duration::ZERO);
             }
         }
     }
 
-    pub(super) fn stalled(&self) -> impl Iterator<Item = CopyId> {
+    /// See [`Prospects::stalled`](crate::configuration::Prospects::stalled).
+    pub(crate) fn stalled(&self) -> impl Iterator<Item = CopyId> {
         self.stalled.keys().copied()
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::placing::Placing;
+use super::placing::PlacementScheduler;
 use super::requests::Requests;
 use crate::configuration::{
     AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason, Server,
@@ -39,7 +39,7 @@ pub(crate) struct CoordinatorState {
     next_transfer: Time,
     /// The commit index, membership index and configuration version at the last run.
     last_inputs: (Index, Index, ConfigVersion),
-    placing: Placing,
+    placing: PlacementScheduler,
 }
 
 impl CoordinatorState {
@@ -47,7 +47,7 @@ impl CoordinatorState {
         self.leader_since.map(|_| self.next)
     }
 
-    pub(crate) fn placing(&self) -> &Placing {
+    pub(crate) fn placing(&self) -> &PlacementScheduler {
         &self.placing
     }
 
@@ -104,9 +104,7 @@ impl CoordinatorState {
         let (now, limit) = (cx.now, cx.options.timings.max_no_heartbeat);
         let (_, since) = self.leader_since?;
         let voters = cx.raft.map(|r| r.membership().voters()).unwrap_or_default();
-        let last_heard = |node| {
-            detector.last_heard_by_any(node, voters.iter().copied().filter(|it| *it != node))
-        };
+        let last_heard = |node| detector.last_heard_by(node, &voters);
         let heard = last_heard(node);
         let silent = now.since(heard.unwrap_or(Time::ZERO).max(since)) > limit;
         if !silent {
@@ -247,7 +245,7 @@ impl CoordinatorState {
             self.rejected_renames.clear();
         } else if !established && self.leader_since.is_some() {
             self.leader_since = None;
-            self.placing = Placing::default();
+            self.placing = PlacementScheduler::default();
             requests.abort_waiters(cx);
         }
     }

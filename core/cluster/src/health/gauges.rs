@@ -1,24 +1,32 @@
 //! Measures how long this server waits for its processor and its disk.
 //!
+//! The wait for the processor is the lateness of the node's timers. The wait for storage is the
+//! longest of four: a write to the log, a probe, a read on any thread, and a stalled call to the
+//! storage of a replica. An operation that is still pending counts with the time that it has taken
+//! so far, because on a hung disk it never completes.
+//!
 //! A server that works hard is slow too, but its work would follow its shards to another server. So
-//! the delays of a resource do not count while the server itself keeps that resource busy.
+//! the delays of a resource do not count against the server while it keeps that resource busy
+//! itself. They do enter [`OwnDelays::worst_ms`], with which the other servers are compared.
 
 use std::time::Duration;
 
-use super::report::{OwnDelays, Recent, millis};
+use super::report::{OwnDelays, RecentMax, millis};
 use crate::time::Time;
 
 /// A process is busy if it gets more than this fraction (1/n) of a core.
 const BUSY_CORE_DIVISOR: u32 = 10;
 /// The links are busy if they deliver more bytes per second.
 const BUSY_LINK_RATE: u64 = 1_000_000;
-/// The same for a disk.
+/// The disk is busy if the process reads and writes more bytes per second.
 const BUSY_DISK_RATE: u64 = 5_000_000;
-/// How long a resource counts as busy after it was seen to be. Exceeds the interval between samples.
+/// How long a resource counts as busy after it was seen to be. Exceeds the interval between
+/// samples.
 const BUSY_FOR: Duration = Duration::from_millis(750);
-/// The operating system writes dirty pages later. It is assumed to reach this many bytes per second.
+/// The operating system writes dirty pages later. It is assumed to reach this many bytes per
+/// second.
 const WRITEBACK_RATE: u64 = 100_000_000;
-/// The longest that it is assumed to take.
+/// The longest time for which writing back dirty pages is assumed to keep the disk busy.
 const WRITEBACK_MAX: Duration = Duration::from_secs(30);
 /// A read does not wait for all earlier writes as a sync does, so they explain at most this much.
 const READ_WAIT_EXPLAINED_MAX: Duration = Duration::from_secs(2);
@@ -34,16 +42,17 @@ pub struct Usage {
     pub processor: Duration,
     /// The bytes that it has read from disks or written to them.
     pub disk_bytes: u64,
-    /// The longest that any thread has waited for one read from storage, since the last measurement.
+    /// The longest that any thread has waited for one read from storage, since the last
+    /// measurement.
     pub read_wait: Duration,
 }
 
 /// For how long a call to the storage of a replica has done no work.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Stall {
-    /// In all.
+    /// The whole time since the call last did any work.
     pub total: Duration,
-    /// Beyond the time that the size of its data explains.
+    /// The part of that time that the size of its data does not explain.
     pub unexplained: Duration,
 }
 
@@ -51,20 +60,26 @@ pub struct Stall {
 #[derive(Default, Debug)]
 pub(crate) struct Gauges {
     began: Time,
+    /// The total lateness of the timers in this interval.
     lateness: Duration,
     /// When the last pause of the process ended. No wait counts from before.
     resumed: Time,
-    /// The time of the fastest write to the log. Unlike the others, it has waited for no large one.
+    /// The time of the fastest write to the log in this interval. The others may have been large,
+    /// or have waited for a large one, which says nothing about the disk.
     log_write: Option<Duration>,
     last_probe: Time,
     is_probing: bool,
+    /// The time of the storage probe that has completed in this interval.
     probe: Option<Duration>,
     received_bytes: u64,
     usage: Option<(Time, Usage)>,
+    /// Until when the server's own work explains late timers and answers.
     busy_until: Time,
+    /// Until when its own work explains a slow disk.
     disk_busy_until: Time,
+    /// When the operating system is estimated to have written its dirty pages.
     writeback_until: Time,
-    recent: Recent,
+    recent: RecentMax,
 }
 
 impl Gauges {
@@ -72,7 +87,11 @@ impl Gauges {
         self.lateness += late;
     }
 
-    /// A long pause is an outage, which is left to the failure detector, unless it soon recurs.
+    /// Records a pause of the process, which must not count as a wait for storage.
+    ///
+    /// One pause is an outage, which is left to the failure detector. If it soon recurs, it counts
+    /// as lateness. A server that is paused for most of each second would otherwise report no delay
+    /// at all. Test: `long_pause_counts_only_if_it_soon_recurs`.
     pub(super) fn discount_pause(&mut self, now: Time, pause: Duration) {
         let before = std::mem::replace(&mut self.resumed, now);
         if before > Time::ZERO && now.since(before) < pause + RECURS_WITHIN {
@@ -93,10 +112,11 @@ impl Gauges {
         (self.is_probing, self.probe) = (false, Some(self.waited(now, self.last_probe)));
     }
 
+    /// Decides from the growth of `usage` whether the processor and the disk are busy.
     pub(crate) fn on_usage(&mut self, now: Time, usage: Usage) {
         let Some((then, before)) = self.usage.replace((now, usage)) else { return };
-        let (elapsed, bytes) =
-            (now.since(then), usage.disk_bytes.saturating_sub(before.disk_bytes));
+        let elapsed = now.since(then);
+        let bytes = usage.disk_bytes.saturating_sub(before.disk_bytes);
         if usage.processor.saturating_sub(before.processor) > elapsed / BUSY_CORE_DIVISOR {
             self.busy_until = now + BUSY_FOR;
         }
@@ -107,7 +127,8 @@ impl Gauges {
         }
     }
 
-    pub(super) fn read_wait(&self) -> Duration {
+    /// The latest [`Usage::read_wait`].
+    pub(crate) fn read_wait(&self) -> Duration {
         self.usage.map_or(Duration::ZERO, |(_, usage)| usage.read_wait)
     }
 
@@ -121,9 +142,11 @@ impl Gauges {
         let lateness = std::mem::take(&mut self.lateness);
         let log = self.log_write.or(log.map(|issued| self.waited(now, issued)));
         let pending_probe = self.is_probing.then(|| self.waited(now, self.last_probe));
-        let disk = log.max(self.probe.take()).max(pending_probe).unwrap_or_default();
         let read = self.read_wait();
-        let disk = disk.max(read);
+        let disk = log.max(self.probe.take()).max(pending_probe).unwrap_or_default().max(read);
+        // The server's own writes explain any wait of another write, but not a hung read. Tests:
+        // `disk_that_the_server_keeps_busy_is_not_ill_health`,
+        // `hung_read_impairs_its_server_and_runs_on_another_copy`.
         let unexplained = match now < self.disk_busy_until {
             true => read.saturating_sub(READ_WAIT_EXPLAINED_MAX),
             false => disk,
@@ -131,6 +154,7 @@ impl Gauges {
         let stall = engines.unexplained.min(now.since(self.resumed));
         OwnDelays {
             process_ms: if is_busy { 0 } else { millis(lateness) },
+            // A late process also notices late that its disk has answered.
             storage_ms: millis(unexplained.max(stall).saturating_sub(lateness)),
             worst_ms: self.recent.add(lateness.max(disk).max(engines.total)),
             is_busy,
@@ -149,6 +173,7 @@ impl Gauges {
         true
     }
 
+    /// The time from `since` to `now`, not counting anything before the end of the last pause.
     fn waited(&self, now: Time, since: Time) -> Duration {
         now.since(since.max(self.resumed))
     }

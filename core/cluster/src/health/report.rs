@@ -1,4 +1,8 @@
 //! The measurements that servers exchange. All delays are in milliseconds.
+//!
+//! These types are part of the wire format, so a new field needs a cluster version: see the
+//! constraints in the [parent module](super). A report carries measurements rather than
+//! conclusions, because only a comparison of all servers shows which one is at fault.
 
 use std::time::Duration;
 
@@ -9,9 +13,11 @@ use crate::ids::NodeId;
 /// A server's measurements of its last keepalive interval.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HealthReport {
-    /// Its own delays.
+    /// How long the sender has waited for its own processor and storage.
     pub own: OwnDelays,
-    /// In order of node id; at most [`HEARD_MAX`](crate::wire::HEARD_MAX).
+    /// The sender's measurements of the other servers, in order of node id; at most
+    /// [`HEARD_MAX`](crate::wire::HEARD_MAX). A server about which it has nothing to say is left
+    /// out.
     pub peers: Vec<PeerDelays>,
 }
 
@@ -22,7 +28,8 @@ pub struct OwnDelays {
     pub process_ms: u32,
     /// The time that a read or a small write has taken, or has been waiting.
     pub storage_ms: u32,
-    /// The longest of either in the last three intervals, whatever explains it.
+    /// The longest of either in the last three intervals, whatever explains it. Other servers are
+    /// compared with this, so it must cover every kind of delay above.
     pub worst_ms: u32,
     /// Whether its processor or its links have so much work that its answers may be late.
     pub is_busy: bool,
@@ -31,19 +38,21 @@ pub struct OwnDelays {
 /// A server's measurements of one peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PeerDelays {
-    /// The peer.
+    /// The server that was measured.
     pub node: NodeId,
-    /// By how much the round trip exceeds its usual time. `None` without a link.
+    /// By how much the round trip exceeds its usual time. `None` without a link, or if the peer is
+    /// silent.
     pub round_trip: Option<Delay>,
     /// The peer's own delays if they are high, for the servers that cannot reach it.
     pub own: Option<OwnDelays>,
-    /// Likewise, the peer's measure of this link. A restarted server does not know the usual time.
+    /// The peer's own measurement of this link if it is high, likewise. The sender's may be too
+    /// low: if it has restarted since the link became slow, it takes that for the usual time.
     pub return_trip: Option<Delay>,
     /// Whether the peer's silence made this server take a shard over in the last interval.
     pub was_replaced: bool,
 }
 
-/// One delay.
+/// The delay of a link, beyond its shortest round trip.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Delay {
     /// In the last interval, beyond what work explains.
@@ -64,11 +73,12 @@ impl Delay {
     }
 }
 
-/// The samples of the last three intervals.
+/// The samples of the last three intervals. Servers do not sample in step, so a delay that all of
+/// them share has to be remembered until each has reported it.
 #[derive(Default, Debug)]
-pub(super) struct Recent([u32; 3]);
+pub(super) struct RecentMax([u32; 3]);
 
-impl Recent {
+impl RecentMax {
     /// Adds a sample, and returns the highest one.
     pub(super) fn add(&mut self, sample: Duration) -> u32 {
         self.0 = [self.0[1], self.0[2], millis(sample)];

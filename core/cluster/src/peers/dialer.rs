@@ -1,4 +1,12 @@
 //! Decides which addresses to dial and when, with backoff and concurrency limits.
+//!
+//! Every node keeps a link to every other. The addresses come from the configuration, the seed list
+//! and multicast announcements. The last two can name thousands of addresses where nothing listens,
+//! so each source has its own limit on dials in flight, and cannot delay the dials to members.
+//! Test: `large_seed_range_does_not_delay_connecting`.
+//!
+//! An address has at most one dial in flight. Its backoff starts at `Timings::redial` and doubles
+//! with each failure.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,7 +15,7 @@ use std::time::Duration;
 use crate::ids::NodeId;
 use crate::lifecycle::Discovery;
 use crate::time::Time;
-use crate::{ClusterLimits, Context, DialError, Event, Output, State, View};
+use crate::{Context, DialError, Event, Output, State, View};
 
 /// The maximum number of tracked addresses; the one due longest ago is evicted. Larger than any
 /// seed list, so that no seed is evicted before all were tried.
@@ -15,6 +23,13 @@ const ADDRESSES_MAX: usize = 8192;
 /// The maximum backoff, per seed in the list, for an address that never responded. It keeps the
 /// dial rate independent of the list's length.
 const BACKOFF_PER_SEED: Duration = Duration::from_millis(25);
+/// The longest backoff, as a multiple of `Timings::redial`: three doublings. A link that has lasted
+/// this long counts as a success.
+const BACKOFF_MAX: u32 = 8;
+/// The same after a failed dial of a node that is not a member, which is waiting to find a cluster.
+const SEEKING_BACKOFF_MAX: u32 = 4;
+/// The most refused addresses that the status lists.
+const REFUSED_LISTED_MAX: usize = 64;
 /// How long a failed handshake counts as recent.
 const REFUSAL_TTL: Duration = Duration::from_secs(5);
 /// The backoff for an address that led to this node itself. It is retried because a load-balanced
@@ -26,21 +41,10 @@ const SELF_DIAL_BACKOFF: Duration = Duration::from_secs(10);
 pub(crate) enum AddressSource {
     /// The cluster configuration or an authenticated peer.
     Member,
-    /// The seed list.
+    /// The seed list: addresses from the operator or from a discovery provider.
     Seed,
-    /// A multicast announcement.
+    /// A multicast announcement, or the address of a process with this node's id.
     Announcement,
-}
-
-impl AddressSource {
-    /// The maximum number of concurrent dials to addresses from this source.
-    fn dials_max(self, limits: &ClusterLimits) -> usize {
-        match self {
-            Self::Member => usize::MAX,
-            Self::Seed => limits.seed_dials_max,
-            Self::Announcement => limits.announced_dials_max,
-        }
-    }
 }
 
 /// Addresses to dial, each with its source and the node expected there.
@@ -62,6 +66,13 @@ struct DialTarget {
     is_self: bool,
 }
 
+impl DialTarget {
+    /// The backoff after one more failure.
+    fn next_backoff(&self, base: Duration, max: Duration) -> Duration {
+        if self.backoff.is_zero() { base } else { (self.backoff * 2).min(max) }
+    }
+}
+
 #[derive(Default, Debug)]
 pub(crate) struct Dialer {
     targets: BTreeMap<SocketAddr, DialTarget>,
@@ -76,6 +87,8 @@ impl Dialer {
         self.targets.get(&addr)?.node
     }
 
+    /// The state of `addr`, which is created if necessary. An address with a dial in flight is
+    /// never evicted, because `in_flight` counts it.
     fn target(&mut self, addr: SocketAddr) -> &mut DialTarget {
         if self.targets.len() >= ADDRESSES_MAX && !self.targets.contains_key(&addr) {
             let idle = self.targets.iter().filter(|(_, t)| t.dialing.is_none());
@@ -88,6 +101,7 @@ impl Dialer {
     fn finish_dial(&mut self, addr: SocketAddr) -> &mut DialTarget {
         if let Some(source) = self.target(addr).dialing.take() {
             let in_flight = self.in_flight.entry(source).or_default();
+            debug_assert!(*in_flight > 0, "every dial in flight is counted");
             *in_flight = in_flight.saturating_sub(1);
         }
         self.target(addr)
@@ -99,50 +113,28 @@ impl Dialer {
         (target.dialing.is_none() && target.next_attempt <= now).then_some(target.next_attempt)
     }
 
-    /// Whether a dial to `addr` has finished, or has been in flight for at least `grace`.
-    fn was_tried(&self, now: Time, addr: SocketAddr, grace: Duration) -> bool {
-        self.targets.get(&addr).is_some_and(|target| {
-            let is_tried = |first: Time| target.dialing.is_none() || now.since(first) >= grace;
-            target.first_attempt.is_some_and(is_tried)
-        })
-    }
-
     pub(crate) fn on_connected(&mut self, addr: SocketAddr, node: NodeId) {
         let target = self.finish_dial(addr);
-        target.node = Some(node);
-        target.refused_at = None;
-        target.is_self = false;
+        *target = DialTarget { node: Some(node), refused_at: None, is_self: false, ..*target };
     }
 
     /// Records that a process with this node's id runs at `addr`. The address is redialled slowly,
     /// because another server may replace that process.
-    pub(crate) fn on_duplicate_id(&mut self, now: Time, addr: SocketAddr, base: Duration) {
-        let target = self.finish_dial(addr);
-        target.refused_at = None;
-        target.is_self = false;
-        target.backoff = base * 8;
-        target.next_attempt = now + target.backoff;
+    pub(crate) fn on_duplicate_id(&mut self, cx: &View, addr: SocketAddr) {
+        let backoff = cx.options.timings.redial * BACKOFF_MAX;
+        let (target, next_attempt) = (self.finish_dial(addr), cx.now + backoff);
+        *target = DialTarget { next_attempt, backoff, refused_at: None, is_self: false, ..*target };
     }
 
     /// Schedules a redial after an outbound link closed. A long-lived link is redialled
-    /// immediately; a short-lived one counts as a failure and doubles the backoff, starting from
-    /// `base`.
-    pub(crate) fn on_link_lost(
-        &mut self,
-        now: Time,
-        addr: SocketAddr,
-        opened: Time,
-        base: Duration,
-    ) {
-        let target = self.target(addr);
-        target.backoff = if now.since(opened) >= base * 8 {
-            Duration::ZERO
-        } else if target.backoff.is_zero() {
-            base
-        } else {
-            (target.backoff * 2).min(base * 8)
-        };
-        target.next_attempt = now + target.backoff;
+    /// immediately. A short-lived one counts as a failure, or a peer that closes every link at once
+    /// would be dialed without pause.
+    pub(crate) fn on_link_lost(&mut self, cx: &View, addr: SocketAddr, opened: Time) {
+        let (base, target) = (cx.options.timings.redial, self.target(addr));
+        let max = base * BACKOFF_MAX;
+        let was_stable = cx.now.since(opened) >= max;
+        target.backoff = if was_stable { Duration::ZERO } else { target.next_backoff(base, max) };
+        target.next_attempt = cx.now + target.backoff;
     }
 
     pub(crate) fn has_failed(&self, addr: SocketAddr) -> bool {
@@ -158,7 +150,7 @@ impl Dialer {
         let recent = |at: Time| now.since(at) < REFUSAL_TTL;
         let dialed = self.targets.iter().filter(|(_, t)| t.refused_at.is_some_and(recent));
         let inbound = self.refused_peers.iter().filter(|(_, at)| recent(**at));
-        dialed.map(|(a, _)| *a).chain(inbound.map(|(a, _)| *a)).take(64).collect()
+        dialed.map(|(a, _)| *a).chain(inbound.map(|(a, _)| *a)).take(REFUSED_LISTED_MAX).collect()
     }
 
     /// Whether an outbound handshake failed recently.
@@ -174,7 +166,11 @@ impl Dialer {
         addr: SocketAddr,
         node: Option<NodeId>,
     ) {
-        let dials_max = source.dials_max(&cx.options.cluster_limits);
+        let dials_max = match source {
+            AddressSource::Member => usize::MAX,
+            AddressSource::Seed => cx.options.cluster_limits.seed_dials_max,
+            AddressSource::Announcement => cx.options.cluster_limits.announced_dials_max,
+        };
         let has_capacity = self.in_flight.get(&source).is_none_or(|n| *n < dials_max);
         if self.due(cx.now, addr).is_some() && has_capacity && self.lacks_link(cx, addr, node) {
             *self.in_flight.entry(source).or_default() += 1;
@@ -191,45 +187,46 @@ impl Dialer {
         if addr == cx.options.addresses.node || addr.port() == 0 {
             return false;
         }
-        let linked = |peer: NodeId| cx.links.has_link(peer);
-        let known = self.targets.get(&addr);
-        let expected_peer = node.or(known.and_then(|t| t.node));
-        if expected_peer.is_some_and(linked) || expected_peer == Some(cx.id()) {
+        if node.or(self.node_at(addr)).is_some_and(|it| it == cx.id() || cx.links.has_link(it)) {
             return false;
         }
         // Another node may be connected from that address, such as a wiped server with a new id.
+        // Test: `address_taken_over_by_another_server_is_not_redialled`.
         let mut usable = cx.links.all.values().filter(|link| link.usable());
         !usable.any(|l| l.hello.as_ref().is_some_and(|h| h.addresses.node == addr))
     }
 
+    /// Whether a seed may still lead to a cluster, so that this node should not bootstrap one yet.
+    /// A dial that hangs counts as tried after one redial interval.
     pub(crate) fn has_untried_seeds(&self, cx: &View) -> bool {
-        let grace = cx.options.timings.redial;
-        let mut seeds = cx.options.seeds.iter();
-        seeds.any(|seed| !self.was_tried(cx.now, *seed, grace) && self.lacks_link(cx, *seed, None))
+        let was_tried = |target: &DialTarget| {
+            let waited = target.first_attempt.map(|first| cx.now.since(first));
+            waited.is_some_and(|it| target.dialing.is_none() || it >= cx.options.timings.redial)
+        };
+        let is_untried = |seed: &&SocketAddr| !self.targets.get(*seed).is_some_and(was_tried);
+        cx.options.seeds.iter().filter(is_untried).any(|seed| self.lacks_link(cx, *seed, None))
     }
 
     pub(crate) fn on_dial_failed(&mut self, cx: &mut Context, addr: SocketAddr, error: DialError) {
         let (now, base) = (cx.now, cx.options.timings.redial);
-        let is_member = cx.state == State::Member;
+        let factor = if cx.state == State::Member { BACKOFF_MAX } else { SEEKING_BACKOFF_MAX };
+        // Up to half of the base is added, so that nodes that failed together do not retry
+        // together.
         let jitter = cx.random_duration(base / 2);
         let seed_count = u32::try_from(cx.options.seeds.len()).unwrap_or(u32::MAX);
         let to_member = self.target(addr).dialing == Some(AddressSource::Member);
         let target = self.finish_dial(addr);
-        let wait = if target.backoff.is_zero() { base } else { target.backoff * 2 };
-        let mut backoff_max = if is_member { base * 8 } else { base * 4 };
+        let mut backoff_max = base * factor;
         if !to_member && target.node.is_none() {
             backoff_max = backoff_max.max(BACKOFF_PER_SEED.saturating_mul(seed_count));
         }
-        target.backoff = wait.min(backoff_max);
+        target.backoff = target.next_backoff(base, backoff_max);
         match error {
             DialError::Unreachable => {}
-            DialError::Myself => {
-                target.is_self = true;
-                target.backoff = SELF_DIAL_BACKOFF;
-            }
+            DialError::Myself => (target.is_self, target.backoff) = (true, SELF_DIAL_BACKOFF),
             DialError::Refused => {
                 target.refused_at = Some(now);
-                target.backoff = base * 8;
+                target.backoff = base * BACKOFF_MAX;
                 cx.counters.refused += 1;
                 cx.emit(Event::Refused { peer: addr });
             }
@@ -267,15 +264,16 @@ impl Dialer {
     }
 }
 
+/// All addresses at which this node may find a peer, each with its most trusted source.
 fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
-    let mut dial_candidates = DialCandidates::new();
+    let mut candidates = DialCandidates::new();
     if let Some(config) = cx.cluster_config {
         for (node, server) in config.servers.iter().filter(|(id, _)| **id != cx.id()) {
-            dial_candidates.insert(server.addresses.node, (AddressSource::Member, Some(*node)));
+            candidates.insert(server.addresses.node, (AddressSource::Member, Some(*node)));
         }
     }
     let mut add = |source: AddressSource, addr: SocketAddr, node: Option<NodeId>| {
-        let known = dial_candidates.entry(addr).or_insert((source, node));
+        let known = candidates.entry(addr).or_insert((source, node));
         known.0 = known.0.min(source);
     };
     for (node, sighting) in discovery.dial_candidates(cx.identity.cluster) {
@@ -297,7 +295,7 @@ fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
     for (node, addr) in cx.links.infos().filter_map(|info| info.coordinator) {
         add(AddressSource::Member, addr, Some(node));
     }
-    dial_candidates
+    candidates
 }
 
 #[cfg(test)]

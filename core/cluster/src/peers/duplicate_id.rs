@@ -13,9 +13,7 @@
 //! acknowledged writes that the other lacks.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
-use super::dialer::Dialer;
 use super::rollback_check::stale_reason;
 use crate::history::WriteMark;
 use crate::ids::LinkId;
@@ -41,26 +39,15 @@ impl DuplicateLinks {
         self.opened.remove(&link);
     }
 
-    pub(crate) fn on_link_up(
-        &mut self,
-        cx: &mut Context,
-        dialer: &mut Dialer,
-        writes: u64,
-        link: LinkId,
-        dialed: Option<SocketAddr>,
-    ) {
-        if let Some(addr) = dialed {
-            dialer.on_duplicate_id(cx.now, addr, cx.options.timings.redial);
-        }
+    /// Introduces this node, with its durable count of `writes`, to a process with the same id.
+    pub(crate) fn on_link_up(&mut self, cx: &mut Context, writes: u64, link: LinkId) {
         if !cx.identity.incarnation_durable()
             || self.opened.len() >= cx.options.cluster_limits.duplicate_links_max
         {
-            cx.out.push_back(Output::Close(link));
-            return;
+            return cx.out.push_back(Output::Close(link));
         }
         self.opened.insert(link, cx.now);
-        let hello = Packet::Hello(Hello { writes, ..cx.hello() });
-        cx.send_packet(link, &hello);
+        cx.send_packet(link, &Packet::Hello(Hello { writes, ..cx.hello() }));
     }
 
     /// Returns the reason to stop, if the other process has precedence.
@@ -81,8 +68,7 @@ impl DuplicateLinks {
                 // Keep the link open: the other process may still report that it is the stale one.
             }
             Ok(Packet::Stale(reason)) => {
-                let event = Event::StalePeer { peer: cx.id(), reason };
-                cx.out.push_back(Output::Event(event));
+                cx.emit(Event::StalePeer { peer: cx.id(), reason });
                 self.close(cx, link);
             }
             Ok(_) => cx.counters.messages_dropped += 1,
@@ -108,20 +94,24 @@ impl DuplicateLinks {
     }
 }
 
-fn is_quorum_alone(cx: &View) -> bool {
-    let alone = |raft: &Raft| Quorum::of(raft.membership()).is_met(|node| node == cx.id());
-    cx.raft.is_some_and(alone)
-}
-
+/// Why this process must stop in favor of the one that sent `hello`, by the rule at the top.
 fn stale_compared_to(cx: &View, writes: u64, hello: &Hello) -> Option<StaleReason> {
-    let is_fellow = hello.committed.is_some_and(|c| Some(c.cluster) == cx.identity.cluster);
+    let is_same_cluster = cx.is_own_cluster(hello.committed.map(|it| it.cluster));
     let mark = WriteMark { incarnation: hello.incarnation, writes: hello.writes };
     let history = cx.identity.history(writes);
-    if !hello.is_active || !is_fellow || is_quorum_alone(cx) || history.contains(mark) {
+    // Tests: `neither_clone_stops_until_one_is_an_active_member`,
+    // `server_that_is_a_quorum_alone_never_yields_to_its_clone`.
+    let is_quorum = |raft: &Raft| Quorum::of(raft.membership()).is_met(|node| node == cx.id());
+    if !hello.is_active
+        || !is_same_cluster
+        || cx.raft.is_some_and(is_quorum)
+        || history.contains(mark)
+    {
         return None;
     }
     let is_copy = mark.incarnation != cx.identity.incarnation()
         && history.incarnations.contains(&mark.incarnation);
+    // Test: `node_does_not_yield_to_a_clone_with_a_shorter_log`.
     let is_behind = !cx.is_active_member()
         && !history.has_outlived(mark.incarnation)
         && hello.last_index >= cx.raft.map(|raft| raft.last_index()).unwrap_or_default();
@@ -136,7 +126,7 @@ mod tests {
     #[test]
     fn a_silent_link_to_a_duplicate_is_closed() {
         let (mut node, mut duplicates) = (LocalNode::fixture(), DuplicateLinks::default());
-        duplicates.on_link_up(&mut node.context(), &mut Dialer::default(), 0, LinkId(1), None);
+        duplicates.on_link_up(&mut node.context(), 0, LinkId(1));
         assert!(duplicates.contains(LinkId(1)));
         node.now = node.now + node.options.timings.link_timeout() * 2;
         duplicates.close_old(&mut node.context());

@@ -1,11 +1,19 @@
 //! Failure detection: when each peer was last heard from, by this node and by other nodes.
+//!
+//! One broken link must not remove a server. So with each keepalive, a node tells the coordinator
+//! how long ago it has heard from every other, and the coordinator considers a server failed only
+//! if no voter has heard from it for `max_no_heartbeat`. Test:
+//! `server_cut_off_only_from_the_coordinator_is_not_removed`.
+//!
+//! Reports carry ages rather than times, because the clocks of two nodes are not comparable. This
+//! module only keeps the evidence; `reconcile_server` in `control/coordinator.rs` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::configuration::{Registration, Server, ServerStatus};
+use crate::configuration::{Registration, ServerStatus};
 use crate::ids::NodeId;
 use crate::raft::Quorum;
 use crate::time::Time;
@@ -18,10 +26,13 @@ const KEEPALIVE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Default, Debug)]
 pub(crate) struct FailureDetector {
+    /// When this node last heard from each node, moved forward by its own pauses since then.
     by_me: BTreeMap<NodeId, Time>,
-    /// The same without the shifts for pauses, which excuse a peer's silence only at this node.
+    /// The same without the shifts for pauses, which excuse a peer's silence only at this node. A
+    /// starved node would otherwise keep reporting a dead server as recently heard. Test:
+    /// `starved_server_does_not_vouch_for_a_dead_one`.
     to_report: BTreeMap<NodeId, Time>,
-    /// By reporter, then by node.
+    /// When other nodes last heard from each node: by reporter, then by node.
     by_others: BTreeMap<NodeId, BTreeMap<NodeId, Time>>,
     /// By reporter, including this node: the dynamic servers without which a shard has no quorum.
     missed: BTreeMap<NodeId, BTreeSet<NodeId>>,
@@ -37,13 +48,10 @@ impl FailureDetector {
         self.by_me.get(&node).copied()
     }
 
-    /// When this node or any of `reporters` last heard from `node`.
-    pub(crate) fn last_heard_by_any(
-        &self,
-        node: NodeId,
-        reporters: impl Iterator<Item = NodeId>,
-    ) -> Option<Time> {
-        let reported = reporters.filter_map(|r| self.by_others.get(&r)?.get(&node).copied());
+    /// When this node or any of `voters` last heard from `node`, which cannot vouch for itself.
+    pub(crate) fn last_heard_by(&self, node: NodeId, voters: &BTreeSet<NodeId>) -> Option<Time> {
+        let reporters = voters.iter().filter(|voter| **voter != node);
+        let reported = reporters.filter_map(|it| self.by_others.get(it)?.get(&node).copied());
         reported.chain(self.last_heard(node)).max()
     }
 
@@ -57,15 +65,15 @@ impl FailureDetector {
         self.missed.insert(from, missed);
         let reported = self.by_others.entry(from).or_default();
         for heard in heard {
-            let age = Duration::from_millis(u64::from(heard.age_ms));
-            let at = Time(now.0.saturating_sub(u64::try_from(age.as_nanos()).unwrap_or(u64::MAX)));
+            let at = Time(now.0.saturating_sub(Time::from_millis(heard.age_ms.into()).0));
             let known = reported.entry(heard.node).or_insert(at);
             *known = (*known).max(at);
         }
     }
 
     /// Shifts last-heard times by a pause of this process instead of resetting them. Otherwise a
-    /// node that pauses often would never detect a failed peer.
+    /// node that pauses often would never detect a failed peer. Tests:
+    /// `paused_node_removes_no_server`, `frequent_pauses_do_not_prevent_failure_detection`.
     pub(crate) fn discount_pause(&mut self, now: Time, pause: Duration) {
         let reported = self.by_others.values_mut().flat_map(BTreeMap::values_mut);
         for at in self.by_me.values_mut().chain(reported) {
@@ -77,7 +85,9 @@ impl FailureDetector {
         &self.by_me
     }
 
-    /// Whether a reachable server has a shard that lacks a quorum without `node`.
+    /// Whether a reachable server has a shard that lacks a quorum without `node`. Removing `node`
+    /// would make that loss permanent, so the coordinator waits. Test:
+    /// `dynamic_servers_stay_while_a_shard_has_no_quorum_without_them`.
     pub(crate) fn is_missed(&self, cx: &View, node: NodeId) -> bool {
         let mut reporters = self.missed.iter().filter(|(_, missed)| missed.contains(&node));
         reporters.any(|(reporter, _)| cx.peer(*reporter).is_reachable)
@@ -87,11 +97,9 @@ impl FailureDetector {
     fn missed_voters(&self, cx: &View, replicas: &dyn Replicas) -> BTreeSet<NodeId> {
         let Some(config) = cx.cluster_config else { return BTreeSet::new() };
         let is_up = |node: NodeId| cx.peer(node).is_reachable;
-        let is_at_risk = |(node, it): &(&NodeId, &Server)| {
-            it.registration == Registration::Dynamic && !is_up(**node)
-        };
-        let mut at_risk =
-            BTreeSet::from_iter(config.servers.iter().filter(is_at_risk).map(|it| *it.0));
+        let dynamic =
+            config.servers.iter().filter(|(_, it)| it.registration == Registration::Dynamic);
+        let mut at_risk = BTreeSet::from_iter(dynamic.map(|(id, _)| *id).filter(|id| !is_up(*id)));
         if at_risk.is_empty() {
             return at_risk;
         }
@@ -111,10 +119,12 @@ impl FailureDetector {
 
     pub(crate) fn send_keepalives(&mut self, cx: &mut Context, replicas: &dyn Replicas) {
         let (now, limit) = (cx.now, cx.options.timings.max_no_heartbeat * 4);
-        // Forget nodes that are not servers. First-hand entries stay until they are old.
+        // Forget nodes that are not servers. What this node has heard itself stays for four failure
+        // timeouts, so that a node that is not listed yet is not forgotten between its packets.
         let keep = |node: &NodeId| cx.cluster_config.is_some_and(|c| c.servers.contains_key(node));
         self.by_me.retain(|node, at| keep(node) || now.since(*at) <= limit);
         self.to_report.retain(|node, _| self.by_me.contains_key(node));
+        debug_assert!(self.to_report.keys().eq(self.by_me.keys()));
         self.by_others.retain(|node, _| keep(node));
         self.by_others.values_mut().for_each(|reported| reported.retain(|node, _| keep(node)));
         self.missed.retain(|node, _| keep(node));
@@ -132,13 +142,13 @@ impl FailureDetector {
         let coordinator = cx.raft.and_then(|raft| raft.leader());
         for link in cx.links.matching(|link| link.usable()) {
             let needs_report = coordinator.is_none_or(|node| node == cx.links.all[&link].peer);
-            cx.out.push_back(Output::Packet(
-                link,
-                if needs_report { &report } else { &plain }.clone(),
-            ));
+            let packet = if needs_report { &report } else { &plain };
+            cx.out.push_back(Output::Packet(link, packet.clone()));
         }
     }
 
+    /// The servers that are listed as online but that this node cannot reach. Empty while there is
+    /// a coordinator, which keeps the list current.
     pub(crate) fn unreachable_servers(&self, cx: &View) -> Vec<NodeId> {
         if cx.raft.is_some_and(|raft| raft.leader().is_some()) {
             return Vec::new();
@@ -150,12 +160,14 @@ impl FailureDetector {
 }
 
 impl Timings {
-    /// The interval between keepalives on each link.
+    /// The interval between keepalives on each link: a tenth of the failure timeout, so that a few
+    /// late ones do not matter, but at most 500 ms and at least one heartbeat interval.
     pub fn keepalive_interval(&self) -> Duration {
         (self.max_no_heartbeat / 10).min(KEEPALIVE_INTERVAL_MAX).max(self.heartbeat)
     }
 
-    /// A link that receives no packet for this long is considered dead.
+    /// A link that receives no packet for this long is considered dead: four keepalives, and no
+    /// less than the two election timeouts for which its peer counts as reachable.
     pub(crate) fn link_timeout(&self) -> Duration {
         (self.keepalive_interval() * 4).max(self.election_max * 2)
     }

@@ -1,4 +1,16 @@
-//! Opens and closes links: the `Hello`/`Welcome` exchange, and the end of redundant and silent links.
+//! Opens and closes links: the `Hello`/`Welcome` exchange, and the end of redundant and silent
+//! links.
+//!
+//! Both ends go through the same steps on an authenticated connection:
+//!
+//! 1. Each sends a `Hello` with its recent incarnations, as soon as the current one is durable.
+//! 2. Each checks the other's hello ([`rollback_check`](super::rollback_check)), and durably
+//!    records its incarnation. It then *accepts* the link, and sends a `Welcome`.
+//! 3. A link that this node has accepted and on which it has been welcomed is *usable*.
+//!
+//! Until a link is accepted, only the packets of the handshake and of the rollback check are
+//! processed. A link is accepted at most once, and a refusal is final, also for an accepted link.
+//! Every change to `accepted` or `welcomed` must be followed by `Links::update_primary`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,9 +18,8 @@ use std::net::SocketAddr;
 use super::links::{Link, Refusal};
 use crate::configuration::Addresses;
 use crate::ids::{ConfigVersion, Incarnation, LinkId, NodeId};
-use crate::marks::sometimes;
 use crate::wire::{Hello, Packet, StaleReason};
-use crate::{Cluster, Event, Notice, Output, Replicas, StopReason};
+use crate::{Cluster, ClusterLimits, Event, Notice, Output, Replicas};
 
 impl Cluster {
     pub(crate) fn on_link_up(
@@ -20,37 +31,28 @@ impl Cluster {
         same_host: bool,
     ) {
         if peer == self.id() {
-            let writes = self.persist.synced();
-            self.duplicates.on_link_up(
-                &mut self.node.context(),
-                &mut self.dialer,
-                writes,
-                link,
-                dialed,
-            );
-            return;
+            let (writes, cx) = (self.persist.synced(), &mut self.node.context());
+            dialed.into_iter().for_each(|addr| self.dialer.on_duplicate_id(cx, addr));
+            return self.duplicates.on_link_up(cx, writes, link);
         }
         if let Some(addr) = dialed {
             self.dialer.on_connected(addr, peer);
         }
-        let redundant = dialed.is_some()
-            && self.node.links.all.values().any(|other| {
-                // Two nodes may dial each other at once: the smaller id's link stays.
-                let stays = other.dialed.is_some() || self.id() > peer;
-                other.peer == peer && other.usable() && stays
-            });
-        let peer_links = self.node.links.all.values().filter(|l| l.peer == peer).count();
-        if peer_links == 0
-            && self.node.links.all.len() >= self.node.options.cluster_limits.links_max
-        {
+        // A dial is redundant if the peer already has a usable link that will stay. If two nodes
+        // dial each other at once, that is the link that the smaller id has dialed.
+        let stays = |other: &Link| other.usable() && (other.dialed.is_some() || self.id() > peer);
+        let others = || self.node.links.all.values().filter(|other| other.peer == peer);
+        let is_redundant = dialed.is_some() && others().any(stays);
+        let peer_links = others().count();
+        let ClusterLimits { links_max, links_per_peer_max, .. } = self.node.options.cluster_limits;
+        // Several links to one peer must not use up the limit while another peer has none.
+        // Test: `spare_links_do_not_keep_a_peer_from_connecting`.
+        if peer_links == 0 && self.node.links.all.len() >= links_max {
             self.close_spare_link(host);
         }
-        let limits = &self.node.options.cluster_limits;
-        let full = self.node.links.all.len() >= limits.links_max
-            || peer_links >= limits.links_per_peer_max;
-        if redundant || full {
-            self.node.out.push_back(Output::Close(link));
-            return;
+        let is_full = self.node.links.all.len() >= links_max || peer_links >= links_per_peer_max;
+        if is_redundant || is_full {
+            return self.node.out.push_back(Output::Close(link));
         }
         let state = Link {
             peer,
@@ -75,6 +77,7 @@ impl Cluster {
 
     pub(crate) fn on_link_down(&mut self, host: &dyn Replicas, link: LinkId) {
         self.duplicates.link_down(link);
+        // The link holds the last write count of its peer, which must outlast it.
         self.observe_accepted_links();
         let Some(closed) = self.node.links.all.remove(&link) else { return };
         self.node.schedule.mark_dirty();
@@ -84,18 +87,14 @@ impl Cluster {
         self.node.notify(Notice::LinkClosed { link, peer: closed.peer, suspect: closed.suspect() });
         self.node.schedule.dial_at(self.node.now);
         if let Some(addr) = closed.dialed {
-            self.dialer.on_link_lost(
-                self.node.now,
-                addr,
-                closed.opened_at,
-                self.node.options.timings.redial,
-            );
+            self.dialer.on_link_lost(&self.node.view(), addr, closed.opened_at);
         }
         if closed.usable() {
             self.on_usable_link_lost(closed.peer);
         }
         if closed.accepted {
-            // The peer's next incarnation waits for this news.
+            // The other nodes keep the peer's next incarnation waiting until they learn that this
+            // link is gone.
             self.announce_marks();
         }
         self.review_links(host);
@@ -111,7 +110,7 @@ impl Cluster {
         self.node.notify(Notice::PeerLost(peer));
     }
 
-    /// Closes a link.
+    /// Asks the driver to close a link, and treats it as closed at once.
     pub(crate) fn close(&mut self, host: &dyn Replicas, link: LinkId) {
         self.node.out.push_back(Output::Close(link));
         self.on_link_down(host, link);
@@ -147,16 +146,16 @@ impl Cluster {
         self.node.send_packet(link, &Packet::Hello(hello));
     }
 
+    /// Handles a hello. A peer repeats it when its addresses change and when it answers a
+    /// challenge.
     pub(crate) fn on_hello(&mut self, host: &dyn Replicas, id: LinkId, hello: Hello) {
+        let cx = &self.node.view();
+        if cx.is_own_cluster(hello.committed.map(|it| it.cluster)) {
+            self.health.on_peer_verdict(cx, hello.your_impairment);
+        }
         let Some(link) = self.node.links.all.get_mut(&id) else { return };
         link.writes = link.writes.max(hello.writes);
-        let is_fellow =
-            hello.committed.is_some_and(|it| Some(it.cluster) == self.node.identity.cluster);
-        let told = hello.your_impairment;
         link.hello = Some(hello);
-        if is_fellow {
-            self.health.on_told(&self.node.view(), told);
-        }
         self.review_links(host);
     }
 
@@ -177,19 +176,22 @@ impl Cluster {
         }
     }
 
-    /// Accepts a link whose peer's incarnation is durable.
-    pub(super) fn accept(
-        &mut self,
-        host: &dyn Replicas,
-        id: LinkId,
-        peer: NodeId,
-        incarnation: Incarnation,
-    ) {
+    /// Accepts a link that has passed the rollback check, and whose peer's `incarnation` is durably
+    /// recorded.
+    pub(super) fn accept(&mut self, host: &dyn Replicas, id: LinkId, incarnation: Incarnation) {
         let Some(link) = self.node.links.all.get_mut(&id) else { return };
+        assert!(link.refusal.is_none() && !link.accepted, "only a waiting link may be accepted");
+        debug_assert_eq!(link.incarnation(), Some(incarnation));
+        let peer = link.peer;
         link.accepted = true;
+        let is_rival =
+            |l: &Link| l.peer == peer && l.accepted && l.incarnation() != Some(incarnation);
+        debug_assert!(!self.node.links.all.values().any(is_rival), "two processes act as one peer");
         self.node.links.update_primary(peer);
         self.wake();
         self.announce_marks();
+        // The marks precede the welcome, so the peer checks its own directory against them before
+        // it can use the link.
         self.witness.introduce(&mut self.node.context(), id, peer);
         self.node.notify(Notice::LinkAccepted(id));
         self.node.send_packet(id, &Packet::Welcome { incarnation });
@@ -206,6 +208,7 @@ impl Cluster {
         }
     }
 
+    /// Puts a link into service if both ends have accepted it.
     fn maybe_usable(&mut self, host: &dyn Replicas, id: LinkId) {
         let Some(link) = self.node.links.all.get(&id).filter(|l| l.usable()) else { return };
         let peer = link.peer;
@@ -223,7 +226,8 @@ impl Cluster {
     }
 
     /// Resolves simultaneous dials: the node with the smaller id keeps its first usable outbound
-    /// link and closes the others.
+    /// link and closes the others. If both ends chose, each could close the link that the other
+    /// keeps.
     fn close_redundant_links(&mut self, host: &dyn Replicas, peer: NodeId) {
         if self.id() > peer {
             return;
@@ -247,20 +251,15 @@ impl Cluster {
         }
     }
 
-    /// Notifies the peer on `link` and stops, because this node's data directory is stale.
-    pub(crate) fn stop_as_stale(&mut self, link: LinkId, reason: StaleReason) {
-        self.node.send_packet(link, &Packet::Stale(reason));
-        sometimes!(StaleDirectory);
-        self.stop(StopReason::StaleDisk(reason));
-    }
-
     pub(crate) fn on_stale(&mut self, host: &dyn Replicas, id: LinkId, reason: StaleReason) {
         let Some(link) = self.node.links.all.get(&id) else { return };
         self.node.emit(Event::StalePeer { peer: link.peer, reason });
         self.close(host, id);
     }
 
-    /// Closes links that have been silent for too long, so that they are redialled.
+    /// Closes links that have been silent for too long, so that they are redialled. The driver may
+    /// never notice that the other end is gone. Test:
+    /// `half_open_link_is_replaced_without_a_dial_storm`.
     pub(crate) fn close_timed_out_links(&mut self, host: &dyn Replicas) {
         let (now, limit) = (self.node.now, self.node.options.timings.link_timeout());
         for link in self.node.links.matching(|link| now.since(link.last_heard) > limit) {

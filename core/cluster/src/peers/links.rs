@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use crate::history::WriteMark;
-use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId, ServerProcess};
+use crate::ids::{ClusterId, ConfigVersion, Incarnation, LinkId, NodeId, ServerProcess};
 use crate::time::Time;
 use crate::wire::{Hello, PeerInfo};
 
@@ -24,8 +23,9 @@ pub(crate) enum Refusal {
 /// An authenticated connection to another node.
 #[derive(Debug)]
 pub struct Link {
-    /// The other node.
+    /// The id with which the node at the other end has authenticated itself.
     pub peer: NodeId,
+    /// The address that this node dialed; `None` if the peer opened the link.
     pub(crate) dialed: Option<SocketAddr>,
     /// Whether the peer runs on this machine.
     pub same_host: bool,
@@ -35,15 +35,18 @@ pub struct Link {
     pub accepted: bool,
     /// Whether the peer has durably recorded this node's incarnation.
     pub(crate) welcomed: bool,
+    /// Why this node has refused the link. A refused link is never `accepted`.
     pub(crate) refusal: Option<Refusal>,
     /// Whether this link has met another incarnation of the peer, and caused a challenge.
     pub(crate) has_challenged: bool,
     /// The highest durable write count that the peer has reported on this link.
     pub(crate) writes: u64,
-    /// The incarnation number of each node to which the peer has a link.
+    /// The incarnation number of each node with which the peer has an accepted link, as it has
+    /// reported on this link.
     pub(crate) linked: BTreeMap<NodeId, u64>,
     /// The latest status that the peer has sent on this link.
     pub info: Option<PeerInfo>,
+    /// The latest status that this node has sent on this link.
     pub(crate) info_sent: Option<PeerInfo>,
     /// The latest configuration version relayed to this peer after its removal.
     pub(crate) config_sent: ConfigVersion,
@@ -64,43 +67,45 @@ impl Link {
         self.info.as_ref()?.cluster
     }
 
-    /// The latest state of its directory that the peer has reported on this link.
-    pub(crate) fn mark(&self) -> Option<WriteMark> {
-        Some(WriteMark { incarnation: self.hello.as_ref()?.incarnation, writes: self.writes })
+    /// The peer's incarnation, once it has introduced itself.
+    pub(crate) fn incarnation(&self) -> Option<Incarnation> {
+        Some(self.hello.as_ref()?.incarnation)
+    }
+
+    /// Whether the peer has announced its shutdown on this link.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.info.as_ref().is_some_and(|info| info.leaving)
     }
 
     /// The process at the other end, once it has introduced itself.
     pub fn process(&self) -> Option<ServerProcess> {
-        Some(ServerProcess {
-            node: self.peer,
-            incarnation: self.hello.as_ref()?.incarnation.number,
-        })
+        Some(ServerProcess { node: self.peer, incarnation: self.incarnation()?.number })
     }
 
     /// That process, unless it is stopping on purpose. It may have crashed if it does not respond.
     pub fn suspect(&self) -> Option<ServerProcess> {
-        self.process().filter(|_| !self.info.as_ref().is_some_and(|info| info.leaving))
+        if self.is_leaving() { None } else { self.process() }
     }
 }
 
 /// The servers whose links do not work, and the ways around them.
 #[derive(Default, Debug)]
-pub(crate) struct Detours {
+pub(crate) struct RelayRoutes {
     /// The peers that have left a probe unanswered for too long.
     pub overdue: BTreeSet<NodeId>,
     /// For those, and for servers without a link: a peer that reaches them.
     pub relays: BTreeMap<NodeId, NodeId>,
 }
 
-/// All open links.
+/// The open links of this node. A peer can have several, for example after both ends have dialed.
 #[derive(Default, Debug)]
 pub struct Links {
-    /// The links by id.
+    /// The open links, whether or not they are usable. A later link has a higher id.
     pub all: BTreeMap<LinkId, Link>,
     /// The newest usable link of each peer. Cached because every message needs it;
     /// [`Links::update_primary`] keeps it current.
     primary: BTreeMap<NodeId, LinkId>,
-    pub(crate) detours: Detours,
+    pub(crate) routes: RelayRoutes,
 }
 
 impl Links {
@@ -113,18 +118,18 @@ impl Links {
 
     /// Whether `peer` has a usable link, and answers probes.
     fn is_answering(&self, peer: NodeId) -> bool {
-        self.primary.contains_key(&peer) && !self.detours.overdue.contains(&peer)
+        self.primary.contains_key(&peer) && !self.routes.overdue.contains(&peer)
     }
 
-    /// If `node` is not [answering](crate::PeerStatus::is_answering): a peer that is, and that reaches it.
+    /// If `node` is not [answering](crate::PeerStatus::is_answering): a peer that is, and that
+    /// reaches it.
     pub fn relay_to(&self, node: NodeId) -> Option<NodeId> {
-        let relay = self.detours.relays.get(&node).copied()?;
+        let relay = self.routes.relays.get(&node).copied()?;
         (!self.is_answering(node) && self.is_answering(relay)).then_some(relay)
     }
 
     fn newest_usable(&self, peer: NodeId) -> Option<LinkId> {
-        let mut links = self.all.iter().rev().filter(|(_, l)| l.peer == peer && l.usable());
-        links.next().map(|(id, _)| *id)
+        self.all.iter().rfind(|(_, link)| link.peer == peer && link.usable()).map(|(id, _)| *id)
     }
 
     /// Must be called whenever a link to `peer` closes or its usability changes.
@@ -161,11 +166,10 @@ impl Links {
 
     /// The peer's latest `PeerInfo` on a usable link.
     pub fn info(&self, peer: NodeId) -> Option<&PeerInfo> {
-        let primary_link = self.primary_link(peer)?;
         // The primary link may not have received a `PeerInfo` yet.
-        primary_link.info.as_ref().or_else(|| {
-            let links = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
-            links.filter_map(|l| l.info.as_ref()).next()
+        self.primary_link(peer)?.info.as_ref().or_else(|| {
+            let mut links = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
+            links.find_map(|l| l.info.as_ref())
         })
     }
 

@@ -35,16 +35,13 @@ pub enum SeedSourceKind {
 pub enum SeedSourceState {
     /// The first lookup has not finished.
     Pending,
-    /// The lookup returned at least one address.
-    Ok {
-        /// The number of addresses.
-        addresses: usize,
-    },
-    /// The lookup failed or returned nothing. It will be retried.
-    Failed {
-        /// The cause and the next step. Contains no credentials.
-        error: String,
-    },
+    /// The lookup returned this number of `addresses`, which is at least one.
+    #[allow(missing_docs)]
+    Ok { addresses: usize },
+    /// The lookup failed or returned nothing, and will be retried. The `error` gives the cause and
+    /// the next step, and contains no credentials.
+    #[allow(missing_docs)]
+    Failed { error: String },
 }
 
 /// Why a node that has found no cluster does not bootstrap one.
@@ -70,6 +67,10 @@ impl BootstrapBlocker {
         if sources.iter().any(blocks) {
             return Some(Self::SourceUnavailable);
         }
+        // A node that was pointed only at others is meant to join them, and would split the cluster
+        // if it bootstrapped while they are down. A member list often omits the node itself, and so
+        // does not show that intent. Test:
+        // `an_unlisted_node_bootstraps_alone_only_with_a_member_list`.
         let must_be_listed = sources.iter().any(|source| source.kind != SeedSourceKind::MemberList);
         (must_be_listed && !is_listed && !has_peers).then_some(Self::SeedsUnreachable)
     }

@@ -1,4 +1,13 @@
 //! The states of peers' data directories that this node has observed or that others have reported.
+//!
+//! This is the memory of the [`rollback_check`](super::rollback_check), which explains the terms. A
+//! node is a *witness* of each peer: it keeps the peer's latest mark and the incarnation that it
+//! has accepted, and tells the other nodes. An outdated directory is then refused even by a node
+//! that has never exchanged a Raft message with its original.
+//!
+//! The two are stored differently. An incarnation is durable before its link is accepted. Marks are
+//! written once per keepalive interval and nothing waits for them: losing one can let an outdated
+//! directory pass, but cannot accuse an intact one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,12 +40,18 @@ impl Witness {
     }
 
     /// A state of `peer` that the directory which sent `hello` has never been in.
-    pub(crate) fn objection(&self, cx: &View, peer: NodeId, hello: &Hello) -> Option<WriteMark> {
+    pub(crate) fn missing_mark(&self, cx: &View, peer: NodeId, hello: &Hello) -> Option<WriteMark> {
         let record = self.records.get(&peer);
-        // A copy that was accepted but has not written must not keep its original out.
+        // The start of the accepted incarnation counts as a mark, which detects a directory from
+        // before that start. But this node may have accepted a copy, which must not keep its
+        // original out unless it has written. So that start is not held against an active member,
+        // or against a directory that has written beyond it. Test:
+        // `original_takes_its_place_back_from_a_snapshot_that_has_promised_nothing`.
         let is_binding =
             |accepted: &Incarnation| !hello.is_active && hello.writes <= accepted.writes_before;
         let accepted = record.and_then(|record| record.incarnation).filter(is_binding);
+        // The configuration covers peers that this node has never met. Test:
+        // `late_joiner_detects_a_restored_directory`.
         let listed = cx.cluster_config.and_then(|config| config.last_incarnation(peer));
         let starts = accepted.into_iter().chain(listed).map(WriteMark::start_of);
         let marks = record.into_iter().flat_map(|record| record.marks.iter().copied());
@@ -44,19 +59,21 @@ impl Witness {
     }
 
     /// Remembers the state that the peer has reported on `link`, if it may have promised this node
-    /// anything. A node outside the peer's cluster easily accepts an outdated copy, and must not hold
-    /// that copy's writes against the original.
+    /// anything. A node outside the peer's cluster easily accepts an outdated copy, and must not
+    /// hold that copy's writes against the original. Test:
+    /// `node_of_another_cluster_does_not_hold_the_writes_of_a_snapshot_against_its_original`.
     pub(crate) fn observe_link(&mut self, cx: &View, link: &Link) {
         let hello = link.hello.as_ref().and_then(|hello| hello.committed);
         let theirs = link.info.as_ref().map_or(hello.map(|it| it.cluster), |info| info.cluster);
         if cx.identity.cluster.is_some_and(|own| theirs.is_none_or(|other| other == own))
-            && let Some(mark) = link.mark()
+            && let Some(incarnation) = link.incarnation()
         {
-            self.observe(cx, link.peer, mark);
+            self.observe(cx, link.peer, WriteMark { incarnation, writes: link.writes });
         }
     }
 
-    /// Remembers that the directory of `node` has been in the state `mark`.
+    /// Remembers that the directory of `node` has been in the state `mark`. The limit on records
+    /// never excludes a server of this cluster.
     pub(crate) fn observe(&mut self, cx: &View, node: NodeId, mark: WriteMark) {
         let has_room = self.records.len() < cx.options.cluster_limits.peer_incarnations_max;
         if (has_room || self.records.contains_key(&node) || cx.is_server(node))
@@ -71,8 +88,10 @@ impl Witness {
         &mut self,
         cx: &View,
         persist: &mut PersistQueue,
-        (peer, incarnation): (NodeId, Incarnation),
+        peer: NodeId,
+        incarnation: Incarnation,
     ) -> bool {
+        // The record in memory is ahead of the disk while its write is in flight.
         if self.recording.contains(&peer) {
             return false;
         }
@@ -91,10 +110,12 @@ impl Witness {
     }
 
     pub(crate) fn on_incarnation_recorded(&mut self, peer: NodeId) {
-        self.recording.remove(&peer);
+        let was_recording = self.recording.remove(&peer);
+        debug_assert!(was_recording, "each incarnation write completes once");
     }
 
-    /// Writes the new marks. They are only lower bounds, so nothing waits for them.
+    /// Writes the new marks. They are only lower bounds, so nothing waits for them. One such write
+    /// is in flight at a time, so that they do not pile up on a slow disk.
     pub(crate) fn save(&mut self, persist: &mut PersistQueue) {
         if self.is_saving {
             return;
@@ -107,6 +128,7 @@ impl Witness {
     }
 
     pub(crate) fn on_saved(&mut self) {
+        debug_assert!(self.is_saving, "each write of marks completes once");
         self.is_saving = false;
     }
 
@@ -118,7 +140,7 @@ impl Witness {
     /// servers and of its other peers.
     pub(crate) fn announce(&mut self, cx: &mut Context, writes: u64) {
         let accepted = cx.links.all.values().filter(|link| link.accepted);
-        let linked = accepted.filter_map(|l| Some((l.peer, l.hello.as_ref()?.incarnation.number)));
+        let linked = accepted.filter_map(|l| Some((l.peer, l.incarnation()?.number)));
         let linked: BTreeMap<NodeId, u64> = linked.collect();
         let report = |node: NodeId| WitnessReport {
             node,
@@ -130,6 +152,7 @@ impl Witness {
         let reports: BTreeMap<_, _> = nodes.map(|node| (*node, report(*node))).collect();
         let (writes_before, before) = &self.announced;
         let changed = reports.values().filter(|report| before.get(&report.node) != Some(report));
+        // Peers must also learn that a link has ended, because a new incarnation waits for that.
         let gone = before.keys().filter(|node| !reports.contains_key(node));
         let news: Vec<_> = changed.cloned().chain(gone.map(|node| report(*node))).collect();
         if !news.is_empty() || writes != *writes_before {
@@ -150,6 +173,8 @@ impl Witness {
         send_reports(cx, link, *writes, &reports);
     }
 
+    /// Durably records that `peer` has committed other entries than this node, so that a restart
+    /// does not clear the alarm. Only the first conflict in a cluster is kept.
     pub(crate) fn record_conflict(
         &mut self,
         persist: &mut PersistQueue,
@@ -180,6 +205,7 @@ impl Witness {
     }
 }
 
+/// Sends `reports` in as many packets as they need, and at least one, which carries `writes`.
 fn send_reports(cx: &mut Context, link: LinkId, writes: u64, reports: &[WitnessReport]) {
     let empty = reports.is_empty().then_some(reports);
     for reports in reports.chunks(WITNESSED_MAX).chain(empty) {
