@@ -156,8 +156,10 @@ impl LoadTable {
         if is_full || self.shards.len() > self.prune_after {
             self.shards = self.shards.clone().into_iter().filter(|(log, _)| exists(*log)).collect();
             self.prune_after = 2 * self.shards.len();
-            for log in Vec::from_iter(self.shards.keys().copied().filter(|_| is_full)) {
-                Arc::make_mut(&mut self.shards[&log]).evict();
+            if is_full {
+                for log in Vec::from_iter(self.shards.keys().copied()) {
+                    Arc::make_mut(&mut self.shards[&log]).evict();
+                }
             }
             self.statements = self.shards.values().map(|shard| shard.statements.len()).sum();
         }

@@ -202,7 +202,9 @@ impl Raft {
             debug_assert!(index <= self.commit, "uncommitted entries must be in memory");
             let retained = self.fetches.retained.iter().find(|entry| entry.index == index);
             let entry = self.log.reconstruct(index).or_else(|| retained.cloned());
-            if let Some(entry) = entry.filter(|_| index == from) {
+            if index == from
+                && let Some(entry) = entry
+            {
                 sometimes!(EntryRebuilt);
                 if self.fetches.rebuilt.is_none_or(|known| known < index) {
                     self.fetches.rebuilt = Some(index);
@@ -265,9 +267,10 @@ impl Raft {
     pub(super) fn snapshot_to_send(&self) -> Snapshot {
         let snapshot = self.log.snapshot();
         let lost = self.fetches.unreadable.filter(|index| *index > snapshot.index);
-        let Some(index) = lost.filter(|_| self.settings.snapshot_data == SnapshotData::External)
-        else {
-            return snapshot.clone();
+        let is_external = self.settings.snapshot_data == SnapshotData::External;
+        let index = match lost {
+            Some(index) if is_external => index,
+            _ => return snapshot.clone(),
         };
         let term = self.log.term_at(index).unwrap_or(snapshot.term);
         let membership = self.log.membership_at(index).clone();

@@ -329,7 +329,7 @@ impl Raft {
         log.set_lost(lost);
         log.evict_lost(commit);
         let term = hard_state.term.max(log.last_term());
-        let vote = hard_state.vote.filter(|_| term == hard_state.term);
+        let vote = if term == hard_state.term { hard_state.vote } else { None };
         let mut raft = Self {
             outbox: Outbox::new(settings.limits.in_flight_max),
             settings,

@@ -73,10 +73,10 @@ impl Log {
 
     /// Replaces the placeholder of `entry`. Returns false if there is none.
     pub(super) fn repair(&mut self, entry: &Entry) -> bool {
-        let Some(offset) = self.offset(entry.index).filter(|_| self.lost.remove(&entry.index))
-        else {
+        let Some(offset) = self.offset(entry.index) else { return false };
+        if !self.lost.remove(&entry.index) {
             return false;
-        };
+        }
         let placeholder = std::mem::replace(&mut self.window[offset], entry.clone());
         assert_eq!(placeholder.term, entry.term, "an entry is repaired only by the same entry");
         self.window_bytes = self.window_bytes - size_of_entry(&placeholder) + size_of_entry(entry);
@@ -121,7 +121,8 @@ impl Log {
 
     /// The entry at `index`, if it is in memory.
     pub(super) fn entry(&self, index: Index) -> Option<&Entry> {
-        self.offset(index).filter(|_| !self.lost.contains(&index)).and_then(|o| self.window.get(o))
+        let offset = self.offset(index)?;
+        if self.lost.contains(&index) { None } else { self.window.get(offset) }
     }
 
     /// The term of the entry at `index`; `None` if it is compacted or beyond the end.
@@ -138,7 +139,10 @@ impl Log {
     pub(super) fn term_start(&self, index: Index) -> Index {
         let runs_started = self.runs.partition_point(|(at, _)| *at <= index);
         let run = runs_started.checked_sub(1).and_then(|run| self.runs.get(run));
-        run.filter(|_| index <= self.last).map_or(index, |(start, _)| *start)
+        match run {
+            Some((start, _)) if index <= self.last => *start,
+            _ => index,
+        }
     }
 
     /// Up to `count_max` entries starting at `from`, limited to `bytes_max` but at least one.
@@ -195,12 +199,18 @@ impl Log {
     /// Reconstructs an entry from metadata, if it is a membership entry or the empty entry that
     /// opens a term.
     pub(super) fn reconstruct(&self, index: Index) -> Option<Entry> {
-        let term = self.term_at(index).filter(|_| index > self.snapshot.index)?;
+        if index <= self.snapshot.index {
+            return None;
+        }
+        let term = self.term_at(index)?;
         let entry = |payload| Entry { index, term, payload };
         if let Some((_, membership)) = self.memberships.iter().find(|(at, _)| *at == index) {
             return Some(entry(Payload::Membership(membership.clone())));
         }
-        let before = self.term_at(index.previous()).filter(|_| index > Index(1))?;
+        if index <= Index(1) {
+            return None;
+        }
+        let before = self.term_at(index.previous())?;
         (before < term).then(|| entry(Payload::Empty))
     }
 

@@ -228,7 +228,8 @@ impl Raft {
             let slice =
                 self.log.slice(progress.next, limits.append_count_max, limits.append_bytes_max);
             let lost = slice.is_none() && self.fetches.is_unreadable(progress.next);
-            let Some(prev_term) = self.log.term_at(prev_index).filter(|_| !lost) else {
+            let prev_term = if lost { None } else { self.log.term_at(prev_index) };
+            let Some(prev_term) = prev_term else {
                 self.send_snapshot(now, to);
                 return;
             };

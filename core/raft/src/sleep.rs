@@ -142,7 +142,9 @@ impl Raft {
     /// Restarts the lease and the election timeout of a sleeping leader's follower, from the time at
     /// which the leader was last `heard`.
     pub fn leader_fell_silent(&mut self, heard: Time) {
-        if let Some(leader) = self.leader.filter(|_| self.follows_sleeper()) {
+        if self.follows_sleeper()
+            && let Some(leader) = self.leader
+        {
             self.follow_leader(heard, leader);
         }
     }

@@ -274,7 +274,7 @@ impl RecoveredLog {
     /// The copy whose files should exist.
     #[must_use]
     pub fn live_copy(&self) -> Option<Generation> {
-        self.copy.filter(|_| !self.is_released())
+        if self.is_released() { None } else { self.copy }
     }
 
     /// The live copy and what is known about it.

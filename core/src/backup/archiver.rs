@@ -199,9 +199,10 @@ impl Archiver {
     /// As in a linearizable read, a later heartbeat round must confirm that this node still led.
     /// Otherwise a deposed owner would declare an outdated backup to be current.
     pub(crate) fn track_commit(&mut self, wall: Stamp, raft: &Raft, candidates_max: usize) -> bool {
-        let Some(round) = raft.next_round().filter(|_| raft.term() == self.term) else {
+        let Some(round) = raft.next_round() else { return false };
+        if raft.term() != self.term {
             return false;
-        };
+        }
         if self.candidates.len() >= candidates_max {
             self.candidates.pop_back();
         }
@@ -282,8 +283,10 @@ impl Archiver {
     pub(crate) fn finish(self, now: Time, wall: WallTime, raft: &Raft) -> Option<BackupOp> {
         let Chain::Open(after) = self.chain else { return None };
         let continues = raft.term_at(after.index) == Some(after.term);
-        let segment = self.seal((now, wall), after, Vec::new(), raft);
-        let segment = segment.filter(|_| continues && self.upload.error().is_none())?;
+        let segment = self.seal((now, wall), after, Vec::new(), raft)?;
+        if !continues || self.upload.error().is_some() {
+            return None;
+        }
         Some(BackupOp::PutSegment(self.timeline, segment))
     }
 
@@ -414,8 +417,10 @@ impl Archiver {
             && self.requested.round.is_some_and(|round| shard.log().is_round_confirmed(round));
         let snapshot_due = snapshot_due || is_requested;
         let is_ready = snapshot_due && shard.is_open() && !shard.copy().is_disputed();
-        self.comparison = self.comparison.filter(|_| is_ready);
-        let live = shard.generation().filter(|_| is_ready);
+        if !is_ready {
+            self.comparison = None;
+        }
+        let live = if is_ready { shard.generation() } else { None };
         let live = live.and_then(|live| Some((live, self.confirmation(now, shard)?)));
         // Pruning goes first, so that continuous snapshots cannot starve it.
         let op = match self.prunable(now, wall) {

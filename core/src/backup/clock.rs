@@ -140,7 +140,8 @@ impl AgreedClock {
             Some(self.correction.clamp(peer.min, peer.max))
         } else {
             // One peer suffices to decide between the wall clock and the monotonic clock.
-            near(self.correction).next().filter(|_| self.correction != 0).map(|_| self.correction)
+            let is_seconded = self.correction != 0 && near(self.correction).next().is_some();
+            is_seconded.then_some(self.correction)
         };
         if let Some(correction) = winner {
             sometimes!(correction != 0, WallClockOutvoted);

@@ -176,7 +176,7 @@ impl ShardHost {
         let leads = cx.shards.shard(log).is_some_and(|shard| shard.log().is_leader());
         let started = match task {
             _ if !is_allowed || !leads => {
-                let owner = cx.shards.leader(log).filter(|_| is_allowed);
+                let owner = if is_allowed { cx.shards.leader(log) } else { None };
                 Err(RequestError::NotOwner { owner }.into())
             }
             OwnerTask::Compare => {

@@ -133,7 +133,7 @@ impl ShardHost {
         self.drain(cluster);
 
         let is_serving = !cluster.is_stopped() && cluster.view().accepts_requests();
-        let serving = cluster.configuration().filter(|_| is_serving);
+        let serving = if is_serving { cluster.configuration() } else { None };
         self.update_local_permits(cluster);
         self.permits.publish(serving, &mut self.common.out);
         if let Some(reason) = self.stopping.take() {

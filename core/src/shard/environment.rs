@@ -66,8 +66,9 @@ pub(super) fn write_quorum_error(
     let rule = policy.write_quorum;
     for voter_set in voter_sets {
         // A majority is one of the voters. The other rules refer to the masters.
-        let away = policy.away_masters.iter().filter(|_| rule != QuorumRule::Majority);
-        let absent = away.filter(|node| !membership.is_voter(**node));
+        let counts_masters = rule != QuorumRule::Majority;
+        let away = policy.away_masters.iter();
+        let absent = away.filter(|node| counts_masters && !membership.is_voter(**node));
         let voters = voter_set.voters.len() + absent.clone().count();
         let needed = rule.copies(voters);
         if voter_set.voters.iter().filter(|v| active(v)).count() < needed {
@@ -81,5 +82,5 @@ pub(super) fn write_quorum_error(
 
 /// The term of a *committed* entry, or of the log's snapshot index.
 pub(super) fn committed_term(raft: &Raft, index: Index) -> Option<Term> {
-    raft.term_at(index).filter(|_| index <= raft.commit())
+    if index <= raft.commit() { raft.term_at(index) } else { None }
 }

@@ -438,7 +438,7 @@ impl Shard {
 
     /// The permit to read the copy directly, if it has every write that this node has acknowledged.
     pub(crate) fn read_permit(&self) -> Option<ReadPermit> {
-        self.reads.permit(&self.raft, &self.copy).filter(|_| self.is_online())
+        if self.is_online() { self.reads.permit(&self.raft, &self.copy) } else { None }
     }
 
     /// Announces and applies commits without the delays that batch them, `until` this time.

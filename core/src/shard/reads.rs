@@ -212,7 +212,7 @@ impl Reads {
     /// The index that a default read must see, if this replica can tell. During a handover it cannot:
     /// the successor may acknowledge writes before this replica hears of its election.
     pub(super) fn fresh_index(&self, raft: &Raft, copy: &LocalCopy) -> Option<Index> {
-        self.acknowledged_index(raft, copy).filter(|_| !raft.is_transferring())
+        if raft.is_transferring() { None } else { self.acknowledged_index(raft, copy) }
     }
 
     /// The current permit to read the copy, unless every read has to wait or fail.
@@ -254,7 +254,7 @@ impl Reads {
         let (now, applied) = (cx.env.now, cx.copy.applied());
         self.poll.observe(now, cx.raft.leader(), cx.raft.commit());
         self.election.observe(now, cx.raft);
-        let remote_owner = cx.raft.leader().filter(|_| !cx.raft.is_leader());
+        let remote_owner = if cx.raft.is_leader() { None } else { cx.raft.leader() };
         // No copy is known to be further, and this one is about to catch up.
         let is_owner_catching_up =
             cx.raft.is_leader() && applied < cx.raft.commit() || cx.env.is_new_leader(cx.raft);
@@ -395,7 +395,9 @@ impl Reads {
 
     fn run_reads(&mut self, cx: &mut ReadContext) {
         // A replacement can take hours. An owner's reads first wait for the shard to move.
-        if let Some(fault) = cx.copy.broken().filter(|_| !cx.raft.is_leader()) {
+        if !cx.raft.is_leader()
+            && let Some(fault) = cx.copy.broken()
+        {
             return self.fail_waiting(&RequestError::CopyUnusable(fault.to_string()));
         }
         while cx.copy.is_open() && self.running.len() < cx.env.limits.queries_max {

@@ -265,7 +265,8 @@ impl MemoryFiles {
     fn finish(&mut self, bytes: u64, at: Position, to: Generation) -> Result<(), Fault> {
         self.take_fault()?;
         let file = self.incoming.take().unwrap_or_default();
-        let engine = MemoryEngine::from_file(&file).filter(|_| file.len() as u64 == bytes);
+        let is_complete = file.len() as u64 == bytes;
+        let engine = if is_complete { MemoryEngine::from_file(&file) } else { None };
         let engine = engine.filter(|engine| engine.position() == at);
         let engine = engine
             .ok_or_else(|| Fault::Corrupt("the received file is not a valid copy".to_owned()))?;

@@ -64,7 +64,10 @@ impl Roots {
                 continue;
             };
             comparison.shapes(name, shape, &self.schema.0[*name])?;
-            for sample in old.samples(shape).into_iter().filter(|_| may_extend) {
+            if !may_extend {
+                continue;
+            }
+            for sample in old.samples(shape) {
                 if round_trip(sample.clone().leak()) != Ok(sample) {
                     return Err(format!("a new field in {name} is not omitted by default"));
                 }

@@ -205,8 +205,8 @@ impl Explorer {
             voter_set.tie_breaker = (!self.chance(5)).then_some(tie);
         }
         let nodes: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
-        let learners = nodes.into_iter().filter(|id| !voter_set.voters.contains(id));
-        let learners = learners.filter(|_| !self.chance(4)).collect();
+        let is_learner = |id: &NodeId| !voter_set.voters.contains(id) && !self.chance(4);
+        let learners = nodes.into_iter().filter(is_learner).collect();
         self.version += 1;
         let version = ConfigVersion(self.version);
         let joint = voter_set != current.incoming;

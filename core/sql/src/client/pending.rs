@@ -69,7 +69,8 @@ impl PendingRequest {
         let Request { op, transaction, timeout, .. } = &self.request;
         let elapsed = timeout.saturating_sub(self.deadline.since(now));
         let applies = !self.in_doubt && !matches!(op, Op::Commit(..));
-        Some(transaction.busy_timeout.filter(|_| applies)?.saturating_sub(elapsed))
+        let busy_timeout = transaction.busy_timeout?;
+        applies.then(|| busy_timeout.saturating_sub(elapsed))
     }
 
     pub(super) fn new(request: Request, deadline: Time) -> Self {

@@ -480,9 +480,9 @@ impl Client {
         let Some(error) = response.reply.error().cloned() else {
             pending.may_have_begun = false;
             // A retried write may have run long ago, so only a first execution refreshes the session.
-            let first_run = pending.sequence.filter(|_| !pending.in_doubt);
-            if let (Some((key, _)), Some(session)) =
-                (first_run, self.requests.sessions.get_mut(&shard))
+            if !pending.in_doubt
+                && let Some((key, _)) = pending.sequence
+                && let Some(session) = self.requests.sessions.get_mut(&shard)
             {
                 session.touch(key, self.now);
             }
@@ -704,7 +704,9 @@ impl Client {
 
     /// Rolls back the transaction that a removed request may have begun without anyone knowing.
     pub(super) fn abandon(&mut self, removed: &PendingRequest) {
-        if let Some(key) = removed.request.op.begins().filter(|_| removed.may_have_begun) {
+        if removed.may_have_begun
+            && let Some(key) = removed.request.op.begins()
+        {
             sometimes!(BeginAbandoned);
             self.notify(&removed.request.shard_key(), Op::Abandon(key));
         }

@@ -45,7 +45,7 @@ impl Client {
         let round_robin = self.config.strategy == Strategy::RoundRobinRequest;
         let is_healthy =
             |id: &ConnectionId| servers.connections.get(id).is_some_and(Connection::is_healthy);
-        if let Some(current) = servers.current.filter(is_healthy).filter(|_| !round_robin) {
+        if !round_robin && let Some(current) = servers.current.filter(is_healthy) {
             // Other connections may still be draining, and get no new requests.
             return Some(current);
         }
@@ -490,7 +490,8 @@ impl Client {
         let retry = retry.filter(|at| *at > self.now).min();
         let next = (dialing && !self.has_healthy_connection()).then_some(self.servers.next_dial);
         let dial = next.filter(|at| *at > self.now).into_iter().chain(retry).min();
+        let dial = if wants_dial { dial } else { None };
         let retry = backing_off.then_some(self.servers.redial_at);
-        timers.chain(self.recent_dials()).chain(dial.filter(|_| wants_dial)).chain(retry).min()
+        timers.chain(self.recent_dials()).chain(dial).chain(retry).min()
     }
 }

@@ -281,7 +281,7 @@ impl Connection {
         // The counters of a pass that was undone must not reach the next one.
         let is_void =
             matches!(reply.error(), Some(RequestError::Sql(error)) if error.missing.is_some());
-        if let Some(change) = state.as_ref().filter(|_| !is_void) {
+        if !is_void && let Some(change) = &state {
             self.state.apply(change);
             if let TransactionState::Open(open) = &mut self.transaction {
                 open.violates_foreign_key = change.deferred_violation;

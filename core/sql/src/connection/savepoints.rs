@@ -52,7 +52,7 @@ impl Connection {
             SavepointCommand::Release(name) => (name, 0),
             SavepointCommand::RollbackTo(name) => (name, 1),
         };
-        let depth = self.savepoints.find(&name).filter(|_| self.in_transaction());
+        let depth = if self.in_transaction() { self.savepoints.find(&name) } else { None };
         let depth = depth.ok_or(ConnectionError::NoSuchSavepoint(name))?;
         self.send_savepoint(transport, statement).await?;
         self.savepoints.names.truncate(depth + kept);

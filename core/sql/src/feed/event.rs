@@ -121,7 +121,7 @@ impl Table {
     /// The name of the rowid, if that identifies a row with these NULL columns.
     fn rowid_key(&self, is_null: impl Fn(usize) -> bool) -> Option<&str> {
         let lacks_key = self.key.is_empty() || self.key.iter().any(|column| is_null(*column));
-        self.rowid.as_deref().filter(|_| lacks_key)
+        if lacks_key { self.rowid.as_deref() } else { None }
     }
 
     /// Whether two rows have the same [key](RowChange::key) and rowid.

@@ -122,7 +122,7 @@ impl Archiver {
             || self.losses.has(&audit.snapshot)
             || self.claim().is_none();
         let is_intact = matches!(outcome, Some(Ok(Verdict::Intact { .. })));
-        let outcome = outcome.filter(|_| is_intact || !is_outdated);
+        let outcome = if is_intact || !is_outdated { outcome } else { None };
         let was_failing = self.cycle(lane).failure().is_some();
         let loss = self.cycle_mut(lane).end(now, me, outcome, budget);
         if let Some(loss) = loss {

@@ -392,7 +392,7 @@ impl MemoryEngine {
         let spools = limits.spool_bytes > 0 && effects.len() > limits.effect_bytes;
         self.spool = spools.then(|| effects.split_off(limits.effect_bytes));
         let spooled = self.spool.as_ref().map_or(0, |spool| spool.len() as u64);
-        let measured = self.open.as_deref().filter(|_| limits.measures_footprint);
+        let measured = if limits.measures_footprint { self.open.as_deref() } else { None };
         let footprint = measured.map(|changes| Footprint {
             wal_bytes: changed_bytes(changes),
             growth_bytes: self.used_bytes().saturating_sub(self.file_bytes),

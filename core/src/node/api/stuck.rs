@@ -47,7 +47,8 @@ impl StuckShard {
     #[must_use]
     pub fn common_failure(&self) -> Option<&str> {
         let is_common = self.copies.iter().all(|copy| copy.stopped_after == Some(self.applied));
-        self.copies.first().filter(|_| is_common).map(|copy| copy.reason.as_str())
+        let first = self.copies.first()?;
+        is_common.then_some(first.reason.as_str())
     }
 
     /// The problem, without a final period.

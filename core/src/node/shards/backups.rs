@@ -174,8 +174,8 @@ impl Backups {
                 self.forget_departed_clocks(&cx.view);
                 let address = |node| Some(cx.cluster_config?.servers.get(&node)?.addresses.node);
                 self.clock.retain_peers(|other| other == peer || address(other) != address(peer));
-                if let Some(settings) =
-                    cx.node_config.backup.as_ref().filter(|_| cx.is_server(peer))
+                if let Some(settings) = &cx.node_config.backup
+                    && cx.is_server(peer)
                 {
                     self.clock.on_reading(peer, sent, wall, settings);
                 }
@@ -250,8 +250,10 @@ impl Backups {
             self.find_overdue_calls(cx, settings);
             self.drive_manifests(cx, settings, wall);
             // A joining node that replays the configuration log has not seen the databases yet.
-            let config = cx.cluster_config.filter(|_| cx.is_server(cx.id()));
-            if let Some(op) = config.and_then(|config| self.predecessor.next(cx.now, config)) {
+            if let Some(config) = cx.cluster_config
+                && cx.is_server(cx.id())
+                && let Some(op) = self.predecessor.next(cx.now, config)
+            {
                 self.call(cx, Caller::Predecessor, op);
             }
         }
@@ -298,9 +300,14 @@ impl Backups {
 
     /// Why this coordinator cannot store the manifest, unless the report of a shard says so.
     pub(crate) fn unreported_manifest_error(&self, view: &View) -> Option<String> {
-        let archiver = self.manifests.as_ref().filter(|_| self.archivers.is_empty())?;
-        let settings = view.node_config.backup.filter(|_| self.overdue.affects_manifests());
-        settings.map(unanswered).or_else(|| archiver.error().cloned())
+        if !self.archivers.is_empty() {
+            return None;
+        }
+        let archiver = self.manifests.as_ref()?;
+        match view.node_config.backup {
+            Some(settings) if self.overdue.affects_manifests() => Some(unanswered(settings)),
+            _ => archiver.error().cloned(),
+        }
     }
 
     fn drive_manifests(&mut self, cx: &mut Context, settings: BackupSettings, wall: Stamp) {
@@ -417,7 +424,7 @@ impl Backups {
         let (keys, obstacle) = (recipients::current(cx).id(), self.recipients.obstacle(cx));
         self.blocked_since = obstacle.and(self.blocked_since.or(Some(now)));
         let has_lasted = |since| now.since(since) > settings.store_patience;
-        let obstacle = obstacle.filter(|_| self.blocked_since.is_some_and(has_lasted));
+        let obstacle = if self.blocked_since.is_some_and(has_lasted) { obstacle } else { None };
         self.active.retain(|log, renewal| {
             let watermarks_max = cx.node_config.node_limits.backup_watermarks_max;
             let Some(archiver) = self.archivers.get_mut(log) else { return true };
@@ -494,7 +501,9 @@ impl Backups {
             return;
         }
         let marks: Vec<_> = self.archivers.values().filter_map(Archiver::watermark).collect();
-        if let Some(cluster) = cx.identity.known_cluster().filter(|_| !marks.is_empty()) {
+        if !marks.is_empty()
+            && let Some(cluster) = cx.identity.known_cluster()
+        {
             self.watermarks_due = None;
             self.watermarks.begin();
             let op = BackupOp::PutWatermarks(cluster, cx.id(), marks);

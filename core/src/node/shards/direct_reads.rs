@@ -89,7 +89,10 @@ impl DirectRead {
     /// delivered to the node instead, because it failed or the copy has been replaced meanwhile.
     #[must_use]
     pub fn finish(self, at: Position, outcome: Outcome) -> Option<Response> {
-        let rows = outcome.result.ok().filter(|_| at.index >= self.at_least)?;
+        if at.index < self.at_least {
+            return None;
+        }
+        let rows = outcome.result.ok()?;
         let (reply, shard) = (Reply::Done { at, rows }, Some(self.shard));
         Some(Response { reply, state: outcome.state, shard, inputs: None })
     }

@@ -482,7 +482,7 @@ impl ShardHost {
     /// Emits the messages, engine calls and replies of the affected shards.
     pub(crate) fn drain_shards(&mut self, cluster: &mut Cluster) {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
-        let cluster_id = cluster.cluster_id().filter(|_| !cluster.is_stopped());
+        let cluster_id = if cluster.is_stopped() { None } else { cluster.cluster_id() };
         let writes = cluster.persist().synced();
         let logs_max = self.common.node_config.node_limits.packet_logs_max;
         while let Some((log, shard, new_owner)) = self.common.shards.next_touched() {
@@ -552,7 +552,7 @@ impl ShardHost {
                     );
                     self.refresh_policies(cluster, &[log]);
                 }
-                let takeover = takeover.filter(|_| node == self.id);
+                let takeover = if node == self.id { takeover } else { None };
                 self.common.out.push_back(Output::Event(Event::Owner {
                     log,
                     node,

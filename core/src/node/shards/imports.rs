@@ -137,8 +137,10 @@ impl Imports {
     }
 
     pub(crate) fn next(&self, cx: &View) -> Option<Time> {
-        let due = self.pending.values().filter_map(|import| import.due).min();
-        due.filter(|_| cx.state == State::Member)
+        if cx.state != State::Member {
+            return None;
+        }
+        self.pending.values().filter_map(|import| import.due).min()
     }
 
     /// Handles the result of a file import. On success the copy is complete and durable.

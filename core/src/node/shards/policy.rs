@@ -98,7 +98,10 @@ impl PolicyInputs<'_> {
 
     /// The static owner of a shard, if that is not this node.
     fn static_owner_of(&self, shard: ShardRef<'_>) -> Option<StaticOwner> {
-        let name = shard.shard.owner.clone().filter(|_| !shard.may_own(self.cx.id()))?;
+        let name = shard.shard.owner.clone()?;
+        if shard.may_own(self.cx.id()) {
+            return None;
+        }
         let node = shard.preferred_owner().filter(|node| self.may_lead(shard, *node));
         Some(StaticOwner { name, node })
     }

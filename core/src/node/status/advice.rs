@@ -133,8 +133,10 @@ mod tests {
             subject: Subject::Shard(ShardName { database: number.to_string(), shard: "s".into() }),
             cause: Cause::ShardUnserved { servers: vec!["n1".to_owned()] },
         };
-        let events =
-            events(|at| (0..50).filter(|_| at < 100 && at % 5 > 0).map(unserved).collect());
+        let events = events(|at| {
+            let count = if at < 100 && at % 5 > 0 { 50 } else { 0 };
+            (0..count).map(unserved).collect()
+        });
         assert!(
             matches!(
                 events[..],

@@ -16,7 +16,7 @@ use crate::ids::NodeId;
 pub(super) fn shard_gaps(shard: ShardRef<'_>, voters: &BTreeSet<NodeId>) -> Vec<Cause> {
     let copies = missing_copies(shard);
     let has_own_voter_count = shard.database.settings.commits_in_zone || copies.is_none();
-    let votes = missing_voters(shard, voters).filter(|_| has_own_voter_count);
+    let votes = if has_own_voter_count { missing_voters(shard, voters) } else { None };
     let mut gaps = Vec::from_iter(copies.into_iter().chain(votes));
     if gaps.is_empty() {
         gaps.extend(missing_zones(shard, voters));
@@ -54,7 +54,7 @@ fn missing_voters(shard: ShardRef<'_>, voters: &BTreeSet<NodeId>) -> Option<Caus
     let wanted = shard.wanted_voters() - masters().filter(is_undeployed).count();
     // A server that is down has a condition of its own, which need not be repeated for each database.
     // But copies in other zones would hide that a database which commits in one has lost a voter.
-    let zone = settings.zone.as_deref().filter(|_| settings.commits_in_zone);
+    let zone = if settings.commits_in_zone { settings.zone.as_deref() } else { None };
     let counts = |node: &&NodeId| match zone {
         Some(_) => shard.zone_of(**node) == zone && shard.is_complete_on(**node),
         None => shard.config.servers.contains_key(node),
@@ -85,8 +85,10 @@ fn missing_zones(shard: ShardRef<'_>, voters: &BTreeSet<NodeId>) -> Option<Cause
         }
     }
     let is_news = !settings.commits_in_zone && cluster_zone_gap(shard.config).is_none();
+    if !is_news {
+        return None;
+    }
     decisive_zone(&Vec::from_iter(voters.iter().map(|node| shard.zone_of(*node))))
-        .filter(|_| is_news)
 }
 
 /// The condition for voters in these `zones`, if they survive the loss of any server but not of any zone.
@@ -96,7 +98,10 @@ fn decisive_zone(zones: &[Option<&str>]) -> Option<Cause> {
     zones.iter().for_each(|zone| *votes.entry(*zone).or_insert(0) += 1);
     let resilience = Resilience::of(zones.iter().map(|zone| (*zone, true)));
     let is_weak = votes.len() > 1 && resilience.servers > 0 && resilience.zones == 0;
-    let (zone, votes) = votes.into_iter().max_by_key(|(_, votes)| *votes).filter(|_| is_weak)?;
+    if !is_weak {
+        return None;
+    }
+    let (zone, votes) = votes.into_iter().max_by_key(|(_, votes)| *votes)?;
     Some(Cause::ZoneHoldsQuorum { zone: zone.map(str::to_owned), votes, voters: zones.len() })
 }
 
@@ -131,8 +136,11 @@ impl Inspector<'_> {
                 add(Subject::Copy(shard.into(), server.name.clone()), Cause::CopyStalled);
             }
         }
+        if !self.lifecycle.is_placement_at_rest {
+            return;
+        }
         let leaving = config.servers.iter().filter(|(_, server)| server.is_decommissioning);
-        for (node, server) in leaving.filter(|_| self.lifecycle.is_placement_at_rest) {
+        for (node, server) in leaving {
             let first = config.shards_to_move(*node).next().map(ShardName::from);
             let shards = config.shards_to_move(*node).count();
             add(Subject::Server(server.name.clone()), Cause::LeaveBlocked { shards, first });

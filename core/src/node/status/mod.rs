@@ -85,11 +85,12 @@ impl Node {
     #[must_use]
     pub fn backup_source(&self, log: LogId) -> Option<Generation> {
         let local = self.shard(log)?;
-        let is_offered = || self.inspector().stuck_shard(log).is_some();
-        local.generation().filter(|_| match local.trust_report(self.host.now).obstacle {
-            Some(_) => is_offered(),
+        let generation = local.generation()?;
+        let is_source = match local.trust_report(self.host.now).obstacle {
+            Some(_) => self.inspector().stuck_shard(log).is_some(),
             None => local.is_open(),
-        })
+        };
+        is_source.then_some(generation)
     }
 
     pub(super) fn inspector(&self) -> Inspector<'_> {

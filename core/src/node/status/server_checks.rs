@@ -95,7 +95,8 @@ impl Inspector<'_> {
     fn check_membership(&self, own: &mut Vec<Cause>) {
         if self.state != State::Member {
             let advice = self.lifecycle.join_advice.clone();
-            let refusal = self.lifecycle.join_refusal.cloned().filter(|_| advice.is_none());
+            let refusal =
+                if advice.is_none() { self.lifecycle.join_refusal.cloned() } else { None };
             own.extend(advice.map(|advice| Cause::JoinWithoutQuorum { advice }));
             own.push(match refusal {
                 Some(reason) => Cause::JoinRefused { reason },
@@ -116,8 +117,9 @@ impl Inspector<'_> {
             });
             return;
         }
-        match self.cluster_config.filter(|_| self.is_listed_online()) {
+        match self.cluster_config {
             None => own.push(Cause::ConfigurationBehind),
+            Some(_) if !self.is_listed_online() => own.push(Cause::ConfigurationBehind),
             // With a coordinator, it is about to catch up.
             Some(_)
                 if self.peers_ahead().next().is_some() && self.lifecycle.no_quorum.is_some() =>

@@ -119,8 +119,8 @@ impl ShardCheck<'_> {
             found.extend(self.incomplete_copy(*node).map(|cause| on(*node, cause)));
         }
         // Nothing uses or repairs a copy that has lost its placement.
-        let placed = self.local().filter(|_| shard.shard.copies.contains_key(&self.node.id()));
-        if let Some(fault) = placed.and_then(|local| local.copy().damage()) {
+        let is_placed = shard.shard.copies.contains_key(&self.node.id());
+        if is_placed && let Some(fault) = self.local().and_then(|local| local.copy().damage()) {
             found.push(on(self.node.id(), Cause::CopyDamaged { fault: fault.to_string() }));
         }
         if self.is_catching_up() {

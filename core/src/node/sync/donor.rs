@@ -85,8 +85,8 @@ impl Exports {
             refuse_copy(cx, log, to, CopyRefusal::NoCopy);
             return;
         };
-        let live = local.generation();
-        let Some(live) = live.filter(|_| position >= at_least) else {
+        let live = if position >= at_least { local.generation() } else { None };
+        let Some(live) = live else {
             let refusal = CopyRefusal::Behind { applied: position, needed: at_least };
             refuse_copy(cx, log, to, refusal);
             if let Some(local) = cx.shards.touch(log) {

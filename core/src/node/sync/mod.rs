@@ -52,8 +52,11 @@ pub(super) struct Copies {
 impl Copies {
     /// The next deadline. Without `has_shards`, only a download can have one.
     pub(super) fn next(&self, has_shards: bool) -> Option<Time> {
+        if !has_shards {
+            return self.downloads.next();
+        }
         let own = self.receiver.next().into_iter().chain(self.exports.next());
-        own.filter(|_| has_shards).chain(self.downloads.next()).min()
+        own.chain(self.downloads.next()).min()
     }
 
     pub(super) fn retain_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
@@ -266,7 +269,9 @@ impl Copies {
                 }
             }
         }
-        if let Some(cluster) = cx.identity.cluster.filter(|_| !replies.is_empty()) {
+        if !replies.is_empty()
+            && let Some(cluster) = cx.identity.cluster
+        {
             reports::send_reports(cx, cluster, &replies, Some(from));
         }
         busy_flips

@@ -446,7 +446,8 @@ impl Receiver {
         // the last to hold the entries in between, and they may have become unreadable unnoticed.
         let forced = forced.then(|| local.min_replacement_index());
         let empty = (local.copy().awaits_full_sync() && local.is_open()).then_some(Index(1));
-        local.needs_full_sync().or(forced).or(empty).filter(|_| wanted && !local.log().abstains())
+        let at_least = local.needs_full_sync().or(forced).or(empty)?;
+        (wanted && !local.log().abstains()).then_some(at_least)
     }
 
     fn begin_transfer(

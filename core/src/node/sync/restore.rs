@@ -226,17 +226,16 @@ impl Restores {
             let reason = running.staging_failure_reason(cx, source_lost);
             return self.abort_restore(cx, log, OwnerOutcome::NotStaged(reason));
         }
-        let resend = now >= running.next_resend;
         running.source_lost_since =
-            running.source_lost_since.or(Some(now)).filter(|_| !source_reachable);
-        if resend {
+            if source_reachable { None } else { running.source_lost_since.or(Some(now)) };
+        if now >= running.next_resend {
             running.next_resend = now + RESEND_INTERVAL;
-        }
-        for node in waiting.into_iter().filter(|_| resend) {
-            if node == me {
-                self.on_stage(cx, me, log, stage, upload);
-            } else {
-                cx.send_copy_message(log, node, CopyMessage::Stage { stage, upload });
+            for node in waiting {
+                if node == me {
+                    self.on_stage(cx, me, log, stage, upload);
+                } else {
+                    cx.send_copy_message(log, node, CopyMessage::Stage { stage, upload });
+                }
             }
         }
         None

@@ -119,7 +119,8 @@ impl Scrubs {
         }
         let report = |node: NodeId| match node == me {
             true => receiver.own_report(now, cx.shards, log),
-            false => reports.report(log, node).filter(|_| cx.peer(node).is_connected).cloned(),
+            false if cx.peer(node).is_connected => reports.report(log, node).cloned(),
+            false => None,
         };
         let copies = participants(cx, log).into_iter().filter_map(|n| Some((n, report(n)?)));
         let copies: Vec<(NodeId, CopyReport)> = copies.collect();

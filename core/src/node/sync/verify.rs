@@ -119,7 +119,10 @@ impl Verifications {
             return Err(RequestError::NotOwner { owner: None });
         }
         let is_awaited = self.running.get(&log).is_some_and(|running| running.request.is_some());
-        let shard = cx.shards.touch(log).filter(|_| !is_awaited).ok_or(RequestError::Busy)?;
+        let shard = cx.shards.touch(log).ok_or(RequestError::Busy)?;
+        if is_awaited {
+            return Err(RequestError::Busy);
+        }
         self.last_mark += 1;
         let mark = VerifyMark { term: shard.log().term(), number: self.last_mark };
         // Append the mark first, so that no peer waits for one that failed. The entry is sent at
@@ -135,7 +138,7 @@ impl Verifications {
         }
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         for node in nodes {
-            let link = cx.links.usable(node).filter(|_| node != me);
+            let link = if node == me { None } else { cx.links.usable(node) };
             if let Some(link) = link {
                 let step = VerifyStep::Begin { pace, timeout_ms };
                 cx.send_packet(link, &Packet::Verify { log, mark, step });
@@ -166,8 +169,8 @@ impl Verifications {
     ) {
         let (now, may_lead) = (cx.now, cx.is_server(peer) || cx.shards.votes_in(log, peer));
         let is_newer = self.peer_requests.get(&log).is_none_or(|(known, _)| *known < mark);
-        match (step, cx.shards.touch(log).filter(|_| may_lead)) {
-            (VerifyStep::Begin { pace, timeout_ms }, Some(shard)) if is_newer => {
+        match (step, cx.shards.touch(log)) {
+            (VerifyStep::Begin { pace, timeout_ms }, Some(shard)) if may_lead && is_newer => {
                 shard.expect_mark(now, mark, pace, now + Duration::from_millis(timeout_ms.into()));
                 self.peer_requests.insert(log, (mark, link));
             }
@@ -176,11 +179,11 @@ impl Verifications {
                     Ballot { hashed: Err(HashUnavailable::Busy), donor: None, generation: None };
                 cx.send_packet(link, &Packet::Verified { log, mark, ballot });
             }
-            (VerifyStep::End(verdict, equals), Some(shard)) => {
+            (VerifyStep::End(verdict, equals), Some(shard)) if may_lead => {
                 shard.on_verdict(now, mark, verdict, equals);
                 self.peer_requests.extract_if(log..=log, |_, (known, _)| *known == mark).count();
             }
-            (VerifyStep::End(..), None) => {}
+            (VerifyStep::End(..), _) => {}
         }
     }
 

@@ -183,7 +183,8 @@ fn user_leaves_room_for_the_transactions_of_others() {
     let bob = add_user(&mut world, "bob", UserRole::Writer);
     let mut begins =
         |user| try_begin(&mut world, 0, user, TransactionMode::Deferred).error().is_none();
-    assert_eq!((0..8).filter(|_| begins(&bob)).count(), 6);
+    let begun: usize = (0..8).map(|_| usize::from(begins(&bob))).sum();
+    assert_eq!(begun, 6);
     assert!(begins(&ada));
 }
 

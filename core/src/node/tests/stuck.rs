@@ -26,7 +26,7 @@ fn replay_on(
         let machine = &mut world[at];
         let files = machine.files.get_mut(&log).unwrap();
         files.generations.values_mut().for_each(MemoryEngine::lose_power);
-        machine.poisoned = Some(entries[5]).filter(|_| at < poisoned);
+        machine.poisoned = (at < poisoned).then_some(entries[5]);
         // The search for the restore entry has to read the log from disk.
         machine.config.limits.window.entries_max = 2;
     }

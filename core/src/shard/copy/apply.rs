@@ -13,7 +13,6 @@ use crate::shard::api::EngineCallKind;
 use crate::shard::batch::{WriteBatch, WriteLock};
 use crate::shard::entry;
 use crate::shard::environment::Environment;
-use crate::shard::identity::CopyIdentity;
 use crate::shard::log_decoder::{DecodedEntry, LogAction};
 use crate::shard::types::{SessionRecords, StageId};
 use crate::sql::Position;
@@ -242,7 +241,8 @@ impl LocalCopy {
         while self.apply_state.next <= cx.raft.commit() && apply.len() < limits.apply_max {
             let index = self.apply_state.next;
             let base = cx.raft.snapshot().index;
-            let Some(term) = cx.raft.term_at(index).filter(|_| index > base) else {
+            let term = if index > base { cx.raft.term_at(index) } else { None };
+            let Some(term) = term else {
                 let at = self.apply_state.position;
                 let reason = format!("entry {index} is no longer in the log");
                 self.mark_broken(cx, Fault::Conflict { at, reason });
@@ -346,7 +346,10 @@ impl LocalCopy {
 
     /// Submits a complete group, unless it is empty or the entry after it has broken the copy.
     pub(in crate::shard) fn submit_group(&mut self, env: &Environment, group: ApplyGroup) {
-        let Some(last) = group.effects.last().filter(|_| self.is_open()) else { return };
+        let Some(last) = group.effects.last() else { return };
+        if !self.is_open() {
+            return;
+        }
         let (at, through) = (last.at, self.apply_state.next.previous());
         self.apply_state.last_submit = env.now;
         let call = EngineCallKind::Apply(group.effects, self.metadata_records(group.metadata));
@@ -379,7 +382,10 @@ impl LocalCopy {
         metadata: BTreeMap<u64, Bytes>,
     ) -> Vec<MetadataRecord> {
         let is_missing = !std::mem::replace(&mut self.apply_state.has_identity, true);
-        let identity = self.identity.as_ref().filter(|_| is_missing).map(CopyIdentity::to_record);
+        let identity = match &self.identity {
+            Some(identity) if is_missing => Some(identity.to_record()),
+            _ => None,
+        };
         let records = metadata.into_iter().map(|(key, value)| MetadataRecord { key, value });
         identity.into_iter().chain(records).collect()
     }

@@ -102,7 +102,7 @@ impl LocalCopy {
     /// The term of the last applied entry. `None` if the copy is not open or the log lacks that
     /// entry.
     pub(in crate::shard) fn applied_term(&self, raft: &Raft) -> Option<Term> {
-        raft.term_at(self.apply_state.applied).filter(|_| self.is_open())
+        if self.is_open() { raft.term_at(self.apply_state.applied) } else { None }
     }
 
     /// Whether a restore is installing its file as the next generation.

@@ -117,7 +117,11 @@ impl LocalCopy {
         env: &Environment,
         now: Time,
     ) -> TrustReport {
-        let rejected = self.rejected_entry().filter(|_| self.needs_full_sync(raft, env).is_none());
+        let needs_full_sync = || self.needs_full_sync(raft, env).is_some();
+        let rejected = match self.rejected_entry() {
+            Some(entry) if !needs_full_sync() => Some(entry),
+            _ => None,
+        };
         let obstacle = match (rejected, self.broken()) {
             (Some(entry), _) => Some(Obstacle::Rejected(entry)),
             (None, Some(Fault::Conflict { .. } | Fault::Unreadable { .. })) => Some(Obstacle::Log),
@@ -126,10 +130,11 @@ impl LocalCopy {
             (None, _) => None,
         };
         let has_content = self.generation.is_some()
-            && self.needs_full_sync(raft, env).is_none()
+            && !needs_full_sync()
             && !self.awaits_full_sync
             && !raft.abstains();
-        let wants = self.trust.wanted_comparison(now, rejected.is_some()).filter(|_| has_content);
+        let wants =
+            if has_content { self.trust.wanted_comparison(now, rejected.is_some()) } else { None };
         TrustReport { donor: self.trust.record.donor, obstacle, wants }
     }
 
@@ -149,14 +154,16 @@ impl LocalCopy {
     /// have a healthy copy.
     #[must_use]
     pub fn corruption(&self) -> Option<&(Time, Fault)> {
-        self.corruption.as_ref().filter(|_| self.broken().is_none())
+        if self.broken().is_some() { None } else { self.corruption.as_ref() }
     }
 
     /// The damage that a read or a scrub has found in a copy that is still in use.
     #[must_use]
     pub fn damage(&self) -> Option<&Fault> {
-        let scrubbed = self.trust.damage.as_ref().filter(|_| self.broken().is_none());
-        self.corruption().map(|(_, fault)| fault).or(scrubbed)
+        if self.broken().is_some() {
+            return None;
+        }
+        self.corruption().map(|(_, fault)| fault).or(self.trust.damage.as_ref())
     }
 
     /// When this process last checked the whole copy and had it compared.
@@ -226,7 +233,10 @@ impl LocalCopy {
             Verdict::Outvoted => CopyTrust { standing: Standing::Outvoted, ..before },
         };
         let record = trust.record;
-        let Some(generation) = self.generation.filter(|_| record != before) else { return false };
+        let Some(generation) = self.generation else { return false };
+        if record == before {
+            return false;
+        }
         cx.raft.record_copy(generation, record);
         match record.standing {
             Standing::Sound | Standing::Released => {}

@@ -195,8 +195,10 @@ impl LocalCopy {
     /// Hashes a copy that has rejected an entry, if `mark` is expected. The rejection has closed
     /// the engine, so it is opened for this purpose.
     pub(super) fn on_mark_after_rejection(&mut self, env: &Environment, mark: VerifyMark) {
-        let is_expected = self.verify.stage_at(mark) == Some(Stage::Waiting);
-        let Some(generation) = self.generation.filter(|_| is_expected) else { return };
+        if self.verify.stage_at(mark) != Some(Stage::Waiting) {
+            return;
+        }
+        let Some(generation) = self.generation else { return };
         if !self.apply_state.pending_calls.is_empty() {
             return self.verify.answer(Err(HashUnavailable::Busy));
         }

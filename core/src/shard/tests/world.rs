@@ -422,9 +422,10 @@ impl World {
     /// Completes the node's oldest log read.
     pub(super) fn complete_log_read(&mut self, node: NodeId) -> bool {
         let host = self.hosts.get_mut(&node).expect("a host");
-        let Some(read) = host.log_reads.pop_front().filter(|_| host.shard.is_some()) else {
+        let Some(read) = host.log_reads.pop_front() else { return false };
+        if host.shard.is_none() {
             return false;
-        };
+        }
         let mut entries = host.disk.read(read);
         entries.truncate(3);
         self.reads += 1;

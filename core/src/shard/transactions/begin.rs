@@ -57,9 +57,9 @@ impl Transactions {
                 && !(cx.raft.is_transferring() || cx.has_other_waiters)
         };
         let request = self.unless_duplicate(cx, request)?;
-        match cx.policy.shard.filter(|_| is_lazy && is_ready()) {
-            Some(shard) => self.begin(cx, shard, request),
-            None => return Some(request),
+        match cx.policy.shard {
+            Some(shard) if is_lazy && is_ready() => self.begin(cx, shard, request),
+            _ => return Some(request),
         }
         None
     }

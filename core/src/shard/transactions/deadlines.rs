@@ -134,8 +134,9 @@ impl Transactions {
 
     /// When an unused workspace with changes is closed, so that it takes no memory and pins no WAL.
     fn workspace_expiry(cx: &TransactionContext, open: &Open) -> Option<Time> {
-        let private = open.private().filter(|it| it.has_written && it.workspace.is_some());
-        private.filter(|_| open.is_idle()).map(|_| open.idle_since + cx.limits.writer_patience())
+        let private = open.private()?;
+        let is_unused = private.has_written && private.workspace.is_some() && open.is_idle();
+        is_unused.then(|| open.idle_since + cx.limits.writer_patience())
     }
 
     /// Whether anything waits for the write lock that cannot do without it.
@@ -170,7 +171,8 @@ impl Transactions {
         };
         let idle = open.is_idle().then_some((open.idle_since + idle_max, Limit::Idle(idle_max)));
         // Wherever else a request runs or waits, its deadline is enforced there.
-        let running = open.running.iter().filter(|_| is_locked).map(|running| &running.request);
+        let running = if is_locked { open.running.as_ref() } else { None };
+        let running = running.into_iter().map(|running| &running.request);
         let requests =
             running.chain(&open.waiting).map(|request| (request.deadline, Limit::Request));
         requests.chain(idle).fold(age, Ord::min)

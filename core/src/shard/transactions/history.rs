@@ -91,7 +91,8 @@ impl History {
         if let Some(at) = self.unchanged_at(raft, id) {
             return RequestError::AlreadyDone { at };
         }
-        let committed_term = |index| raft.term_at(index).filter(|_| index <= raft.commit());
+        let committed_term =
+            |index| if index <= raft.commit() { raft.term_at(index) } else { None };
         RequestError::lost(match (self.end_of(id), id.home) {
             (Some(End::Appended(at)), _) => match committed_term(at.index) {
                 Some(term) if term == at.term => return RequestError::AlreadyDone { at: *at },

@@ -131,8 +131,10 @@ impl Transactions {
 
     /// Handles the engine's response to [`Action::Begin`].
     pub(in crate::shard) fn on_begun(&mut self, cx: &TransactionContext, id: TransactionId) {
-        let is_locked = self.in_writer() == Some(id);
-        let Some(open) = self.open.get_mut(&id).filter(|_| is_locked) else { return };
+        if self.in_writer() != Some(id) {
+            return;
+        }
+        let Some(open) = self.open.get_mut(&id) else { return };
         let (State::Private(private), Some(running)) = (&open.state, &mut open.running) else {
             return;
         };
@@ -209,7 +211,7 @@ impl Transactions {
         request: ShardRequest,
         StepResult { outcome, lost, inputs, .. }: StepResult,
     ) {
-        if let Some(error) = outcome.error().filter(|_| lost) {
+        if lost && let Some(error) = outcome.error() {
             let loss = Loss::Statement(error.clone());
             let response =
                 Response { state: outcome.state, ..RequestError::lost(loss.clone()).into() };

@@ -150,7 +150,10 @@ impl Transactions {
         let Some(private) = self.open.get_mut(&id).and_then(|open| open.private_mut()) else {
             return false;
         };
-        let Some(first) = private.first.filter(|_| private.is_at_first) else { return false };
+        if !private.is_at_first {
+            return false;
+        }
+        let Some(first) = private.first else { return false };
         let mut results = step.result.outcome.result.iter().flatten();
         private.has_rows = Some(results.any(|result| !result.rows.is_empty()));
         let revised = self.profiles.predict(first, private.has_rows);

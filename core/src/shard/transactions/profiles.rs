@@ -161,7 +161,10 @@ impl Profiles {
         conflict: Option<&SqlError>,
         (now, limits): (Time, &ShardLimits),
     ) {
-        let Some(first) = private.first.filter(|_| private.is_concurrent) else { return };
+        if !private.is_concurrent {
+            return;
+        }
+        let Some(first) = private.first else { return };
         let step = conflict.and_then(|error| private.journal.steps().get(error.statement));
         if let Some(step) = step {
             self.record_wait(shape_of(&step.transaction), true, limits.profiles_max);

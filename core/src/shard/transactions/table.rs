@@ -165,7 +165,11 @@ impl Open {
     pub(super) fn new(cx: &TransactionContext, begin: &ShardRequest, state: State) -> Self {
         Self {
             // A repeated read-only `Begin` gets a snapshot of its own.
-            unclaimed_key: begin.op.begins().filter(|_| !matches!(state, State::ReadOnly(..))),
+            unclaimed_key: if matches!(state, State::ReadOnly(..)) {
+                None
+            } else {
+                begin.op.begins()
+            },
             caller: begin.transaction.caller.clone(),
             client: begin.transaction.client,
             last_sql: summary(&begin.op, &begin.transaction),

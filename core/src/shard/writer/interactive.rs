@@ -37,12 +37,9 @@ fn resume_refusal(cx: &WriterContext, op: &Op, time: u64) -> Option<String> {
     if cx.transactions.may_be_committed_elsewhere(sessions, (resume.replaces, session)) {
         return Some(COMMITTED_ELSEWHERE.to_owned());
     }
+    let refusal = cx.env.policy.ddl_refusal.as_ref()?;
     let mut statements = resume.journal.steps().iter().flat_map(|it| it.transaction.statements());
-    cx.env
-        .policy
-        .ddl_refusal
-        .clone()
-        .filter(|_| statements.any(|it| it.kind() == StatementKind::Ddl))
+    statements.any(|it| it.kind() == StatementKind::Ddl).then(|| refusal.clone())
 }
 
 impl Writer {

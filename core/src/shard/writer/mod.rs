@@ -190,7 +190,7 @@ impl Writer {
 
     /// When the queued writes stop waiting for others to join their batch.
     pub(super) fn delay_deadline(&self, env: &Environment) -> Option<Time> {
-        self.commit_delay.deadline(env.now).filter(|_| !self.queue.is_empty())
+        if self.queue.is_empty() { None } else { self.commit_delay.deadline(env.now) }
     }
 
     /// The writes that the engine is executing as a batch.

@@ -62,9 +62,10 @@ impl Writer {
 
     /// Proposes the requested restore entry once no transaction is running.
     pub(in crate::shard) fn propose_requested_restore(&mut self, cx: &mut WriterContext) {
-        let Some(request) = self.restore.as_ref().filter(|_| self.is_restore_waiting()) else {
+        if !self.is_restore_waiting() {
             return;
-        };
+        }
+        let Some(request) = &self.restore else { return };
         let stage = request.stage;
         let leads = cx.raft.is_established_leader()
             && !cx.raft.is_transferring()

@@ -180,7 +180,9 @@ impl Writer {
         let own_start = cx.copy.take_own_run();
         let Some(batch) = self.take_outgoing_run(cx) else { return };
         self.propose_batch(cx, batch, |time, records| entry::commit(time, summary, records));
-        if let Some(start) = own_start.filter(|_| self.open.is_some()) {
+        if self.open.is_some()
+            && let Some(start) = own_start
+        {
             cx.copy.record_own_chunk(start);
         }
     }

@@ -399,11 +399,10 @@ fn explore(seed: u64) -> [bool; 3] {
 /// Sends the next request of each transaction whose previous one has completed.
 fn advance_all(world: &mut World, txns: &mut [(i64, Stage, TicketId)]) {
     for (key, stage, ticket) in txns {
-        let Some(answer) =
-            world.results.get(ticket).filter(|_| !matches!(stage, Stage::Finished(..)))
-        else {
+        if matches!(stage, Stage::Finished(..)) {
             continue;
-        };
+        }
+        let Some(answer) = world.results.get(ticket) else { continue };
         *stage = next_stage(*stage, *key, answer);
         *ticket = match *stage {
             Stage::Begin | Stage::Finished(..) => continue,

@@ -88,8 +88,11 @@ impl Backups {
         log: LogId,
         audit: Audit,
     ) {
+        if cx.node_config.backup.is_none() {
+            return self.answer_audit(cx, link, id, None);
+        }
         let known = cx.identity.known_cluster().zip(cx.view.listed_shard(log));
-        let Some((cluster, shard)) = known.filter(|_| cx.node_config.backup.is_some()) else {
+        let Some((cluster, shard)) = known else {
             return self.answer_audit(cx, link, id, None);
         };
         let running = self.calls.count(|caller| matches!(caller, Caller::Audit(..)));

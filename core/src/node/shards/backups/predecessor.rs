@@ -44,6 +44,7 @@ impl PredecessorSearch {
     }
 
     pub(super) fn found(&self, config: &Configuration) -> Option<ClusterId> {
-        self.found.filter(|_| is_new(config))
+        let found = self.found?;
+        is_new(config).then_some(found)
     }
 }

@@ -55,8 +55,9 @@ impl RecipientChoice {
     /// The keys of the cluster, or else those that it is about to set: the most common ones, and of
     /// equally common ones those of the oldest server.
     pub(super) fn expected(&self, view: &View) -> RecipientKeys {
-        let Some(config) = view.latest_config().filter(|_| is_undecided(view)) else {
-            return current(view).keys;
+        let config = match view.latest_config() {
+            Some(config) if is_undecided(view) => config,
+            _ => return current(view).keys,
         };
         let mut votes = BTreeMap::new();
         for (node, server) in &config.servers {

@@ -38,7 +38,7 @@ impl FollowedSleepers {
         (round, is_complete): (u64, bool),
         changes: Vec<(LogId, Option<SleepPoint>)>,
     ) -> Option<Changes> {
-        let known = self.leaders.get(&peer).filter(|_| !is_complete);
+        let known = if is_complete { None } else { self.leaders.get(&peer) };
         let is_next = |it: &Leader| it.last.0 == link && it.last.1.checked_add(1) == Some(round);
         let mut all: Changes = match known {
             None if is_complete => self.shards_of(peer).map(|(log, _)| (log, None)).collect(),
@@ -50,8 +50,10 @@ impl FollowedSleepers {
             _ => return None,
         };
         all.extend(changes);
-        let before = self.leaders.remove(&peer).filter(|_| !is_complete);
-        let mut refused = before.map(|leader| leader.refused).unwrap_or_default();
+        let mut refused = match self.leaders.remove(&peer) {
+            Some(before) if !is_complete => before.refused,
+            _ => Default::default(),
+        };
         all.retain(|log, point| {
             refused.remove(log);
             let was_followed = self.shards.get(log).is_some_and(|(leader, _)| *leader == peer);
