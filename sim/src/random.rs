@@ -141,6 +141,17 @@ impl SimRng {
         choices[self.index(choices.len())]
     }
 
+    /// Keeps each of `items` with a probability of one half, and preserves their order.
+    pub(crate) fn subset<T>(&mut self, items: impl IntoIterator<Item = T>) -> Vec<T> {
+        let mut kept = Vec::new();
+        for item in items {
+            if self.one_in(2) {
+                kept.push(item);
+            }
+        }
+        kept
+    }
+
     /// Picks an index with probability proportional to its weight, or 0 if all weights are 0.
     pub(crate) fn weighted(&mut self, weights: &[u32]) -> usize {
         let total: u64 = weights.iter().map(|w| u64::from(*w)).sum();

@@ -191,7 +191,9 @@ impl<'a> NodeStep<'a> {
     fn check_progress(&mut self, host: &Host, before: &Before) -> Result<(), Violation> {
         let raft = &host.raft;
         let leader_term = raft.is_leader().then(|| raft.term());
-        if let Some(term) = leader_term.filter(|_| before.leader_term != leader_term) {
+        if let Some(term) = leader_term
+            && before.leader_term != leader_term
+        {
             fail_on(check_election(self.state, host, self.node))?;
             self.marks.set(Mark::Elected);
             if raft.membership().is_joint() {

@@ -88,7 +88,7 @@ impl Objects {
                 Ok::<_, std::convert::Infallible>(self.segments[&name].is_some())
             };
             let Ok(loss) = audit.check_segments(self.listed(), read);
-            loss.filter(|_| audit.depth > AuditDepth::Probe)
+            if audit.depth > AuditDepth::Probe { loss } else { None }
         });
         loss.map_or(Verdict::Intact { objects, bytes: 0 }, Verdict::Lost)
     }

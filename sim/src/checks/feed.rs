@@ -44,9 +44,10 @@ impl EventNumbers {
         mirror: &Mirror,
         event: &Event,
     ) -> CheckResult {
-        let Some(state) = mirror.state.filter(|_| parts(&event.change).is_some()) else {
+        let Some(state) = mirror.state else { return Ok(()) };
+        if parts(&event.change).is_none() {
             return Ok(());
-        };
+        }
         let lsn = event.lsn;
         let known = *self.0.entry(mirror.origin.0).or_default().entry(state).or_insert(lsn);
         ensure(known == lsn, "feed-lsn-differs", || {
@@ -59,7 +60,10 @@ impl EventNumbers {
     /// of its shard, in whichever of its feeds they were.
     pub(crate) fn check_order(&self, ledger: &Ledger, mirror: &Mirror, lsn: u64) -> CheckResult {
         // The engine's clock is the log index, which an import or a recovery sets back.
-        let numbers = self.0.get(&mirror.origin.0).filter(|_| !ledger.is_continuation());
+        if ledger.is_continuation() {
+            return Ok(());
+        }
+        let numbers = self.0.get(&mirror.origin.0);
         let Some((numbers, state)) = numbers.zip(mirror.state) else { return Ok(()) };
         let (before, after) =
             (numbers.range(..=state).next_back(), numbers.range(state + 1..).next());

@@ -75,11 +75,11 @@ impl Checks {
             StorageOp::Repair { log: log_id, entry } => {
                 let term_at = |index| directory.written(*log_id)?.term_at(index);
                 let previous = term_at(entry.index.previous());
-                match cluster.zip(previous).filter(|_| term_at(entry.index) == Some(entry.term)) {
-                    Some((cluster, previous)) => {
+                match cluster.zip(previous) {
+                    Some((cluster, previous)) if term_at(entry.index) == Some(entry.term) => {
                         self.ledger_mut(cluster, *log_id).record_entry(previous, entry).map(drop)
                     }
-                    None => {
+                    _ => {
                         let detail = format!("{:?} does not hold {entry:?}", directory.node);
                         Err(Violation::new("repaired-with-another-entry", detail))
                     }
@@ -138,8 +138,9 @@ impl Checks {
             if let Payload::Membership(next) = &entry.payload {
                 // An unsafe recovery makes the survivor the only voter, regardless of the previous
                 // membership.
-                if let Some(before) =
-                    membership.as_ref().filter(|_| is_new && entry.index > ledger.base())
+                if let Some(before) = &membership
+                    && is_new
+                    && entry.index > ledger.base()
                 {
                     check_quorums_intersect(directory, entry.index, before, next)?;
                 }
@@ -190,7 +191,7 @@ fn check_hard_state(directory: &Directory, log: &ShadowLog, after: &HardState) -
         format!("{node:?} writes term {} after term {}", after.term, before.term)
     })?;
     let vote = directory.votes.get(&(log.log, after.term)).copied();
-    let vote = vote.or(before.vote.filter(|_| after.term == before.term));
+    let vote = if after.term == before.term { vote.or(before.vote) } else { vote };
     if vote.is_some() && after.vote != vote {
         let detail = format!(
             "{node:?} voted for {vote:?} in term {} and overwrites the vote with {:?}",

@@ -90,7 +90,7 @@ impl Transcript {
                         ("v", Value::Integer(old)) => Value::Integer(old + arg(0)),
                         _ => Value::Integer(arg(0)),
                     });
-                    let returned = value.clone().filter(|_| words.contains(&"RETURNING"));
+                    let returned = if words.contains(&"RETURNING") { value.clone() } else { None };
                     let rows = Vec::from_iter(returned.map(|value| vec![value]));
                     (rows, value.map(|value| (table, arg(1), value)))
                 }

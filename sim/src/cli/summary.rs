@@ -137,9 +137,14 @@ impl Summary {
     /// The counters that are still zero, once there are at least `runs` runs, and the marks never
     /// reached, once there are at least `runs_to_marks`.
     pub(super) fn uncovered(&self, runs: u64, runs_to_marks: u64) -> Vec<&str> {
-        let counts = self.counts.iter().filter(|_| self.runs >= runs);
-        let marks = self.marks.iter().filter(|_| self.runs >= runs_to_marks);
-        let uncovered = counts.chain(marks).filter(|(_, count)| **count == 0);
+        let mut due = Vec::new();
+        if self.runs >= runs {
+            due.extend(&self.counts);
+        }
+        if self.runs >= runs_to_marks {
+            due.extend(&self.marks);
+        }
+        let uncovered = due.into_iter().filter(|(_, count)| **count == 0);
         uncovered.map(|(name, _)| name.as_str()).collect()
     }
 

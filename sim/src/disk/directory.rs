@@ -276,7 +276,10 @@ impl Directory {
 
     /// Clears the corruption of entries that an operation overwrites or removes.
     fn clear_overwritten_corruption(&mut self, op: &StorageOp) {
-        let Some(log) = op.log().filter(|_| self.has_corrupt_logs()) else { return };
+        let Some(log) = op.log() else { return };
+        if !self.has_corrupt_logs() {
+            return;
+        }
         let corrupt = self.unreadable.entry(log).or_default();
         match op {
             StorageOp::Append { entries, .. } => {

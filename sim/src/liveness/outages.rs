@@ -20,7 +20,7 @@ fn shards<'a>(
     observation: &Observation<'_>,
     server: &'a RunningServer<'_>,
 ) -> impl Iterator<Item = (Probe, ShardRef<'a>)> + use<'a> {
-    let config = server.status.configuration.as_ref().filter(|_| observation.has_engines);
+    let config = if observation.has_engines { server.status.configuration.as_ref() } else { None };
     let (host, shards) = (server.host, config.into_iter().flat_map(|config| config.shards()));
     shards.map(move |shard| ((host, shard.config.cluster, shard.shard.log), shard))
 }
@@ -102,8 +102,8 @@ fn check_cluster(
     let mut others = servers.iter().filter_map(RunningServer::cluster);
     let rival = others.find(|it| *it != cluster && has_databases(*it) && has_quorum(*it));
     let is_split = |condition: &Condition| matches!(condition.cause, Cause::Split { .. });
-    match rival.filter(|_| has_databases(cluster)) {
-        Some(rival) if !server.status.conditions.iter().any(is_split) => {
+    match rival {
+        Some(rival) if has_databases(cluster) && !server.status.conditions.iter().any(is_split) => {
             Err(format!("{cluster:?} and {rival:?} both have databases"))
         }
         _ => Ok(()),

@@ -122,8 +122,10 @@ impl Service {
         let healed =
             impaired.iter().map(|(host, _)| *host).filter(|host| self.plan.heals(*host)).collect();
         let (_, before) = std::mem::replace(&mut self.impaired, (version, healed));
-        for host in before.difference(&self.impaired.1).filter(|_| now >= self.plan.settled_at) {
-            self.returned.entry(*host).or_default();
+        if now >= self.plan.settled_at {
+            for host in before.difference(&self.impaired.1) {
+                self.returned.entry(*host).or_default();
+            }
         }
     }
 

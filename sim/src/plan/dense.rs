@@ -28,9 +28,10 @@ impl Plan {
     /// batches and syncs.
     pub(super) fn dense(seed: u64) -> Self {
         let mut plan = Self::one_busy_shard(seed);
-        let Some(databases) = plan.databases.as_mut().filter(|_| seed % 4 != 1) else {
+        if seed % 4 == 1 {
             return plan;
-        };
+        }
+        let Some(databases) = &mut plan.databases else { return plan };
         let appenders = databases.clients[..6].to_vec();
         databases.clients.extend(appenders.into_iter().cycle().take(40));
         databases.clients.iter_mut().for_each(|client| client.every_ms = 20);

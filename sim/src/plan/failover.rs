@@ -200,7 +200,7 @@ fn app(rng: &mut SimRng, plan: &DatabasePlan, hosts: &[usize], every_ms: u64) ->
     let database = rng.index(plan.databases.len());
     let named = |name: &&'static str| plan.databases[database].shards.contains_key(*name);
     let shards: Vec<&'static str> = SHARDS.into_iter().filter(named).chain([MAIN]).collect();
-    let seeds: Vec<usize> = hosts.iter().copied().filter(|_| rng.one_in(2)).collect();
+    let seeds = rng.subset(hosts.iter().copied());
     let seeds = if seeds.is_empty() { hosts.to_vec() } else { seeds };
     let idle_timeout = rng.pick(&[250, 700, 1_500]);
     use Consistency::{AsConfigured, Linearizable, Local};

@@ -60,8 +60,10 @@ impl Plan {
         let hosts = rng.pick(&[3, 3, 3, 5]);
         let shared_fault = rng.one_in(8).then(|| rng.pick(&[Disks, Engines, Links]));
         let mut minority = 0;
-        for _ in (0..hosts / 2).filter(|_| shared_fault.is_none()) {
-            minority |= 1 << rng.index(hosts);
+        if shared_fault.is_none() {
+            for _ in 0..hosts / 2 {
+                minority |= 1 << rng.index(hosts);
+            }
         }
         let healed_at = FAULTS_BEGIN + rng.between(1_000, 8_000) * MS;
         let judged_from = healed_at + SETTLING_TIME;

@@ -20,8 +20,11 @@ impl MergePlan {
     /// Enables merging in half of the runs, and gives more of their isolated hosts a conflict.
     pub(super) fn draw(seed: u64, databases: Option<&mut DatabasePlan>) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Merges);
-        let Some(databases) = databases.filter(|_| rng.one_in(2)) else { return Self::default() };
-        for isolated in databases.isolated_hosts.iter_mut().filter(|_| rng.one_in(2)) {
+        let Some(databases) = databases else { return Self::default() };
+        if !rng.one_in(2) {
+            return Self::default();
+        }
+        for isolated in rng.subset(&mut databases.isolated_hosts) {
             let clients = databases.clients.iter_mut();
             clients
                 .filter(|c| c.database == isolated.database)
@@ -38,9 +41,10 @@ impl ActionGenerator<'_> {
     /// Schedules the restarts, unwritten databases and operator commands that lead to merges.
     pub(super) fn merges(&mut self) {
         let Plan { databases, merges, faults_until, .. } = self.plan;
-        let Some(databases) = databases.as_ref().filter(|_| merges.auto_archive != 0) else {
+        if merges.auto_archive == 0 {
             return;
-        };
+        }
+        let Some(databases) = databases else { return };
         for isolated in &databases.isolated_hosts {
             let at = isolated.until.saturating_sub(self.rng.between(1, 500) * MS);
             let action = if isolated.database == 0 {

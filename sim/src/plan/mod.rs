@@ -288,7 +288,9 @@ impl Plan {
             }
         }
         let mut chunk_rng = SimRng::new(seed ^ 0xc4a2, RngStream::Databases);
-        if let Some(plan) = databases.as_mut().filter(|_| chunk_rng.one_in(3)) {
+        if let Some(plan) = &mut databases
+            && chunk_rng.one_in(3)
+        {
             // The effects of one row are about twenty bytes.
             plan.limits.entry_bytes_max = chunk_rng.pick(&[10, 30, 30]);
             plan.limits.run_chunk_bytes = chunk_rng.pick(&[5, 12, 40]);
@@ -299,7 +301,9 @@ impl Plan {
         }
         let mut small_limits = knobs::draw(seed);
         let mut contention = SimRng::new(seed, RngStream::Contention);
-        if let Some(plan) = databases.as_mut().filter(|_| contention.one_in(5)) {
+        if let Some(plan) = &mut databases
+            && contention.one_in(5)
+        {
             plan.add_contention(&mut contention, &mut small_limits);
         }
         let mut clients = SimRng::new(seed, RngStream::Failover);
@@ -314,15 +318,21 @@ impl Plan {
             plan.apps.push(AppPlan { unknown_user: true, ..template });
         }
         let mut overload = SimRng::new(seed, RngStream::Overload);
-        if let Some(plan) = databases.as_mut().filter(|_| overload.one_in(4)) {
+        if let Some(plan) = &mut databases
+            && overload.one_in(4)
+        {
             plan.shrink_session_table(&mut overload, failover.as_ref().map_or(&[], |f| &f.apps));
         }
-        if let Some(plan) = databases.as_mut().filter(|_| overload.one_in(6)) {
+        if let Some(plan) = &mut databases
+            && overload.one_in(6)
+        {
             // An eighth of it is for tiny requests, which have about 200 bytes.
             plan.request_memory = Some(overload.pick(&[4_000, 16_000]));
         }
         let mut space = SimRng::new(seed, RngStream::Space);
-        if let Some(plan) = databases.as_mut().filter(|_| space.one_in(4)) {
+        if let Some(plan) = &mut databases
+            && space.one_in(4)
+        {
             plan.disk_bytes = Some(space.pick(&[48_000, 96_000, 256_000]));
             if space.one_in(2) {
                 // Only a lack of space makes these logs short.
@@ -332,7 +342,9 @@ impl Plan {
             }
         }
         let mut feed = SimRng::new(seed, RngStream::Feed);
-        if let Some(plan) = databases.as_mut().filter(|_| feed.one_in(4)) {
+        if let Some(plan) = &mut databases
+            && feed.one_in(4)
+        {
             plan.feed = Some(FeedPlan::draw(&mut feed, plan.clients.len()));
         }
         if databases.as_ref().is_some_and(|plan| !plan.isolated_hosts.is_empty()) {

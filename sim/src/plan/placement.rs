@@ -43,7 +43,7 @@ impl PlacementPlan {
             replace_after: Duration::from_millis(rng.pick(&[0, 1_000, 5_000])),
             recovers_shards: rng.one_in(4),
             lost: match rng.one_in(5) {
-                true => (0..hosts).filter(|_| rng.one_in(2)).collect(),
+                true => rng.subset(0..hosts),
                 false => Vec::new(),
             },
             large_disks: 0,

@@ -315,7 +315,10 @@ impl<'a> ActionGenerator<'a> {
                 Some(isolated) => (isolated.database, Some(isolated.host)),
                 None => (u8::try_from(number).unwrap_or(0), None),
             };
-            let host = home.filter(|_| this.rng.one_in(2)).unwrap_or_else(|| this.host());
+            let host = match home {
+                Some(home) if this.rng.one_in(2) => home,
+                _ => this.host(),
+            };
             this.push(at, request.sent_to(host, number));
             if this.plan.brief_fault_every_ms > 0 && source.is_some() && shard == SHARDS[0] {
                 // The next owner may have to commit the entry.

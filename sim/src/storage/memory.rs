@@ -64,7 +64,7 @@ impl MemoryVolume {
         let source = match &call {
             CopyCall::Import { origin, live: Some(live), .. } => {
                 let copy = (origin.log, *live);
-                Some(self.content(copy).filter(|_| self.is_intact(copy)).cloned())
+                Some(if self.is_intact(copy) { self.content(copy).cloned() } else { None })
             }
             CopyCall::Import { origin, .. } => self.former.get(&(origin.node, origin.log)).cloned(),
             _ => None,
@@ -174,7 +174,9 @@ fn read(
         (_, Some(injected)) => Err(injected.fault),
         (Some(copy), None) => {
             // The real engine releases snapshots when the WAL grows too large.
-            if let Some(key) = key.filter(|_| context.rng.one_in(8)) {
+            if let Some(key) = key
+                && context.rng.one_in(8)
+            {
                 copy.close_snapshot(key);
             }
             Ok(copy)
@@ -220,7 +222,7 @@ impl Volume for MemoryVolume {
         let mut former = self.former.clone();
         for copy in state.logs.iter().filter_map(|(log, stored)| Some((*log, stored.live_copy()?)))
         {
-            let content = self.content(copy).filter(|_| self.is_intact(copy));
+            let content = if self.is_intact(copy) { self.content(copy) } else { None };
             former.insert((state.identity.node, copy.0), content.cloned());
         }
         Box::new(Self { shards: BTreeMap::new(), former })
@@ -257,7 +259,10 @@ impl Volume for MemoryVolume {
         context: &mut Context<'_>,
     ) -> Option<Response> {
         let files = self.files(read.log());
-        let open = open.filter(|_| !files.meets_bad_page(open, context.rng))?;
+        let open = open?;
+        if files.meets_bad_page(Some(open), context.rng) {
+            return None;
+        }
         let (at, outcome) = files.copy(open)?.query(transaction, &SqlLimits::default()).ok()?;
         read.finish(at, outcome)
     }

@@ -87,7 +87,7 @@ pub(crate) fn page(
         events: report.events,
         simulated_ms: report.simulated_ms,
         converged_ms: report.converged_ms,
-        exceeded_by: report.budget_exceeded_by.as_deref().filter(|_| !report.is_healthy),
+        exceeded_by: if report.is_healthy { None } else { report.budget_exceeded_by.as_deref() },
         counts: happened.map(|(name, count)| (name.as_str(), *count)).collect(),
         violation: report.violation.as_ref(),
         violated_at: micros(report.violated_at),
@@ -144,8 +144,10 @@ fn lane_headers(plan: &Plan, lanes: Lanes, is_scenario: bool) -> Vec<LaneHeader>
         let title = format!("{:?} in db{}/{}", app.workload, app.database, app.shard);
         head("failover", format!("client {index}"), title)
     }));
-    for lane in lane_headers.iter_mut().skip(fixed.len()).filter(|_| is_scenario) {
-        (lane.name, lane.title) = (lane.server.clone(), lane.server.clone());
+    if is_scenario {
+        for lane in lane_headers.iter_mut().skip(fixed.len()) {
+            (lane.name, lane.title) = (lane.server.clone(), lane.server.clone());
+        }
     }
     debug_assert_eq!(lane_headers.len(), 2 + lanes.hosts + lanes.clients + lanes.failover);
     lane_headers

@@ -30,9 +30,9 @@ impl World {
         // Former members and stale copies of the directory follow without archiving.
         let is_stale = archived.is_empty() && self.disks.is_ambiguous(directory.node);
         let is_holder = config.servers.contains_key(&directory.node) && !is_stale;
-        let Some(into) = config.dissolved_into.as_ref().filter(|_| is_holder).map(|d| d.into)
-        else {
-            return Ok(());
+        let into = match &config.dissolved_into {
+            Some(dissolved) if is_holder => dissolved.into,
+            _ => return Ok(()),
         };
         for shard in config.archived_shards() {
             let log = shard.shard.log;

@@ -51,6 +51,9 @@ impl World {
     /// Describes the nodes that do not say that their keys differ from the cluster's, or the reverse.
     pub(super) fn misreported_keys(&self) -> Vec<String> {
         let has_keys = self.plan.backup.is_some_and(|plan| plan.keys.is_some());
+        if !has_keys {
+            return Vec::new();
+        }
         let misreports = |server: &Console<'_>| {
             let cluster = server.directory.written_log.cluster;
             let Some(config) = cluster.and_then(|it| self.checks.config(it)) else { return false };
@@ -63,7 +66,7 @@ impl World {
             let differs = set.since.is_some() && set.keys != self.backup_keys_of(server.host);
             config.servers.contains_key(&server.directory.node) && is_named != differs
         };
-        let wrong = self.consoles().filter(|_| has_keys).filter(misreports);
+        let wrong = self.consoles().filter(misreports);
         wrong.map(|it| format!("host {} misreports the keys of its backup", it.host)).collect()
     }
 }

@@ -100,7 +100,10 @@ impl World {
 
     /// Records the true time of the entries that a node has just appended as a leader.
     pub(super) fn record_proposal_times(&mut self, host: usize) {
-        let node = self.hosts[host].node.as_ref().filter(|_| self.plan.backup.is_some());
+        if self.plan.backup.is_none() {
+            return;
+        }
+        let node = self.hosts[host].node.as_ref();
         let Some((node, cluster)) = node.and_then(|node| Some((node, node.cluster()?))) else {
             return;
         };
@@ -135,7 +138,8 @@ impl World {
                     let output = BackupOutput::CorruptCopy(*live, fault);
                     return self.reply_from_store(process, id, Ok(output));
                 }
-                file => file.ok().filter(|_| !volume.is_misplaced(copy)),
+                Ok(file) if !volume.is_misplaced(copy) => Some(file),
+                _ => None,
             };
             let Some((at, file)) = volume.position(copy).zip(file) else {
                 return self.reply_from_store(process, id, Err("the copy is unreadable".into()));
@@ -283,15 +287,16 @@ impl World {
                 let stored = manifests.entry(current.cluster).or_default();
                 let config = self.checks.config(current.cluster);
                 // The times in names are true only if no wall clock is wrong.
-                let cutoff = Some(cutoff).filter(|_| plan.wrong_clock.is_none());
+                let cutoff = plan.wrong_clock.is_none().then_some(cutoff);
                 for timeline in stored.prune((keep, cutoff), &current, config)? {
                     let stored = timelines.entry(key(&timeline)).or_default();
                     *stored.at_mut(location) = Default::default();
                     self.counts.add(Count::BackupTimelinesDeleted);
                 }
             }
+            BackupOp::PutWatermarks(..) if has_unnoticed_times => {}
             BackupOp::PutWatermarks(cluster, _, marks) => {
-                for mut mark in marks.into_iter().filter(|_| !has_unnoticed_times) {
+                for mut mark in marks {
                     mark.time.0 -= slack;
                     timelines.entry((cluster, mark.log)).or_default().check_watermark(mark)?;
                 }
@@ -307,13 +312,16 @@ impl World {
     /// that they had when this was first asked. The cluster is healthy, so no owner is exempt.
     pub(super) fn lagging_backups(&mut self) -> Vec<String> {
         let mut lagging = self.misreported_keys();
-        let hosts = self.hosts.iter().filter(|_| self.plan.backup.is_some());
-        let nodes = hosts.filter_map(|host| host.node.as_ref());
+        if self.plan.backup.is_none() {
+            return lagging;
+        }
+        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         for node in nodes {
             let Some(cluster) = node.cluster() else { continue };
             let is_coordinator =
                 node.configuration_log().is_some_and(|raft| raft.is_established_leader());
-            if let Some(config) = node.configuration().filter(|_| is_coordinator)
+            if is_coordinator
+                && let Some(config) = node.configuration()
                 && !config.databases.is_empty()
                 && self.store.manifests.get(&cluster).and_then(StoredManifests::newest)
                     != Some(&Manifest::of(config))

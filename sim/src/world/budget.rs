@@ -80,7 +80,9 @@ impl World {
     ) -> bool {
         let logs = Vec::from_iter(logs);
         let is_injected = logs.is_empty() || self.rng.fault.chance(self.plan.excess_ppm);
-        logs.into_iter().filter(|_| is_injected).for_each(|log| self.exceed_budget(log, fault));
+        if is_injected {
+            logs.into_iter().for_each(|log| self.exceed_budget(log, fault));
+        }
         is_injected
     }
 

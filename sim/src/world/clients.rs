@@ -286,7 +286,10 @@ impl World {
     /// paused.
     pub(super) fn shard_at(&self, host: usize, database: &str, shard: &str) -> Option<ShardKey> {
         let host_state = &self.hosts[host];
-        let node = host_state.node.as_ref().filter(|_| !host_state.paused)?;
+        if host_state.paused {
+            return None;
+        }
+        let node = host_state.node.as_ref()?;
         let shard = node.configuration()?.shard(database, shard)?;
         Some((node.cluster()?, shard.shard.log))
     }
@@ -537,15 +540,20 @@ impl World {
             // settings.
             AckKind::SessionWrite => node.shard(log)?.log().is_leader(),
         };
+        if !is_owner {
+            return None;
+        }
         // Use the configuration that the node acts on. For a removed server, that is a relayed one,
         // newer than its own log.
-        let shard = node.latest_config()?.shard_of(log).filter(|_| is_owner)?;
+        let shard = node.latest_config()?.shard_of(log)?;
         let mode = SqlSettings::of(&shard.database.settings).execution_mode;
         let asynchronous = mode == ExecutionMode::Asynchronous;
         let may_be_retry = ack_kind == AckKind::SessionWrite;
         let directory = self.hosts[host].dir.map(|dir| self.disks.get(dir));
-        let written =
-            directory.and_then(|directory| directory.written(log)).filter(|_| may_be_retry);
+        let written = match directory {
+            Some(directory) if may_be_retry => directory.written(log),
+            _ => None,
+        };
         let past_max = self.plan.limits.past_memberships_max;
         let known_from = written.map(|log| log.remembered_from(past_max)).unwrap_or_default();
         Some(WriteAck { log, at: *at, known_from, rule: shard.write_quorum(), asynchronous })

@@ -209,7 +209,7 @@ impl World {
         let down =
             self.hosts.iter().find(is_down).map(|it| format!("host {} is down", it.plan.index));
         let health = healthy::check(&observation, &|cause| self.is_injected(cause));
-        let recovery = self.unfinished_recovery().filter(|_| health.is_err());
+        let recovery = if health.is_err() { self.unfinished_recovery() } else { None };
         // The acceptable state, or the problem, and the work that is still in progress.
         let (state, mut pending) = match (down.or(recovery), health) {
             (Some(problem), _) => (Err(problem), Vec::new()),

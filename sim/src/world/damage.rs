@@ -49,7 +49,7 @@ impl World {
         let Some(log) = self.select_log(host, which) else { return };
         let leads = |node: &Node| node.shard(log).is_some_and(|shard| shard.log().is_leader());
         let owner = self.running().find(|(_, node)| leads(node)).map(|(host, _)| host);
-        let host = owner.filter(|_| which < 4).unwrap_or(host);
+        let host = if which < 4 { owner.unwrap_or(host) } else { host };
         let Some((dir, log, generation)) = self.copy_of(host, log) else { return };
         if !self.disks.get(dir).volume.is_intact((log, generation)) {
             return;
@@ -98,9 +98,9 @@ impl World {
         may_update: bool,
     ) -> Option<(&'static str, i64)> {
         let copy = self.disks.get(dir).live_copy(log).filter(|copy| !damage::affects(copy))?;
-        let tables = UPDATED_TABLES.into_iter().filter(|_| may_update);
+        let updated: &[&'static str] = if may_update { &UPDATED_TABLES } else { &[] };
         let keys = |table| copy.table(table).into_keys().take(4).map(move |key| (table, key));
-        let rows = tables.chain([GENERATED, APPENDS]).flat_map(keys);
+        let rows = updated.iter().copied().chain([GENERATED, APPENDS]).flat_map(keys);
         // The linearizability check could not tell why a swap of the other registers failed.
         let rows = Vec::from_iter(rows.filter(|(table, key)| *table != REGISTERS || *key < 1_000));
         rows.get(row % rows.len().max(1)).copied()

@@ -242,9 +242,10 @@ impl World {
             let open_term = host_state.engines.get(&log).and_then(|engine| engine.transaction);
             // A node that was paused may not have received the engine's reply yet.
             let is_queued_reply = |input: &Input| matches!(input, Input::Engine { log: queued_log, .. } if *queued_log == log);
-            let open_term = open_term.filter(|_| !host_state.inbox.iter().any(is_queued_reply));
-            let open_term = open_term.filter(|_| !host_state.space.delays_reply(log));
-            if let Some(term) = open_term.filter(|term| !state.is_leader || *term != state.term)
+            if let Some(term) = open_term
+                && !host_state.inbox.iter().any(is_queued_reply)
+                && !host_state.space.delays_reply(log)
+                && (!state.is_leader || term != state.term)
                 && all_outputs_done
                 // Replacing a copy discards its open transaction.
                 && shard.is_open()

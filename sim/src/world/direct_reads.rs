@@ -37,10 +37,10 @@ impl World {
     ) -> CheckResult {
         self.note_transaction_step(host, &request);
         let state = &self.hosts[host];
-        let admitted = state.permits.admit(&request).filter(|_| !state.paused);
-        // The driver may always decline, for example if it has no open connection.
-        let Some(read) = admitted.filter(|_| self.rng.engine.one_in(2)) else {
-            return self.deliver(host, Input::Sql { id, request }, false);
+        let read = match state.permits.admit(&request) {
+            // The driver may always decline, for example if it has no open connection.
+            Some(read) if !state.paused && self.rng.engine.one_in(2) => read,
+            _ => return self.deliver(host, Input::Sql { id, request }, false),
         };
         let shard = self.config_at(host).and_then(|it| it.shard_of(read.log()));
         let needs_quorum = request.op.consistency().is_some_and(|level| {
@@ -94,7 +94,8 @@ impl World {
             return Ok(());
         }
         let (state, log) = (&self.hosts[host], read.log());
-        let dir = state.dir.filter(|_| !state.paused && state.engines_hang_until <= self.now);
+        let can_read = !state.paused && state.engines_hang_until <= self.now;
+        let dir = if can_read { state.dir } else { None };
         let open = self.open_generation(host, log);
         let response = dir.and_then(|dir| {
             self.with_volume(dir, |it, context| {

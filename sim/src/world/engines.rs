@@ -140,7 +140,9 @@ impl World {
     /// Reports the wait of a hung read to its node, as the driver does, until it has ended.
     pub(super) fn measure_reads(&mut self, process: ProcessId) -> CheckResult {
         let host = &mut self.hosts[process.host];
-        host.hung_read = host.hung_read.filter(|_| self.now < host.reads_hang_until);
+        if self.now >= host.reads_hang_until {
+            host.hung_read = None;
+        }
         let waited = host.hung_read.map(|(_, since)| Duration::from_nanos(self.now - since));
         if waited.is_some() {
             self.schedule_in(USAGE_INTERVAL, SimEvent::MeasureReads(process));
@@ -372,7 +374,7 @@ impl World {
                 matches!(call.kind, EngineCallKind::Rollback | EngineCallKind::Open { .. })
             };
             let closing = engine.calls.iter().any(|(call, _)| closes(call));
-            engine.transaction = term.filter(|_| open && !closing);
+            engine.transaction = if open && !closing { term } else { None };
         }
     }
 
@@ -408,9 +410,11 @@ impl World {
 
     /// Checks the open copy's content, sessions and shard name against the reference model.
     fn compare_copy(&mut self, host: usize, dir: DirId, log: LogId) -> CheckResult {
+        let Some(open) = self.open_generation(host, log) else { return Ok(()) };
         // A salvaged copy is compared once it has become that of the new log.
-        let open = self.open_generation(host, log).filter(|_| !self.is_salvaged(dir, log));
-        let Some(open) = open else { return Ok(()) };
+        if self.is_salvaged(dir, log) {
+            return Ok(());
+        }
         let directory = self.disks.get(dir);
         let cluster = directory.written_log.cluster;
         let ledger = cluster.and_then(|cluster| self.checks.shard(cluster, log));

@@ -77,7 +77,9 @@ impl World {
             Action::Restore { host, copy } => self.roll_back_directory(host, copy)?,
             Action::Clone { host } => self.clone_disk(host)?,
             Action::StartSnapshot { host, id, side, lasts } => {
-                if let Some(spare) = self.start_snapshot(host).filter(|_| side != 0) {
+                if let Some(spare) = self.start_snapshot(host)
+                    && side != 0
+                {
                     let side = side | 1 << spare;
                     let cut = Partition::one_way(id, side, !side, true, true);
                     self.network.partitions.begin(cut.both_ways());

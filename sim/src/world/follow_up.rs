@@ -57,7 +57,10 @@ impl World {
     fn has_nothing_to_import(&self, dir: DirId) -> bool {
         let identity = &self.disks.get(dir).durable.identity;
         let is_waiting = identity.import.is_some() && identity.cluster.is_none();
-        let source = identity.dissolved_from.last().filter(|_| is_waiting);
+        if !is_waiting {
+            return false;
+        }
+        let source = identity.dissolved_from.last();
         let Some(source) = source.and_then(|it| self.checks.config(*it)) else { return false };
         let target = source.dissolved_into.as_ref().and_then(|it| self.checks.config(it.into));
         let was_dropped = |name: &String| {
@@ -99,20 +102,24 @@ impl World {
         let drop =
             |name: &String| Command::Change(ConfigCommand::DropDatabase { name: name.clone() });
         // Without engines, databases serve only to fill the configuration log.
-        let mut unused = configs.iter().chain([&main]).filter(|_| self.plan.databases.is_none());
-        if let Some(next) = unused.find_map(|it| Some((*it, drop(it.databases.keys().next()?)))) {
+        let mut all = configs.iter().chain([&main]);
+        if self.plan.databases.is_none()
+            && let Some(next) = all.find_map(|it| Some((*it, drop(it.databases.keys().next()?))))
+        {
             return Some(next);
         }
         // The target of an import never learns that its source has dissolved into a third cluster.
-        for config in configs.iter().chain([&main]).filter(|_| !configs.is_empty()) {
-            let has_gone_elsewhere = |source: &ClusterId| {
-                let dissolved =
-                    self.checks.config(*source).and_then(|it| it.dissolved_into.as_ref());
-                dissolved.is_some_and(|it| it.into != config.cluster)
-            };
-            let outdated = config.reservations.iter().filter(|(it, _)| has_gone_elsewhere(it));
-            if let Some(reserved) = outdated.flat_map(|(_, it)| &it.databases).next() {
-                return Some((config, drop(&reserved.name)));
+        if !configs.is_empty() {
+            for config in configs.iter().chain([&main]) {
+                let has_gone_elsewhere = |source: &ClusterId| {
+                    let dissolved =
+                        self.checks.config(*source).and_then(|it| it.dissolved_into.as_ref());
+                    dissolved.is_some_and(|it| it.into != config.cluster)
+                };
+                let outdated = config.reservations.iter().filter(|(it, _)| has_gone_elsewhere(it));
+                if let Some(reserved) = outdated.flat_map(|(_, it)| &it.databases).next() {
+                    return Some((config, drop(&reserved.name)));
+                }
             }
         }
         // The other cluster may refuse to import a database whose rules name its servers.
@@ -154,7 +161,8 @@ impl World {
         }
         let has_clients = self.hosts[0].plan.credentials == group;
         let change = main.shards().find_map(lift_restriction);
-        let change = change.or_else(|| self.missing_shard(main).filter(|_| has_clients))?;
+        let change =
+            change.or_else(|| if has_clients { self.missing_shard(main) } else { None })?;
         Some((main, Command::Change(change)))
     }
 

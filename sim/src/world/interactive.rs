@@ -284,7 +284,8 @@ impl World {
         let key = transfer.key_inserted.then_some(transfer.key);
         let operation = match op {
             Op::Begin(..) | Op::Step(..) => Operation::Step,
-            Op::Rollback(_) => Operation::Abandon(key.filter(|_| transfer.commit.is_none())),
+            Op::Rollback(_) if transfer.commit.is_some() => Operation::Abandon(None),
+            Op::Rollback(_) => Operation::Abandon(key),
             Op::Commit(id, ..) if !transfer.transcript.has_written() => {
                 self.clients.transactions.read_only.insert(id);
                 transfer.commit.insert(Operation::FinishRead).clone()
@@ -321,7 +322,10 @@ impl World {
             || !transfer.is_blind
             || transfer.generates_ids
             || sizes(&plan.limits) != sizes(&ShardLimits::default());
-        let Some(id) = transfer.transaction.filter(|_| !may_lock) else { return Ok(()) };
+        if may_lock {
+            return Ok(());
+        }
+        let Some(id) = transfer.transaction else { return Ok(()) };
         let shard = |host| self.node(host)?.shard(transfer.shard.1);
         let is_free =
             (0..self.hosts.len()).filter_map(shard).all(|it| it.lock_holder() != Some(id));

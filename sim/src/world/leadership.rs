@@ -39,7 +39,10 @@ fn contact_cutoff(host: &Host, plan: &Plan, now: u64) -> u64 {
 fn check_moved_copies(node: &Node) -> CheckResult {
     // A removed server gives up nothing. It may know of its removal only from a relayed configuration.
     let is_server = node.latest_config().is_some_and(|it| it.servers.contains_key(&node.id()));
-    let config = node.configuration().filter(|_| node.state() == State::Member && is_server);
+    if node.state() != State::Member || !is_server {
+        return Ok(());
+    }
+    let config = node.configuration();
     let dormant = node.shards().filter(|(log, _)| node.is_shard_dormant(*log));
     dormant.filter_map(|(log, _)| Some(config?.shard_of(log)?.shard)).try_for_each(|shard| {
         ensure(
@@ -63,8 +66,8 @@ fn check_followers(host: &Host, node: &Node, cutoff: u64) -> CheckResult {
         return Ok(());
     }
     for (log, shard) in node.shards().filter(|(_, shard)| !shard.log().is_leader()) {
-        match shard.log().leader().filter(|_| shard.log().follows_sleeper()) {
-            Some(leader) => {
+        match shard.log().leader() {
+            Some(leader) if shard.log().follows_sleeper() => {
                 let heard = host.last_received.get(&leader).copied().unwrap_or_default();
                 ensure(heard >= cutoff, "silent-sleeper-followed", || {
                     format!(
@@ -73,7 +76,7 @@ fn check_followers(host: &Host, node: &Node, cutoff: u64) -> CheckResult {
                     )
                 })?;
             }
-            None => ensure(!node.is_shard_dormant(log), "leaderless-shard-sleeps", || {
+            _ => ensure(!node.is_shard_dormant(log), "leaderless-shard-sleeps", || {
                 format!("{:?} has no sleeping leader in {log:?}, and runs no timer", node.id())
             })?,
         }
@@ -124,7 +127,10 @@ impl World {
             return Ok(());
         };
         // The transaction may have started before the same input changed the configuration.
-        let config = node.latest_config().filter(|_| host.config_since.1 < self.now);
+        if host.config_since.1 >= self.now {
+            return Ok(());
+        }
+        let config = node.latest_config();
         let Some(shard) = config.and_then(|config| config.shard_of(log)) else { return Ok(()) };
         let name = shard.config.servers.get(&node.id()).map(|server| &server.name);
         let static_owner = shard.shard.owner.as_ref();

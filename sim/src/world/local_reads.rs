@@ -84,9 +84,10 @@ impl World {
             return;
         };
         let plan = self.clients.plan(client);
-        let Some(seen) = Observation::of(op, response).filter(|_| plan.shard == MAIN) else {
+        if plan.shard != MAIN {
             return;
-        };
+        }
+        let Some(seen) = Observation::of(op, response) else { return };
         let (home, database) = (plan.home, format!("db{}", plan.database));
         let RequestRecord { cluster, log, before, .. } = request.record;
         let committed = self.checks.shard_progress(cluster, log).committed;
@@ -112,7 +113,10 @@ impl World {
         let database = format!("db{}", self.clients.plan(client).database);
         let state = &self.hosts[host];
         let (now, applications) = (state.clock.local(self.now), &state.applications);
-        let permit = applications.permits.get(&database).filter(|_| state.is_up());
+        if !state.is_up() {
+            return Ok(());
+        }
+        let permit = applications.permits.get(&database);
         let (Some(&permit), Some(dir)) = (permit, state.dir) else { return Ok(()) };
         let mark = applications.watermarks.get(&database).copied().unwrap_or_default();
         let Some(read) = permit.admit(now, mark, Consistency::AsConfigured) else { return Ok(()) };

@@ -87,7 +87,10 @@ impl World {
 
     /// Cancels whatever a host is running, if the plan says so.
     fn cancel_activity(&mut self, host: usize) -> CheckResult {
-        let Some(node) = self.node(host).filter(|_| self.plan.cancels_work) else { return Ok(()) };
+        if !self.plan.cancels_work {
+            return Ok(());
+        }
+        let Some(node) = self.node(host) else { return Ok(()) };
         let (server, now) = (node.id(), self.hosts[host].clock.local(self.now));
         for activity in node.activity(now) {
             if self.hosts[host].is_up() {
@@ -100,7 +103,10 @@ impl World {
 
     /// Prefers up to two of the masters that a host knows as tie-breakers, if the plan says so.
     fn choose_tie_breakers(&mut self, host: usize) -> CheckResult {
-        let node = self.node(host).filter(|_| self.plan.chooses_tie_breakers);
+        if !self.plan.chooses_tie_breakers {
+            return Ok(());
+        }
+        let node = self.node(host);
         let Some(config) = node.and_then(|node| node.configuration()) else { return Ok(()) };
         let masters: Vec<_> = config.masters().map(|(_, server)| server.name.clone()).collect();
         let turn = self.issued.len() / 4;
@@ -111,7 +117,10 @@ impl World {
 
     /// Changes the keys of the backup, if the plan says so.
     fn rotate_backup_keys(&mut self, host: usize) -> CheckResult {
-        let command = self.key_rotation(self.issued.len()).filter(|_| self.hosts[host].is_up());
+        if !self.hosts[host].is_up() {
+            return Ok(());
+        }
+        let command = self.key_rotation(self.issued.len());
         command.map_or(Ok(()), |command| self.issue_command(host, Command::Change(command)))
     }
 
@@ -137,7 +146,7 @@ impl World {
             let node = self.disks.get(self.hosts[host].dir?).node;
             // Alternate between referring to servers by name and by id.
             let by_id = (self.issued.len() / 2).is_multiple_of(2);
-            let name = self.hosts[host].plan.name.clone().filter(|_| !by_id);
+            let name = if by_id { None } else { self.hosts[host].plan.name.clone() };
             Some(name.unwrap_or_else(|| node.to_string()))
         };
         let database = |number| format!("db{number}");
@@ -212,15 +221,10 @@ impl World {
             }
             DatabaseRequest::Drop => ConfigCommand::DropDatabase { name },
             DatabaseRequest::Configure(rules, drop_omitted) => {
-                let is_omitted =
-                    |shard: &&String| *shard != "main" && !rules.shards.contains_key(*shard);
-                let drop = existing?
-                    .shards
-                    .keys()
-                    .filter(is_omitted)
-                    .filter(|_| drop_omitted)
-                    .cloned()
-                    .collect();
+                let is_dropped = |shard: &&String| {
+                    drop_omitted && *shard != "main" && !rules.shards.contains_key(*shard)
+                };
+                let drop = existing?.shards.keys().filter(is_dropped).cloned().collect();
                 ConfigCommand::Configure {
                     name,
                     id: id?,

@@ -32,13 +32,16 @@ impl World {
         let zones = Vec::from_iter(config.masters().filter_map(|(_, server)| server.zone.as_ref()));
         let zone = zones.get(turn % 5).copied();
         let at_home = zones.iter().filter(|it| Some(**it) == zone).count();
-        settings.zone = zone.filter(|_| settings.copies.is_some()).cloned();
+        settings.zone = if settings.copies.is_some() { zone.cloned() } else { None };
         settings.commits_in_zone = at_home.min(copies.into()) >= Settings::ZONE_VOTERS_MIN;
     }
 
     /// Changes the number of copies of a database or recovers a shard, if the plan says so.
     pub(super) fn change_placement(&mut self, host: usize) -> CheckResult {
-        let node = self.node(host).filter(|_| self.plan.placement.is_some());
+        if self.plan.placement.is_none() {
+            return Ok(());
+        }
+        let node = self.node(host);
         let Some(config) = node.and_then(|node| node.configuration()).cloned() else {
             return Ok(());
         };
@@ -66,7 +69,10 @@ impl World {
         let absent = BTreeSet::from_iter(holders.map(|(node, _)| node));
         self.plan.placement.as_ref().filter(|it| it.recovers_shards && !absent.is_empty())?;
         let usable = self.running().filter_map(|(_, node)| {
-            let local = node.shard(log).filter(|_| node.cluster() == Some(config.cluster))?;
+            if node.cluster() != Some(config.cluster) {
+                return None;
+            }
+            let local = node.shard(log)?;
             (local.is_open() && local.blocked_reason().is_none() && local.applied() > Index(0))
                 .then(|| (local.applied(), node.id()))
         });

@@ -119,8 +119,9 @@ impl World {
     pub(super) fn retry_time(&self, has_failed: bool) -> Duration {
         /// The size of an insert together with the upkeep of a change feed.
         const BYTES: usize = 320;
-        let Some(plan) = self.plan.databases.as_ref().filter(|_| has_failed) else {
-            return Duration::ZERO;
+        let plan = match &self.plan.databases {
+            Some(plan) if has_failed => plan,
+            _ => return Duration::ZERO,
         };
         let entries = BYTES / plan.limits.run_chunk_bytes;
         let available = self.plan.limits.uncommitted_max.min(plan.limits.run_chunks_in_flight_max);

@@ -235,10 +235,12 @@ impl World {
 
     fn join_options(&self, host: usize) -> JoinOptions {
         let (merges, bit) = (self.plan.merges, 1 << host);
-        let targets = (0..self.hosts.len()).filter(|_| merges.targeted & bit != 0).map(address);
+        let is_targeted = merges.targeted & bit != 0;
+        let targets =
+            if is_targeted { (0..self.hosts.len()).map(address).collect() } else { Vec::new() };
         JoinOptions {
             auto_archive: merges.auto_archive & bit != 0,
-            targets: targets.collect(),
+            targets,
             zone: self
                 .plan
                 .placement

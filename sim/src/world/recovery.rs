@@ -215,7 +215,8 @@ impl World {
         let old = self.disks.get(dir);
         let copies = stored.logs.iter().filter_map(|(log, state)| {
             let copy = (*log, state.live_copy()?);
-            Some((*log, old.volume.position(copy).filter(|_| old.volume.is_intact(copy))?))
+            let position = old.volume.position(copy)?;
+            old.volume.is_intact(copy).then_some((*log, position))
         });
         let ops = enter_successor(&stored, &copies.collect(), snapshot).map_err(|error| {
             Violation::new("successor-refused", format!("host {host}: {error}"))
@@ -278,7 +279,8 @@ impl World {
                     || it.masters().any(|(id, _)| is_expected(id) && !members.is_voter(id))
             })
         });
-        let lacking = lacking.filter(|_| self.budget_exceeded_by == Some(DISASTER))?;
-        Some(format!("{:?} lacks voters after its recovery", lacking.shard.log))
+        let log = lacking?.shard.log;
+        let follows_disaster = self.budget_exceeded_by == Some(DISASTER);
+        follows_disaster.then(|| format!("{log:?} lacks voters after its recovery"))
     }
 }

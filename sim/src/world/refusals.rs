@@ -153,9 +153,10 @@ impl World {
         outages.retain(|(process, (cluster, log)), outage| {
             let host = &self.hosts[process.host];
             // A paused process answers neither writes nor requests for its status.
-            let server =
-                self.console(process.host).filter(|_| host.boot == process.boot && !host.paused);
-            let Some(server) = server else { return false };
+            if host.boot != process.boot || host.paused {
+                return false;
+            }
+            let Some(server) = self.console(process.host) else { return false };
             let Some(shard) = server.configuration().and_then(|config| config.shard_of(*log))
             else {
                 return false;

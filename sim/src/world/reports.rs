@@ -12,7 +12,10 @@ impl World {
     /// Describes each report that contradicts the facts. `is_healthy` says that every shard works.
     pub(super) fn misleading_reports(&self, is_healthy: bool) -> Vec<String> {
         let problem = |server: Console<'_>| {
-            let config = server.configuration().filter(|_| server.is_member())?;
+            let config = server.configuration()?;
+            if !server.is_member() {
+                return None;
+            }
             let problem = (self.wrong_readiness(server, config, is_healthy))
                 .or_else(|| self.wrong_advice(server))
                 .or_else(|| self.wrong_predecessor(server, config))?;
@@ -37,7 +40,11 @@ impl World {
                     && self.hosts[it.host].leaderships.contains_key(&shard.shard.log)
             })
         };
-        config.databases.keys().filter(|_| self.plan.databases.is_some()).find_map(|name| {
+        let has_engines = self.plan.databases.is_some();
+        if !has_engines {
+            return None;
+        }
+        config.databases.keys().find_map(|name| {
             let reason = server.write_readiness(name).err()?;
             let is_wrong = match reason {
                 NotReady::NoQuorum(_) => config.shards_of(name).all(accepts_writes),

@@ -50,9 +50,9 @@ impl World {
             return None;
         }
         // The checks could not tell a restored damaged value from an injected one.
-        match volume.in_memory((log, open)).filter(|_| has_damage) {
-            Some(copy) => Some(damage::without(copy).to_file()),
-            None => volume.export((log, open)).ok(),
+        match volume.in_memory((log, open)) {
+            Some(copy) if has_damage => Some(damage::without(copy).to_file()),
+            _ => volume.export((log, open)).ok(),
         }
     }
 

@@ -160,7 +160,10 @@ impl World {
 
     /// Makes another program take all but `sixteenths` of a reserve from a host's disk.
     pub(super) fn take_space(&mut self, host: usize, sixteenths: u64, lasts: u64) {
-        let Some(space) = self.measure(host).filter(|_| self.fault_free.is_none()) else { return };
+        let Some(space) = self.measure(host) else { return };
+        if self.fault_free.is_some() {
+            return;
+        }
         let bytes = space.free_bytes.saturating_sub(space.reserve() * sixteenths / 16);
         self.hosts[host].space.foreign_bytes += bytes;
         self.counts.add(Count::SpaceTaken);
@@ -211,7 +214,10 @@ impl World {
     ) -> Option<Fault> {
         let EngineCallKind::Apply(entries, _) = kind else { return None };
         let bytes: u64 = entries.iter().map(|entry| entry.effects.len() as u64).sum();
-        let space = self.measure_imitation(host).filter(|_| bytes > 0)?;
+        let space = self.measure_imitation(host)?;
+        if bytes == 0 {
+            return None;
+        }
         let room = space.free_bytes.saturating_sub(space.reserve() / 2);
         if room >= bytes * GROWTH_PER_EFFECT_BYTE_MAX {
             return None;

@@ -33,7 +33,10 @@ const STORE_WITHIN: u64 = 1_500 * MS;
 impl World {
     /// Notes that a keepalive, which `sender` sent after `appends` durable appends, reaches `host`.
     pub(super) fn witness_appends(&mut self, host: usize, sender: NodeId, appends: u64) {
-        let Some(dir) = self.hosts[host].dir.filter(|_| appends > 0) else { return };
+        if appends == 0 {
+            return;
+        }
+        let Some(dir) = self.hosts[host].dir else { return };
         // A node may forget a peer if its table is small, and stores nothing on a full disk.
         let may_forget = self.plan.cluster_limits.peer_incarnations_max < 64
             || self.plan.databases.as_ref().is_some_and(|plan| plan.disk_bytes.is_some());

@@ -97,7 +97,10 @@ impl World {
             let host = link_state.ends[side].host;
             self.record_arrival(trace_id, host, is_deliverable);
         }
-        let Some(process) = arrival.filter(|_| is_deliverable) else { return Ok(()) };
+        if !is_deliverable {
+            return Ok(());
+        }
+        let Some(process) = arrival else { return Ok(()) };
         if let Some(link_state) = self.network.links.get(link) {
             let sender = link_state.nodes[1 - side];
             self.hosts[process.host].last_received.insert(sender, self.now);

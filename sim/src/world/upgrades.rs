@@ -49,8 +49,11 @@ impl World {
     /// Reports `ungated-format` if the previous release could not read an output, although a server
     /// may still go back to it.
     pub(super) fn check_format(&self, host: usize, output: &Output) -> CheckResult {
-        let formats = self.previous_formats.as_ref().filter(|_| !self.is_finalized(host));
-        formats.map_or(Ok(()), |formats| formats.check(output)).map_err(|path| {
+        let Some(formats) = &self.previous_formats else { return Ok(()) };
+        if self.is_finalized(host) {
+            return Ok(());
+        }
+        formats.check(output).map_err(|path| {
             Violation::new(
                 "ungated-format",
                 format!("host {host} exceeds cluster version {OLD} in {path}"),
@@ -76,9 +79,10 @@ impl World {
         }
         for host in 0..self.hosts.len() {
             self.hosts[host].has_new_release = true;
-            let Some(dir) = self.hosts[host].dir.filter(|_| self.hosts[host].is_up()) else {
+            if !self.hosts[host].is_up() {
                 continue;
-            };
+            }
+            let Some(dir) = self.hosts[host].dir else { continue };
             let running = self.disks.get(dir).durable.identity.incarnations.last();
             let leads = self.hosts[host].seen.is_leader;
             if running.is_some_and(|it| it.release.versions.newest == OLD) {

@@ -139,7 +139,7 @@ impl World {
 
     pub(super) fn begin_app_request(&mut self, app_index: usize) -> CheckResult {
         let is_final_write = self.fault_free.is_some();
-        if let Some(failover) = self.failover.as_mut().filter(|_| !is_final_write) {
+        if !is_final_write && let Some(failover) = &mut self.failover {
             let app = &failover.apps[app_index];
             let transfers = app.plan.workload == AppWorkload::Bank && !app.lacks_table;
             if transfers && failover.rng.one_in(4) {

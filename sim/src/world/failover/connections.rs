@@ -25,8 +25,10 @@ pub(in crate::world) fn client_address(host: usize) -> SocketAddr {
 }
 
 fn listener_at(address: SocketAddr) -> Option<usize> {
-    let node = SocketAddr::new(address.ip(), crate::network::PORT);
-    host_at(node).filter(|_| address.port() == PORT)
+    if address.port() != PORT {
+        return None;
+    }
+    host_at(SocketAddr::new(address.ip(), crate::network::PORT))
 }
 
 /// A client connection. It exists until both ends know that it has closed.

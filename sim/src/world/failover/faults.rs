@@ -112,11 +112,15 @@ impl World {
         });
         let server =
             self.failover.as_ref().and_then(|it| self.host_of(it.apps[app].current_server?));
-        let Some(failover) = self.failover.as_mut().filter(|_| self.fault_free.is_none()) else {
+        if self.fault_free.is_some() {
             return Ok(());
-        };
-        let victim = failover.rng.pick(&[owner, server]).filter(|_| self.plan.trigger_every_ms > 0);
-        if let Some(host) = victim.filter(|_| failover.rng.one_in(4)) {
+        }
+        let Some(failover) = &mut self.failover else { return Ok(()) };
+        let victim = failover.rng.pick(&[owner, server]);
+        if let Some(host) = victim
+            && self.plan.trigger_every_ms > 0
+            && failover.rng.one_in(4)
+        {
             let down = 1 + failover.rng.long_tailed(500 * MS);
             return self.kill(host, false, Some(down));
         }

@@ -120,9 +120,10 @@ impl World {
             }
             Op::Commit(..) => Operation::Finish { key, late: false },
             // A connection also rolls back after a commit whose outcome is unknown.
-            Op::Rollback(_) => Operation::Abandon(
-                key.filter(|_| !matches!(transfer.stage, Stage::Commit | Stage::RepeatedCommit)),
-            ),
+            Op::Rollback(_) => match transfer.stage {
+                Stage::Commit | Stage::RepeatedCommit => Operation::Abandon(None),
+                _ => Operation::Abandon(key),
+            },
             _ => {
                 let detail = format!("{transfer:?} sends {kind:?}");
                 return Err(Violation::new("autocommit-in-transaction", detail));
@@ -285,23 +286,25 @@ impl World {
             }
         };
         (transfer.stage, transfer.call) = (stage, Call::new(connection, statements, transfer.key));
-        let other = self.other_client(app_index, &transfer).filter(|_| stage == Stage::Commit);
+        let other =
+            if stage == Stage::Commit { self.other_client(app_index, &transfer) } else { None };
         self.continue_app_transfer(other.unwrap_or(app_index), transfer)
     }
 
     /// For a third of the transfers in a run with client faults, another client of the same shard.
     fn other_client(&self, app_index: usize, transfer: &Transfer) -> Option<usize> {
+        if transfer.key % 3 != 0 {
+            return None;
+        }
         let failover = self.failover.as_ref().filter(|it| it.plan.fault_every_ms > 0)?;
         let shard = |index: usize| {
             let plan = &failover.apps[index].plan;
             (plan.database, plan.shard)
         };
         let mut others = (0..failover.apps.len()).filter(|other| *other != app_index);
-        others
-            .find(|other| {
-                shard(*other) == shard(app_index) && failover.apps[*other].client.is_some()
-            })
-            .filter(|_| transfer.key % 3 == 0)
+        others.find(|other| {
+            shard(*other) == shard(app_index) && failover.apps[*other].client.is_some()
+        })
     }
 
     /// Checks a transfer that committed at `position` of `shard`.

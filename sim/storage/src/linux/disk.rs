@@ -313,7 +313,8 @@ impl Disk {
     pub(super) fn entry_at(&self, dir: RawFd, path: &Path) -> Option<Entry> {
         let (start, path) = match path.strip_prefix(&self.root) {
             Ok(relative) => (ROOT, relative),
-            Err(_) => (*self.descriptors.get(&dir).filter(|_| path.is_relative())?, path),
+            Err(_) if path.is_relative() => (*self.descriptors.get(&dir)?, path),
+            Err(_) => return None,
         };
         let enter = |dir, name: &OsStr| self.entries.get(&(dir, name.to_owned())).copied();
         Some((path.parent()?.iter().try_fold(start, enter)?, path.file_name()?.to_owned()))

@@ -209,7 +209,7 @@ impl LogStore for FileVolume {
             };
             let is_interrupted = log.write(ops).is_err();
             log.disk.borrow_mut().trouble = Trouble::None;
-            log.before_last = before.filter(|_| is_interrupted);
+            log.before_last = if is_interrupted { before } else { None };
             log.may_be_unproven |= is_interrupted;
         }
         if let Some(store) = log.store.take_if(|_| ending == Ending::Exit) {

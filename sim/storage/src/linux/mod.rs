@@ -125,7 +125,8 @@ impl Campaign {
         let lock = || state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let next_seed = || {
             let (seeds, reports) = &mut *lock();
-            seeds.next().filter(|_| self.keep_going || reports.iter().all(Report::is_clean))
+            let seed = seeds.next()?;
+            (self.keep_going || reports.iter().all(Report::is_clean)).then_some(seed)
         };
         std::thread::scope(|scope| {
             for _ in 0..self.jobs.unwrap_or_else(quorate_io::cores).max(1) {
