@@ -65,7 +65,7 @@ impl fmt::Display for ActivityState {
 pub struct Activity {
     /// The id with which it can be cancelled.
     pub id: ActivityId,
-    /// The shard's log.
+    /// The log of the shard that the work runs on.
     pub log: LogId,
     /// The name of its caller; `None` for a node's admin token.
     pub user: Option<String>,
@@ -73,7 +73,7 @@ pub struct Activity {
     pub client: Option<IpAddr>,
     /// The time since it arrived at this node or began.
     pub age: Duration,
-    /// Its state.
+    /// What the request or transaction is doing at the moment.
     pub state: ActivityState,
     /// Whether it holds the shard's write lock, alone or with the rest of its batch.
     pub holds_lock: bool,

@@ -52,9 +52,9 @@ impl std::ops::AddAssign for Load {
 pub struct LoadSample {
     /// The start of the interval.
     pub unix_seconds: u64,
-    /// The read-only requests.
+    /// The load of the read-only requests.
     pub reads: Load,
-    /// All others.
+    /// The load of all other requests.
     pub writes: Load,
 }
 
@@ -68,9 +68,9 @@ impl LoadSample {
 /// The load of a shard, as counted by one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardLoad {
-    /// The shard's log.
+    /// The log that identifies the shard.
     pub log: LogId,
-    /// All its requests.
+    /// The load of all requests to the shard, whatever their statements.
     pub total: Load,
     /// The statements that are kept, each with its load since it was last evicted.
     pub statements: Vec<(String, Load)>,

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 pub enum PacketKind {
     /// Handshakes and peer status.
     Links,
-    /// Keepalives.
+    /// Keepalives, which show that a peer is still running.
     Alive,
     /// Raft appends, including those that carry only a commit index.
     Entries,
-    /// Responses to appends.
+    /// Responses to Raft appends.
     Acknowledgements,
     /// Heartbeats of the configuration log and of sleeping shards, and their responses.
     Heartbeats,
@@ -26,9 +26,9 @@ pub enum PacketKind {
     Sql,
     /// Snapshots, snapshot transfers, relayed configurations and copy status reports.
     Copies,
-    /// Verification of copies.
+    /// Comparisons of the copies of a shard.
     Comparisons,
-    /// Statistics.
+    /// Requests for statistics, their responses, and reports of conditions.
     Measures,
     /// Malformed, or from another protocol version.
     Unknown,

@@ -107,7 +107,7 @@ pub(crate) enum Urgency {
 /// The last known state of one server's disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Disk {
-    /// The server's name.
+    /// The name of the server that the disk belongs to.
     pub server: String,
     pub space: DiskSpace,
     pub level: SpaceLevel,

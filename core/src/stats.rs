@@ -52,15 +52,15 @@ pub struct ProcessInfo {
 /// The data to collect besides the basic statistics.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StatsDetail {
-    /// Nothing.
+    /// Only the basic statistics.
     Basic,
-    /// [`NodeStats::activity`].
+    /// [`NodeStats::activity`]: the running requests and open transactions.
     Activity,
     /// [`NodeStats::load`] of all shards, without statements.
     Load,
     /// [`NodeStats::load`] of the database with this name, with its statements.
     Statements(String),
-    /// [`NodeStats::samples`].
+    /// [`NodeStats::samples`]: the recent history of the load.
     Samples,
 }
 
@@ -94,9 +94,9 @@ pub enum StatsUnavailable {
 /// A shard that a node reports owning.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct OwnedShard {
-    /// The shard's log.
+    /// The log that identifies the shard.
     pub log: LogId,
-    /// The owner's term.
+    /// The term in which the node leads the shard.
     pub term: Term,
     /// The number of voters, which can be lower than the configuration asks for.
     pub voters: usize,
@@ -123,7 +123,7 @@ pub struct Traffic {
 /// A count of packets and their size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PacketCount {
-    /// Number of packets.
+    /// The number of packets that were counted.
     pub messages: u64,
     /// Total size before encryption.
     pub bytes: u64,

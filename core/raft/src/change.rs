@@ -14,9 +14,9 @@ use crate::time::Time;
 pub struct MembershipChange {
     /// The new voters and tie-breaker.
     pub voter_set: VoterSet,
-    /// See [`Membership::announced`].
+    /// The voters of a later change, which count in no quorum yet. See [`Membership::announced`].
     pub announced: Option<VoterSet>,
-    /// The new learners.
+    /// The members that are to receive the log without voting.
     pub learners: BTreeSet<NodeId>,
     /// The cluster configuration version that the change implements.
     pub version: ConfigVersion,

@@ -45,7 +45,7 @@ impl Raft {
         }
     }
 
-    /// See [`Raft::set_frozen`].
+    /// Whether this replica is frozen, so that its log stays as it is. See [`Raft::set_frozen`].
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.is_frozen

@@ -25,7 +25,7 @@ const RETAINED_MAX: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("log entry {index} cannot be read from disk")]
 pub struct UnreadableEntry {
-    /// The entry's index.
+    /// The index of the entry that could not be read.
     pub index: Index,
 }
 

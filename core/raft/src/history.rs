@@ -44,9 +44,9 @@ impl WriteMark {
 /// The latest incarnations of a directory, oldest first, and its current write count.
 #[derive(Clone, Copy, Debug)]
 pub struct History<'a> {
-    /// The incarnations.
+    /// The directory's latest incarnations, oldest first.
     pub incarnations: &'a [Incarnation],
-    /// The write count.
+    /// The number of synced log writes of the directory.
     pub writes: u64,
 }
 
@@ -111,7 +111,7 @@ pub struct LogConflict {
     pub cluster: ClusterId,
     /// The peer's server name.
     pub server: String,
-    /// The log.
+    /// The log whose committed entries differ.
     pub log: LogId,
     /// An index at which the entries differ.
     pub index: Index,

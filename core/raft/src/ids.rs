@@ -183,7 +183,7 @@ impl fmt::Debug for ClusterSecret {
 /// One run of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ServerProcess {
-    /// The server.
+    /// The ID of the server that the process runs as.
     pub node: NodeId,
     /// The number of its [`Incarnation`].
     pub incarnation: u64,

@@ -156,17 +156,17 @@ pub enum SnapshotData {
 /// The fixed settings of a [`Raft`] instance.
 #[derive(Clone, Debug)]
 pub struct RaftSettings {
-    /// This node's ID.
+    /// The ID of the node that runs this instance.
     pub node: NodeId,
-    /// The log's ID.
+    /// The ID of the log that this instance replicates.
     pub log: LogId,
     /// Where the state machine's data is stored.
     pub snapshot_data: SnapshotData,
-    /// Heartbeat interval.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// Minimum election timeout. Also the length of the leader's lease.
     pub election_min: Duration,
-    /// Maximum election timeout.
+    /// The upper end of the range from which election timeouts are drawn.
     pub election_max: Duration,
     /// Replication and memory limits.
     pub limits: Limits,
@@ -179,7 +179,7 @@ pub enum Role {
     Follower,
     /// Collects pre-votes, without having increased its term.
     PreCandidate,
-    /// Collects votes.
+    /// Has begun a new term, and asks the voters to elect it.
     Candidate,
     /// Accepts proposals and replicates them.
     Leader,
@@ -288,7 +288,7 @@ pub struct Raft {
     is_leader_asleep: bool,
     election_deadline: Time,
     abstains: bool,
-    /// See [`Raft::set_frozen`].
+    /// Whether the replica stays out of the protocol. See [`Raft::set_frozen`].
     is_frozen: bool,
     campaigns: u64,
     paces: Paces,
@@ -728,13 +728,13 @@ impl Raft {
         }
     }
 
-    /// This node's ID.
+    /// The ID of the node that runs this instance.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.settings.node
     }
 
-    /// The current term.
+    /// The latest term that this node has entered.
     #[must_use]
     pub fn term(&self) -> Term {
         self.term
@@ -746,7 +746,7 @@ impl Raft {
         self.vote
     }
 
-    /// The current role.
+    /// The role that this node has in the current term.
     #[must_use]
     pub fn role(&self) -> Role {
         match self.role_state {
@@ -782,7 +782,7 @@ impl Raft {
         self.leader
     }
 
-    /// The commit index.
+    /// The highest index that this node knows to be committed.
     #[must_use]
     pub fn commit(&self) -> Index {
         self.commit

@@ -10,7 +10,7 @@ use crate::ids::{ConfigVersion, Index, NodeId, Term};
 /// A set of voters and its tie-breaker.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct VoterSet {
-    /// The voting nodes.
+    /// The nodes that vote in elections and count towards commits.
     pub voters: BTreeSet<NodeId>,
     /// The voter whose agreement makes exactly half of an even-sized set a quorum. Always recorded
     /// in the log, never derived from the cluster configuration.
@@ -97,7 +97,7 @@ pub struct Entry {
     pub index: Index,
     /// The term of the leader that created the entry.
     pub term: Term,
-    /// The entry's content.
+    /// What the entry carries: data, a membership or nothing.
     pub payload: Payload,
 }
 

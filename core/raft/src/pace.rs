@@ -15,7 +15,7 @@ use crate::quorum::Quorum;
 pub struct Paces(Option<Arc<BTreeMap<NodeId, u32>>>);
 
 impl Paces {
-    /// The largest factor.
+    /// The largest factor by which a timeout is stretched, however slow the peer is.
     const MAX: u32 = 8;
 
     /// The factors by which `timeout` must grow to span two round trips, as an election does.

@@ -18,12 +18,12 @@ pub(super) enum ProgressState {
     Replicate,
     /// Like `Replicate`, but paused while the next entries are read from disk.
     Read {
-        /// The pending read.
+        /// The ID of the disk read whose result the leader awaits.
         id: ReadId,
     },
     /// Paused until the member acknowledges a snapshot.
     Install {
-        /// The snapshot's index.
+        /// The last index that the snapshot covers.
         until: Index,
     },
 }
@@ -35,7 +35,7 @@ pub(super) struct Progress {
     pub matched: Index,
     /// The next entry to send.
     pub next: Index,
-    /// The replication mode.
+    /// How the leader currently sends entries to the member.
     pub state: ProgressState,
     /// Unacknowledged append messages sent in `Replicate`.
     pub in_flight: usize,

@@ -13,9 +13,9 @@ use crate::time::Time;
 /// The last entry of a sleeping log. It is committed, and is from its leader's term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SleepPoint {
-    /// The entry's term.
+    /// The term of the last entry, in which the leader was elected.
     pub term: Term,
-    /// The entry's index.
+    /// The index of the last entry, which is also the commit index.
     pub index: Index,
 }
 

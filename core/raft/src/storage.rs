@@ -112,20 +112,20 @@ pub enum Standing {
 /// One change to the persistent state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum StorageOp {
-    /// Replaces the identity.
+    /// Replaces the identity of the node that owns the data directory.
     Identity(Identity),
     /// Replaces what this node remembers about a peer.
     Peer {
-        /// The peer.
+        /// The peer that the record describes.
         peer: NodeId,
-        /// The new record.
+        /// The record that replaces any earlier one for this peer.
         record: PeerRecord,
     },
     /// Replaces the write count. It follows the operations that it counts.
     WriteCount(u64),
     /// Replaces a log's hard state.
     HardState {
-        /// The log.
+        /// The log whose hard state is replaced.
         log: LogId,
         /// The new hard state.
         state: HardState,
@@ -133,23 +133,23 @@ pub enum StorageOp {
     /// Appends consecutive entries, after truncating any existing entries from the first new index
     /// onwards.
     Append {
-        /// The log.
+        /// The log to which the entries are appended.
         log: LogId,
         /// The entries; at least one.
         entries: Vec<Entry>,
     },
     /// Removes the entries from `from` onwards.
     Truncate {
-        /// The log.
+        /// The log whose last entries are removed.
         log: LogId,
         /// The first index to remove.
         from: Index,
     },
     /// Stores a snapshot and removes the entries up to its index.
     Snapshot {
-        /// The log.
+        /// The log that the snapshot compacts.
         log: LogId,
-        /// The snapshot.
+        /// The snapshot at which the log begins from now on.
         snapshot: Snapshot,
         /// Whether to remove the later entries too, because the log has diverged from the snapshot.
         reset: bool,
@@ -157,24 +157,24 @@ pub enum StorageOp {
     /// Records a shard's live copy. Only the recorded generation is ever opened, and it is never
     /// recreated if it is missing.
     Copy {
-        /// The shard's log.
+        /// The log of the shard that the copy belongs to.
         log: LogId,
-        /// The copy's directory.
+        /// The generation of the copy, which names its directory.
         generation: Generation,
         /// Its status after comparisons.
         trust: CopyTrust,
     },
     /// Deletes a log and all of its state.
     DropLog {
-        /// The log.
+        /// The log that is deleted.
         log: LogId,
     },
     /// Stores an entry that was [lost](RecoveredLog::lost) again. The log has an entry with the
     /// same index and term, and keeps its later entries.
     Repair {
-        /// The log.
+        /// The log that has lost the entry.
         log: LogId,
-        /// The entry.
+        /// The intact entry that takes the place of the lost one.
         entry: Entry,
     },
     /// Ends the [damage](RecoveredLog::damaged) of all logs. Only `recover --unsafe` does this,
@@ -340,7 +340,7 @@ impl UnloadedEntries {
 /// The state of a data directory, as recovered at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovered {
-    /// The node's identity.
+    /// The identity of the node that owns the directory.
     pub identity: Identity,
     /// The number of batches that have stored votes or entries; see [`WriteMark`](crate::history::WriteMark).
     pub write_count: u64,

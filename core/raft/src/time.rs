@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct Time(pub u64);
 
 impl Time {
-    /// The origin.
+    /// The origin of the clock, which precedes every other time.
     pub const ZERO: Self = Self(0);
 
     /// The time `ms` milliseconds after the origin.

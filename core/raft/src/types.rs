@@ -53,9 +53,9 @@ pub enum Body {
     Append {
         /// The index that precedes the first entry.
         prev_index: Index,
-        /// Its term.
+        /// The term of the entry at `prev_index`.
         prev_term: Term,
-        /// Consecutive entries.
+        /// The consecutive entries that follow `prev_index`.
         entries: Vec<Entry>,
         /// The leader's commit index.
         commit: Index,
@@ -79,7 +79,7 @@ pub enum Body {
         /// The snapshot. Boxed because it would triple the size of every message.
         snapshot: Box<Snapshot>,
     },
-    /// The leader's keepalive.
+    /// Asserts the sender's leadership and announces its commit index.
     Heartbeat {
         /// The commit index, capped at the receiver's match index.
         commit: Index,
@@ -95,7 +95,7 @@ pub enum Body {
     TimeoutNow,
     /// Asks any node whether it has stored a committed entry. The message's term is ignored.
     AskStored {
-        /// The entry's index.
+        /// The index of the committed entry in question.
         index: Index,
         /// Its term, unless the sender has compacted it.
         term: Option<Term>,

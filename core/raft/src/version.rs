@@ -52,9 +52,9 @@ impl ClusterVersion {
 /// A range of cluster versions, including both ends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Versions {
-    /// The first version.
+    /// The oldest version in the range.
     pub oldest: ClusterVersion,
-    /// The last version.
+    /// The newest version in the range.
     pub newest: ClusterVersion,
 }
 
@@ -106,7 +106,7 @@ pub struct Release {
 }
 
 impl Release {
-    /// This build.
+    /// The release that this build belongs to.
     pub const CURRENT: Self = Self {
         number: [
             number(env!("CARGO_PKG_VERSION_MAJOR")),
@@ -126,7 +126,7 @@ const fn number(text: &str) -> u16 {
 /// names it, and ends with the next step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VersionMismatch {
-    /// Its versions.
+    /// The versions of the directory, peer or backup.
     pub found: Versions,
     /// The versions of the reader.
     pub supported: Versions,

@@ -7,9 +7,9 @@ use super::lexer::{Lexeme, Token, Tokens, lexemes};
 /// The kind of a statement, judged by its first keywords.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StatementKind {
-    /// `BEGIN`.
+    /// `BEGIN`, with the mode that it asks for.
     Begin(BeginMode),
-    /// `COMMIT` or `END`.
+    /// `COMMIT`, or its synonym `END`.
     Commit,
     /// `ROLLBACK`, not to a savepoint.
     Rollback,
@@ -27,9 +27,9 @@ pub enum StatementKind {
     Dml,
     /// `CREATE`, `ALTER`, `DROP` or `REINDEX`, which each copy's own SQLite has to interpret.
     Ddl,
-    /// `ANALYZE`.
+    /// `ANALYZE`, which collects statistics for the query planner.
     Analyze,
-    /// `VACUUM`.
+    /// `VACUUM`, which rebuilds the database file.
     Vacuum,
     /// Anything else, such as `ATTACH` or a syntax error.
     Other,
@@ -71,7 +71,7 @@ const KEYWORDS: [(&str, StatementKind); 16] = [
 ];
 
 impl StatementKind {
-    /// Classifies one statement.
+    /// Classifies the first statement in `sql` by its keywords, without checking its syntax.
     #[must_use]
     pub fn of(sql: &str) -> Self {
         // SQLite ignores leading semicolons.
@@ -141,11 +141,11 @@ pub fn resized_table(sql: &str) -> Option<&str> {
 /// A savepoint statement, with the savepoint's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SavepointCommand {
-    /// `SAVEPOINT`.
+    /// `SAVEPOINT`, which opens a savepoint.
     Set(String),
-    /// `RELEASE`.
+    /// `RELEASE`, which closes the savepoint and all later ones, and keeps their changes.
     Release(String),
-    /// `ROLLBACK TO`.
+    /// `ROLLBACK TO`, which undoes the changes since the savepoint and leaves it open.
     RollbackTo(String),
 }
 

@@ -10,7 +10,7 @@ pub struct CopyReport {
     pub applied: Index,
     /// The approximate size of its file, in bytes.
     pub bytes: u64,
-    /// The copy's state.
+    /// Whether the copy is usable, or what it is waiting for.
     pub state: CopyState,
     /// The copy's integrity state.
     pub trust: TrustReport,
@@ -41,7 +41,7 @@ pub enum CopyState {
 /// Progress of a snapshot transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyProgress {
-    /// The sending node.
+    /// The node that sends the snapshot.
     pub donor: NodeId,
     /// Bytes that the receiver has so far.
     pub done: u64,
@@ -70,7 +70,8 @@ impl CopyProgress {
 /// A copy's integrity state, as reported to its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TrustReport {
-    /// See [`CopyTrust::donor`](quorate_raft::storage::CopyTrust::donor).
+    /// The server from whose file the copy descends, until a comparison has confirmed it. See
+    /// [`CopyTrust::donor`](quorate_raft::storage::CopyTrust::donor).
     pub donor: Option<NodeId>,
     /// Why the copy is out of use although its file can be read.
     pub obstacle: Option<Obstacle>,

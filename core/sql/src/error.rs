@@ -42,7 +42,7 @@ pub enum SqlErrorKind {
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 #[error("{message}{}", near.as_ref().map(|near| format!(", at {near:?}")).unwrap_or_default())]
 pub struct SqlError {
-    /// The category.
+    /// The category of the failure, for code that has to tell errors apart.
     pub kind: SqlErrorKind,
     /// SQLite's extended result code; 0 if the error did not come from SQLite.
     pub code: i32,
@@ -152,7 +152,7 @@ impl Loss {
         matches!(self, Self::Conflict(_) | Self::Statement(_))
     }
 
-    /// See [`Loss::Aborted`].
+    /// Creates a [`Loss::Aborted`] with a reason that is meant for people.
     pub fn aborted(reason: impl Into<String>) -> Self {
         Self::Aborted(reason.into())
     }
@@ -192,7 +192,7 @@ pub enum Failover {
 pub enum Applied {
     /// It certainly has not.
     No,
-    /// It was committed.
+    /// The request's changes were committed despite the error.
     Yes,
     /// The client has to check.
     Unknown,
@@ -222,7 +222,7 @@ pub enum RequestError {
     /// Not run: too few voters are reachable for the write quorum.
     #[error("write quorum not available: {needed} of {voters} copies must be reachable")]
     NoQuorum {
-        /// The unreachable voters.
+        /// The voters that the owner cannot reach.
         missing: Vec<NodeId>,
         /// How many voters must be reachable.
         needed: usize,
@@ -232,7 +232,7 @@ pub enum RequestError {
     /// Committed, but the write quorum was not confirmed in time. Must not be retried.
     #[error("write was committed as entry {}, but on fewer copies than the write quorum requires", .at.index)]
     CommittedBelowQuorum {
-        /// The committed entry.
+        /// The position of the entry that contains the write.
         at: Position,
     },
     /// The write may or may not have been applied. The client has to check.
@@ -258,13 +258,13 @@ pub enum RequestError {
     /// The database does not exist.
     #[error("database '{name}' does not exist; run `quorate db list` to see all databases")]
     UnknownDatabase {
-        /// The requested name.
+        /// The database name that the request gave.
         name: String,
     },
     /// The shard does not exist.
     #[error("database '{database}' has no shard '{shard}'")]
     UnknownShard {
-        /// The database.
+        /// The name of the database that lacks the shard.
         database: String,
         /// The requested shard name.
         shard: String,
@@ -275,7 +275,7 @@ pub enum RequestError {
          or shard was dropped or recreated); retry the read without the token"
     )]
     StaleToken {
-        /// The requested database.
+        /// The name of the database that the read was sent to.
         database: String,
     },
     /// Not run: the token's entry is not in the shard's log and never will be.
@@ -285,7 +285,7 @@ pub enum RequestError {
         .at.index
     )]
     TokenOfAnotherHistory {
-        /// The token's entry.
+        /// The position that the token refers to.
         at: Position,
     },
     /// Not run: this node's copy is missing, incomplete or cannot be opened.
@@ -298,7 +298,7 @@ pub enum RequestError {
     /// An earlier attempt was applied, but its response was not cached.
     #[error("request was already applied as entry {}, but its response is no longer available", .at.index)]
     AlreadyDone {
-        /// The committed entry.
+        /// The position of the entry that contains the earlier attempt.
         at: Position,
     },
     /// Not run: the client has already acknowledged the response for this sequence number.
@@ -312,7 +312,7 @@ pub enum RequestError {
         "interactive transaction was aborted and rolled back: {reason}; begin a new transaction"
     )]
     TransactionLost {
-        /// Why it ended.
+        /// Why the transaction has ended.
         reason: Loss,
     },
     /// Not run: the transaction has run other steps than the request assumes; see

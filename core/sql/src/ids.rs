@@ -161,7 +161,7 @@ pub struct IdempotencyKey {
     pub cluster: ClusterId,
     /// The log that contains the session.
     pub log: LogId,
-    /// The session.
+    /// The session in which the request is sent.
     pub session: SessionId,
     /// The request's sequence number. Unique within the session and greater than `acknowledged`.
     pub sequence: u64,

@@ -29,7 +29,7 @@ pub struct Layout {
 pub struct LayoutServer {
     /// The server's node ID.
     pub node: NodeId,
-    /// The server's name.
+    /// The server's name in the cluster configuration.
     pub name: String,
     /// The server's client address, if it accepts clients.
     pub address: Option<SocketAddr>,
@@ -46,11 +46,11 @@ pub struct LayoutServer {
 /// A shard in a [`Layout`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LayoutShard {
-    /// Database name.
+    /// The name of the database that the shard belongs to.
     pub database: String,
     /// Database ID, which distinguishes databases that have had the same name.
     pub id: DatabaseId,
-    /// Shard name.
+    /// The name of the shard within its database.
     pub name: String,
     /// The shard's Raft log.
     pub log: LogId,

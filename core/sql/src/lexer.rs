@@ -8,13 +8,13 @@ use std::ops::Range;
 pub enum Token<'s> {
     /// Whitespace or a comment.
     Space,
-    /// `;`
+    /// A semicolon outside of quotes and comments.
     Semicolon,
     /// A keyword, an unquoted name or a number.
     Word(&'s str),
     /// A string or a quoted name, with its quotes.
     Quoted(&'s str),
-    /// Any other character.
+    /// A character that begins no other kind of token.
     Other(char),
 }
 
@@ -236,9 +236,9 @@ impl<'s> Iterator for Tokens<'s> {
 /// A token other than whitespace, with its position in the text.
 #[derive(Clone, Debug)]
 pub struct Lexeme<'s> {
-    /// The token.
+    /// The kind and the text of the token.
     pub token: Token<'s>,
-    /// Its byte range.
+    /// The range of bytes that the token occupies in the SQL text.
     pub span: Range<usize>,
 }
 

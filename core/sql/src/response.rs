@@ -1,4 +1,4 @@
-//! Responses.
+//! The types in which the result of a request travels back to its client.
 
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ impl Outcome {
 pub struct Response {
     /// The result of the operation.
     pub reply: Reply,
-    /// See [`Outcome::state`].
+    /// What the request has done to the connection state that it was sent with. See
+    /// [`Outcome::state`].
     pub state: Option<StateChange>,
     /// The shard that the request was for, as the node that received it has resolved it. `None` if
     /// the request was rejected before that, or the node now belongs to another cluster.
@@ -79,12 +80,12 @@ pub enum Reply {
     Failed(RequestError),
     /// A session was opened.
     Session {
-        /// The new session.
+        /// The ID of the session, which the client attaches to its writes.
         session: SessionId,
     },
     /// A transaction was begun or resumed.
     Began {
-        /// The new transaction.
+        /// The ID by which later requests refer to the transaction.
         transaction: TransactionId,
         /// The position of a read-only transaction's snapshot, otherwise zero.
         at: Position,

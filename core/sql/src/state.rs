@@ -33,13 +33,13 @@ pub struct ConnectionState {
 /// What a request has done to the [`ConnectionState`] that it was sent with, even if it failed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StateChange {
-    /// The new [`ConnectionState::last_insert_rowid`].
+    /// The value of [`ConnectionState::last_insert_rowid`] after the request.
     pub last_insert_rowid: i64,
-    /// The new [`ConnectionState::changes`].
+    /// The value of [`ConnectionState::changes`] after the request.
     pub changes: i64,
-    /// The new [`ConnectionState::total_changes`].
+    /// The value of [`ConnectionState::total_changes`] after the request.
     pub total_changes: i64,
-    /// The new [`ConnectionState::settings`].
+    /// The value of [`ConnectionState::settings`] after the request.
     pub settings: u32,
     /// The new [`ConnectionState::temp`], if it differs.
     pub temp: Option<Bytes>,

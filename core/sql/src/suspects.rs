@@ -15,7 +15,7 @@ pub use quorate_raft::ids::ServerProcess;
 /// The processes that may have run an attempt of a request and have left it unanswered.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Suspects {
-    /// Oldest first.
+    /// The suspected processes, oldest first.
     processes: Vec<ServerProcess>,
     /// Boxed, because every request has this field and few have a value.
     executor: Option<Box<ServerProcess>>,

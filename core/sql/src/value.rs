@@ -15,15 +15,15 @@ use crate::application::{Action, Callbacks};
 /// A SQL parameter or column value.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Value {
-    /// NULL.
+    /// The SQL value NULL.
     Null,
-    /// INTEGER.
+    /// An INTEGER: a signed number of 64 bits.
     Integer(i64),
     /// REAL. Never NaN, which SQLite stores as NULL.
     Real(f64),
-    /// TEXT.
+    /// A TEXT value that is valid UTF-8.
     Text(String),
-    /// BLOB.
+    /// A BLOB: bytes that are stored as they are.
     Blob(#[serde(with = "serde_bytes")] Vec<u8>),
     /// TEXT that is not valid UTF-8. Results have it only with [`Statements::raw_text`].
     RawText(#[serde(with = "serde_bytes")] Vec<u8>),
@@ -196,10 +196,10 @@ impl Statements {
     }
 }
 
-/// A result column.
+/// The description of one column in the result of a statement.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Column {
-    /// Column name.
+    /// The name that SQLite gives the column in the result.
     pub name: String,
     /// The declared type, if this is a table column that has one.
     pub decltype: Option<String>,
@@ -228,7 +228,7 @@ pub type ColumnOrigin = [String; 3];
 pub struct Rows {
     /// The columns; empty if the statement returns no data.
     pub columns: Vec<Column>,
-    /// The rows.
+    /// The rows that the statement returned, each with one value per column.
     pub rows: Vec<Vec<Value>>,
     /// The handle to the rows if they did not fit in the response. `rows` is then empty.
     pub spooled: Option<Box<SpooledRows>>,

@@ -40,7 +40,7 @@ enum Chain {
 /// The archiver's next action for a free upload slot.
 #[derive(Debug)]
 pub(crate) enum UploadStep {
-    /// Nothing is due.
+    /// There is nothing to upload at the moment.
     Idle,
     /// Entries are being read from disk.
     Reading,
@@ -105,7 +105,7 @@ pub(crate) struct Archiver {
     /// The timeline's uptime at one moment.
     uptime: (Uptime, Time),
     requested: Requested,
-    /// Indexed by [`Lane`].
+    /// The audit cycle of each kind, indexed by [`Lane`].
     audits: [AuditCycle; 2],
     losses: Losses,
 }

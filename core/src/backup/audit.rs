@@ -20,7 +20,7 @@ pub enum AuditDepth {
 /// The owner's claim that `snapshot` and the segments after it restore everything up to `end`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Audit {
-    /// The newest snapshot.
+    /// The newest snapshot of the timeline, from which a restore would start.
     pub snapshot: SnapshotName,
     /// The last index in the store.
     pub end: Index,
@@ -48,11 +48,11 @@ pub enum Loss {
 /// The result of an audit for which the store answered every request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The claim holds.
+    /// The claim holds, as far as the audit has checked it.
     Intact {
         /// The number of objects that were read.
         objects: u64,
-        /// Their size.
+        /// The total size of those objects, in bytes.
         bytes: u64,
     },
     /// The claim does not hold.

@@ -39,10 +39,10 @@ pub enum AuditFailure {
 /// The two kinds of audits. They run side by side, because reading a large shard takes hours.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) enum Lane {
-    /// [`AuditDepth::Probe`] or [`AuditDepth::Names`].
+    /// Checks that the objects exist, with [`AuditDepth::Probe`] or [`AuditDepth::Names`].
     #[default]
     Presence,
-    /// [`AuditDepth::Content`].
+    /// Reads the objects and checks their content, with [`AuditDepth::Content`].
     Content,
 }
 

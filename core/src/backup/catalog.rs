@@ -17,11 +17,11 @@ use crate::time::WallTime;
 /// histories that may differ never share a timeline.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Timeline {
-    /// The database name.
+    /// The name of the database that the shard belongs to.
     pub database: String,
-    /// The shard name.
+    /// The name of the shard within its database.
     pub shard: String,
-    /// The cluster.
+    /// The ID of the cluster that has written this history.
     pub cluster: ClusterId,
     /// The shard's log in that cluster.
     pub log: LogId,

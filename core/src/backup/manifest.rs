@@ -34,17 +34,19 @@ impl ManifestName {
 /// The databases, servers and credentials of a cluster at one time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The cluster.
+    /// The ID of the cluster that the manifest describes.
     pub cluster: ClusterId,
-    /// Its version.
+    /// The cluster version that was in effect.
     pub cluster_version: ClusterVersion,
-    /// Its group name.
+    /// The name of the group that the cluster's nodes belong to.
     pub group: String,
-    /// See [`HostState::restored_from`].
+    /// The cluster from whose backup this one was last rebuilt. See
+    /// [`HostState::restored_from`].
     pub restored_from: Option<ClusterId>,
     /// The role of each server, by name.
     pub servers: BTreeMap<String, Role>,
-    /// See [`Configuration::tie_breakers`].
+    /// The servers that an operator prefers as the tie-breaker, best first. See
+    /// [`Configuration::tie_breakers`].
     pub tie_breakers: Vec<String>,
     /// The databases, by name.
     pub databases: BTreeMap<String, DatabaseManifest>,
@@ -52,7 +54,7 @@ pub struct Manifest {
     pub credentials: Credentials,
     /// The keys to which the backup is encrypted.
     pub recipients: RecipientKeys,
-    /// See [`HostState::allowed_origins`].
+    /// The web pages that may use the HTTP API. See [`HostState::allowed_origins`].
     #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
     pub allowed_origins: AllowedOrigins,
 }

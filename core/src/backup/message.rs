@@ -30,14 +30,14 @@ pub enum BackupMessage {
     Audit {
         /// Echoed in the response.
         id: u64,
-        /// The shard's log.
+        /// The log of the shard whose objects are to be checked.
         log: LogId,
         /// The depth of the audit.
         audit: Audit,
     },
     /// The response to [`BackupMessage::Audit`].
     Audited {
-        /// The request's ID.
+        /// The ID of the audit request that this answers.
         id: u64,
         /// The verdict or the store's error. `None` if the sender does not know the shard yet.
         outcome: Option<Result<Verdict, String>>,

@@ -121,7 +121,7 @@ pub struct Segment {
 /// `index` are in the store. It shows that the backup of an idle shard is still complete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Watermark {
-    /// The shard's log.
+    /// The log of the shard that the statement is about.
     pub log: LogId,
     /// The commit index at `time`.
     pub index: Index,
@@ -163,7 +163,7 @@ pub enum BackupOp {
 pub struct BackupCall {
     /// Echoed in the [`BackupResult`].
     pub id: u64,
-    /// The operation.
+    /// What the store is asked to do.
     pub op: BackupOp,
     /// The keys to which a snapshot, segment or manifest is encrypted.
     pub recipients: BackupRecipients,
@@ -203,7 +203,7 @@ pub struct BackupResult {
 /// The state of one shard's backup, which its owner sends to all servers.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupReport {
-    /// The owner's term.
+    /// The term in which the reporting owner leads the shard.
     pub term: Term,
     /// When the owner made the report.
     pub time: WallTime,

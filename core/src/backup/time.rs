@@ -11,9 +11,9 @@ use crate::time::WallTime;
 pub struct Stamp {
     /// The most plausible time.
     pub time: WallTime,
-    /// At most `time`.
+    /// The earliest time that any of those clocks shows. It is at most `time`.
     pub earliest: WallTime,
-    /// At least `time`.
+    /// The latest time that any of those clocks shows. It is at least `time`.
     pub latest: WallTime,
 }
 

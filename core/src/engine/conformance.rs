@@ -21,7 +21,7 @@ use crate::sql::{Outcome, Position, Rows, SqlErrorKind, Statement, Value};
 
 /// Creates and restarts the engines under test.
 pub trait EngineHarness {
-    /// The engine type.
+    /// The type of the engine under test.
     type Copy: Engine;
 
     /// Creates an empty copy.

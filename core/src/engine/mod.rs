@@ -213,7 +213,7 @@ impl StepResult {
 /// The effects of one committed entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Effect {
-    /// The entry's position.
+    /// The position of the entry in the shard's log.
     pub at: Position,
     /// The effects that [`Engine::execute`] returned on the owner; empty if the entry changes no
     /// data.
@@ -253,7 +253,7 @@ pub enum Fault {
     /// them.
     #[error("the effects of entry {} conflict with this copy: {reason}", .at.index)]
     Conflict {
-        /// The entry's position.
+        /// The position of the entry whose effects conflict.
         at: Position,
         /// A description of the conflict.
         reason: String,
@@ -267,9 +267,9 @@ pub enum Fault {
     /// The effects cannot be decoded, or were written by a later version.
     #[error("the effects of entry {} cannot be read: {reason}", .at.index)]
     Unreadable {
-        /// The entry's position.
+        /// The position of the entry whose effects cannot be read.
         at: Position,
-        /// The decoding error.
+        /// Why the effects cannot be decoded.
         reason: String,
     },
     /// A reader was ended so that the WAL could be truncated. The copy is unaffected.
@@ -287,7 +287,7 @@ pub enum Fault {
     Misuse {
         /// The name of the call.
         call: &'static str,
-        /// The engine's state.
+        /// The state that the engine was in, in words that complete the error message.
         state: &'static str,
     },
 }

@@ -29,7 +29,7 @@ pub struct PrivateOptions {
 /// The outcome of a step in a workspace.
 #[derive(Clone, PartialEq, Debug)]
 pub enum PrivateResult {
-    /// It has run.
+    /// The step has run in the workspace.
     Ran(PrivateStep),
     /// The journal could not be repeated, usually because of a conflict. No workspace is left.
     Diverged(SqlError),
@@ -40,7 +40,7 @@ pub enum PrivateResult {
 /// A step that has run in a workspace.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PrivateStep {
-    /// Its result.
+    /// The result of the step's statements.
     pub result: StepResult,
     /// The digest of its outcome.
     pub digest: Digest,
@@ -64,22 +64,22 @@ pub struct Touched {
 }
 
 impl Touched {
-    /// Adds to [`Self::rows`].
+    /// Adds an updated or deleted row to [`Self::rows`], unless that is full.
     pub fn change_row(&mut self, row: Fingerprint) {
         self.rows.extend((self.rows.len() < Fingerprint::ROWS_MAX).then_some(row));
     }
 
-    /// Adds to [`Self::inserted`].
+    /// Adds an inserted row to [`Self::inserted`], unless that is full.
     pub fn insert_row(&mut self, row: Fingerprint) {
         self.inserted.extend((self.inserted.len() < Fingerprint::ROWS_MAX).then_some(row));
     }
 
-    /// Adds to [`Self::taken_ends`].
+    /// Adds the end of `table` to [`Self::taken_ends`], unless it is there already.
     pub fn take_end(&mut self, table: &str) {
         add_once(&mut self.taken_ends, Fingerprint::end_of(table));
     }
 
-    /// Adds to [`Self::moved_ends`].
+    /// Adds the end of `table` to [`Self::moved_ends`], unless it is there already.
     pub fn move_end(&mut self, table: &str) {
         add_once(&mut self.moved_ends, Fingerprint::end_of(table));
     }

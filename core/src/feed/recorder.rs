@@ -117,7 +117,7 @@ impl<B: Buffer> Recorder<B> {
         self.buffer.size() > self.bytes_max
     }
 
-    /// The encoded events.
+    /// The buffer into which the recorded events are encoded.
     pub fn buffer(&mut self) -> &mut B {
         &mut self.buffer
     }

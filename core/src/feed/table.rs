@@ -36,11 +36,11 @@ const PRUNE_MS_MAX: u64 = 10_000;
 /// A row of the table.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredRow<'a> {
-    /// Its key.
+    /// The key that identifies the row and determines its place in the table.
     pub key: i64,
-    /// Its small part.
+    /// The small part of the row, which can be read without the body.
     pub header: &'a [u8],
-    /// Its large part.
+    /// The large part of the row, which holds a record's events.
     pub body: &'a [u8],
 }
 
@@ -78,7 +78,7 @@ pub trait FeedRowsMut: FeedRows {
     /// Creates the empty table.
     fn create(&mut self) -> Result<(), Self::Error>;
 
-    /// Drops the table.
+    /// Drops the table with all of its rows.
     fn destroy(&mut self) -> Result<(), Self::Error>;
 
     /// Inserts a row with an unused key.

@@ -80,7 +80,7 @@ impl Node {
         self.cluster.next_timeout()
     }
 
-    /// The node id.
+    /// The id by which the cluster knows this node.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.cluster.id()
@@ -92,7 +92,7 @@ impl Node {
         self.cluster.view().identity.process()
     }
 
-    /// The lifecycle state.
+    /// The node's current state in the cluster lifecycle.
     #[must_use]
     pub fn state(&self) -> State {
         self.cluster.state()

@@ -53,7 +53,8 @@ pub struct ShardPolicy {
     pub is_impaired: bool,
     /// Whether this copy is `ONLINE` and may serve local reads.
     pub online: bool,
-    /// See [`ShardRef::awaits_start`](crate::configuration::ShardRef::awaits_start).
+    /// Whether the shard must not accept writes yet, because it may still start again. See
+    /// [`ShardRef::awaits_start`](crate::configuration::ShardRef::awaits_start).
     pub awaits_start: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a
     /// caretaker, which may not insert.
@@ -64,13 +65,14 @@ pub struct ShardPolicy {
     pub ddl_refusal: Option<String>,
     /// Whether deferred and immediate transactions are concurrent.
     pub concurrent_transactions: bool,
-    /// See [`SqlLimits::quota_bytes`].
+    /// The size in bytes beyond which transactions may not enlarge the shard, if there is one. See
+    /// [`SqlLimits::quota_bytes`].
     pub quota_bytes: Option<u64>,
     /// Replaces [`ShardLimits::statement_timeout`], in milliseconds.
     pub statement_timeout_ms: Option<u32>,
     /// `None` if the database has never had a change feed.
     pub feed: Option<Arc<FeedOrder>>,
-    /// The cluster's secret.
+    /// The cluster's secret, with which journals are signed and verified.
     pub secret: ClusterSecret,
 }
 
@@ -103,7 +105,7 @@ impl ShardPolicy {
 pub struct ShardRequest {
     /// The id under which the response is returned.
     pub id: RequestId,
-    /// The operation.
+    /// What the shard is asked to do, such as a read, a write or a commit.
     pub op: Op,
     /// The statements to run, if the operation takes any.
     pub transaction: Work,
@@ -148,7 +150,7 @@ pub struct EngineCall {
     /// Incremented whenever the copy is opened or abandoned. Calls from earlier epochs are
     /// obsolete.
     pub epoch: u64,
-    /// The operation.
+    /// The operation that the engine is to perform.
     pub kind: EngineCallKind,
 }
 
@@ -159,33 +161,35 @@ pub enum EngineCallKind {
     /// Opens the copy. If it is already open it is closed first, which rolls back any open
     /// transaction.
     Open {
-        /// The copy's directory.
+        /// The generation of the copy, which names its directory.
         generation: Generation,
         /// Create an empty copy, replacing any incomplete files, and sync it and its directory
         /// entries before responding. If false, a missing copy is reported as [`Fault::Missing`].
         create: bool,
     },
-    /// [`crate::engine::Engine::execute`].
+    /// Executes a batch of transactions: [`crate::engine::Engine::execute`].
     Execute(Vec<Work>, SqlLimits),
-    /// [`crate::engine::Engine::begin`].
+    /// Begins an interactive transaction: [`crate::engine::Engine::begin`].
     Begin(SqlLimits),
-    /// [`crate::engine::Engine::step`].
+    /// Runs statements in the interactive transaction: [`crate::engine::Engine::step`].
     Step(Work),
+    /// Ends the interactive transaction and collects its effects:
     /// [`crate::engine::Engine::finish`].
     Finish,
-    /// [`crate::engine::Engine::commit`].
+    /// Commits the open transaction at a log position: [`crate::engine::Engine::commit`].
     Commit(Position, Vec<MetadataRecord>),
-    /// [`crate::engine::Engine::rollback`].
+    /// Rolls back the open transaction, if any: [`crate::engine::Engine::rollback`].
     Rollback,
-    /// [`crate::engine::Engine::apply`].
+    /// Applies the effects of committed entries: [`crate::engine::Engine::apply`].
     Apply(Vec<Effect>, Vec<MetadataRecord>),
+    /// Reads further bytes of the open transaction's spooled effects:
     /// [`crate::engine::Engine::read_spool`].
     ReadSpool(usize),
-    /// [`crate::engine::Engine::apply_chunk`].
+    /// Applies one chunk of a large transaction: [`crate::engine::Engine::apply_chunk`].
     ApplyChunk(Effect),
-    /// [`crate::engine::Engine::sync`].
+    /// Makes all commits durable: [`crate::engine::Engine::sync`].
     Sync,
-    /// [`crate::engine::Engine::trim`].
+    /// Frees the disk space of the WAL: [`crate::engine::Engine::trim`].
     Trim,
     /// [`crate::engine::Reader::query`], with its time limit in milliseconds.
     Query(RequestId, Work, u64),
@@ -207,7 +211,7 @@ pub enum EngineCallKind {
 /// An operation on the calls that an engine is running.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Supervision {
-    /// Answered with [`EngineResponse::Active`].
+    /// Asks which calls are making progress. Answered with [`EngineResponse::Active`].
     Probe,
     /// Makes the statement that the writer is executing, if any, time out. There is no answer.
     InterruptWriter,
@@ -270,23 +274,23 @@ pub enum EngineResponse {
     Opened(Position, Vec<MetadataRecord>, u64),
     /// To [`EngineCallKind::Execute`] and [`EngineCallKind::Finish`].
     Executed(ExecuteResult),
-    /// To [`EngineCallKind::Begin`].
+    /// To [`EngineCallKind::Begin`]: the interactive transaction is open.
     Begun,
-    /// To [`EngineCallKind::Step`].
+    /// To [`EngineCallKind::Step`]: the result of the step's statements.
     Stepped(StepResult),
-    /// To [`EngineCallKind::Commit`].
+    /// To [`EngineCallKind::Commit`]: the transaction is committed in the copy.
     Committed,
-    /// To [`EngineCallKind::Rollback`].
+    /// To [`EngineCallKind::Rollback`]: no transaction is open any more.
     RolledBack,
     /// To [`EngineCallKind::Apply`] and [`EngineCallKind::ApplyChunk`].
     Applied,
-    /// To [`EngineCallKind::ReadSpool`].
+    /// To [`EngineCallKind::ReadSpool`]: the next bytes of the spooled effects.
     SpoolRead(Bytes),
     /// To [`EngineCallKind::Sync`]: the durable position, and [`Engine::file_bytes`].
     Synced(Position, u64),
-    /// To [`EngineCallKind::Trim`].
+    /// To [`EngineCallKind::Trim`]: the result of emptying the WAL.
     Trimmed(Trimmed),
-    /// To [`EngineCallKind::Query`].
+    /// To [`EngineCallKind::Query`]: the position that the query saw, and its outcome.
     Queried(RequestId, Result<(Position, Outcome), Fault>),
     /// To [`EngineCallKind::PrivateStep`], with the position of the workspace's snapshot.
     PrivateStepped(RequestId, Result<(Position, PrivateResult), Fault>),
@@ -297,7 +301,7 @@ pub enum EngineResponse {
     Active {
         /// The writer's current call.
         writer: bool,
-        /// The running queries.
+        /// The running queries that have done work.
         queries: Vec<RequestId>,
     },
     /// To any other call: it failed, and later calls were not run.
@@ -507,7 +511,7 @@ impl Default for ShardLimits {
 /// The outcome to report to the client once the entry is committed.
 #[derive(Clone, Debug)]
 pub(super) enum WriteOutcome {
-    /// The transaction ran.
+    /// The transaction ran, with this outcome.
     Executed(Outcome),
     /// A session was opened. The value is its number among the sessions opened by the entry.
     Session(u8),

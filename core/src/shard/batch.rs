@@ -46,7 +46,7 @@ pub(super) struct WriteBatch {
     pub results: Vec<ExecutedWrite>,
     /// The size of its effects.
     pub bytes: u64,
-    /// Its session updates.
+    /// The changes that the batch makes to the session table.
     pub records: SessionRecords,
 }
 

@@ -11,7 +11,7 @@ use crate::ids::Index;
 #[derive(Serialize, Deserialize)]
 struct Header<Records> {
     kind: Kind,
-    /// See [`commit_time`].
+    /// When the owner appended the entry, if the shard was being backed up. See [`commit_time`].
     time: Option<Stamp>,
     /// `None` if the entry changes no session.
     sessions: Option<Records>,

@@ -39,7 +39,7 @@ pub struct DecodedEntry {
 /// The effect of a log entry on a copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LogAction {
-    /// Nothing.
+    /// The entry leaves the copy unchanged.
     Skip,
     /// Session updates, and effects for [`crate::engine::Engine::apply`].
     Apply(SessionRecords, Bytes),

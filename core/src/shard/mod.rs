@@ -361,7 +361,7 @@ impl Shard {
         self.drive();
     }
 
-    /// The open transactions.
+    /// Describes the transactions that are open on this copy.
     pub(crate) fn transactions(&self) -> impl Iterator<Item = OpenTransaction<'_>> {
         self.transactions.describe()
     }
@@ -1463,7 +1463,7 @@ impl Shard {
         }
     }
 
-    /// Handles an [`Op::Abandon`].
+    /// Handles an [`Op::Abandon`], from a client that has stopped waiting for a transaction's id.
     fn abandon_transaction(&mut self, id: RequestId, key: TransactionKey) {
         if !self.raft.is_leader() {
             return self.fail(id, not_owner(&self.raft));

@@ -53,7 +53,7 @@ impl SnapshotAccess {
 pub(super) enum QueryEnd {
     /// It never reached the engine.
     NotRun,
-    /// The engine failed.
+    /// The engine failed while it ran the query.
     Failed,
     /// It ran on the state at this position.
     At(Position),
@@ -104,7 +104,7 @@ pub(super) enum ReadAction {
     Acknowledge(WriteBatch),
 }
 
-/// Reads in progress.
+/// The reads that a copy has accepted and not answered yet.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// Waiting for the next ReadIndex round.
@@ -243,7 +243,8 @@ impl Reads {
         }
     }
 
-    /// See [`ElectionWait::observe_peers`].
+    /// Reports which peers answer, which decides whether reads wait for an election. See
+    /// [`ElectionWait::observe_peers`].
     pub(super) fn observe_peers(&mut self, raft: &Raft, is_answering: impl Fn(NodeId) -> bool) {
         self.election.observe_peers(raft, is_answering);
     }

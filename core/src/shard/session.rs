@@ -52,7 +52,7 @@ use crate::sql::{
 pub struct CachedResponse {
     /// The entry that contains the request.
     pub at: Position,
-    /// [`ExecutedRequest::response`].
+    /// The encoded outcome of the request, as in [`ExecutedRequest::response`].
     pub response: Bytes,
 }
 
@@ -104,7 +104,7 @@ impl Session {
 /// The result of looking up a request in the session table.
 #[derive(Debug)]
 pub(super) enum DedupResult {
-    /// Not executed yet.
+    /// The request has not been executed yet.
     New,
     /// Already executed in this entry, with this outcome.
     Duplicate(Position, WriteOutcome),

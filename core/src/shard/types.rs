@@ -93,7 +93,8 @@ pub type HashResult = Result<ContentHash, HashUnavailable>;
 pub struct Ballot {
     /// The copy's hash at the mark, or why there is none.
     pub hashed: HashResult,
-    /// See [`crate::CopyTrust::donor`].
+    /// The server from whose file the copy descends, and with which it shares one vote. See
+    /// [`crate::CopyTrust::donor`].
     pub donor: Option<NodeId>,
     /// The generation that was hashed.
     pub generation: Option<Generation>,
@@ -134,7 +135,7 @@ pub enum VerifyStep {
 /// The log record of an executed session request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExecutedRequest {
-    /// The session's [key](crate::sql::SessionId::key).
+    /// The [key](crate::sql::SessionId::key) of the session in which the request was sent.
     pub key: u64,
     /// The request's sequence number.
     pub sequence: u64,

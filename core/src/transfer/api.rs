@@ -58,9 +58,9 @@ impl ChunkLayout {
 pub enum ChunkData {
     /// Omitted, because the receiver already has a chunk with the same hash.
     Unchanged,
-    /// Uncompressed.
+    /// The bytes of the file as they are.
     Plain(Bytes),
-    /// Compressed with zstd.
+    /// The bytes of the file, compressed with zstd.
     Compressed(Bytes),
 }
 
@@ -95,19 +95,19 @@ pub enum CopyRefusal {
 pub enum CopyMessage {
     /// Receiver to donor: requests a snapshot of the donor's copy.
     Request {
-        /// Transfer ID.
+        /// The ID that the receiver has chosen for the new transfer.
         transfer: u64,
         /// The lowest acceptable snapshot index.
         at_least: Index,
     },
     /// Donor to receiver: the snapshot is being created. Repeated as a keepalive.
     Preparing {
-        /// Transfer ID.
+        /// The ID of the transfer, from the receiver's request.
         transfer: u64,
     },
     /// Donor to receiver: the snapshot is ready to fetch.
     Offer {
-        /// Transfer ID.
+        /// The ID of the transfer, from the receiver's request.
         transfer: u64,
         /// The snapshot's log position and the membership at that position.
         base: Box<Snapshot>,
@@ -118,16 +118,16 @@ pub enum CopyMessage {
     },
     /// Donor to receiver: the transfer is refused or aborted.
     Refused {
-        /// Transfer ID.
+        /// The ID of the transfer, from the receiver's request.
         transfer: u64,
-        /// The cause.
+        /// Why the donor does not serve the transfer.
         reason: CopyRefusal,
     },
     /// Receiver to donor: requests one chunk.
     Fetch {
-        /// Transfer ID.
+        /// The ID of the transfer, from the receiver's request.
         transfer: u64,
-        /// Chunk number.
+        /// The number of the chunk within the file.
         chunk: u32,
         /// Hash of the data that the receiver already has at that offset.
         known: Option<ChunkHash>,
@@ -136,18 +136,18 @@ pub enum CopyMessage {
     },
     /// Donor to receiver: one chunk.
     Chunk {
-        /// Transfer ID.
+        /// The ID of the transfer, from the receiver's request.
         transfer: u64,
-        /// Chunk number.
+        /// The number of the chunk within the file.
         chunk: u32,
         /// Hash of the uncompressed chunk.
         hash: ChunkHash,
-        /// The payload.
+        /// The content of the chunk, which may be compressed.
         data: ChunkData,
     },
     /// Receiver to donor: the transfer is complete or cancelled.
     End {
-        /// Transfer ID.
+        /// The ID of the transfer, from the receiver's request.
         transfer: u64,
     },
     /// Delays log compaction. The receiver, and the donor while it creates the snapshot, send this
@@ -159,7 +159,7 @@ pub enum CopyMessage {
     },
     /// Receiver to donor: requests a file that was uploaded to the donor for a restore.
     RequestUpload {
-        /// Transfer ID.
+        /// The ID that the receiver has chosen for the new transfer.
         transfer: u64,
         /// The donor's ID for the upload.
         upload: u64,
@@ -173,21 +173,21 @@ pub enum CopyMessage {
     },
     /// Member to leader: the result of [`CopyMessage::Stage`].
     Staged {
-        /// The staged file.
+        /// The file that the member was asked to stage.
         stage: StageId,
         /// The error; `None` if the file is durably staged.
         failed: Option<String>,
     },
     /// Leader to member: delete a staged file, because no log entry will ever refer to it.
     Unstage {
-        /// The staged file.
+        /// The staged file to delete.
         stage: StageId,
     },
     /// Former member to the shard's masters: asks whether it may delete its copy.
     AskRelease,
     /// Leader to former member: the shard needs neither its vote nor its data.
     Release {
-        /// The leader's term.
+        /// The term in which the sender leads the shard.
         term: Term,
         /// The last index of the leader's log.
         last: Index,
@@ -197,7 +197,7 @@ pub enum CopyMessage {
 /// Selects staged files to delete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StageSelector {
-    /// One file.
+    /// Only the staged file with this ID.
     One(StageId),
     /// All files staged in earlier terms.
     Before(Term),
@@ -230,16 +230,16 @@ pub enum CopyCall {
     ExportUpload {
         /// Export ID, unique within this process and shared with snapshots.
         export: u64,
-        /// Upload ID.
+        /// The ID under which the file was uploaded to this node.
         upload: u64,
     },
     /// Reads one chunk of an export. Answered by [`CopyResult::Read`].
     Read {
-        /// Export ID.
+        /// The ID of the export to read from.
         export: u64,
-        /// Byte offset.
+        /// The offset of the chunk in the file, in bytes.
         at: u64,
-        /// Length in bytes.
+        /// The length of the chunk, in bytes.
         len: u32,
         /// The data is omitted if it has this hash.
         known: Option<ChunkHash>,
@@ -248,7 +248,7 @@ pub enum CopyCall {
     },
     /// Deletes an export. Not answered.
     EndExport {
-        /// Export ID.
+        /// The ID of the export to delete.
         export: u64,
     },
     /// Prepares to receive a file, keeping data from earlier attempts. Answered by
@@ -263,13 +263,13 @@ pub enum CopyCall {
     },
     /// Verifies a chunk against its hash and writes it. Answered by [`CopyResult::Written`].
     Write {
-        /// Transfer ID.
+        /// The ID of the transfer that the chunk belongs to.
         transfer: u64,
         /// Byte offset, echoed in the answer.
         at: u64,
-        /// Expected uncompressed length.
+        /// The length in bytes that the chunk must have once it is decompressed.
         len: u32,
-        /// Expected hash.
+        /// The hash that the chunk must have.
         hash: ChunkHash,
         /// The payload; never [`ChunkData::Unchanged`].
         data: ChunkData,
@@ -280,11 +280,11 @@ pub enum CopyCall {
     /// Existing data is left untouched, except for a leftover directory of the same generation,
     /// which the log store never recorded.
     Finish {
-        /// Transfer ID.
+        /// The ID of the transfer that has received the file.
         transfer: u64,
-        /// Expected file size.
+        /// The size that the file must have, in bytes.
         bytes: u64,
-        /// Expected log position.
+        /// The log position that the copy in the file must be at.
         at: Position,
         /// The generation to install the file as.
         generation: Generation,
@@ -292,9 +292,9 @@ pub enum CopyCall {
     /// Syncs the complete file, checks that it can become a copy, and stages it. Answered by
     /// [`CopyResult::Finished`].
     FinishStage {
-        /// Transfer ID.
+        /// The ID of the transfer that has received the file.
         transfer: u64,
-        /// Expected file size.
+        /// The size that the file must have, in bytes.
         bytes: u64,
         /// The ID to stage the file under.
         stage: StageId,
@@ -303,14 +303,14 @@ pub enum CopyCall {
     StageUpload {
         /// The ID to stage the file under.
         stage: StageId,
-        /// Upload ID.
+        /// The ID under which the file was uploaded to this node.
         upload: u64,
     },
     /// Stamps a staged file with a log position and durably installs it as `generation`. Answered
     /// by [`CopyResult::Installed`]. The staged file is kept, in case the node restarts before it
     /// records the new generation.
     InstallStaged {
-        /// The staged file.
+        /// The staged file to install.
         stage: StageId,
         /// The log position to record in the copy.
         at: Position,
@@ -344,7 +344,7 @@ pub enum CopyCall {
     CheckRows {
         /// The link that the request came from; repeated in the answer.
         link: LinkId,
-        /// The live copy.
+        /// The generation of the live copy, which is checked.
         live: Generation,
     },
     /// Deletes staged files. Not answered.
@@ -371,42 +371,42 @@ pub enum CopyResult {
     Damaged {
         /// The generation that was being read.
         live: Generation,
-        /// A [`Fault::Corrupt`].
+        /// The damage that was found, which is always a [`Fault::Corrupt`].
         fault: Fault,
     },
     /// The snapshot is still being created and has grown. Reported about once a second.
     Exporting {
-        /// Export ID.
+        /// The ID of the export, repeated from the call.
         export: u64,
     },
     /// The export is ready to read.
     Exported {
-        /// Export ID.
+        /// The ID of the export, repeated from the call.
         export: u64,
         /// The snapshot's log position.
         at: Position,
-        /// File size.
+        /// The size of the exported file, in bytes.
         bytes: u64,
     },
     /// One chunk of an export.
     Read {
-        /// Export ID.
+        /// The ID of the export, repeated from the call.
         export: u64,
         /// Hash of the uncompressed chunk.
         hash: ChunkHash,
-        /// The payload.
+        /// The content of the chunk, which may be compressed.
         data: ChunkData,
     },
     /// The export could not be created or read, and has been deleted.
     ExportFailed {
-        /// Export ID.
+        /// The ID of the export, repeated from the call.
         export: u64,
-        /// The cause.
+        /// Why creating or reading the export failed.
         fault: Fault,
     },
     /// The file is ready to be written.
     Receiving {
-        /// Transfer ID.
+        /// The ID of the transfer, repeated from the call.
         transfer: u64,
         /// Hashes of the chunks left by earlier attempts, in order. May cover only a prefix of the
         /// file.
@@ -414,33 +414,33 @@ pub enum CopyResult {
     },
     /// A chunk was written.
     Written {
-        /// Transfer ID.
+        /// The ID of the transfer, repeated from the call.
         transfer: u64,
-        /// Byte offset.
+        /// The offset in the file at which the chunk was written, in bytes.
         at: u64,
     },
     /// The received file is durably installed or staged.
     Finished {
-        /// Transfer ID.
+        /// The ID of the transfer, repeated from the call.
         transfer: u64,
     },
     /// The result of [`CopyCall::StageUpload`].
     Staged {
-        /// The staged file.
+        /// The file that was to be staged.
         stage: StageId,
-        /// Whether staging succeeded.
+        /// Whether the file is now staged, or else why not.
         result: Result<(), Fault>,
     },
     /// The result of [`CopyCall::InstallStaged`].
     Installed {
-        /// The staged file.
+        /// The staged file that was to be installed.
         stage: StageId,
         /// [`Fault::Missing`] if no such file is staged; [`Fault::Corrupt`] if it is unusable.
         result: Result<(), Fault>,
     },
     /// The answer to [`CopyCall::CheckRows`].
     RowsChecked {
-        /// From the call.
+        /// The link that the request came from, repeated from the call.
         link: LinkId,
         /// Whether user tables and rows were found.
         result: Result<crate::wire::Content, Fault>,
@@ -465,7 +465,7 @@ pub enum CopyResult {
     },
     /// Receiving failed. Chunks written earlier may remain on disk.
     ReceiveFailed {
-        /// Transfer ID.
+        /// The ID of the transfer, repeated from the call.
         transfer: u64,
         /// The cause. After [`Fault::Corrupt`], the received data has been deleted.
         fault: Fault,

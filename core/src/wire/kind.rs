@@ -59,7 +59,7 @@ fn skip_varint(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 impl Packet {
-    /// The packet's category.
+    /// The category under which the packet counts in the traffic statistics.
     #[must_use]
     pub fn kind(&self) -> PacketKind {
         match self {

@@ -58,17 +58,19 @@ pub enum Packet {
     Sql {
         /// Echoed in the response.
         id: u64,
-        /// The shard's log.
+        /// The log of the shard that the request is for.
         log: LogId,
-        /// The operation.
+        /// What the shard is asked to do, such as a read, a write or a commit.
         op: Op,
         /// The statements to run.
         transaction: Statements,
         /// The request's remaining time, in milliseconds.
         timeout_ms: u32,
-        /// See [`Work::caller`](crate::engine::Work::caller).
+        /// Who sent the request, unless it has a node's admin token. See
+        /// [`Work::caller`](crate::engine::Work::caller).
         caller: Option<Arc<Caller>>,
-        /// See [`Work::client`](crate::engine::Work::client).
+        /// The address from which a node received the request. See
+        /// [`Work::client`](crate::engine::Work::client).
         client: Option<std::net::IpAddr>,
         /// Whether the receiver is to pass the request on, once, because the sender cannot reach the
         /// server that has to run it.
@@ -78,9 +80,9 @@ pub enum Packet {
     Copy {
         /// The sender's cluster. The packet is dropped if the receiver's differs.
         cluster: ClusterId,
-        /// The shard's log.
+        /// The log of the shard whose copy is transferred.
         log: LogId,
-        /// The message.
+        /// The message of the transfer protocol.
         message: CopyMessage,
     },
     /// Status updates for the sender's copies.
@@ -92,25 +94,25 @@ pub enum Packet {
     },
     /// The response to a [`Packet::Sql`].
     SqlReply {
-        /// The request's ID.
+        /// The ID of the request that this answers.
         id: u64,
-        /// The result.
+        /// The result of the request, or its error.
         response: crate::sql::Response,
     },
     /// Begins or ends a comparison of the copies at a mark in the shard's log.
     Verify {
-        /// The shard's log.
+        /// The log of the shard whose copies are compared.
         log: LogId,
-        /// The verification mark.
+        /// The mark in that log at which the copies are compared.
         mark: VerifyMark,
-        /// The leader's message.
+        /// Whether the leader begins or ends the comparison.
         step: VerifyStep,
     },
     /// The response to a [`VerifyStep::Begin`].
     Verified {
-        /// The shard's log.
+        /// The log of the shard whose copies are compared.
         log: LogId,
-        /// The verification mark.
+        /// The mark in that log at which the copies are compared.
         mark: VerifyMark,
         /// The answer of the sender's copy.
         ballot: Ballot,
@@ -124,9 +126,9 @@ pub enum Packet {
     },
     /// The response to a [`Packet::StatsRequest`].
     StatsResponse {
-        /// The request's ID.
+        /// The ID of the request that this answers.
         id: u64,
-        /// The sender's statistics.
+        /// The statistics of the responding node.
         stats: Box<NodeStats>,
     },
     /// The SQLite versions of the sender and the servers it knows. Precedes [`ClusterPacket::Welcome`].
@@ -137,7 +139,7 @@ pub enum Packet {
         id: u64,
         /// The configuration version that must be applied.
         version: ConfigVersion,
-        /// The additional condition.
+        /// What must hold in addition to the configuration version being applied.
         scope: BarrierScope,
     },
     /// The condition of a [`Packet::Barrier`] holds on the sender.
@@ -155,17 +157,17 @@ pub enum Packet {
     },
     /// A [`Packet::Sql`] request is making progress, so its reply may come after its timeout.
     SqlProgress {
-        /// The request's ID.
+        /// The ID of the request that is making progress.
         id: u64,
     },
     /// No client awaits this [`Packet::Sql`] request any more.
     SqlCancel {
-        /// The request's ID.
+        /// The ID of the request to cancel.
         id: u64,
     },
     /// The sender's disk space. Sent on a new link and after a significant change.
     DiskSpace {
-        /// The latest measurement.
+        /// The sender's latest measurement of its disk.
         space: DiskSpace,
         /// How short of space the sender is.
         level: SpaceLevel,
@@ -176,7 +178,7 @@ pub enum Packet {
     Backups {
         /// The sender's cluster. The packet is dropped if the receiver's differs.
         cluster: ClusterId,
-        /// The message.
+        /// The message for the receiver's backup component.
         message: BackupMessage,
     },
     /// The conditions that the sender has found, most urgent first; at most
@@ -193,30 +195,30 @@ pub enum Packet {
     OwnerTask {
         /// Echoed in the response.
         id: u64,
-        /// The shard's log.
+        /// The log of the shard that the command concerns.
         log: LogId,
-        /// What to do.
+        /// What the owner is asked to do.
         task: OwnerTask,
         /// The command's remaining time, in milliseconds.
         timeout_ms: u32,
     },
     /// The response to a [`Packet::OwnerTask`].
     OwnerOutcome {
-        /// The request's ID.
+        /// The ID of the request that this answers.
         id: u64,
-        /// The result.
+        /// The result of the owner's task.
         outcome: OwnerOutcome,
     },
     /// Asks a shard's owner how far it has acknowledged writes. Any other server does not answer.
     OwnerQuery {
-        /// The shard's log.
+        /// The log of the shard that the query is about.
         log: LogId,
         /// Echoed in the answer.
         number: u64,
     },
     /// The answer to a [`Packet::OwnerQuery`].
     OwnerAnswer {
-        /// The shard's log.
+        /// The log of the shard that the query is about.
         log: LogId,
         /// The number of the query.
         number: u64,
@@ -229,7 +231,7 @@ pub enum Packet {
     Sleep {
         /// The sender's cluster. The packet is dropped if the receiver's differs.
         cluster: ClusterId,
-        /// The message.
+        /// The shared heartbeat, or the answer to one.
         message: SleepMessage,
     },
     /// Asks a shard's owner to announce commits at once for the lifetime of a local permit, because
@@ -247,7 +249,7 @@ pub enum Packet {
 /// The condition that a barrier waits for in addition to a configuration version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BarrierScope {
-    /// No additional condition.
+    /// The configuration version alone suffices.
     Configuration,
     /// Every log has made the voter and leader changes that are currently possible.
     Membership,
@@ -255,7 +257,7 @@ pub enum BarrierScope {
     Database(String),
     /// A shard serves requests, and reads observe an entry.
     Entry {
-        /// The shard's log.
+        /// The log of the shard that must serve requests.
         log: LogId,
         /// The index of the entry.
         index: Index,
@@ -265,15 +267,15 @@ pub enum BarrierScope {
 /// The SQLite version of one incarnation of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VersionReport {
-    /// The server.
+    /// The ID of the server that the report describes.
     pub node: NodeId,
     /// The [`number`](crate::Incarnation::number) of the process, which orders reports about one server.
     pub incarnation: u64,
-    /// Its SQLite version.
+    /// The version of SQLite that this incarnation runs.
     pub version: SqliteVersion,
 }
 
-/// Encodes a packet.
+/// Encodes a packet for sending on a link.
 #[must_use]
 pub fn encode_packet(packet: &Packet) -> Vec<u8> {
     if let Packet::Cluster(packet) = packet {

@@ -20,14 +20,14 @@ pub enum SleepMessage {
     },
     /// Stands for a reply from every such log that this and the earlier replies have not refused.
     Reply {
-        /// The heartbeat's round.
+        /// The round of the heartbeat that this answers.
         round: u64,
         /// The logs in which the sender does not follow the receiver, or no longer does.
         refused: Vec<LogId>,
     },
     /// The heartbeat was ignored, because an earlier one is missing.
     OutOfSequence {
-        /// The heartbeat's round.
+        /// The round of the heartbeat that was ignored.
         round: u64,
     },
 }

@@ -25,7 +25,7 @@ type Members = Vec<(String, Shape)>;
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Shape {
-    /// Not traced yet.
+    /// A placeholder for a type that has not been traced yet.
     #[default]
     Unknown,
     Unit,

@@ -24,11 +24,11 @@ pub(super) const D: NodeId = NodeId(4);
 pub(super) const E: NodeId = NodeId(5);
 
 pub(super) const LOG: LogId = LogId::CONFIGURATION;
-/// Heartbeat interval.
+/// The interval between a leader's heartbeats.
 pub(super) const HEARTBEAT_MS: u64 = 100;
-/// Minimum election timeout.
+/// The shortest election timeout that a node can draw.
 pub(super) const ELECTION_MIN_MS: u64 = 300;
-/// Maximum election timeout.
+/// The longest election timeout that a node can draw.
 pub(super) const ELECTION_MAX_MS: u64 = 600;
 
 /// One node: its disk, and its Raft instance while it is running.
@@ -43,7 +43,7 @@ pub(super) struct Host {
     pub state: u64,
     /// Confirmed reads, as token and read index.
     pub reads: Vec<(u64, Index)>,
-    /// Pending disk reads.
+    /// The disk reads that Raft has requested and that have not completed yet.
     pub pending_reads: VecDeque<LogRead>,
     /// Indexes that the node reported as unreadable.
     pub unreadable: Vec<Index>,
@@ -57,7 +57,7 @@ impl Host {
         self.disk.logs.entry(LOG).or_default().damaged = true;
     }
 
-    /// The durable log.
+    /// The log as the node would recover it after a crash.
     pub(super) fn disk(&self) -> &RecoveredLog {
         &self.disk.logs[&LOG]
     }
@@ -73,7 +73,7 @@ impl Host {
     }
 }
 
-/// The simulated network.
+/// A cluster of Raft nodes and the simulated network between them.
 pub(super) struct Net {
     pub now: Time,
     pub hosts: BTreeMap<NodeId, Host>,

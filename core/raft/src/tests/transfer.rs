@@ -1,4 +1,4 @@
-//! Leadership transfer tests.
+//! Tests of leadership transfer: choosing a successor, catching it up and timing out.
 
 use super::super::*;
 use super::net::*;

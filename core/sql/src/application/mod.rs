@@ -56,13 +56,13 @@ impl Application {
 /// A feature of SQL that is on until `sqlite3_db_config` turns it off. The discriminant is its bit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Feature {
-    /// `SQLITE_DBCONFIG_DQS_DML`.
+    /// Double-quoted string literals in queries and data changes (`SQLITE_DBCONFIG_DQS_DML`).
     QuotedStringsInDml = 1,
-    /// `SQLITE_DBCONFIG_DQS_DDL`.
+    /// Double-quoted string literals in schema statements (`SQLITE_DBCONFIG_DQS_DDL`).
     QuotedStringsInDdl = 2,
-    /// `SQLITE_DBCONFIG_ENABLE_TRIGGER`.
+    /// The execution of triggers (`SQLITE_DBCONFIG_ENABLE_TRIGGER`).
     Triggers = 4,
-    /// `SQLITE_DBCONFIG_ENABLE_VIEW`.
+    /// The use of views (`SQLITE_DBCONFIG_ENABLE_VIEW`).
     Views = 8,
 }
 
@@ -95,7 +95,7 @@ impl Definitions {
 /// A function, as `sqlite3_create_function` declares it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Function {
-    /// Its name.
+    /// The name by which SQL calls the function.
     pub name: String,
     /// The number of arguments; `None` for any number.
     pub arity: Option<u16>,
@@ -108,14 +108,14 @@ pub struct Function {
 }
 
 impl Function {
-    /// `SQLITE_DETERMINISTIC`.
+    /// The flag `SQLITE_DETERMINISTIC`: equal arguments always give the same result.
     pub const DETERMINISTIC: u32 = 0x800;
 }
 
 /// An argument or the result of a function.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Operand {
-    /// The value.
+    /// The SQL value that is passed or returned.
     pub value: Value,
     /// Its [subtype](https://www.sqlite.org/c3ref/value_subtype.html), or 0.
     pub subtype: u8,
@@ -127,7 +127,7 @@ pub type CallKey = [u8; 16];
 /// One call of a scalar function, or one group of an aggregate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Call {
-    /// The function's name.
+    /// The name of the function that is called.
     pub name: String,
     /// The number of arguments in each row.
     pub width: u16,
@@ -176,7 +176,7 @@ pub struct Answers {
 /// One call of an [authorizer](https://www.sqlite.org/c3ref/set_authorizer.html).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Action {
-    /// SQLite's action code.
+    /// The code of the action to authorize, such as `SQLITE_INSERT`.
     pub code: i32,
     /// The two details, the database, and the trigger or view.
     pub names: [Option<String>; 4],

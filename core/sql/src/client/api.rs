@@ -35,7 +35,7 @@ pub enum Strategy {
     RoundRobinRequest,
 }
 
-/// Client settings.
+/// The settings of a failover client, such as its timeouts and limits.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ClientConfig {
     /// Initial server addresses. The client learns the other servers from any one of them.
@@ -57,7 +57,7 @@ pub struct ClientConfig {
     /// Initial retry delay. It doubles after each failure up to `backoff_max`; jitter reduces the
     /// actual delay by up to half.
     pub backoff_min: Duration,
-    /// Maximum retry delay.
+    /// The longest delay between retries, at which the doubling stops.
     pub backoff_max: Duration,
     /// A transaction can be replayed after a failover while its statements and their arguments take
     /// at most this many bytes.
@@ -134,16 +134,16 @@ pub enum ToClient {
     /// every second while a sync makes progress. Until the first such message, the server knows of
     /// none.
     Copies(Vec<(LogId, NodeId, CopyReport)>),
-    /// Response to [`ToServer::Sql`].
+    /// The response to a [`ToServer::Sql`].
     Reply {
-        /// The request's ID.
+        /// The ID that the client gave the request.
         id: u64,
-        /// The result.
+        /// The result of the request, or its error.
         response: Response,
     },
     /// This request is making progress, so its response may come after its timeout.
     Progress(u64),
-    /// Response to [`ToServer::Ping`].
+    /// The response to a [`ToServer::Ping`].
     Pong(u64),
     /// The layout has changed.
     LayoutChanges(LayoutChanges),
@@ -180,13 +180,13 @@ pub enum Input {
 pub enum Output {
     /// Open a connection. Followed by [`Input::Received`] or [`Input::Closed`].
     Dial(ConnectionId, SocketAddr),
-    /// Send a message.
+    /// Send a message to the server on this connection.
     Send(ConnectionId, ToServer),
     /// Close a connection. No input confirms this.
     Close(ConnectionId),
     /// Deliver a request's result to the application.
     Completed(TicketId, Response),
-    /// Notify the application.
+    /// Tell the application about an event.
     Event(Event),
 }
 

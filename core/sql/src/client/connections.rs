@@ -100,7 +100,7 @@ pub(super) struct Servers {
     /// Number of times that a connection was chosen for a request.
     pub(super) choice_count: u64,
     pub(super) next_dial: Time,
-    /// The current connection.
+    /// The connection that gets new requests while it is healthy, unless they go round robin.
     pub(super) current: Option<ConnectionId>,
     /// With `RoundRobinRequest`, the connection that got the last request.
     pub(super) round_robin_cursor: ConnectionId,

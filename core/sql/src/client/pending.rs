@@ -46,7 +46,7 @@ pub(super) struct PendingRequest {
     pub(super) in_doubt: bool,
     /// The servers that have left an earlier attempt unanswered.
     pub(super) suspects: Suspects,
-    /// Consecutive failed attempts.
+    /// The number of consecutive attempts that have failed.
     pub(super) failures: u32,
     /// The attempts that a server could not finish in time.
     pub(super) timeouts: u32,

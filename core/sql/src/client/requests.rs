@@ -274,7 +274,8 @@ impl Client {
         false
     }
 
-    /// See [`Session::will_last`](super::session::Session::will_last).
+    /// Whether the session for `shard` is open and unlikely to end soon. See
+    /// [`Session::will_last`](super::session::Session::will_last).
     fn session_will_last(&self, shard: &ShardKey) -> bool {
         let has_transaction = |key: SessionKey| {
             self.replays.depends_on(key)

@@ -5,13 +5,13 @@ use crate::{
     BeginMode, Op, RequestError, Rows, SqlErrorKind, Statement, StatementKind, Statements,
 };
 
-/// Why [`Connection::execute_batch`] failed.
+/// Why [`Connection::execute_batch`] failed, and at which statement.
 #[derive(Clone, PartialEq, Debug)]
 pub struct BatchError {
     /// The index of the statement that failed, or their number if the commit did. `None` for a
     /// failure of the request as a whole, such as an unknown outcome.
     pub statement: Option<usize>,
-    /// The error.
+    /// The error that ended the batch.
     pub error: ConnectionError,
 }
 

@@ -7,7 +7,7 @@ use crate::{Loss, RequestError};
 /// Why a statement failed on a [`Connection`](super::Connection).
 #[derive(Clone, PartialEq, Debug, Error)]
 pub enum ConnectionError {
-    /// Its request failed.
+    /// The request that carried the statement failed.
     #[error(transparent)]
     Request(#[from] RequestError),
     /// `BEGIN` inside a transaction.

@@ -52,7 +52,8 @@ pub struct Connection {
     transaction: TransactionState,
     savepoints: Savepoints,
     sees_autocommit: bool,
-    /// See [`Self::expect_repeated_commit`].
+    /// Whether another copy of this connection may have run the commit already. See
+    /// [`Self::expect_repeated_commit`].
     may_have_committed: bool,
     /// The state in the last response; see [`crate::StateChange`].
     #[serde(skip)]
@@ -66,7 +67,7 @@ impl Connection {
         self.sees_autocommit = sees_autocommit;
     }
 
-    /// See [`Self::set_sees_autocommit`].
+    /// Whether the client can ask if a transaction is open. See [`Self::set_sees_autocommit`].
     #[must_use]
     pub fn sees_autocommit(&self) -> bool {
         self.sees_autocommit

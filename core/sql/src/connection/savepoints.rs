@@ -12,7 +12,7 @@ const BYTES_MAX: usize = 128 * 1024;
 /// The open savepoints of a connection's transaction.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Savepoints {
-    /// Outermost first.
+    /// The names of the savepoints, outermost first.
     names: Vec<String>,
     /// Whether the outermost one began the transaction.
     began_transaction: bool,

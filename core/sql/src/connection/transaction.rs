@@ -151,7 +151,7 @@ impl Connection {
         ConnectionError::Lost(loss)
     }
 
-    /// Runs `BEGIN`.
+    /// Handles a `BEGIN` statement on this connection.
     pub(super) async fn begin(
         &mut self,
         transport: &mut impl Transport,
@@ -394,7 +394,7 @@ impl Connection {
         ConnectionError::Outdated
     }
 
-    /// Runs `ROLLBACK`.
+    /// Handles a `ROLLBACK` statement on this connection.
     pub(super) async fn rollback(
         &mut self,
         transport: &mut impl Transport,

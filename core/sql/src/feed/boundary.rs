@@ -14,20 +14,20 @@ use super::event::{Change, Field, RowChange};
 pub struct Boundary {
     /// The last table whose definition has been listed.
     pub table: String,
-    /// Its listed rows.
+    /// The rows of that table that have been listed.
     pub rows: Listed,
 }
 
 /// The first rows of a table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Listed {
-    /// None.
+    /// None of the table's rows.
     Nothing,
     /// Those up to and including this rowid.
     ThroughRowid(i64),
     /// Those up to and including this key of a `WITHOUT ROWID` table.
     ThroughKey(Vec<(KeyTerm, KeyValue)>),
-    /// All.
+    /// All of the table's rows.
     All,
 }
 

@@ -160,7 +160,7 @@ impl Cursor {
         self.caught_up_at
     }
 
-    /// The next read.
+    /// The operation that reads the next page of the feed.
     #[must_use]
     pub fn read(&self) -> Op {
         let query = FeedQuery::Page(self.read_to().map(FeedPosition::sequence));

@@ -51,11 +51,11 @@ impl Change {
 /// The operation on a row. An update that changes the key or the rowid is a delete and an insert.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RowOp {
-    /// It was inserted.
+    /// The row was inserted, so it has no earlier content.
     Insert,
-    /// It was updated.
+    /// The row was updated, and has kept its key and rowid.
     Update,
-    /// It was deleted.
+    /// The row was deleted, so it has no later content.
     Delete,
     /// It exists, and is part of a snapshot or of a [reloaded](SchemaChange::reload) table.
     Read,
@@ -137,7 +137,7 @@ impl Table {
 /// A column of a [`Table`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TableColumn {
-    /// Its name.
+    /// The name of the column in its table's definition.
     pub name: String,
     /// Its declared type. Empty if it has none, and always in a [`RowChange`].
     pub decltype: String,
@@ -148,15 +148,15 @@ pub struct TableColumn {
 /// The values that a column is declared to have. SQLite lets it have others too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ColumnType {
-    /// Integers.
+    /// Signed integers of up to 64 bits.
     Integer,
-    /// Real numbers.
+    /// Floating-point numbers of 64 bits.
     Real,
     /// Text. Also a column without a type.
     Text,
-    /// BLOBs.
+    /// Byte strings, stored as BLOBs.
     Blob,
-    /// 0 or 1.
+    /// Truth values, stored as the integers 0 and 1.
     Boolean,
     /// Numbers, or text that is not a number, as in a `DECIMAL`, `DATETIME` or `JSON` column.
     Numeric,
@@ -262,9 +262,9 @@ impl From<Field<'_>> for Value {
 /// A [`Row`] that borrows from the engine.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct RowImage<'a> {
-    /// See [`Row::rowid`].
+    /// The rowid, or 0 in a `WITHOUT ROWID` table, as in [`Row::rowid`].
     pub rowid: i64,
-    /// See [`Row::values`].
+    /// The value of each column, as in [`Row::values`].
     #[serde(borrow)]
     pub values: Vec<Field<'a>>,
 }
@@ -274,18 +274,18 @@ pub struct RowImage<'a> {
 pub enum Item<T, R, S> {
     /// Gives a table the number by which later rows refer to it. Not an event.
     Table(usize, T),
-    /// A [`RowChange`].
+    /// A change to one row, which is decoded as a [`RowChange`].
     Row {
-        /// The table's number.
+        /// The number that an earlier [`Item::Table`] has given the row's table.
         table: usize,
         /// The kind of change.
         op: RowOp,
-        /// See [`RowChange::before`].
+        /// The row before an update or a delete, as in [`RowChange::before`].
         before: Option<R>,
-        /// See [`RowChange::after`].
+        /// The row afterwards unless it was deleted, as in [`RowChange::after`].
         after: Option<R>,
     },
-    /// A [`SchemaChange`].
+    /// A change to the schema, which is decoded as a [`SchemaChange`].
     Schema(S),
 }
 

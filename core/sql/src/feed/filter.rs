@@ -17,7 +17,7 @@ impl<T> TableFilter<T> {
         Self { tables, held: None }
     }
 
-    /// The selected tables.
+    /// The names of the tables whose events pass. If it is empty, all events do.
     #[must_use]
     pub fn tables(&self) -> &[String] {
         &self.tables

@@ -49,7 +49,7 @@ impl From<quorate_codec::Error> for MalformedFeed {
 pub enum FeedQuery {
     /// Returns a [`Page`], with the records after this sequence number if any.
     Page(Option<u64>),
-    /// Returns a [`Chunk`].
+    /// Reads the next part of a snapshot, and returns it as a [`Chunk`].
     Snapshot(ChunkQuery),
 }
 

@@ -21,7 +21,8 @@ pub struct Header {
     pub checksum: u64,
     /// The size of the feed since it began, up to the end of this record.
     pub total_bytes: u64,
-    /// See [`Event::time_ms`](super::Event::time_ms).
+    /// When the owner finished the transaction, in milliseconds since the Unix epoch. See
+    /// [`Event::time_ms`](super::Event::time_ms).
     pub time_ms: u64,
     /// The first sequence number of the transaction.
     pub transaction: u64,
@@ -38,7 +39,7 @@ pub struct Header {
 pub struct Entry {
     /// The sequence number of its last event, or its own in a fragment.
     pub sequence: u64,
-    /// Its header.
+    /// The header that is stored with the record.
     pub header: Header,
 }
 

@@ -38,7 +38,7 @@ pub struct Chunk {
     pub head: FeedHead,
     /// The order of each table, which is empty if it has a rowid, and its encoded items.
     pub tables: Vec<(Vec<KeyTerm>, Bytes)>,
-    /// Whether nothing follows.
+    /// Whether the snapshot ends with this chunk.
     pub is_last: bool,
 }
 
@@ -60,7 +60,7 @@ pub struct SnapshotItem {
 pub struct SnapshotPart {
     /// Whether the snapshot begins here, so that the consumer must first discard its rows.
     pub is_first: bool,
-    /// Possibly none.
+    /// The items that this step has produced, which may be none.
     pub items: Vec<SnapshotItem>,
     /// The position after them. Unless that is [in the snapshot](Bookmark::is_in_snapshot), a
     /// [`Cursor`] continues from it.
@@ -121,7 +121,7 @@ impl SnapshotCursor {
         matches!(self.next, NextRead::Events(Some(_)))
     }
 
-    /// The next read.
+    /// The operation that performs the next read of the snapshot.
     #[must_use]
     pub fn read(&self) -> Op {
         match self.next {

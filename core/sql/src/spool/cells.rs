@@ -15,11 +15,11 @@ const CELL_BYTES_MAX: usize = 48 * 1024;
 /// A value, or a part of a long one. The encoding is frozen.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Cell<'a> {
-    /// NULL.
+    /// The SQL value NULL.
     Null,
-    /// INTEGER.
+    /// An INTEGER, which is never split.
     Integer(i64),
-    /// REAL.
+    /// A REAL, which is never split.
     Real(f64),
     /// TEXT, or its last part.
     Text(&'a str),

@@ -15,7 +15,7 @@ pub struct SpoolId {
 /// The handle to all rows of one statement in a spool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SpooledRows {
-    /// The spool.
+    /// The spool that holds the rows.
     pub id: SpoolId,
     /// The offset of the first cell.
     pub start: u64,
@@ -30,9 +30,9 @@ pub struct SpooledRows {
 /// A request to the holder of a spool. Each is safe to repeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SpoolRequest {
-    /// The spool.
+    /// The spool that the request refers to.
     pub id: SpoolId,
-    /// The operation.
+    /// What the holder is to do with the spool.
     pub operation: SpoolOperation,
 }
 

@@ -60,11 +60,11 @@ enum Change {
 /// The new value of a row, or `None` if it is deleted.
 #[derive(Clone, PartialEq, Debug)]
 pub struct RowChange {
-    /// The table's name.
+    /// The name of the table that contains the row.
     pub table: String,
-    /// The row's key.
+    /// The key of the row within its table.
     pub key: i64,
-    /// The value.
+    /// The value after the change, or `None` if the row is deleted.
     pub value: Option<Value>,
 }
 

@@ -25,25 +25,25 @@ pub enum Event {
     },
     /// The conditions of an earlier [`Event::Condition`] have ended.
     ConditionEnded {
-        /// Their code.
+        /// The code that the conditions had in common.
         code: &'static str,
         /// Their server, if they had one.
         server: Option<String>,
     },
     /// This node's disk has changed its level.
     DiskLevel {
-        /// The new level.
+        /// The level that the disk is at now.
         level: SpaceLevel,
-        /// The measurement.
+        /// The measurement that has caused the change.
         space: DiskSpace,
     },
     /// A shard with a local copy has a new leader or term.
     Owner {
-        /// The shard's log.
+        /// The log that identifies the shard.
         log: LogId,
-        /// The leader.
+        /// The node that leads the shard now.
         node: NodeId,
-        /// The leader's term.
+        /// The term in which that node leads.
         term: Term,
         /// If this node has taken the shard over: from which server, and why.
         takeover: Option<(NodeId, TakeoverReason)>,
@@ -53,9 +53,9 @@ pub enum Event {
     Copies(Vec<(LogId, NodeId, CopyReport)>),
     /// A snapshot transfer to this node started.
     TransferStarted {
-        /// The database name.
+        /// The name of the database that the shard belongs to.
         database: String,
-        /// The shard name.
+        /// The name of the shard within its database.
         shard: String,
         /// The server that sends the snapshot.
         donor: NodeId,
@@ -64,9 +64,9 @@ pub enum Event {
     },
     /// A snapshot transfer completed and the copy is being installed.
     TransferCompleted {
-        /// The database name.
+        /// The name of the database that the shard belongs to.
         database: String,
-        /// The shard name.
+        /// The name of the shard within its database.
         shard: String,
         /// The donor of the final attempt.
         donor: NodeId,
@@ -79,60 +79,60 @@ pub enum Event {
     },
     /// A snapshot transfer failed. A retry resumes from the data received so far.
     TransferFailed {
-        /// The database name.
+        /// The name of the database that the shard belongs to.
         database: String,
-        /// The shard name.
+        /// The name of the shard within its database.
         shard: String,
         /// The donor that failed; `None` for a local failure.
         donor: Option<NodeId>,
-        /// The cause.
+        /// Why the transfer failed, in words for an operator.
         reason: String,
     },
     /// A comparison that this node led has ended.
     CopiesCompared {
-        /// The database name.
+        /// The name of the database that the shard belongs to.
         database: String,
-        /// The shard name.
+        /// The name of the shard within its database.
         shard: String,
         /// The result for each copy.
         copies: Vec<CopyHash>,
     },
     /// This node has deleted its copy of a shard that has moved to other servers.
     CopyReleased {
-        /// The database name.
+        /// The name of the database that the shard belongs to.
         database: String,
-        /// The shard name.
+        /// The name of the shard within its database.
         shard: String,
     },
     /// A shard from this node's former cluster was imported, or one was recovered from its copy.
     ShardImported {
-        /// The database name.
+        /// The name of the database that the shard belongs to.
         database: String,
-        /// The shard name.
+        /// The name of the shard within its database.
         shard: String,
     },
     /// Importing a shard failed and will be retried.
     ImportFailed {
-        /// The database name.
+        /// The name of the database that the shard belongs to.
         database: String,
-        /// The shard name.
+        /// The name of the shard within its database.
         shard: String,
-        /// The cause.
+        /// Why the import failed, in words for an operator.
         reason: String,
     },
     /// A durable entry of a shard's log cannot be read from disk. Followers that need it get a
     /// snapshot instead, so no data is lost while the copies are intact.
     LogUnreadable {
-        /// The shard's log.
+        /// The log that contains the entry.
         log: LogId,
-        /// The unreadable entry.
+        /// The index of the entry that cannot be read.
         index: Index,
     },
     /// The backup store has lost an object of a shard that this node owns. The node replaces it.
     BackupLost {
-        /// The database name.
+        /// The name of the database that the shard belongs to.
         database: String,
-        /// The shard name.
+        /// The name of the shard within its database.
         shard: String,
         /// The first object that a restore would miss.
         loss: Loss,

@@ -33,16 +33,16 @@ pub enum Input {
     /// No client awaits this request any more. It is interrupted if that is possible, and still
     /// gets its reply.
     CancelSql {
-        /// The request's id.
+        /// The id with which the request was submitted.
         id: CommandId,
     },
     /// The result of an [`Output::Engine`](super::Output::Engine) call.
     Engine {
-        /// The shard's log.
+        /// The log of the shard whose engine was called.
         log: LogId,
         /// The epoch of the call.
         epoch: u64,
-        /// The result.
+        /// The engine's response to the call.
         answer: EngineResponse,
     },
     /// The result of an [`Output::ReadLog`](super::Output::ReadLog).
@@ -57,9 +57,9 @@ pub enum Input {
     },
     /// The result of an [`Output::Copy`](super::Output::Copy) file operation.
     Copy {
-        /// The shard's log.
+        /// The log of the shard whose files the operation concerned.
         log: LogId,
-        /// The result.
+        /// The result of the file operation.
         answer: CopyResult,
     },
     /// The result of an [`Output::Spool`](super::Output::Spool).
@@ -89,7 +89,7 @@ pub enum Input {
     Command {
         /// Echoed in the reply.
         id: CommandId,
-        /// The command.
+        /// What the operator asks the node to do.
         command: Command,
     },
 }
@@ -100,10 +100,10 @@ impl From<ClusterInput> for Input {
     }
 }
 
-/// An operator command.
+/// Something that an operator asks a node to do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
-    /// Shut down gracefully.
+    /// Shut this node down gracefully.
     Stop,
     /// Tell the other servers that this one is about to stop, for their
     /// [`Node::quorum_loss`](crate::Node::quorum_loss). It has no other effect.
@@ -126,28 +126,28 @@ pub enum Command {
     AskDonor {
         /// The server with the copy.
         donor: NodeId,
-        /// The shard's log.
+        /// The log of the shard whose copy is read.
         log: LogId,
-        /// The message.
+        /// The message to send to the donor.
         message: crate::transfer::CopyMessage,
     },
     /// Make a server a master or a replica.
     SetRole {
         /// The server's name or id.
         server: String,
-        /// The new role.
+        /// The role that the server is to have.
         role: Role,
     },
     /// Register a server as static or dynamic.
     SetRegistration {
         /// The server's name or id.
         server: String,
-        /// The new registration.
+        /// Whether the server is to be static or dynamic.
         registration: Registration,
     },
     /// Bring this node's copies of a database up to date, and report the method used for each.
     Sync {
-        /// The database.
+        /// The name of the database whose copies are synced.
         database: String,
         /// A single shard, or `None` for all shards of the database.
         shard: Option<String>,
@@ -158,7 +158,7 @@ pub enum Command {
     },
     /// Compare a shard's copies at one log position.
     Compare {
-        /// The database.
+        /// The name of the database that the shard belongs to.
         database: String,
         /// The shard name; `None` means `main`.
         shard: Option<String>,
@@ -167,7 +167,7 @@ pub enum Command {
     },
     /// Replace a shard's content with a file that was uploaded to this node.
     Restore {
-        /// The database.
+        /// The name of the database that the shard belongs to.
         database: String,
         /// The shard name; `None` means `main`.
         shard: Option<String>,
@@ -178,7 +178,7 @@ pub enum Command {
     },
     /// Store a snapshot of a shard in the continuous backup now, and wait until it is there.
     BackupSnapshot {
-        /// The database.
+        /// The name of the database that the shard belongs to.
         database: String,
         /// The shard name; `None` means `main`.
         shard: Option<String>,
@@ -196,14 +196,14 @@ pub enum Command {
     Cancel {
         /// The server that runs it.
         server: NodeId,
-        /// Its id there.
+        /// The id under which that server lists the request or transaction.
         id: ActivityId,
     },
     /// Wait until a committed change is usable on every reachable server. Changes nothing.
     Barrier {
         /// The configuration version that must be applied.
         version: ConfigVersion,
-        /// The additional condition.
+        /// What must hold in addition to that version being applied.
         scope: BarrierScope,
         /// The longest time to wait.
         timeout: Duration,

@@ -52,7 +52,7 @@ pub enum SyncMethod {
 /// The reply to a [`Command`](super::Command).
 #[derive(Clone, PartialEq, Debug)]
 pub enum CommandReply {
-    /// The command succeeded.
+    /// The command succeeded, and has no other result.
     Done {
         /// A configuration version that includes the change.
         version: ConfigVersion,
@@ -69,9 +69,9 @@ pub enum CommandReply {
     },
     /// A write quorum has applied [`Command::Restore`](super::Command::Restore).
     Restored {
-        /// The shard's log.
+        /// The log of the shard that was restored.
         log: LogId,
-        /// The restore entry.
+        /// The position of the restore entry in that log.
         at: Position,
     },
     /// The snapshot that [`Command::BackupSnapshot`](super::Command::BackupSnapshot) has stored.
@@ -97,7 +97,7 @@ pub enum CommandReply {
         /// The first version of its configuration.
         version: ConfigVersion,
     },
-    /// The command failed.
+    /// The command failed with this error.
     Failed(CommandError),
 }
 
@@ -135,14 +135,14 @@ impl From<Rejection> for CommandError {
 pub enum Output {
     /// Write a batch durably, then send [`Persisted`](crate::ClusterInput::Persisted).
     Persist {
-        /// Echoed in [`Persisted`](crate::ClusterInput::Persisted).
+        /// Identifies the batch, and is echoed in [`Persisted`](crate::ClusterInput::Persisted).
         id: PersistId,
         /// The operations, to be applied in order.
         ops: Vec<StorageOp>,
     },
     /// Send a datagram to the multicast group.
     Datagram {
-        /// The payload.
+        /// The complete payload of the datagram.
         bytes: Bytes,
     },
     /// Connect to a peer, then send [`LinkUp`](crate::ClusterInput::LinkUp) or
@@ -162,27 +162,27 @@ pub enum Output {
     Packet {
         /// The link to send on.
         link: LinkId,
-        /// The encoded packet.
+        /// The packet, already encoded for the link.
         bytes: Bytes,
     },
     /// Reply to an [`Input::Command`](super::Input::Command).
     Reply {
-        /// The command's id.
+        /// The id with which the command was submitted.
         id: CommandId,
-        /// The reply.
+        /// The result of the command.
         reply: CommandReply,
     },
     /// An [`Input::Sql`](super::Input::Sql) is making progress, so its reply may come after its
     /// timeout. If its client is gone, answer with [`Input::CancelSql`](super::Input::CancelSql).
     SqlProgress {
-        /// The request's id.
+        /// The id with which the request was submitted.
         id: CommandId,
     },
     /// Reply to an [`Input::Sql`](super::Input::Sql).
     SqlReply {
-        /// The request's id.
+        /// The id with which the request was submitted.
         id: CommandId,
-        /// The response.
+        /// The response to pass on to the client.
         response: Response,
     },
     /// Change which reads the adapter may run by itself: see
@@ -193,9 +193,9 @@ pub enum Output {
     ///
     /// [`EngineCallKind`]: crate::shard::EngineCallKind
     Engine {
-        /// The shard's log.
+        /// The log of the shard whose engine is called.
         log: LogId,
-        /// The call.
+        /// The operation for the engine, with its epoch.
         call: EngineCall,
     },
     /// Read log entries from storage, then always send [`Input::LogRead`](super::Input::LogRead).
@@ -207,15 +207,15 @@ pub enum Output {
     },
     /// Close the engine of a copy whose shard was dropped.
     CloseEngine {
-        /// The shard's log.
+        /// The log of the shard that was dropped.
         log: LogId,
     },
     /// Run a file operation on a copy. [`CopyCall`] says which are followed by an
     /// [`Input::Copy`](super::Input::Copy).
     Copy {
-        /// The shard's log.
+        /// The log of the shard whose files the operation concerns.
         log: LogId,
-        /// The operation.
+        /// The file operation to run.
         call: CopyCall,
     },
     /// Serve a request for a result that this node's engines have spooled, then always send
@@ -223,7 +223,7 @@ pub enum Output {
     Spool {
         /// Echoed in the input.
         id: RequestId,
-        /// The request.
+        /// Names the spool, and says what to do with it.
         request: SpoolRequest,
         /// The shard that the request names. A result of any other must count as missing.
         log: LogId,

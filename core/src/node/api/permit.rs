@@ -22,7 +22,7 @@ pub enum PermitUpdate {
 /// Says that other processes may read the copy of a database's main shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LocalPermit {
-    /// The shard.
+    /// The main shard whose copy may be read.
     pub shard: ShardId,
     /// The file of the copy.
     pub generation: Generation,

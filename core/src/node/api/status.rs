@@ -19,15 +19,15 @@ use crate::transfer::CopyReport;
 /// A node's view of itself and its cluster, for operators.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Status {
-    /// The node id.
+    /// The id of the node that reports this status.
     pub node: NodeId,
     /// This run of the node.
     pub process: ServerProcess,
-    /// The server name.
+    /// The name of this node as a server.
     pub name: String,
-    /// The lifecycle state.
+    /// The node's current state in the cluster lifecycle.
     pub state: State,
-    /// The group name.
+    /// The name of the group that the node belongs to.
     pub group: String,
     /// The cluster id, once it is durable.
     pub cluster: Option<ClusterId>,
@@ -90,6 +90,6 @@ pub struct Status {
     pub owners: BTreeMap<LogId, NodeId>,
     /// The state of continuous backup.
     pub backup: BackupStatus,
-    /// Event counters.
+    /// How often certain events have occurred on this node.
     pub counters: Counters,
 }

@@ -9,9 +9,9 @@ use crate::ids::Index;
 /// A shard with no reachable copy that is known to be right and can apply the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StuckShard {
-    /// The database name.
+    /// The name of the database that the shard belongs to.
     pub database: String,
-    /// The shard name.
+    /// The name of the shard within its database.
     pub shard: String,
     /// The last entry that all of [`Self::copies`] have applied.
     pub applied: Index,

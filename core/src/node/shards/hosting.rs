@@ -606,7 +606,7 @@ impl ShardHost {
     }
 }
 
-/// Dropped shards.
+/// Removing the local state of shards that were dropped.
 impl ShardHost {
     /// Starts removing all local state of a shard that was dropped.
     pub(crate) fn drop_log(&mut self, cluster: &mut Cluster, log: LogId) {

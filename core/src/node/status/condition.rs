@@ -11,9 +11,9 @@ use crate::configuration::ShardRef;
 /// Something that is wrong, or is being repaired.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Condition {
-    /// The affected object.
+    /// The object that the condition affects.
     pub subject: Subject,
-    /// Its problem.
+    /// What is wrong with that object.
     pub cause: Cause,
 }
 
@@ -22,7 +22,7 @@ pub struct Condition {
 pub enum Subject {
     /// The whole cluster, as the reporting node sees it.
     Cluster,
-    /// One server.
+    /// The server with this name.
     Server(String),
     /// A shard as a whole.
     Shard(ShardName),
@@ -33,7 +33,7 @@ pub enum Subject {
 /// The full name of a shard.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ShardName {
-    /// The database name.
+    /// The name of the database that the shard belongs to.
     pub database: String,
     /// The shard's name within the database.
     pub shard: String,
@@ -107,9 +107,9 @@ impl ConditionKind {
 /// A condition in words, in the same form for every cause. Commands are in backticks.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConditionReport {
-    /// See [`ConditionKind::code`].
+    /// The identifier of this kind of condition, from [`ConditionKind::code`].
     pub code: String,
-    /// See [`ConditionKind::title`].
+    /// The heading for this kind of condition, from [`ConditionKind::title`].
     pub title: String,
     /// How urgent it is.
     pub severity: Severity,

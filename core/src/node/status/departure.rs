@@ -92,7 +92,8 @@ impl Electorate {
 }
 
 impl Inspector<'_> {
-    /// See [`Node::quorum_loss`](crate::node::Node::quorum_loss).
+    /// The quorums that exist now and that `departure` would end, if any. See
+    /// [`Node::quorum_loss`](crate::node::Node::quorum_loss).
     pub(super) fn quorum_loss(&self, departure: &Departure) -> Option<QuorumLoss> {
         let config: &Configuration = self.cluster_config?;
         let server = match departure {

@@ -159,7 +159,8 @@ fn keep_most_urgent(conditions: &mut Vec<Condition>, bytes_max: usize) {
 }
 
 impl Inspector<'_> {
-    /// See [`Node::conditions`](crate::node::Node::conditions).
+    /// The conditions that this node lists, most urgent first. See
+    /// [`Node::conditions`](crate::node::Node::conditions).
     pub(super) fn conditions(&self) -> Vec<Condition> {
         self.listed_conditions(self.own_conditions(&[]))
     }

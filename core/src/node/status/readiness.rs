@@ -21,7 +21,7 @@ use crate::node::{NoQuorum, State};
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadyFor {
-    /// Reads and writes.
+    /// Both reads and writes.
     #[default]
     Write,
     /// Reads at each database's configured consistency.
@@ -49,7 +49,7 @@ pub enum NotReady {
     /// The cluster has not reached its initial size.
     #[error("--expect {expected}: {missing} more servers must join")]
     Expecting {
-        /// The initial size.
+        /// The number of servers that the cluster waits for.
         expected: u32,
         /// The number of servers that have not joined.
         missing: u32,
@@ -93,7 +93,7 @@ impl From<&Cause> for NotReady {
 
 /// The inputs of the readiness rule.
 struct Facts<'a> {
-    /// The node's name.
+    /// The server name of the node that is checked.
     server: &'a str,
     config: Option<&'a Configuration>,
     /// The conditions that the node has found, and those of shards that its peers report.
@@ -172,7 +172,8 @@ fn count_subjects<'a>(conditions: impl Iterator<Item = &'a Condition>) -> usize 
 }
 
 impl Inspector<'_> {
-    /// See [`Node::readiness`](crate::node::Node::readiness).
+    /// Checks that this node can serve `traffic`. See
+    /// [`Node::readiness`](crate::node::Node::readiness).
     pub(super) fn readiness(
         &self,
         traffic: ReadyFor,

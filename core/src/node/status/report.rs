@@ -5,7 +5,8 @@ use crate::node::Status;
 use crate::time::Time;
 
 impl Inspector<'_> {
-    /// See [`Node::status`](crate::node::Node::status).
+    /// Assembles the node's view of itself and its cluster. See
+    /// [`Node::status`](crate::node::Node::status).
     pub(super) fn status(&self, now: Time) -> Status {
         let raft = self.raft;
         let config = self.cluster_config;

@@ -28,7 +28,7 @@ struct StatsCollection {
 enum StatsRequester {
     /// A local collection, by number.
     Local(u64),
-    /// A peer's collection.
+    /// A peer's collection, with the link and the ID of its request.
     Peer { link: LinkId, id: u64 },
 }
 
@@ -174,7 +174,7 @@ impl StatsCollector {
 }
 
 impl Inspector<'_> {
-    /// See [`Node::stats`](crate::node::Node::stats).
+    /// Assembles the statistics of this node. See [`Node::stats`](crate::node::Node::stats).
     pub(in crate::node) fn stats(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> NodeStats {
         let peers_max = NodeStats::PEERS_MAX;
         let server_traffic = traffic.into_iter().filter(|(node, _)| self.is_server(*node));

@@ -255,7 +255,8 @@ mod tests {
         assert_eq!(exports.outgoing.len(), cx.node_config.node_limits.outgoing_uploads_max);
     }
 
-    /// Simulator seed 52063925.
+    /// An export that is kept for a crashed server must not make the donor refuse a voter that
+    /// needs a snapshot, because the shard may be unable to commit without that voter.
     #[test]
     fn only_the_export_of_a_disconnected_receiver_gives_way() {
         // The node has no links, so only its own id counts as connected.

@@ -26,7 +26,7 @@ impl Downloads {
         self.waiting.values().map(|(_, deadline)| *deadline).min()
     }
 
-    /// Handles [`Command::AskDonor`](crate::node::Command::AskDonor).
+    /// Passes a message on to a donor for [`Command::AskDonor`](crate::node::Command::AskDonor).
     pub(crate) fn ask(
         &mut self,
         cx: &mut Context,

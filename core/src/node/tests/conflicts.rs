@@ -213,7 +213,8 @@ fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
     assert_stays_split(&mut world, JOINER);
 }
 
-/// Simulator seed 30001159.
+/// The dissolution can be proposed behind an `AddShard` that has not been applied yet. The new,
+/// empty shard must be archived like the others.
 #[test]
 fn a_shard_added_just_before_the_dissolution_is_archived() {
     let mut world = conflicting_clusters(2, 1);

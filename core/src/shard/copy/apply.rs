@@ -111,11 +111,11 @@ pub(in crate::shard) struct ApplyGroup {
 pub(in crate::shard) enum ApplyStep {
     /// The entry of the open batch, for [`LocalCopy::commit_own`].
     Own,
-    /// Content for [`LocalCopy::add_to_group`].
+    /// The effects and session updates of an entry, for [`LocalCopy::add_to_group`].
     Effects(Effect, SessionRecords),
-    /// Content for [`LocalCopy::submit_chunk`].
+    /// A chunk of a run, for [`LocalCopy::submit_chunk`].
     Chunk(Effect),
-    /// Content for [`LocalCopy::on_restore_entry`].
+    /// A restore entry and its staged file, for [`LocalCopy::on_restore_entry`].
     Restore(Position, StageId),
     /// The group is complete.
     End,

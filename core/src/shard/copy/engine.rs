@@ -25,7 +25,7 @@ pub(in crate::shard) enum PendingEngineCall {
     Commit {
         at: Position,
     },
-    /// Applies committed entries.
+    /// Applies a group of committed entries, which ends at the index `through`.
     Apply {
         at: Position,
         through: Index,
@@ -40,7 +40,7 @@ pub(in crate::shard) enum PendingEngineCall {
     Rollback,
     /// Makes the copy durable.
     Sync,
-    /// Empties the WAL.
+    /// Empties the WAL to free its disk space.
     Trim,
 }
 

@@ -44,7 +44,7 @@ enum CopyState {
     Closed { until: Time },
     /// The open call is in flight.
     Opening,
-    /// Accepts calls.
+    /// The engine has opened the copy and accepts calls.
     Open,
     /// Must be replaced; reopening would not help.
     Broken(Fault),

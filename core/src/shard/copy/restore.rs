@@ -22,7 +22,7 @@ use crate::sql::Position;
 /// A request to install a staged file as the live copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RestoreInstall {
-    /// The staged file.
+    /// The staged file that is to become the live copy.
     pub stage: StageId,
     /// The restore entry, which becomes the new copy's position.
     pub at: Position,

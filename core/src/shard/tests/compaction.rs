@@ -402,7 +402,8 @@ fn replacement_of_a_healthy_copy_must_reach_its_sync_point() {
     assert!(world.shard(owner).min_replacement_index() >= applied);
 }
 
-/// Simulator seed 20008050.
+/// A sync whose response is still pending may already have made the copy durable. A replacement
+/// that ends before that position would take the copy back behind its durable state.
 #[test]
 fn replacement_must_reach_a_sync_whose_response_is_pending() {
     let (mut world, owner) = with_eager_compaction(|limits| limits.sync_after = 1);

@@ -1,4 +1,4 @@
-//! Read consistency levels.
+//! Tests of what a read may observe, and what it waits for, at each consistency level.
 
 use super::super::*;
 use super::world::*;

@@ -41,7 +41,7 @@ pub(super) struct Host {
     /// Applying works, but every sync fails.
     pub sync_fails: bool,
     pub calls: VecDeque<EngineCall>,
-    /// Pending log reads.
+    /// The log reads that the shard has requested and that have not completed yet.
     pub log_reads: VecDeque<LogRead>,
     /// An entry that cannot be read back.
     pub unreadable: Option<Index>,
@@ -373,7 +373,7 @@ impl World {
         }
     }
 
-    /// Selects all rows.
+    /// Sends `node` a query that selects all rows.
     pub(super) fn read(&mut self, node: NodeId, consistency: Consistency) -> RequestId {
         self.send(node, select(), Op::Read(consistency))
     }

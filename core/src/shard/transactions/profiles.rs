@@ -103,7 +103,7 @@ struct Profile {
 #[derive(Debug, Default)]
 pub(super) struct Profiles {
     by_shape: BTreeMap<Fingerprint, Profile>,
-    /// Oldest first.
+    /// The shapes that have a profile, oldest first.
     shapes: VecDeque<Fingerprint>,
     /// Whether any statement has reached [`VAIN_WAITS_MAX`].
     has_vain_waits: bool,

@@ -49,9 +49,9 @@ pub(in crate::shard) enum Action {
     Respond(RequestId, Response),
     /// Begin a transaction in the engine's writer.
     Begin(TransactionId),
-    /// Run statements there.
+    /// Run statements in the writer's transaction.
     Step(TransactionId, RequestId, Work),
-    /// Roll it back.
+    /// Roll the writer's transaction back.
     Rollback,
     /// Commit the locked transaction with [`Transactions::start_commit`], or answer the request.
     Commit(ShardRequest),
@@ -132,18 +132,18 @@ pub(super) enum State {
     /// On a snapshot, whose position is known once it is open. Every result is checked against that
     /// position, so the engine may release the snapshot without a client seeing different data.
     ReadOnly(SnapshotKey, Option<Position>),
-    /// In a workspace.
+    /// In a private workspace, without the engine's writer.
     Private(Box<Private>),
     /// In the engine's writer.
     Locked,
 }
 
-/// An open transaction.
+/// A transaction that has begun on this copy and has not ended yet.
 #[derive(Debug)]
 pub(super) struct Open {
     /// `None` once a request has shown that the client knows the transaction's id.
     pub unclaimed_key: Option<TransactionKey>,
-    /// Who began it.
+    /// Who began the transaction. `None` if it was sent with a node's admin token.
     pub caller: Option<Arc<Caller>>,
     pub client: Option<IpAddr>,
     /// The start of the last statements that it has sent.
@@ -348,7 +348,7 @@ impl Transactions {
         None
     }
 
-    /// Handles an [`Op::KeepAlive`].
+    /// Handles an [`Op::KeepAlive`]: notes that the transaction's client is still running.
     pub(in crate::shard) fn keep_alive(&mut self, now: Time, id: TransactionId) {
         self.open.entry(id).and_modify(|open| open.kept_alive = now);
     }

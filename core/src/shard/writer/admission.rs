@@ -276,7 +276,8 @@ impl Writer {
         if blocks { Vec::from_iter(servers) } else { Vec::new() }
     }
 
-    /// See [`SqlLimits::room_bytes`](crate::engine::SqlLimits::room_bytes).
+    /// The bytes by which a transaction may enlarge a database that has a change feed. See
+    /// [`SqlLimits::room_bytes`](crate::engine::SqlLimits::room_bytes).
     pub(super) fn room_for_feed(&self, raft: &Raft, env: &Environment) -> u64 {
         let rooms = env.policy.feed.iter().flat_map(|_| env.disks.iter());
         let blocks = |room: &u64| {

@@ -96,7 +96,7 @@ struct QuorumWait {
 /// The owner's pending writes, by stage.
 #[derive(Debug, Default)]
 pub(super) struct Writer {
-    /// Not executed yet.
+    /// The writes that have not been executed yet.
     queue: VecDeque<ShardRequest>,
     executing: Option<ExecutingBatch>,
     /// Executed, but not completely appended.

@@ -173,7 +173,8 @@ fn transaction_is_not_replayed_across_a_restore_or_drop() {
     }
 }
 
-/// Simulator seed 30053114.
+/// The client holds a session of the cluster that it fails over to, but the transaction began in
+/// another one. Verifying only the session would commit it in the wrong cluster.
 #[test]
 fn transaction_is_not_replayed_in_another_cluster_that_has_its_session() {
     let mut world = World::of(3);

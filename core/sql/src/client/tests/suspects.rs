@@ -95,7 +95,8 @@ fn server_that_only_holds_a_retried_write_does_not_become_a_suspect() {
     }
 }
 
-/// Simulator seed 52071471.
+/// The reply that names the executing process arrives after the write's deadline, but before the
+/// timer fires. The client must not send the write again.
 #[test]
 fn expired_write_is_not_sent_to_the_process_that_would_run_it() {
     let mut world = World::of(3);

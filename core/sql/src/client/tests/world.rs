@@ -47,7 +47,7 @@ pub(super) fn is_not_applied(error: &RequestError) -> bool {
 /// How a server handles writes and linearizable reads.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Behavior {
-    /// Executes requests normally.
+    /// Executes requests without any fault.
     Healthy,
     /// Keeps its connections open but responds to nothing.
     Frozen,
@@ -82,7 +82,7 @@ pub(super) struct World {
     pub to_client: VecDeque<(ConnectionId, ToClient)>,
     pub results: BTreeMap<TicketId, Answer>,
     pub events: Vec<Event>,
-    /// The open sessions.
+    /// The sessions that the simulated cluster knows.
     pub sessions: BTreeSet<SessionId>,
     /// The log index and key of each executed write, by session and sequence number.
     pub executed: BTreeMap<(SessionId, u64), (u64, i64)>,
@@ -107,7 +107,7 @@ pub(super) struct World {
     term: Term,
     /// The rowid that the next statement in a transaction reports.
     pub rowid: i64,
-    /// The open snapshots.
+    /// The read-only transactions that hold a snapshot.
     pub snapshots: BTreeSet<TransactionId>,
     tickets: u64,
     pub dialed: Vec<SocketAddr>,

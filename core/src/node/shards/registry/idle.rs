@@ -104,7 +104,7 @@ impl IdleShards {
     }
 }
 
-/// Waking.
+/// Waking idle shards, and letting awake ones become idle.
 impl ShardRegistry {
     /// The logs of the shards that are not idle.
     pub(crate) fn awake_logs(&self) -> Vec<LogId> {
@@ -205,7 +205,7 @@ impl ShardRegistry {
     }
 }
 
-/// Heartbeats and failures.
+/// The shared heartbeats of sleeping shards, and the reaction to peers that fail.
 impl ShardRegistry {
     pub(crate) fn set_paces(&mut self, paces: &Paces) {
         self.idle.paces.clone_from(paces);

@@ -15,7 +15,7 @@ const EXPIRY_DIVISOR: usize = 64;
 pub(crate) enum Reason {
     /// It has lost its leader.
     Election,
-    /// Anything else.
+    /// It has other work to do, which is less urgent than an election.
     Upkeep,
 }
 
