@@ -68,7 +68,7 @@ counts! {
     CrashesWithWrites = "crashes-with-writes",
     /// A process was paused.
     Pauses = "pauses",
-    /// A partition began.
+    /// A network partition began.
     Partitions = "partitions",
     /// A data directory was rolled back to an old backup.
     Restores = "restores",
@@ -158,7 +158,7 @@ counts! {
     Sweeps = "sweeps",
     /// A client sent a request to a node.
     Requests = "requests",
-    /// A request succeeded.
+    /// A request of a direct client succeeded.
     RequestsDone = "requests-done",
     /// A write was acknowledged and checked before the faults ended.
     WritesUnderFaults = "writes-under-faults",
@@ -326,7 +326,7 @@ counts! {
     DirectReads = "direct-reads",
     /// An application read the copy on its own host.
     LocalReads = "local-reads",
-    /// A restore succeeded.
+    /// A client's restore of a shard succeeded.
     ContentRestored = "content-restored",
     /// A restored file was installed as a copy.
     ContentPlaced = "content-placed",
@@ -384,7 +384,7 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// Increments a counter.
+    /// Adds one to the counter for `count`.
     pub(crate) fn add(&mut self, count: Count) {
         self.0[count as usize] += 1;
     }

@@ -14,13 +14,13 @@ use crate::hash::mix;
 pub(crate) enum RngStream {
     /// The plan: hosts, rates and timings.
     Plan = 1,
-    /// Delays, losses, resets.
+    /// The delays, losses and connection resets of the network.
     Network = 2,
     /// Sync latencies and what survives a crash.
     Disks = 3,
     /// Clock offsets and drifts.
     Clocks = 4,
-    /// Operator requests.
+    /// The kinds and times of operator requests.
     Workload = 5,
     /// The kinds and times of faults.
     Faults = 6,

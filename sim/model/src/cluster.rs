@@ -29,7 +29,7 @@ use crate::world::World;
 pub enum Transition {
     /// A message is delivered.
     Deliver {
-        /// The message.
+        /// The delivered message, with its sender and receiver.
         envelope: Arc<Envelope>,
         /// Whether the lease of the receiver's leader has expired by then.
         lease_expired: bool,

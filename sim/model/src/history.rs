@@ -7,7 +7,7 @@ use quorate_raft::{Entry, Index, Membership, NodeId, Term};
 /// An entry that a leader has committed.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Committed {
-    /// The entry.
+    /// The entry as the leader's log held it.
     pub entry: Entry,
     /// The term of the leader that committed it first.
     pub leader_term: Term,

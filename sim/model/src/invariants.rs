@@ -22,7 +22,7 @@ macro_rules! named_enum {
             /// Every variant with its name, in order.
             pub const ALL: &[(Self, &str)] = &[$((Self::$variant, $name),)*];
 
-            /// The display name.
+            /// The name under which reports show this variant.
             pub fn name(self) -> &'static str {
                 Self::ALL[self as usize].1
             }
@@ -31,7 +31,7 @@ macro_rules! named_enum {
 }
 
 named_enum! {
-    /// A safety invariant.
+    /// A safety property that must hold in every reachable state.
     Invariant {
         /// Each term has at most one leader.
         OneLeader = "at most one leader per term",
@@ -71,7 +71,7 @@ impl Invariant {
 /// A violation of an invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// The invariant.
+    /// The invariant that does not hold.
     pub invariant: Invariant,
     /// A description of the violation.
     pub detail: String,
@@ -90,7 +90,7 @@ named_enum! {
         ChangeDone = "a change of membership done",
         /// A leader was elected under joint consensus.
         JointLeader = "a leader elected under a joint membership",
-        /// Entries were truncated.
+        /// A node has removed entries from the end of its log.
         Truncated = "a log truncated",
         /// A joint membership was truncated.
         ChangeTruncated = "a joint membership truncated",

@@ -31,7 +31,7 @@ struct Check {
     /// Comma-separated world names, `small` for those that take seconds, or `all`.
     #[arg(long, default_value = "small", value_delimiter = ',')]
     world: Vec<String>,
-    /// Search order.
+    /// The order in which states are explored.
     #[arg(long, value_enum, default_value = "depth-first")]
     search: SearchOrder,
     /// Number of search threads.

@@ -10,11 +10,11 @@ use crate::state::{Host, digest};
 /// A message with its sender and receiver.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Envelope {
-    /// The sender.
+    /// The node that has sent the message.
     pub from: NodeId,
-    /// The receiver.
+    /// The node that the message is addressed to.
     pub to: NodeId,
-    /// The message.
+    /// The Raft message in transit.
     pub message: Message,
 }
 
@@ -71,7 +71,7 @@ impl Network {
         }
     }
 
-    /// All deliverable messages.
+    /// The messages that can be delivered in this state.
     pub fn envelopes(&self) -> impl Iterator<Item = &Arc<Envelope>> {
         self.envelopes.iter().map(|(_, envelope)| envelope)
     }

@@ -29,7 +29,7 @@ pub(crate) fn digest(value: &impl Hash) -> u64 {
 pub struct Host {
     /// The Raft state machine.
     pub raft: Raft,
-    /// The durable state.
+    /// The durable state, which survives a crash.
     pub disk: Recovered,
     /// Batches that are not durable yet, oldest first.
     pub writes: VecDeque<(Ticket, Vec<StorageOp>)>,
@@ -38,7 +38,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// The durable log.
+    /// The log as the node would recover it after a crash.
     pub fn durable(&self) -> &RecoveredLog {
         &self.disk.logs[&LOG]
     }
@@ -76,7 +76,7 @@ pub(crate) fn entry_in(entries: &[Entry], index: Index) -> Option<&Entry> {
 pub struct State {
     /// The nodes, sorted by ID.
     pub hosts: Vec<(NodeId, Arc<Host>)>,
-    /// The sent messages.
+    /// The messages that the nodes have sent.
     pub network: Network,
     /// Past leaders, commits and votes.
     pub history: Arc<History>,

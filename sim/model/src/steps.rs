@@ -47,7 +47,7 @@ pub(crate) struct NodeStep<'a> {
     pub(crate) slow_disks: bool,
     /// Whether a new message was added to the network.
     sent: bool,
-    /// All messages sent.
+    /// The messages that the node has sent during this transition.
     sent_envelopes: Vec<Envelope>,
     /// Whether the node's state changed.
     changed: bool,

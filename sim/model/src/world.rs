@@ -12,15 +12,15 @@ use crate::worlds::WORLDS;
 pub struct Budget {
     /// Election timeouts, over all nodes.
     pub timeouts: u8,
-    /// Rounds of heartbeats.
+    /// Rounds of heartbeats that leaders send.
     pub heartbeats: u8,
-    /// Check-quorum failures.
+    /// Timeouts at which a leader fails its quorum check.
     pub quorum_timeouts: u8,
     /// Entries that clients propose.
     pub proposals: u8,
-    /// Membership changes.
+    /// Membership changes that leaders propose.
     pub changes: u8,
-    /// Leadership transfers.
+    /// Leadership transfers that leaders begin.
     pub transfers: u8,
     /// Crashes, each with a restart.
     pub crashes: u8,
@@ -29,7 +29,7 @@ pub struct Budget {
 /// The initial content of a voter's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Disk {
-    /// The current term.
+    /// The term in the voter's hard state.
     pub term: u64,
     /// The node voted for in that term.
     pub vote: u128,
@@ -42,7 +42,7 @@ pub struct Disk {
 pub struct World {
     /// The name on the command line.
     pub name: &'static str,
-    /// A short description.
+    /// A short description of what the world explores.
     pub about: &'static str,
     /// The initial voters. The first is the tie-breaker.
     pub voters: &'static [u128],
@@ -60,7 +60,7 @@ pub struct World {
     pub slow_disks: bool,
     /// The voters after the membership change, or empty for none. The first is the tie-breaker.
     pub change_to: &'static [u128],
-    /// The event budget.
+    /// How often each kind of event may occur on one path.
     pub budget: Budget,
     /// The coverage marks that a search must reach to be meaningful.
     pub expected: &'static [Mark],
@@ -96,7 +96,7 @@ impl World {
         all.copied().map(NodeId).collect()
     }
 
-    /// The initial membership.
+    /// The membership with which every node starts.
     pub fn membership(&self) -> Membership {
         Membership {
             incoming: voter_set(self.voters),

@@ -1,4 +1,4 @@
-//! The predefined worlds.
+//! The predefined worlds: small clusters with the bounds within which they are searched.
 
 use crate::invariants::Mark::*;
 use crate::world::{Budget, Disk, World};

@@ -157,7 +157,7 @@ fn hash_file(tier: &dyn Tier, file: &[u8]) -> Result<ContentHash, Violation> {
 /// The objects of one timeline, and the truth about its shard.
 #[derive(Debug, Default)]
 pub(crate) struct StoredTimeline {
-    /// Indexed by [`Location`].
+    /// The objects at each location of the store, indexed by [`Location`].
     objects: [Objects; 2],
     /// The positions at which any object has ended, even if it was pruned or lost.
     ends: BTreeSet<Position>,

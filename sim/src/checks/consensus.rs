@@ -20,7 +20,7 @@ pub(crate) struct RaftView<'a> {
     pub log: &'a ShadowLog,
     /// Looks up the term of an entry in the in-memory log.
     pub term_at: &'a dyn Fn(Index) -> Option<Term>,
-    /// The in-memory membership.
+    /// The membership according to the in-memory log.
     pub membership: Option<&'a Membership>,
 }
 

@@ -21,9 +21,9 @@ const OPEN_MAX: usize = 6;
 /// An operation on a register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RegisterOp {
-    /// Reads the value.
+    /// Reads the register's current value.
     Read,
-    /// Writes a value.
+    /// Writes this value, whatever the register held.
     Set(i64),
     /// Compare-and-swap, with the expected and the new value.
     Swap(i64, i64),

@@ -46,7 +46,7 @@ pub(crate) enum Operation {
     Generate,
     /// Reads a key whose insertion has just been acknowledged.
     ReadKey(i64),
-    /// Reads all accounts.
+    /// Reads the balances of all accounts.
     ReadBank(Consistency),
     /// Sets a register to a unique value.
     Set(i64, i64),
@@ -56,12 +56,12 @@ pub(crate) enum Operation {
         old: i64,
         new: i64,
     },
-    /// Reads a register.
+    /// Reads the register with this key.
     Read(i64, Consistency),
     Increment(i64),
     /// Runs SQL that only the run's tier supports, on tables of its own.
     TierSql,
-    /// Opens a session.
+    /// Opens a session for exactly-once writes.
     OpenSession,
     /// Compares the hashes of all copies at one position.
     Compare,
@@ -109,7 +109,7 @@ impl Operation {
 pub(crate) struct RequestRecord {
     pub cluster: ClusterId,
     pub log: LogId,
-    /// The requested operation.
+    /// The workload operation that the request carries.
     pub operation: Operation,
     /// The shard's progress when the request was sent.
     pub before: ShardProgress,
@@ -120,7 +120,7 @@ pub(crate) struct RequestRecord {
 pub(crate) struct ShardProgress {
     /// The highest index of any acknowledged write.
     pub acknowledged: Index,
-    /// The commit index.
+    /// The highest index that is committed in the shard's log.
     pub committed: Index,
 }
 

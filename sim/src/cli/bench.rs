@@ -11,7 +11,7 @@ use crate::{Options, run_plan};
 /// Measure the simulator's speed on a run without faults.
 #[derive(Debug, Args)]
 pub(super) struct Bench {
-    /// Number of nodes.
+    /// The number of nodes in the simulated cluster.
     #[arg(long, default_value_t = 5)]
     nodes: usize,
     /// Simulated duration in seconds.

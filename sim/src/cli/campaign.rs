@@ -25,7 +25,7 @@ const RUNS_TO_COVER_MARKS: u64 = 20_000;
 /// How often the summary file is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 
-/// Run many seeds.
+/// Run many seeds and summarize their results.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Campaign {
     /// Range of seeds, `A..B`, excluding B.

@@ -33,7 +33,7 @@ pub(crate) struct Batch {
 pub(crate) struct DirectoryBackup {
     /// The identity and logs.
     pub state: Recovered,
-    /// The files.
+    /// The directory's files at the time of the backup.
     pub volume: Box<dyn Volume>,
     /// [`Directory::appends`] at that time.
     pub appends: u64,

@@ -214,7 +214,7 @@ impl ShadowLog {
         self.previous = None;
     }
 
-    /// Applies one operation.
+    /// Applies one storage operation, and returns how it has changed the log.
     pub(crate) fn apply(&mut self, op: &StorageOp) -> LogChange {
         match op {
             StorageOp::Identity(identity) => self.cluster = identity.cluster,

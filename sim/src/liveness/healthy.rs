@@ -163,7 +163,7 @@ fn check_log(
     Ok(*leader)
 }
 
-/// Returns the voters.
+/// Checks that a shard is placed and working as configured, and returns its expected voters.
 fn check_shard(
     observation: &Observation<'_>,
     servers: &[RunningServer<'_>],

@@ -73,7 +73,7 @@ pub(crate) struct StreamPacket {
     pub appends: u64,
     /// The packet's id in the recording, if the run is recorded.
     pub trace_id: Option<MessageId>,
-    /// The encoded packet.
+    /// The packet as its sender has encoded it.
     pub bytes: Bytes,
 }
 

@@ -50,9 +50,9 @@ pub(crate) fn host_at(addr: SocketAddr) -> Option<usize> {
 pub(crate) struct Network {
     /// Fault rates and delays.
     pub plan: NetworkPlan,
-    /// The active partitions.
+    /// The partitions that are in effect.
     pub partitions: Partitions,
-    /// The streams.
+    /// The stream connections between the hosts.
     pub links: Links,
     /// The RNG for delays and faults.
     pub rng: SimRng,

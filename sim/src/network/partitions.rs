@@ -37,7 +37,7 @@ impl Partition {
     }
 }
 
-/// All active partitions.
+/// The network partitions that have begun and have not healed yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Partitions {
     partitions: Vec<Partition>,

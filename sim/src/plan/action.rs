@@ -84,7 +84,7 @@ pub enum OperatorRequest {
     SetRegistration(usize, Registration),
     /// Creates a database with default rules.
     Create(u8),
-    /// Drops a database.
+    /// Drops the database with this number.
     Drop(u8),
     /// Gracefully shuts down the node that receives the request.
     Stop,
@@ -101,16 +101,16 @@ pub enum OperatorRequest {
 /// An operator request that concerns one database.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum DatabaseRequest {
-    /// Creates the database.
+    /// Creates the database with these rules.
     Create(DatabaseRules),
-    /// Drops the database.
+    /// Drops the database with all of its shards.
     Drop,
     /// Replaces the database's rules. If the flag is set, also drops the shards that the new rules
     /// omit.
     Configure(DatabaseRules, bool),
-    /// Adds a shard.
+    /// Adds a shard with this name and these rules.
     AddShard(#[serde(deserialize_with = "shard")] ShardName, ShardRules),
-    /// Drops a shard.
+    /// Drops the shard with this name.
     DropShard(#[serde(deserialize_with = "shard")] ShardName),
     /// Sets a shard's static owner to the server on a host, or clears it.
     SetOwner(#[serde(deserialize_with = "shard")] ShardName, Option<usize>),
@@ -167,7 +167,7 @@ impl OperatorRequest {
 pub enum RestoreSource {
     /// An earlier backup of any shard. 0 is the most recent.
     Backup(usize),
-    /// An empty database.
+    /// A database without any content.
     #[serde(rename = "Nothing")]
     Empty,
     /// A file that is not a database.
@@ -181,7 +181,7 @@ pub enum RestoreSource {
 pub enum TriggeredAction {
     /// Kills the process, as in [`Action::Crash`].
     Crash { power: bool, down: u64 },
-    /// Pauses the process.
+    /// Pauses the process for `lasts` nanoseconds.
     Pause { lasts: u64 },
     /// Sends an operator request to `host`. If the request has a target, the target becomes the
     /// host that reached the mark.
@@ -214,7 +214,7 @@ pub enum Action {
     /// and receive if `hears` is. `which` selects among the logs that have a leader, starting with
     /// the configuration log.
     IsolateLeader { id: u32, which: usize, sends: bool, hears: bool, lasts: u64 },
-    /// Pauses a process.
+    /// Pauses the process on `host` for `lasts` nanoseconds.
     Pause { host: usize, lasts: u64 },
     /// Kills processes and staggers their restarts. In a `power` loss, peers are not notified and
     /// unsynced data may be lost.

@@ -11,7 +11,7 @@ use crate::random::{RngStream, SimRng};
 /// The backup settings of all nodes, and the behaviour of the store that they share.
 #[derive(Clone, Copy, Debug)]
 pub struct BackupPlan {
-    /// The settings.
+    /// The backup settings that every node is started with.
     pub settings: BackupSettings,
     /// The maximum latency in each direction, in milliseconds.
     pub latency_max_ms: u64,
@@ -55,7 +55,7 @@ impl KeyPlan {
 /// A wall clock that cycles through several offsets, and keeps the last when the faults end.
 #[derive(Clone, Copy, Debug)]
 pub struct WrongClockPlan {
-    /// The host.
+    /// The index of the host whose clock is wrong.
     pub host: usize,
     /// How long each offset lasts, in milliseconds.
     pub period_ms: u64,

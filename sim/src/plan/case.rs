@@ -18,7 +18,7 @@ use super::{
 pub struct Case {
     /// The seed that generates everything not specified here.
     pub seed: u64,
-    /// The fault profile.
+    /// The profile that selects the run's faults.
     #[serde(default)]
     pub profile: Profile,
     /// The indexes of hosts that never start.

@@ -23,7 +23,7 @@ pub(super) const SHARDS: [&str; 3] = [MAIN, "s1", "s2"];
 /// The workload of a direct client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientWorkload {
-    /// Inserts unique keys.
+    /// Inserts rows with unique keys.
     Appends,
     /// Transfers money between accounts and reads all balances.
     Bank,
@@ -42,7 +42,7 @@ const WORKLOAD_MIX: [ClientWorkload; 4] = [
 /// A direct client, which submits requests to nodes without going through the network.
 #[derive(Clone, Debug)]
 pub struct ClientPlan {
-    /// The client's workload.
+    /// The kind of operations that the client submits.
     pub workload: ClientWorkload,
     /// The number of its database.
     pub database: u8,
@@ -64,7 +64,7 @@ pub struct ClientPlan {
 /// database, and imports it into the other cluster once the partition heals.
 #[derive(Clone, Debug)]
 pub struct IsolatedHost {
-    /// The host's index.
+    /// The index of the host that starts partitioned.
     pub host: usize,
     /// When the partition heals, in nanoseconds.
     pub until: u64,
@@ -121,7 +121,7 @@ pub struct DatabasePlan {
     pub request_weights: [u32; DatabasePlan::REQUESTS.len()],
     /// The rules of the initial databases.
     pub databases: Vec<DatabaseRules>,
-    /// The direct clients.
+    /// The clients that submit requests directly to nodes.
     pub clients: Vec<ClientPlan>,
     /// The change feed of every database, if there is one.
     pub feed: Option<FeedPlan>,

@@ -25,9 +25,9 @@ const STRATEGIES: [Strategy; 3] =
 pub enum AppWorkload {
     /// Reads, writes and compare-and-swaps registers.
     Registers,
-    /// Inserts unique keys.
+    /// Inserts rows with unique keys.
     Appends,
-    /// Increments a counter.
+    /// Adds to a counter with each write.
     Counters,
     /// Transfers money between accounts and reads all balances.
     Bank,
@@ -36,7 +36,7 @@ pub enum AppWorkload {
 /// An application process with its own failover client.
 #[derive(Clone, Debug)]
 pub struct AppPlan {
-    /// The application's workload.
+    /// The kind of operations that the application submits.
     pub workload: AppWorkload,
     /// The number of its database.
     pub database: u8,
@@ -63,11 +63,11 @@ pub struct AppPlan {
     pub start_at: u64,
     /// The maximum number of requests that the client accepts at once.
     pub requests_max: usize,
-    /// [`quorate_core::client::ClientConfig::ping_interval`].
+    /// The interval between pings: [`quorate_core::client::ClientConfig::ping_interval`].
     pub ping: Duration,
-    /// [`quorate_core::client::ClientConfig::idle_timeout`].
+    /// How long a connection may be silent: [`quorate_core::client::ClientConfig::idle_timeout`].
     pub idle_timeout: Duration,
-    /// [`quorate_core::client::ClientConfig::backoff_max`].
+    /// The longest delay between retries: [`quorate_core::client::ClientConfig::backoff_max`].
     pub backoff_max: Duration,
     /// The drift of its clock in parts per million.
     pub drift_ppm: i32,
@@ -78,7 +78,7 @@ pub struct AppPlan {
 /// The failover clients of a run and their faults.
 #[derive(Clone, Debug, Default)]
 pub struct FailoverPlan {
-    /// The clients.
+    /// The applications, each of which has its own client.
     pub apps: Vec<AppPlan>,
     /// The limits of every client.
     pub client_limits: ClientLimits,

@@ -15,14 +15,14 @@ use crate::random::{RngStream, SimRng};
 pub struct Credentials {
     /// Identifies the group name.
     pub group: u8,
-    /// Identifies the password.
+    /// Stands for the password: hosts with equal numbers have the same one.
     pub password: u8,
     /// Identifies the encryption settings.
     pub encryption: u8,
 }
 
 impl Credentials {
-    /// The group name.
+    /// The group name that a node with these credentials is configured with.
     pub fn group_name(self) -> String {
         format!("group-{}", self.group)
     }
@@ -43,7 +43,7 @@ pub enum AddressKnowledge {
 /// The plan for one host.
 #[derive(Clone, Debug, Default)]
 pub struct HostPlan {
-    /// The host's index.
+    /// The index of this host among those of the run.
     pub index: usize,
     /// The configured server name, or `None` to derive it from the node id.
     pub name: Option<String>,

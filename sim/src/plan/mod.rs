@@ -104,7 +104,7 @@ pub struct DiskPlan {
     /// The probability per input that a process crashes partway through the outputs, in parts per
     /// million.
     pub crash_ppm: u32,
-    /// See [`Case::lying_disks`].
+    /// Whether the disks lose writes that they have reported as durable. See [`Case::lying_disks`].
     pub lies: bool,
 }
 
@@ -207,13 +207,13 @@ pub struct Plan {
     /// A partition that exists from the start: the bit mask of one side, and the time at which it
     /// heals.
     pub initial_partition: Option<(u32, u64)>,
-    /// The network.
+    /// The latencies and fault rates of the network.
     pub network: NetworkPlan,
-    /// The disks.
+    /// The latencies and fault rates of the disks.
     pub disks: DiskPlan,
-    /// The clocks.
+    /// How the clocks of the hosts deviate from the true time.
     pub clocks: ClockPlan,
-    /// The faults.
+    /// The kinds of faults that are injected, and how often.
     pub faults: FaultPlan,
     /// The mean interval between shaped partitions (ring, bridge, swizzle or isolated leader) in
     /// milliseconds, or 0 for none.
@@ -430,7 +430,7 @@ impl Plan {
             .then_some("too few servers for --expect")
     }
 
-    /// The direct clients.
+    /// The direct clients. A run without databases has none.
     pub fn clients(&self) -> &[ClientPlan] {
         self.databases.as_ref().map_or(&[], |databases| &databases.clients)
     }
@@ -440,7 +440,7 @@ impl Plan {
         self.databases.as_ref()?.feed.as_ref()
     }
 
-    /// The failover clients.
+    /// The applications with a failover client, if the run has any.
     pub fn apps(&self) -> &[AppPlan] {
         self.failover.as_ref().map_or(&[], |failover| &failover.apps)
     }

@@ -7,7 +7,7 @@ use quorate_core::configuration::{Registration, Role};
 use super::{Action, AppPlan, AppWorkload, FailoverPlan, OperatorRequest, Plan, ScheduledAction};
 use crate::network::MS;
 
-/// A scripted run.
+/// A run whose actions are scripted instead of drawn at random.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Scenario {
     /// Three servers find each other by multicast and form a cluster.

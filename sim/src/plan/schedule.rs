@@ -18,7 +18,7 @@ use crate::random::{RngStream, SimRng};
 pub struct ScheduledAction {
     /// The simulated time in nanoseconds.
     pub at: u64,
-    /// The action.
+    /// The fault or operator request to carry out.
     pub action: Action,
 }
 

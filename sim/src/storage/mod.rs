@@ -120,7 +120,7 @@ impl Context<'_> {
 /// A failure of the disk during one call. A call that does not use the disk may not notice it.
 #[derive(Clone, Debug)]
 pub struct InjectedFault {
-    /// [`Fault::Full`] or [`Fault::Io`].
+    /// The error that the call meets: [`Fault::Full`] or [`Fault::Io`].
     pub fault: Fault,
     /// Whether it comes so late that the call takes effect nevertheless.
     pub is_late: bool,
@@ -137,7 +137,7 @@ impl From<Fault> for InjectedFault {
 pub enum Damage {
     /// One page, which most calls do not read.
     Page,
-    /// The whole file.
+    /// The whole file, rather than a single page.
     File,
 }
 
@@ -272,7 +272,7 @@ pub trait Volume: Debug {
     /// Whether a copy's file was replaced by that of another shard.
     fn is_misplaced(&self, copy: CopyId) -> bool;
 
-    /// Damages a copy.
+    /// Inflicts `damage` on the file of `copy`.
     fn damage(&mut self, copy: CopyId, damage: Damage, context: &mut Context<'_>);
 
     /// The files of a copy, for [`Volume::misplace`] on any volume of the tier.
@@ -288,7 +288,7 @@ pub trait Volume: Debug {
 /// A copy apart from its volume.
 #[derive(Clone, Debug)]
 pub struct CopyImage {
-    /// Its content.
+    /// The content of the copy, in an in-memory engine.
     pub content: MemoryEngine,
     /// Its files by name, in a tier that has files.
     pub files: Vec<(String, Vec<u8>)>,
@@ -320,14 +320,14 @@ pub trait LogStore {
     /// Whether those operations have taken effect. Call after [`Volume::end_process`].
     fn has_kept_last(&mut self) -> bool;
 
-    /// Reads durable entries.
+    /// Reads durable entries of `log` back from the store.
     fn read(&mut self, log: LogId, read: LogRead) -> Result<Vec<Entry>, UnreadableEntry>;
 
     /// Flips a bit in each of these entries. Returns false, and changes nothing, if that could look
     /// like a torn write.
     fn corrupt(&mut self, log: LogId, entries: &[Index], context: &mut Context<'_>) -> bool;
 
-    /// Carries out [`quorate_core::Output::ReclaimSpace`].
+    /// Frees disk space, as [`quorate_core::Output::ReclaimSpace`] asks.
     fn reclaim(&mut self, spare_bytes: u64);
 
     /// Sets the size of the disk and the part that other programs take, and returns how much the

@@ -97,7 +97,7 @@ impl fmt::Display for Subjects {
     }
 }
 
-/// Collects the sentences.
+/// Collects the sentences of a story while the run proceeds.
 #[derive(Debug)]
 struct Writer {
     hosts: Vec<HostPlan>,
@@ -217,7 +217,7 @@ impl Narrator {
         self.writer.tell(topic, lanes.map(Lane::Host).collect(), text);
     }
 
-    /// Ends the story.
+    /// Adds the ending to the story and returns it.
     pub(crate) fn finish(self) -> Story {
         let mut ending = self.servers.ending(&self.writer);
         ending.extend(self.clients.ending());

@@ -15,7 +15,7 @@ pub(crate) enum Lane {
     World,
     /// Operator requests and the final probe writes.
     Operators,
-    /// A host.
+    /// The row of the host with this index.
     Host(usize),
     /// A direct client, which submits requests straight to nodes.
     DirectClient(usize),
@@ -30,7 +30,7 @@ pub(crate) enum EventKind {
     Process,
     /// A node becomes leader.
     Elections,
-    /// Entries are committed.
+    /// Entries of a log are committed.
     Commits,
     /// A node reports a new cluster configuration.
     Configurations,
@@ -50,7 +50,7 @@ pub(crate) enum EventKind {
     Clients,
     /// Faults and their healing.
     Faults,
-    /// An invariant violation.
+    /// A check has found an invariant violated.
     Violation,
 }
 
@@ -98,7 +98,7 @@ pub(crate) enum RequestRef {
 pub(crate) enum RequestOutcome {
     /// It has not been answered.
     Pending,
-    /// It succeeded.
+    /// The request has succeeded.
     Done,
     /// It was rejected or definitely failed.
     Failed,

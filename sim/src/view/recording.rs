@@ -37,7 +37,7 @@ impl MessageId {
 /// A fault that affects a message in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TransitFault {
-    /// No fault.
+    /// No fault has affected the message.
     Intact,
     /// This delivery is a duplicate.
     Duplicated,
@@ -50,7 +50,7 @@ pub(crate) enum TransitFault {
 /// How the delivery of a message ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DeliveryOutcome {
-    /// It was delivered.
+    /// The message has reached its receiver.
     Arrived,
     /// It reached a paused process and was queued there.
     Queued,
@@ -75,7 +75,7 @@ pub(super) enum ProcessState {
     Ended,
 }
 
-/// An instantaneous event.
+/// An event without a duration, which the viewer shows as a point.
 #[derive(Debug)]
 pub(super) struct Point {
     pub(super) at: u64,
@@ -125,7 +125,7 @@ pub(super) struct Span {
     partition: Option<u32>,
 }
 
-/// Interned strings.
+/// A table that stores each string once, so that events can refer to it by number.
 #[derive(Debug, Default)]
 pub(super) struct StringTable {
     indexes: BTreeMap<String, u32>,

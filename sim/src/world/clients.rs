@@ -87,7 +87,7 @@ pub(crate) struct DirectClients {
     pub(super) intrusions: Intrusions,
     /// Sessions and their exactly-once operations.
     pub(super) sessions: ClientSessions,
-    /// Open interactive transactions.
+    /// The interactive transactions that the clients have open.
     pub(super) transactions: Transfers,
     /// The last number used as a request id, key or value.
     last_id: u64,

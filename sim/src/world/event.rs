@@ -18,7 +18,7 @@ use crate::view::MessageId;
 /// Identifies one process on a host. Events addressed to an earlier process are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ProcessId {
-    /// The host's index.
+    /// The index of the host that runs the process.
     pub host: usize,
     /// The number of times that the host had been started when this process began.
     pub boot: u32,
@@ -28,9 +28,9 @@ pub(crate) struct ProcessId {
 /// link at which it happens, and `trace_id` a message's id in the recording, if there is one.
 #[derive(Clone, Debug)]
 pub(crate) enum SimEvent {
-    /// A datagram arrives.
+    /// A datagram arrives at the host `to`.
     Datagram { to: usize, from: SocketAddr, trace_id: Option<MessageId>, bytes: Bytes },
-    /// A packet arrives.
+    /// A packet arrives at one end of a stream.
     Packet { link: LinkRef, side: Side, packet: StreamPacket },
     /// A dial reaches its target address.
     DialArrives { process: ProcessId, addr: SocketAddr, trace_id: Option<MessageId> },
@@ -40,7 +40,7 @@ pub(crate) enum SimEvent {
     LinkDown { link: LinkRef, side: Side },
     /// The packets that a partition blocked are retried.
     Retransmit { link: LinkRef, side: Side },
-    /// A dial fails.
+    /// A process learns that its attempt to connect to `addr` has failed.
     DialFailed { process: ProcessId, addr: SocketAddr, error: DialError },
     /// A process learns that an incoming connection failed to authenticate.
     Refused { process: ProcessId, from: SocketAddr },

@@ -35,7 +35,7 @@ pub(crate) struct ObservedRaftState {
     pub commit: Index,
 }
 
-/// A simulated host.
+/// A simulated machine, with the process of the node that runs on it.
 #[derive(Debug, Default)]
 pub(crate) struct Host {
     pub plan: HostPlan,

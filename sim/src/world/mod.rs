@@ -109,20 +109,20 @@ pub(crate) struct World {
     schedule: Vec<ScheduledAction>,
     /// The simulated time in nanoseconds.
     pub now: u64,
-    /// The hosts.
+    /// The simulated machines, by host index.
     pub hosts: Vec<Host>,
     /// When the timer of each host is due.
     due: [u64; HOSTS_MAX],
-    /// All directories.
+    /// The data directories of all hosts.
     pub disks: Disks,
     network: Network,
-    /// The invariant checks.
+    /// The state of the checks that judge the run's invariants.
     pub checks: Checks,
     /// Set in an upgrade.
     previous_formats: Option<crate::checks::PreviousFormats>,
-    /// The event counters.
+    /// How often each counted event has occurred in this run.
     counts: Counts,
-    /// The trace output.
+    /// The output to which the run's events are traced.
     trace: Trace,
     /// All operator commands issued so far, indexed by command id.
     issued: Vec<IssuedCommand>,

@@ -24,7 +24,7 @@ enum ProbeState {
     Pending(u64),
     /// The last attempt failed for this reason and will be retried.
     Failed(String),
-    /// The write succeeded.
+    /// The probe's write has succeeded.
     Done,
 }
 

@@ -24,7 +24,7 @@ const DISASTER: &str = "the loss of several servers at once";
 /// The operator gives up after this many steps, which are 300 ms apart.
 const STEPS_MAX: u32 = 40;
 
-/// The operator's progress.
+/// How far the operator has got in recovering from a lost quorum.
 #[derive(Default, Debug)]
 pub(super) struct Recoveries {
     steps: u32,
@@ -37,7 +37,7 @@ pub(super) struct Recoveries {
     owed: BTreeMap<(ClusterId, LogId), Position>,
     /// The hosts that the disaster has taken.
     lost: Vec<usize>,
-    /// The recovered shards.
+    /// The database and shard names of the shards that have been recovered.
     shards: BTreeSet<(String, String)>,
 }
 

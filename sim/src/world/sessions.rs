@@ -44,7 +44,7 @@ impl OpenSession {
 /// One attempt of an exactly-once operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attempt {
-    /// The operation's id.
+    /// The id of the operation, which all of its attempts share.
     pub operation: u64,
     /// The session that the attempt was sent in.
     pub session: SessionId,

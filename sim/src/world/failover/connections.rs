@@ -34,11 +34,11 @@ fn listener_at(address: SocketAddr) -> Option<usize> {
 /// A client connection. It exists until both ends know that it has closed.
 #[derive(Debug, Default)]
 pub(super) struct Connection {
-    /// The client's index.
+    /// The index of the application that has opened the connection.
     pub(super) app: usize,
     /// The client's id for the connection.
     pub(super) id: ConnectionId,
-    /// The host's index.
+    /// The index of the host that it connects to.
     pub(super) host: usize,
     /// The process that accepted the connection.
     pub(super) process: Option<ProcessId>,

@@ -36,7 +36,7 @@ pub(super) type Entry = (Inode, OsString);
 /// An atomic change: what each of some names refers to afterwards.
 type Change = Vec<(Entry, Option<Inode>)>;
 
-/// An error number.
+/// The result of a system call: success, or the `errno` with which it fails.
 pub(super) type Outcome = Result<(), libc::c_int>;
 
 /// The contents are shared with backups of the disk until they change.
@@ -152,7 +152,7 @@ pub(super) enum Access {
 pub(super) enum Trouble {
     #[default]
     None,
-    /// One call fails.
+    /// One system call fails, whether it reads or writes.
     Error(usize),
     /// One change fails, and reads do not count.
     ChangeError(usize),
@@ -164,7 +164,7 @@ pub(super) enum Trouble {
 
 /// The disk under one data directory.
 pub(super) struct Disk {
-    /// The real directory.
+    /// The directory in the real file system that this disk stands for.
     root: PathBuf,
     /// Whether the real directory exists. It is created from the model on first use.
     is_mounted: bool,

@@ -50,7 +50,7 @@ struct Run {
     /// Case file written by `quorate-sim schedule`. It may be edited by hand.
     #[arg(long, conflicts_with_all = ["seed", "profile"])]
     case: Option<PathBuf>,
-    /// Print every event.
+    /// Print every event of the run as it happens.
     #[arg(long, short)]
     verbose: bool,
     /// Print the report as JSON.
