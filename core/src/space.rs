@@ -22,6 +22,11 @@ const RESERVE_DIVISOR: u64 = 16;
 const RESERVE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// A disk is [`SpaceLevel::Low`] with fewer than this many reserves to spare.
 const LOW_RESERVES: u64 = 3;
+/// The margin for leaving a level is this fraction of a reserve, an eighth.
+const MARGIN_DIVISOR: u64 = 8;
+/// A disk is [`SpaceLevel::Exhausted`] with less than this fraction of a reserve to spare, a
+/// sixteenth.
+const EXHAUSTED_DIVISOR: u64 = 16;
 
 /// A measurement of the disk that holds a node's logs and copies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -53,7 +58,7 @@ impl DiskSpace {
 
     /// The bytes to add to a full disk so that databases can grow again.
     pub(crate) fn missing_bytes(self) -> u64 {
-        // Enlarging a disk may also enlarge its reserves.
+        // Enlarging a disk may also enlarge its reserves, so add a quarter.
         let missing = (self.reserve() + self.spare_to_recover()).saturating_sub(self.free_bytes);
         missing + missing / 4
     }
@@ -61,14 +66,14 @@ impl DiskSpace {
     /// Leaving a level takes this much more space than entering it, so that shards do not move back
     /// and forth.
     fn margin(self) -> u64 {
-        self.reserve() / 8
+        self.reserve() / MARGIN_DIVISOR
     }
 
     /// The level that this measurement indicates for a disk that is at `current`.
     pub(crate) fn level(self, current: SpaceLevel) -> SpaceLevel {
         let reserve = self.reserve();
         let thresholds = [
-            (SpaceLevel::Exhausted, reserve / 16, self.margin()),
+            (SpaceLevel::Exhausted, reserve / EXHAUSTED_DIVISOR, self.margin()),
             (SpaceLevel::Full, reserve, self.margin()),
             // Writes continue at this level, so the free space varies more.
             (SpaceLevel::Low, LOW_RESERVES * reserve, reserve),
@@ -126,7 +131,7 @@ impl Disk {
     pub(crate) fn room(&self, enlarges: bool) -> u64 {
         match (self.level, enlarges) {
             (SpaceLevel::Exhausted, _) | (SpaceLevel::Full, true) => 0,
-            // The last write before the disk counts as full may take part of the delete reserve.
+            // The last write before the disk counts as full may take half of the delete reserve.
             (_, true) => self.space.spare().saturating_sub(self.space.reserve() / 2),
             (_, false) => self.space.spare(),
         }

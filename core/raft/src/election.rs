@@ -189,6 +189,7 @@ impl Raft {
             self.settings.snapshot_data == SnapshotData::External && self.other_voters().is_empty();
         let had_leader = self.log.last_index() > Index(1);
         if alone && had_leader && self.campaigns <= 1 {
+            // Sixteen random bits: up to 65,535 terms.
             u64::from(self.rng.next_u32() >> 16)
         } else {
             0
@@ -224,6 +225,7 @@ impl Raft {
         if granted && is_rival && has_priority && self.pace() > 1 && self.yielded_in < self.term {
             self.yielded_in = self.term;
             // Its request for a vote is due within a round trip, which is half of a paced timeout.
+            // Three quarters of that timeout allow for one and a half round trips.
             let patience = self.settings.election_min * self.pace() * 3 / 4;
             self.election_deadline = self.election_deadline.min(now + patience);
             self.reset_role();

@@ -686,6 +686,9 @@ impl Raft {
         } else if self.leader == Some(peer) {
             self.leader = None;
             self.leader_heard = None;
+            // The other followers may lose their links at the same moment. A random delay of up to
+            // half a heartbeat keeps their campaigns apart, and is still far shorter than an
+            // election timeout.
             let spread = self.settings.heartbeat / 2;
             self.election_deadline = now + self.random(spread);
         }
@@ -922,6 +925,8 @@ impl Raft {
     fn counts_as_active(&self, now: Time, member: NodeId) -> bool {
         let is_recent = |p: &Progress| {
             let RaftSettings { election_max, heartbeat, .. } = self.settings;
+            // A member that has not responded yet gets up to twice the time if earlier terms have
+            // ended without a commit, because its disk may be slow.
             let backoff = if p.has_responded { 1 } else { self.backoff().min(2) };
             let longest = crate::Paces::silence_max(election_max, heartbeat);
             let timeout = longest.min(election_max * self.paces.of(member).max(backoff));

@@ -248,6 +248,8 @@ impl Log {
             self.window.pop_front();
         }
         assert!(!self.window.is_empty() || self.window_bytes == 0, "the window's size has drifted");
+        // Shrink at a quarter of the capacity and leave room to double, so that a window of steady
+        // size is not reallocated again and again.
         if self.window.len() < self.window.capacity() / 4 {
             self.window.shrink_to(self.window.len() * 2);
         }

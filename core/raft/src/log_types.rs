@@ -7,6 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ConfigVersion, Index, NodeId, Term};
 
+/// The estimated size of an entry's index, term and framing.
+const ENTRY_OVERHEAD_BYTES: usize = 24;
+/// The estimated size of a membership apart from its members.
+const MEMBERSHIP_OVERHEAD_BYTES: usize = 32;
+/// The estimated size of each member, whose 16-byte ID can occur in more than one set.
+const MEMBER_BYTES: usize = 40;
+
 /// A set of voters and its tie-breaker.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct VoterSet {
@@ -117,11 +124,12 @@ pub struct Snapshot {
 /// Approximate encoded size of an entry, in bytes.
 #[must_use]
 pub fn size_of_entry(entry: &Entry) -> usize {
-    24 + match &entry.payload {
-        Payload::Empty => 0,
-        Payload::Membership(m) => 32 + m.members().len() * 40,
-        Payload::Data(data) => data.len(),
-    }
+    ENTRY_OVERHEAD_BYTES
+        + match &entry.payload {
+            Payload::Empty => 0,
+            Payload::Membership(m) => MEMBERSHIP_OVERHEAD_BYTES + m.members().len() * MEMBER_BYTES,
+            Payload::Data(data) => data.len(),
+        }
 }
 
 /// Identifies a read. Unique per log within one process.

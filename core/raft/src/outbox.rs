@@ -62,6 +62,8 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub(super) fn new(in_flight_max: usize) -> Self {
+        // The responses to one full send window must never be merged, so the threshold is twice
+        // that window.
         Self { next_batch: 1, dedup_threshold: 2 * in_flight_max, ..Self::default() }
     }
 

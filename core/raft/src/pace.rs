@@ -30,6 +30,7 @@ impl Paces {
     /// been replaced serves stale reads until it notices, so that must take at most three timeouts.
     #[must_use]
     pub fn silence_max(election_max: Duration, heartbeat: Duration) -> Duration {
+        // Two heartbeat intervals of those three timeouts are left as a margin for noticing it.
         (election_max * 3).saturating_sub(heartbeat * 2)
     }
 

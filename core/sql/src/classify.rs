@@ -4,6 +4,10 @@
 
 use super::lexer::{Lexeme, Token, Tokens, lexemes};
 
+/// The number of tokens after the first keyword that are examined. The longest form that is matched
+/// in full, `main.foreign_keys(value)`, has six, so a token that follows it is still seen.
+const CLAUSE_TOKENS_MAX: usize = 8;
+
 /// The kind of a statement, judged by its first keywords.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StatementKind {
@@ -82,7 +86,7 @@ impl StatementKind {
             return *kind;
         }
         let rest: Vec<Token<'_>> =
-            tokens.take_while(|token| *token != Token::Semicolon).take(8).collect();
+            tokens.take_while(|token| *token != Token::Semicolon).take(CLAUSE_TOKENS_MAX).collect();
         let is_plain = is_transaction_clause(&rest);
         match first {
             _ if first.is("pragma") => foreign_keys(&rest).map_or(Self::Pragma, Self::ForeignKeys),

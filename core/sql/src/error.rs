@@ -8,6 +8,10 @@ use super::application::MissingCalls;
 use super::ids::Position;
 use super::suspects::ServerProcess;
 
+/// The most characters of an unknown name that an error repeats. The name comes from a client, and
+/// can have any length.
+const QUOTED_NAME_CHARS_MAX: usize = 80;
+
 /// The category of a [`SqlError`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SqlErrorKind {
@@ -369,7 +373,7 @@ impl RequestError {
     /// The error for a database that does not exist, or that its client may not know of.
     #[must_use]
     pub fn unknown_database(name: &str) -> Self {
-        Self::UnknownDatabase { name: name.chars().take(80).collect() }
+        Self::UnknownDatabase { name: name.chars().take(QUOTED_NAME_CHARS_MAX).collect() }
     }
 
     /// The error for a request whose client has lost the role that it needs.

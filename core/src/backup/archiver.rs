@@ -270,7 +270,7 @@ impl Archiver {
         };
         let name = segment.name();
         if name.last.index >= shard.log().commit() {
-            // Slightly early, so that timer jitter does not postpone it by a whole tick.
+            // A tenth early, so that timer jitter does not postpone it by a whole tick.
             self.next_segment = now + self.settings.interval * 9 / 10;
         }
         self.chain_after_upload = Self::chain_at(name.last, name.ends_with_restore);

@@ -32,6 +32,9 @@ const SPACE_FACTOR: u64 = 4;
 /// Pruning removes an eighth of the limit at a time, but no more than this.
 const PRUNE_BYTES_MAX: u64 = 1024 * 1024;
 const PRUNE_MS_MAX: u64 = 10_000;
+/// The size and age limits of a feed are divided into this many steps, and the feed is pruned
+/// whenever it has grown by one.
+const PRUNE_STEPS: u64 = 8;
 
 /// A row of the table.
 #[derive(Clone, Copy, Debug)]
@@ -309,7 +312,10 @@ impl<R: FeedRowsMut> FeedWriter<R> {
     fn steps(&self, definition: &Definition) -> (u64, u64) {
         let age_ms = u64::from(definition.settings.max_age_seconds) * 1000;
         let bytes = self.kept_bytes(definition);
-        ((bytes / 8).clamp(1, PRUNE_BYTES_MAX), (age_ms / 8).clamp(1, PRUNE_MS_MAX))
+        (
+            (bytes / PRUNE_STEPS).clamp(1, PRUNE_BYTES_MAX),
+            (age_ms / PRUNE_STEPS).clamp(1, PRUNE_MS_MAX),
+        )
     }
 
     /// Removes records that are too old, or that leave no room for another step, and returns whether

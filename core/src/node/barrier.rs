@@ -94,6 +94,8 @@ impl Barriers {
             let reply = CommandReply::Barrier { pending: barrier.pending.into_iter().collect() };
             out.push_back(Output::Reply { id, reply });
         } else {
+            // Poll less often the longer the barrier has waited. The interval then adds at most an
+            // eighth to the wait.
             let interval = POLL_MIN.max(now.since(barrier.started) / 8);
             barrier.next_poll = barrier.deadline.min(now + interval);
             self.active.insert(id, barrier);

@@ -19,6 +19,13 @@ use crate::sql::limits::SESSION_TIME_TO_LIVE;
 use crate::sql::{Op, Outcome, Position, RequestError, ShardId};
 use crate::time::Time;
 
+/// [`ShardLimits::reader_patience`] is this fraction, a tenth, of the idle timeout of interactive
+/// transactions.
+const READER_PATIENCE_DIVISOR: u32 = 10;
+/// [`ShardLimits::writer_patience`] is this many times the patience of a reader, and so still less
+/// than half of that idle timeout.
+const WRITER_PATIENCE_FACTOR: u32 = 4;
+
 /// Identifies a request on this node. Unique within one incarnation.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
@@ -421,13 +428,13 @@ impl ShardLimits {
     /// How long a transaction that may only read waits for others, or keeps them waiting.
     #[must_use]
     pub fn reader_patience(&self) -> Duration {
-        self.interactive_idle_timeout / 10
+        self.interactive_idle_timeout / READER_PATIENCE_DIVISOR
     }
 
     /// The same for a transaction that has not written yet, but is expected to.
     #[must_use]
     pub fn writer_patience(&self) -> Duration {
-        self.reader_patience() * 4
+        self.reader_patience() * WRITER_PATIENCE_FACTOR
     }
 
     /// How long the statements of one request may run, in milliseconds.

@@ -24,6 +24,9 @@ const NODE_RETAIN_BYTES: u64 = 4 << 30;
 /// The logs of a node that is short of space still retain this fraction (1/n) of its log reserve,
 /// so that a server that restarts or is a few entries behind needs no full sync.
 const TAIL_DIVISOR: u64 = 8;
+/// The entries that a log has at startup get this many evenly spaced compaction points for each of
+/// the [`COMPACTION_STEPS`].
+const INITIAL_POINTS_PER_STEP: u64 = 4;
 
 /// How many bytes that the continuous backup has not stored one log may retain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,7 +96,7 @@ impl LogRetention {
         // The sizes of existing entries are unknown, so assume that they are equal.
         let (base, last) = (raft.snapshot().index.0, raft.last_index().0);
         let bytes = raft.appended_bytes();
-        let steps = u64::from(COMPACTION_STEPS) * 4;
+        let steps = u64::from(COMPACTION_STEPS) * INITIAL_POINTS_PER_STEP;
         let point = |step: u64| CompactionPoint {
             index: Index(base + fraction(last - base, step, steps)),
             bytes: fraction(bytes, step, steps),

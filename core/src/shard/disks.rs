@@ -92,7 +92,9 @@ impl DiskSpace {
         };
         let (mut needed, last) = (backlog, raft.last_index());
         // The WAL can take everything but half of the log reserve before these entries are written.
-        // Even an ample disk may be close to that.
+        // Even an ample disk may be close to that. The unwritten entries may therefore take a
+        // quarter of a reserve, which fits into that half, or more if the disk has more than three
+        // reserves to spare.
         let unwritten_max =
             space.spare().saturating_sub(2 * space.reserve()).max(space.reserve()) / 4;
         let mut unwritten = self.unwritten_bytes;

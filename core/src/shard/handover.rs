@@ -14,6 +14,12 @@ const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long one call of [`Handover::defer_handover`] lasts.
 const HANDOVER_DELAY: Duration = Duration::from_secs(1);
+/// A leader whose copy has been unwritable for this many grace periods hands the shard to any
+/// successor, or else fails the waiting requests. The copy is reported as faulty after the first,
+/// which leaves the second for a move to the preferred owner.
+const UNWRITABLE_GRACE_PERIODS: u32 = 2;
+/// A caretaker waits for this many grace periods between attempts to hand its shard over.
+const CARETAKER_RETRY_GRACE_PERIODS: u32 = 2;
 
 /// This replica's tenure as the leader, and its attempts to end it.
 #[derive(Debug)]
@@ -115,7 +121,7 @@ impl Handover {
         match env.policy.preferred.filter(is_voter) {
             Some(node) if node != me && raft.is_caught_up(now, node) => Some(node),
             _ if now < self.lead_until => None,
-            _ if self.is_unwritable_for(now, grace_period * 2) => {
+            _ if self.is_unwritable_for(now, grace_period * UNWRITABLE_GRACE_PERIODS) => {
                 raft.best_successor(now, |_| true)
             }
             _ => None,
@@ -139,8 +145,12 @@ impl Handover {
         // A successor with an outdated configuration hands the shard back. A caretaker soon tries
         // again, because it refuses inserts.
         let is_caretaker = env.policy.static_owner.is_some();
-        self.next_transfer =
-            now + if is_caretaker { grace_period * 2 } else { TRANSFER_RETRY_INTERVAL };
+        self.next_transfer = now
+            + if is_caretaker {
+                grace_period * CARETAKER_RETRY_GRACE_PERIODS
+            } else {
+                TRANSFER_RETRY_INTERVAL
+            };
         // If this fails, the replica keeps leading.
         let _ = raft.transfer(now, successor);
     }
@@ -154,8 +164,9 @@ impl Handover {
         copy: &LocalCopy,
     ) -> Option<RequestError> {
         let fault = copy.broken().or(copy.write_fault(env))?;
-        let given_up =
-            self.is_unwritable_for(env.now, env.limits.grace_period * 2) && !raft.is_transferring();
+        let given_up = self
+            .is_unwritable_for(env.now, env.limits.grace_period * UNWRITABLE_GRACE_PERIODS)
+            && !raft.is_transferring();
         given_up.then(|| match copy.broken() {
             Some(_) => RequestError::CopyUnusable(fault.to_string()),
             None => RequestError::Unavailable(fault.to_string()),

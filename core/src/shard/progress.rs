@@ -22,6 +22,9 @@ use crate::time::Time;
 
 /// The interval between probes while requests are running.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// After a write has made progress, it counts as holding the write lock for this many probe
+/// intervals, so that a few probes that are late or find no progress do not end that.
+const WRITER_BUSY_PROBES: u32 = 4;
 
 /// The shard state that [`Progress`] borrows.
 pub(super) struct ProgressContext<'a> {
@@ -119,7 +122,7 @@ impl Progress {
     fn report_progress(&mut self, cx: &mut ProgressContext, mut requests: Vec<RequestId>) {
         requests.retain(|id| self.slow.contains(id));
         if requests.iter().any(|id| cx.reads.running().all(|read| read != *id)) {
-            self.writer_busy_until = cx.env.now + PROBE_INTERVAL * 4;
+            self.writer_busy_until = cx.env.now + PROBE_INTERVAL * WRITER_BUSY_PROBES;
         }
         let until = cx.env.now + PROGRESS_GRACE;
         let extend = |id: RequestId, deadline: &mut Time| {

@@ -184,7 +184,7 @@ impl Reads {
                     (FreshWait::Answer(query), until)
                 }
             };
-            // Leave time to run the read.
+            // Leave half of the remaining time to run the read.
             let until = until.min(cx.env.now + read.deadline.since(cx.env.now) / 2);
             self.fresh.push(FreshRead { read, wait, until });
         }

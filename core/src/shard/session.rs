@@ -167,6 +167,7 @@ impl SessionTable {
         // The entry removes expired sessions anyway.
         let expired = unused.clone().take_while(|(end, _)| *end <= records.time).count();
         let live = unused.skip(expired).map(|(_, key)| *key);
+        // A user who holds more than half of the table loses sessions first. At most one can.
         let largest = self.per_user.iter().find(|(_, held)| **held > sessions_max / 2);
         let goes_first = |key: &u64| largest.is_none_or(|(user, _)| self.by_key[key].user == *user);
         let in_order = live.clone().filter(goes_first).chain(live.filter(|key| !goes_first(key)));

@@ -34,7 +34,8 @@ pub enum SleepMessage {
 
 impl SleepMessage {
     pub(super) fn is_within_bounds(&self) -> bool {
-        // The lists may also name shards that have just been dropped.
+        // The lists may also name shards that have just been dropped, at most as many again as a
+        // cluster can have.
         let max = 2 * Configuration::LOGS_MAX;
         match self {
             Self::Heartbeat { changes, .. } => changes.len() <= max,

@@ -92,6 +92,7 @@ impl ClientConfig {
     /// Timeout of the first attempt of a request. Without it, a server partitioned from the cluster
     /// would hold the request until its deadline.
     pub(super) fn attempt_timeout(&self) -> Duration {
+        // Twice the idle timeout, so that a dead connection is normally noticed first.
         self.idle_timeout * 2
     }
 }

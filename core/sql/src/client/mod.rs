@@ -56,6 +56,10 @@ pub use limits::{ClientLimits, ServiceLimits};
 pub use serve::{DuplicateRequestId, Service, ServiceAction, TIMEOUT_MAX, greeting};
 pub use session::{Session, SessionKey};
 
+/// The most times that a retry delay doubles. It keeps the shift from overflowing, and the factor
+/// of about a million takes any practical delay to its maximum.
+const DOUBLINGS_MAX: u32 = 20;
+
 /// The sizes of a client's collections, all of which are bounded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClientUsage {
@@ -211,7 +215,8 @@ impl Client {
 /// Returns the retry delay after `failures` consecutive failures: exponential backoff, with jitter
 /// over the upper half so that clients do not retry in lockstep.
 fn backoff((first, max): (Duration, Duration), failures: u32, rng: &mut ChaCha8Rng) -> Duration {
-    let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(20));
+    let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(DOUBLINGS_MAX));
+    // At least two microseconds, so that half of the delay is not zero.
     let delay_micros = u64::try_from(doubled.min(max).as_micros()).unwrap_or(u64::MAX).max(2);
     Duration::from_micros(delay_micros / 2 + rng.next_u64() % (delay_micros / 2 + 1))
 }

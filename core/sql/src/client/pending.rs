@@ -13,6 +13,10 @@ use crate::{Op, Request, RequestError, Statements, Suspects};
 /// How long a lost quorum is retried before it is reported. A cluster needs about six seconds to
 /// continue without a failed dynamic server.
 pub(super) const NO_QUORUM_GRACE: Duration = Duration::from_secs(8);
+/// A request keeps this fraction of its timeout, an eighth, for the server's reply to arrive.
+const REPLY_MARGIN_DIVISOR: u32 = 8;
+/// The most time that is kept for the reply, however long the timeout is.
+const REPLY_MARGIN_MAX: Duration = Duration::from_secs(1);
 
 /// A database name and a shard name (`None` for the main shard).
 pub(super) type ShardKey = (String, Option<String>);
@@ -60,7 +64,7 @@ impl PendingRequest {
     /// How long before its deadline a request stops waiting for the write lock. The server's reply
     /// must arrive in time, or the outcome would be unknown.
     pub(super) fn reply_margin(&self) -> Duration {
-        (self.request.timeout / 8).min(Duration::from_secs(1))
+        (self.request.timeout / REPLY_MARGIN_DIVISOR).min(REPLY_MARGIN_MAX)
     }
 
     /// The remainder of the request's busy timeout. It does not apply to a commit, whose failure would

@@ -258,6 +258,8 @@ impl Replays {
         if let (&Reply::Began { transaction: id, at, .. }, &mut Op::Begin(ref mut key, mode)) =
             (&response.reply, &mut request.op)
         {
+            // The new transaction gives way only in the first half of its timeout, which leaves the
+            // second half for beginning it.
             if now + request.timeout / 2 < deadline && self.is_replay_expected(now, config, id) {
                 *key = TransactionKey(rng.next_u64());
                 let release = Some((request.shard_key(), id));

@@ -177,8 +177,10 @@ impl Client {
         let Some(pending) = self.requests.pending.get(&ticket) else { return };
         let is_indivisible = pending.request.transaction.is_indivisible();
         let (timeout, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
-        // If the whole cluster is slow, attempts of equal length would all end too early.
+        // If the whole cluster is slow, attempts of equal length would all end too early. Each
+        // timeout therefore adds half of the first length.
         let attempt = attempt + attempt / 2 * pending.timeouts;
+        // Close to the deadline, the margin takes at most half of the remaining time.
         let until_margin = timeout.saturating_sub(pending.reply_margin()).max(timeout / 2);
         let timeout = match op {
             _ if op.is_read_only() && pending.last_error != Some(RequestError::Busy) => {
@@ -533,6 +535,8 @@ impl Client {
         // A server reports `Unconfirmed` once it will not run the request again.
         let is_final =
             !pending.in_doubt || error.is_final() || matches!(error, RequestError::Unconfirmed(_));
+        // An attempt that waits for the lock ends one margin before the deadline. With less than
+        // two margins left, another one could wait for less than one margin.
         let is_last_attempt = self.now + pending.reply_margin() * 2 >= pending.deadline
             || pending.busy_timeout(self.now) == Some(Duration::ZERO);
         let decision = match error {

@@ -211,7 +211,7 @@ impl Client {
         addresses.sort_unstable();
         addresses.dedup();
         // The layout may be stale, and all preferred servers may be gone. Limit how often they can
-        // take precedence, so that every address is tried eventually.
+        // take precedence, to twice per known address, so that every address is tried eventually.
         let max_skips = 2 * addresses.len() as u64;
         let connected: Vec<SocketAddr> =
             self.servers.connections.values().map(|c| c.address).collect();

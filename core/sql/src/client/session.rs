@@ -61,6 +61,7 @@ impl Session {
         self.open.is_some_and(|key| {
             self.last_sequence != self.acknowledged
                 || unused < EVICTABLE_AFTER
+                // The other half of the time to live is left for the requests that follow.
                 || unused < SESSION_TIME_TO_LIVE / 2 && has_transaction(key)
         })
     }

@@ -242,6 +242,7 @@ fn downgraded_status(state: &CopyState, status: CopyStatus) -> Option<CopyStatus
 /// writes, a copy with a slower disk or link would otherwise never be fully caught up.
 fn pause_writes_for_copy(cx: &mut Context, log: LogId) {
     let (now, timings) = (cx.now, &cx.options.timings);
+    // Writes are waiting, so look at the copy again after a tenth of a heartbeat interval.
     let (until, soon) = (now + timings.election_max, now + timings.heartbeat / 10);
     let Some(local) = cx.shards.touch(log) else { return };
     local.pause_writes(now, until);

@@ -395,7 +395,8 @@ impl ShardHost {
                     .shard(log)
                     .is_some_and(|it| it.log().membership().announced.is_some())
                 {
-                    // The acknowledgements take one round trip, for which writes may be waiting.
+                    // The acknowledgements take one round trip, for which writes may be waiting. So
+                    // check again after a tenth of a heartbeat interval.
                     self.common.shards.schedule_leader_tasks(
                         self.now + self.common.node_config.timings.heartbeat / 10,
                     );

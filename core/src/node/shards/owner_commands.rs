@@ -147,7 +147,7 @@ impl OwnerCommands {
             } else if let Some(link) = command.link_to_owner(cx) {
                 command.progress = Progress::Sent(Some(link));
                 let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
-                // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
+                // The peer's timeout is shorter by a sixteenth, so that its reply arrives in time.
                 let timeout_ms = (left_ms - left_ms / 16).max(1);
                 cx.send_packet(link, &Packet::OwnerTask { id, log, task, timeout_ms });
                 return true;

@@ -73,6 +73,7 @@ fn missing_zones(shard: ShardRef<'_>, voters: &BTreeSet<NodeId>) -> Option<Cause
     let masters = shard.config.servers.values();
     let masters = masters.filter(|it| shard.database.configured_role(it) == Role::Master);
     let available = BTreeSet::from_iter(masters.map(|it| settings.zone_of(it))).len();
+    // Copies cannot be spread unless there are at least two zones.
     if available < 2 {
         return None;
     }

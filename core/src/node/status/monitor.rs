@@ -29,9 +29,14 @@ const NO_OWNER: &str = "shard_no_owner";
 
 /// The number of idle shards that are checked per keepalive interval.
 const CHECKED_IN_TURN: usize = 128;
+/// A shard's lack of an owner counts as one outage across gaps of up to this many times [`delay`],
+/// which is six election timeouts.
+const NO_OWNER_GAP_DELAYS: u32 = 3;
 
 /// How long a delayed condition must last before it is listed.
 fn delay(cx: &View) -> Duration {
+    // One timeout to notice the loss of a leader and one to elect the next, so that an ordinary
+    // failover is not reported.
     cx.options.timings.election_max * 2
 }
 
@@ -102,7 +107,7 @@ impl Monitor {
         // A shard whose owners last only a moment is no better off than one that has none. Paced
         // elections take several timeouts to notice the loss of each.
         self.since.retain(|(code, _), (_, found)| {
-            *found == now || *code == NO_OWNER && now.since(*found) < delay * 3
+            *found == now || *code == NO_OWNER && now.since(*found) < delay * NO_OWNER_GAP_DELAYS
         });
         own.retain(|condition| condition.kind().is_shared && self.is_listed(cx, condition));
         keep_most_urgent(&mut own, CONDITIONS_BYTES_MAX);

@@ -89,6 +89,7 @@ impl Inspector<'_> {
 
     /// Whether a wait is longer than an election could explain.
     pub(super) fn is_long(&self, waited: Duration) -> bool {
+        // One timeout to notice the loss of a leader, and one to elect the next.
         waited >= self.options.timings.election_max * 2
     }
 

@@ -12,6 +12,10 @@ use crate::shard::Shard;
 use crate::time::Time;
 use crate::transfer::{CopyMessage, CopyRefusal, CopyResult, DonorAction, SnapshotDonor};
 
+/// A hold on the log lasts for this many times [`HOLD_INTERVAL`], so that it survives a few
+/// renewals that are lost or late.
+const HOLD_INTERVALS: u32 = 5;
+
 /// The files that peers are fetching from this node.
 #[derive(Default, Debug)]
 pub(crate) struct Exports {
@@ -156,7 +160,7 @@ impl Exports {
             }
         }
         if let Some(shard) = cx.shards.touch(log) {
-            shard.hold_log(now, from, after, now + HOLD_INTERVAL * 5);
+            shard.hold_log(now, from, after, now + HOLD_INTERVAL * HOLD_INTERVALS);
         }
     }
 

@@ -36,6 +36,9 @@ use crate::transfer::{CopyMessage, CopyRefusal, CopyReport, CopyState};
 /// The interval between `RetainLog` messages, which keep peers from compacting their logs for five
 /// intervals and tell the donor that its file is still needed.
 pub(super) const HOLD_INTERVAL: Duration = Duration::from_secs(1);
+/// The most characters of an unknown name that a rejection repeats. The name comes from an
+/// operator, and can have any length.
+const QUOTED_NAME_CHARS_MAX: usize = 80;
 
 /// The state of snapshot transfers and the latest reports about all copies.
 #[derive(Default, Debug)]
@@ -196,12 +199,15 @@ impl Copies {
     ) -> Result<Vec<(String, SyncMethod)>, Rejection> {
         let Some(config) = cx.cluster_config.cloned() else { return Ok(Vec::new()) };
         if !config.databases.contains_key(database) {
-            return Err(Rejection::UnknownDatabase { name: database.chars().take(80).collect() });
+            return Err(Rejection::UnknownDatabase {
+                name: database.chars().take(QUOTED_NAME_CHARS_MAX).collect(),
+            });
         }
         let selected = |shard: &ShardRef<'_>| only_shard.is_none_or(|name| name == shard.name);
         let shards: Vec<ShardRef<'_>> = config.shards_of(database).filter(selected).collect();
         if shards.is_empty() {
-            let shard = only_shard.unwrap_or_default().chars().take(80).collect();
+            let shard =
+                only_shard.unwrap_or_default().chars().take(QUOTED_NAME_CHARS_MAX).collect();
             return Err(Rejection::UnknownShard { database: database.to_owned(), shard });
         }
         let methods = shards.into_iter().map(|shard| {

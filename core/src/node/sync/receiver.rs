@@ -39,6 +39,13 @@ const DONOR_BACKOFF: Duration = Duration::from_secs(5);
 /// The backoff for a donor that refused because it is not ready.
 const DONOR_BUSY_BACKOFF: Duration = Duration::from_millis(500);
 const LOCAL_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
+/// The backoff for a donor whose file was corrupt. It outlasts [`DONOR_BACKOFF`], so that other
+/// donors get their turn first.
+const CORRUPT_DONOR_BACKOFF: Duration = DONOR_BACKOFF.saturating_mul(2);
+/// The interval for checking copies while shards wait to wake: a quarter of [`CHECK_INTERVAL`].
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The most characters of the reason for a full sync that a report carries to the peers.
+const REASON_CHARS_MAX: usize = 200;
 
 #[derive(Debug)]
 struct InboundTransfer {
@@ -174,7 +181,7 @@ impl Receiver {
             (None, Some(reason)) => {
                 let files = self.local_backoffs.get(&log).map(|(_, reason)| format!("; {reason}"));
                 let reason = reason + files.as_deref().unwrap_or_default();
-                CopyState::NeedsSnapshot(reason.chars().take(200).collect())
+                CopyState::NeedsSnapshot(reason.chars().take(REASON_CHARS_MAX).collect())
             }
             (None, None) if local.is_open() && !local.copy().is_apply_slow(now) => {
                 CopyState::Healthy
@@ -276,7 +283,7 @@ impl Receiver {
 
     pub(super) fn begin_transfers(&mut self, cx: &mut Context, reports: &Reports) {
         // The check also finds the shards that can make way for waiting ones.
-        let interval = if cx.shards.has_waiting() { CHECK_INTERVAL / 4 } else { CHECK_INTERVAL };
+        let interval = if cx.shards.has_waiting() { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL };
         (self.next, self.earliest) = (cx.now + interval, cx.now + cx.shards.pass_interval());
         self.local_backoffs.retain(|_, (until, _)| *until > cx.now);
         let (member, me) = (cx.accepts_requests(), cx.id());
@@ -601,7 +608,7 @@ impl Receiver {
                     let reason = fault.to_string();
                     if matches!(fault, Fault::Corrupt(_)) {
                         // Another donor may have an intact copy.
-                        self.donor_backoffs.insert((log, donor), now + DONOR_BACKOFF * 2);
+                        self.donor_backoffs.insert((log, donor), now + CORRUPT_DONOR_BACKOFF);
                     }
                     self.local_backoffs.insert(log, (now + LOCAL_FAILURE_BACKOFF, reason.clone()));
                     self.incoming.remove(&log);

@@ -143,6 +143,8 @@ impl Restores {
             stage,
             upload,
             deadline,
+            // Staging gets three quarters of the time. The rest is for committing and applying the
+            // restore entry.
             staging_deadline: now + remaining.saturating_sub(remaining / 4),
             staged: BTreeSet::new(),
             failed: BTreeMap::new(),

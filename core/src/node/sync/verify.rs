@@ -130,7 +130,7 @@ impl Verifications {
         // arrives.
         shard.propose_mark(now, mark)?;
         let timeout = request.map_or(AUTOMATIC_TIMEOUT, |(_, deadline)| deadline.since(now));
-        // End slightly early, so that the reply arrives in time.
+        // End a sixteenth early, so that the reply arrives in time.
         let deadline = now + timeout.saturating_sub(timeout / 16);
         let (mut waiting, mut ballots) = (BTreeMap::new(), BTreeMap::new());
         if nodes.contains(&me) {

@@ -14,6 +14,8 @@ use crate::time::Time;
 
 /// A copy that makes no progress for this long because of I/O errors is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
+/// The delay stops growing at this multiple of its initial value, after six doublings.
+const DELAY_FACTOR_MAX: u32 = 64;
 
 /// The state of a copy that has made no progress since an engine call failed.
 #[derive(Debug)]
@@ -47,7 +49,7 @@ impl FailureBackoff {
         sync_failed: bool,
         initial: Duration,
     ) -> Duration {
-        let max = initial * 64;
+        let max = initial * DELAY_FACTOR_MAX;
         let backoff = self.backoff.get_or_insert_with(|| FailureStreak {
             since: now,
             fault: fault.clone(),

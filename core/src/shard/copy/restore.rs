@@ -19,6 +19,10 @@ use crate::ids::{Generation, Index};
 use crate::shard::types::StageId;
 use crate::sql::Position;
 
+/// After a staged file could not be installed, the copy stays closed for this many times the
+/// initial backoff for reopening. The delay does not grow with further failures.
+const INSTALL_BACKOFF_FACTOR: u32 = 8;
+
 /// A request to install a staged file as the live copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RestoreInstall {
@@ -84,7 +88,7 @@ impl LocalCopy {
             Ok(()) => self.restore.installing = Some((install.stage, install.at.index)),
             // After reopening, the copy reaches the same entry and retries.
             Err(Fault::Full(_) | Fault::FileLimit(_) | Fault::Io(_) | Fault::Misuse { .. }) => {
-                let wait = cx.env.limits.reopen_backoff * 8;
+                let wait = cx.env.limits.reopen_backoff * INSTALL_BACKOFF_FACTOR;
                 self.apply_state.epoch += 1;
                 self.state = CopyState::Closed { until: cx.env.now + wait };
             }

@@ -121,6 +121,7 @@ impl Transactions {
         request: &ShardRequest,
         is_writer: bool,
     ) -> Time {
+        // The other half of the remaining time is left for running the request.
         let half = request.deadline.since(cx.now) / 2;
         cx.now + if is_writer { half } else { half.min(cx.limits.reader_patience()) }
     }

@@ -21,6 +21,8 @@ use crate::time::Time;
 
 /// A full shard counts as writable if its free pages amount to this fraction (1/n) of the reserve.
 const FREE_PAGES_DIVISOR: u64 = 64;
+/// The part of the available space, in percent, that a suggested smaller transaction would use.
+const SUGGESTED_PERCENT_OF_ROOM: u128 = 90;
 
 /// Servers that have been asked to reclaim space.
 #[derive(Debug)]
@@ -338,7 +340,8 @@ fn refusal(
         .map(|rows| rows.affected)
         .sum();
     // Leave a margin, because smaller transactions are not exactly proportional.
-    let percent = u64::try_from(u128::from(room) * 90 / u128::from(needed)).unwrap_or_default();
+    let percent = u64::try_from(u128::from(room) * SUGGESTED_PERCENT_OF_ROOM / u128::from(needed))
+        .unwrap_or_default();
     let part = match rows * percent / 100 {
         0 => format!("{percent}% of it"),
         fitting => format!("{fitting} of its {rows} rows"),

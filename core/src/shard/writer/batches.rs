@@ -65,6 +65,7 @@ impl Writer {
     /// Records that a batch or an interactive transaction has taken the write lock.
     pub(in crate::shard) fn on_lock_taken(&mut self, cx: &mut WriterContext) {
         self.begin_attempt(cx);
+        // However long the lock is held, it costs a session at most a tenth of its time to live.
         self.clock.lock_taken(cx.env.now, cx.env.limits.session_time_to_live / 10);
     }
 

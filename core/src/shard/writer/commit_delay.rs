@@ -44,6 +44,8 @@ impl CommitDelay {
     /// Whether the next batch may start with `queued` writes.
     pub(super) fn is_over(&mut self, now: Time, queued: usize) -> bool {
         match self.waiting {
+            // A success takes only a quarter off the backoff, whereas a failure doubles it. Delays
+            // therefore stay rare unless most of them succeed.
             Some((expected, _)) if queued >= expected => self.backoff = self.backoff * 3 / 4,
             Some((_, deadline)) if now < deadline => return false,
             Some(_) => {

@@ -34,6 +34,9 @@ const REVISITS_PER_TICK: usize = 2;
 const SHARDS_PER_MILLISECOND: usize = 8;
 /// So many do not count, so that a few busy shards delay nothing.
 const SHARDS_FREE: usize = 32;
+/// However slow a peer is, its shards wake after it has been silent for this many of the longest
+/// election timeouts.
+const SILENT_ELECTION_TIMEOUTS_MAX: u32 = 2;
 
 /// The idle shards, and the timer that they share.
 #[derive(Default, Debug)]
@@ -68,7 +71,8 @@ impl IdleShards {
 
     /// For how long each peer may be silent before its shards wake.
     fn stretched(&self, timeout: Duration) -> impl Fn(NodeId) -> Duration + use<> {
-        let (paces, longest) = (self.paces.clone(), self.timings.election_max * 2);
+        let (paces, longest) =
+            (self.paces.clone(), self.timings.election_max * SILENT_ELECTION_TIMEOUTS_MAX);
         move |peer| longest.min(timeout * paces.of(peer))
     }
 
