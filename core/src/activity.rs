@@ -73,7 +73,7 @@ pub struct Activity {
     pub client: Option<IpAddr>,
     /// The time since it arrived at this node or began.
     pub age: Duration,
-    /// What the request or transaction is doing at the moment.
+    /// The current state of the request or transaction.
     pub state: ActivityState,
     /// Whether it holds the shard's write lock, alone or with the rest of its batch.
     pub holds_lock: bool,

@@ -104,7 +104,7 @@ pub struct Entry {
     pub index: Index,
     /// The term of the leader that created the entry.
     pub term: Term,
-    /// What the entry carries: data, a membership or nothing.
+    /// The content of the entry: data, a membership or nothing.
     pub payload: Payload,
 }
 

@@ -22,7 +22,7 @@ pub struct Request<T = Statements> {
     pub database: String,
     /// The shard name; `None` means `main`.
     pub shard: Option<String>,
-    /// What the shard is asked to do, such as a read, a write or a commit.
+    /// The operation for the shard, such as a read, a write or a commit.
     pub op: Op,
     /// The statements to run, if the operation takes any.
     pub transaction: T,

@@ -163,7 +163,7 @@ pub enum BackupOp {
 pub struct BackupCall {
     /// Echoed in the [`BackupResult`].
     pub id: u64,
-    /// What the store is asked to do.
+    /// The operation that the store is to perform.
     pub op: BackupOp,
     /// The keys to which a snapshot, segment or manifest is encrypted.
     pub recipients: BackupRecipients,

@@ -112,7 +112,7 @@ impl ShardPolicy {
 pub struct ShardRequest {
     /// The id under which the response is returned.
     pub id: RequestId,
-    /// What the shard is asked to do, such as a read, a write or a commit.
+    /// The operation for the shard, such as a read, a write or a commit.
     pub op: Op,
     /// The statements to run, if the operation takes any.
     pub transaction: Work,

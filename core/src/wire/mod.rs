@@ -60,7 +60,7 @@ pub enum Packet {
         id: u64,
         /// The log of the shard that the request is for.
         log: LogId,
-        /// What the shard is asked to do, such as a read, a write or a commit.
+        /// The operation for the shard, such as a read, a write or a commit.
         op: Op,
         /// The statements to run.
         transaction: Statements,
@@ -139,7 +139,7 @@ pub enum Packet {
         id: u64,
         /// The configuration version that must be applied.
         version: ConfigVersion,
-        /// What must hold in addition to the configuration version being applied.
+        /// The condition that must hold once the configuration version is applied.
         scope: BarrierScope,
     },
     /// The condition of a [`Packet::Barrier`] holds on the sender.
@@ -197,7 +197,7 @@ pub enum Packet {
         id: u64,
         /// The log of the shard that the command concerns.
         log: LogId,
-        /// What the owner is asked to do.
+        /// The task that the owner is to carry out.
         task: OwnerTask,
         /// The command's remaining time, in milliseconds.
         timeout_ms: u32,

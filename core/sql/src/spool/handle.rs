@@ -32,7 +32,7 @@ pub struct SpooledRows {
 pub struct SpoolRequest {
     /// The spool that the request refers to.
     pub id: SpoolId,
-    /// What the holder is to do with the spool.
+    /// The operation that the holder is to perform on the spool.
     pub operation: SpoolOperation,
 }
 

@@ -89,7 +89,7 @@ pub enum Input {
     Command {
         /// Echoed in the reply.
         id: CommandId,
-        /// What the operator asks the node to do.
+        /// The command that the node is to carry out.
         command: Command,
     },
 }
@@ -203,7 +203,7 @@ pub enum Command {
     Barrier {
         /// The configuration version that must be applied.
         version: ConfigVersion,
-        /// What must hold in addition to that version being applied.
+        /// The condition that must hold once that version is applied.
         scope: BarrierScope,
         /// The longest time to wait.
         timeout: Duration,

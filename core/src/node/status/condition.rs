@@ -13,7 +13,7 @@ use crate::configuration::ShardRef;
 pub struct Condition {
     /// The object that the condition affects.
     pub subject: Subject,
-    /// What is wrong with that object.
+    /// The problem that this object has.
     pub cause: Cause,
 }
 
