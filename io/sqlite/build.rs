@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// See <https://www.sqlite.org/compile.html>.
+/// SQLite's compile-time options, which <https://www.sqlite.org/compile.html> describes.
 const OPTIONS: &[&str] = &[
     // Replication captures row changes through this hook.
     "SQLITE_ENABLE_PREUPDATE_HOOK",

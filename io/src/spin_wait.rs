@@ -18,7 +18,7 @@ const SHORT_WAITS_TO_SPIN: u8 = 3;
 /// The recent wait history of one thread.
 #[derive(Debug, Default)]
 pub(crate) struct SpinWait {
-    /// Saturates at `SHORT_WAITS_TO_SPIN`.
+    /// How many of the latest waits in a row were short, up to `SHORT_WAITS_TO_SPIN`.
     consecutive_short_waits: u8,
 }
 

@@ -59,7 +59,7 @@ pub fn tool_path(program: &str) -> PathBuf {
 /// A simulator run that fails because its disks lose synced entries.
 #[derive(Debug)]
 pub struct FailingRun {
-    /// Its case file.
+    /// The path of the case file that reproduces the run.
     pub case: PathBuf,
     /// The invariant that it violates.
     pub invariant: String,

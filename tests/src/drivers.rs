@@ -59,9 +59,9 @@ const CHROMIUM: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 /// The programs needed to run a browser test.
 #[derive(Clone, Debug)]
 pub struct Browser {
-    /// The Node.js executable.
+    /// The Node.js executable that runs the script.
     pub node: PathBuf,
-    /// The test script.
+    /// The path of the test script that drives the browser.
     pub script: PathBuf,
     /// The browser executable that the script launches.
     pub chromium: PathBuf,

@@ -170,7 +170,7 @@ impl Lab {
         self.set_port(number, &["nomaster"]);
     }
 
-    /// Reconnects all hosts.
+    /// Attaches every host to the common bridge again, which undoes partitions and unplugging.
     pub fn heal(&self) {
         for number in 1..=self.hosts.len() {
             self.set_port(number, &["master", "br0"]);

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// Namespaces are named `qrt-PID-N`.
 const PREFIX: &str = "qrt-";
 
-/// A network namespace.
+/// The network namespace in which a test runs the processes of one host.
 #[derive(Debug)]
 pub(crate) struct Namespace {
     pub(crate) name: String,

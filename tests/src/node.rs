@@ -99,7 +99,7 @@ impl Node {
         self.process.as_ref().expect("the node is running").signal(signal);
     }
 
-    /// The process id.
+    /// The id of the node's process. Panics if the node is not running.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.process.as_ref().expect("the node is running").child.id()

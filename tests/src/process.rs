@@ -22,7 +22,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `command`.
+    /// Starts `command` without redirecting its output. Panics if it cannot be started.
     pub fn spawn(command: &mut Command) -> Self {
         let child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
         Self { child, log: None }
@@ -82,7 +82,7 @@ pub struct Piped {
 }
 
 impl Piped {
-    /// Starts `command`.
+    /// Starts `command` with pipes for its standard input, output and error.
     pub fn start(mut command: Command) -> Self {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the program starts");

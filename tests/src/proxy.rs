@@ -52,7 +52,7 @@ impl Proxy {
         Self { process, _stdout: stdout, address, log }
     }
 
-    /// The process id.
+    /// The id of the proxy's process.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.process.child.id()

@@ -60,7 +60,7 @@ impl Pty {
         Self { size: (columns, lines), keys, output, reader, process }
     }
 
-    /// Types `keys`.
+    /// Sends `keys` to the program as if a user had typed them.
     pub fn send(&mut self, keys: &str) {
         self.keys.write_all(keys.as_bytes()).expect("the terminal accepts input");
     }

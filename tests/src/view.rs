@@ -5,13 +5,13 @@ use serde::Deserialize;
 /// The subset of `/status` that tests use.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct View {
-    /// The node's id.
+    /// The id of the node that responded.
     pub node: String,
-    /// The node's name.
+    /// The name of the node that responded.
     pub name: String,
     /// The node's lifecycle state, such as `member`.
     pub state: String,
-    /// The cluster id.
+    /// The id of the node's cluster, or `None` while it has none.
     pub cluster: Option<String>,
     /// The version of the cluster configuration that the node has applied.
     pub version: u64,
@@ -36,15 +36,15 @@ pub struct View {
 /// One server of the cluster.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct Server {
-    /// The server's id.
+    /// The id of the node, as in that node's own [`View::node`].
     pub id: String,
-    /// The server's name.
+    /// The name by which commands refer to the server.
     pub name: String,
-    /// `master` or `replica`.
+    /// The server's role: `master` or `replica`.
     pub role: String,
-    /// `static` or `dynamic`.
+    /// Whether the server remains a member while it is down: `static` or `dynamic`.
     pub registration: String,
-    /// `ONLINE` or `AWAY`.
+    /// The server's health: `ONLINE`, `AWAY` or `UNREACHABLE`.
     pub status: String,
     /// The address for peer connections.
     pub address: String,
@@ -59,7 +59,7 @@ pub struct Server {
 /// Details of a lost quorum.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct NoQuorum {
-    /// The unreachable voters.
+    /// The voters that the responding node cannot reach.
     pub missing: Vec<String>,
     /// The tie-breaker, if its return alone would restore the quorum.
     pub tie_breaker: Option<String>,

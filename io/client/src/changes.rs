@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The options of a subscription to a feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangeOptions {
-    /// Where to begin.
+    /// Where in the feed to begin: now, at the earliest event, or after a bookmark.
     pub start: Start<Bookmark>,
     /// The tables to follow, or all if this is empty.
     pub tables: Vec<String>,
@@ -130,7 +130,7 @@ impl ChangeStream {
 
 /// The way to one shard, and the form in which its events are delivered.
 pub trait FeedSource: Clone + Send + Sync + 'static {
-    /// An event.
+    /// The form in which the subscriber receives one event.
     type Event: Send;
 
     /// The [table](Change::table) of an event, and whether it ends its transaction.
@@ -139,7 +139,7 @@ pub trait FeedSource: Clone + Send + Sync + 'static {
     /// Sends a request to the shard.
     fn send(&self, op: Op, transaction: Statements) -> impl Future<Output = Response> + Send;
 
-    /// Like [`read_events`].
+    /// Advances `cursor` and returns the events that it has passed, like [`read_events`].
     fn read(
         &self,
         cursor: &mut Cursor,
@@ -221,7 +221,7 @@ pub struct Subscription<S: FeedSource> {
 }
 
 impl<S: FeedSource> Subscription<S> {
-    /// Reads nothing yet.
+    /// Creates a subscription to `source`, without sending a request yet.
     pub fn new(source: S, ChangeOptions { start, tables, snapshot }: ChangeOptions) -> Self {
         let (start, state) = match start {
             Start::Now if snapshot => (Start::Now, State::NeedsSnapshot(None)),
@@ -240,7 +240,8 @@ impl<S: FeedSource> Subscription<S> {
         Self { items_max, ..self }
     }
 
-    /// See [`SnapshotCursor::holds_rows`].
+    /// Whether a snapshot is being listed and has rows in memory that wait for earlier events. See
+    /// [`SnapshotCursor::holds_rows`].
     pub fn holds_rows(&self) -> bool {
         matches!(&self.state, State::Listing(snapshot) if snapshot.holds_rows())
     }

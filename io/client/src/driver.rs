@@ -47,9 +47,9 @@ pub struct ClusterView {
 /// A copy of a shard that is not complete, for example because it is still being transferred.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IncompleteCopy {
-    /// The database name.
+    /// The name of the database that the shard belongs to.
     pub database: String,
-    /// The shard name.
+    /// The name of the shard within its database, such as `main`.
     pub shard: String,
     /// The name of the server that holds the copy, or a prefix of its id if it has left the
     /// cluster.

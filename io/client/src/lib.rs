@@ -283,13 +283,13 @@ pub enum ConnectError {
     Resolve {
         /// The host names, separated by commas.
         names: String,
-        /// The resolver's error.
+        /// The resolver's description of why the lookup failed.
         problem: String,
     },
     /// The TLS configuration could not be loaded.
     #[error("cannot set up TLS: {problem}")]
     Tls {
-        /// The cause.
+        /// A description of what could not be loaded, and why.
         problem: String,
     },
     /// No server responded before the timeout.
@@ -739,7 +739,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Appends a statement.
+    /// Appends a statement with its parameters. It runs after those that were added before.
     #[must_use]
     pub fn add(mut self, sql: &str, params: impl Params) -> Self {
         self.statements.push(params.statement(sql));

@@ -38,7 +38,7 @@ pub struct OpenError {
 /// A path that leads to a database, whatever happens to the file there.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mapping {
-    /// An absolute path.
+    /// The absolute path that a program opens to reach the database.
     pub path: PathBuf,
     /// `DB`, `DB/SHARD`, or the absolute path of a pointer file.
     pub target: PathBuf,
@@ -105,11 +105,11 @@ pub fn is_pointer_name(path: &Path) -> bool {
 /// A pointer file or a mapped path, as `sqlite3_open` names it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PointerFile {
-    /// The absolute path.
+    /// The absolute path of the pointer file, or the mapped path.
     pub path: PathBuf,
     /// Whether it is opened only for reading.
     pub is_read_only: bool,
-    /// See [`Mapping::target`].
+    /// The [target](Mapping::target) of a mapped path, or `None` for a pointer file.
     mapped_to: Option<PathBuf>,
 }
 

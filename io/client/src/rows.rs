@@ -19,11 +19,11 @@ pub enum ColumnError {
     /// The value cannot be converted to the requested type.
     #[error("type mismatch in column '{column}': expected {expected}, found {found}")]
     Type {
-        /// The column name.
+        /// The name of the column that holds the value.
         column: String,
         /// The SQLite type of the value.
         found: &'static str,
-        /// The requested type.
+        /// The type that the caller asked for, as described by [`FromValue::WANTED`].
         expected: &'static str,
     },
 }

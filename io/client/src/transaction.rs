@@ -1,4 +1,4 @@
-//! Interactive transactions.
+//! Interactive transactions, which stay open across several requests of a client.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};

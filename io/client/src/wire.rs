@@ -124,7 +124,7 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
         self.frames.read_buffer().len()
     }
 
-    /// The underlying stream.
+    /// The underlying stream. Reading from it directly bypasses the bytes that are buffered here.
     pub fn stream_mut(&mut self) -> &mut R {
         self.frames.get_mut()
     }

@@ -69,7 +69,8 @@ impl Authorization {
         self.subject.as_ref()?.0.description.actions.get(self.allowed.len())
     }
 
-    /// See [`quorate_sql::application::Callbacks::authorized`].
+    /// The sorted keys of the actions that the program's authorizer has allowed, as sent in
+    /// [`quorate_sql::application::Callbacks::authorized`].
     pub(crate) fn keys(&self) -> Option<Vec<[u8; 8]>> {
         let mut keys = self.subject.as_ref().map(|_| self.allowed.clone())?;
         keys.sort_unstable();

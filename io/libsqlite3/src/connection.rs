@@ -28,7 +28,7 @@ use crate::transport::Link;
 /// The outcome of sending a statement once.
 pub(crate) type Attempt = std::result::Result<Rows, ConnectionError>;
 
-/// A prepared statement.
+/// A prepared statement of a remote connection.
 pub(crate) struct Prepared {
     pub(crate) sql: Text,
     pub(crate) shape: Arc<Shape>,
@@ -50,7 +50,8 @@ impl Prepared {
         self.special.as_ref().map_or(self.sql.as_str(), Special::query)
     }
 
-    /// See `sqlite3_stmt_readonly`.
+    /// The result of `sqlite3_stmt_readonly`. `BEGIN IMMEDIATE` and `BEGIN EXCLUSIVE` count as
+    /// writes, as they do in SQLite.
     pub(crate) fn is_read_only(&self) -> bool {
         !self.shape.description.writes
             && !matches!(
@@ -70,7 +71,8 @@ impl Prepared {
         !is_structural && (self.is_read_only() || inner.is_read_only())
     }
 
-    /// See `sqlite3_stmt_isexplain`.
+    /// The result of `sqlite3_stmt_isexplain`: 1 for `EXPLAIN`, 2 for `EXPLAIN QUERY PLAN`, and 0
+    /// for any other statement.
     pub(crate) fn explain_mode(&self) -> i32 {
         let is_plan = || lexemes(self.sql.as_str()).get(1).is_some_and(|it| it.token.is("query"));
         if self.shape.description.is_explain { 1 + i32::from(is_plan()) } else { 0 }
@@ -187,7 +189,8 @@ impl RemoteConnection {
         self.access >= Access::Write
     }
 
-    /// See `sqlite3_txn_state`.
+    /// The result of `sqlite3_txn_state`: 0 for no transaction, 1 for a read transaction and 2 for
+    /// a write transaction.
     pub(crate) fn transaction_state(&self) -> i32 {
         self.access.min(Access::Write) as i32
     }

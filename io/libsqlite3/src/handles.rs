@@ -214,7 +214,8 @@ impl Handles {
         self.statements.get(&id)?.row.as_ref().map(Stmt::as_ptr)
     }
 
-    /// See `sqlite3_expanded_sql`.
+    /// The statement's SQL with its bound parameters written as literals, for
+    /// `sqlite3_expanded_sql`.
     pub(crate) fn expanded_sql(&self, id: StmtPtr) -> Option<Vec<u8>> {
         let Statement { prepared, stand_in, .. } = self.statements.get(&id)?;
         let rows = stand_in.expanded_sql()?;

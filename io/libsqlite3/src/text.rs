@@ -8,7 +8,7 @@ use crate::error::{Error, Result, code};
 
 /// A string that C can read in either encoding for as long as it lives.
 pub(crate) struct Text {
-    /// Ends with NUL.
+    /// The text, followed by the NUL that C expects.
     utf8: String,
     utf16: OnceLock<Vec<u16>>,
 }

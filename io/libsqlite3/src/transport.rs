@@ -28,9 +28,9 @@ const HANDLER_WAIT: Duration = Duration::from_millis(10);
 pub(crate) enum BusyPolicy {
     /// It waits until the request times out.
     Wait,
-    /// See `sqlite3_busy_timeout`.
+    /// It waits for at most this long, as set by `sqlite3_busy_timeout`.
     Timeout(Duration),
-    /// See `sqlite3_busy_handler`.
+    /// The program's callback, set by `sqlite3_busy_handler`, decides whether it keeps waiting.
     Handler(Hook<BusyHandler>),
 }
 

@@ -18,7 +18,7 @@ const SONAME: &str = "libsqlite3.so.0";
 /// How the client library spells the end of its dependency's path; see its `build.rs`.
 const DEPENDENCY: &[u8] = b"/././libsqlite3.so.0";
 
-/// The client library.
+/// Quorate's client library, which the program gets when it asks for SQLite.
 static LIBRARY: OnceLock<File> = OnceLock::new();
 /// The first SQLite that the program has asked for. The client library can stand in front of only one.
 static SQLITE: OnceLock<File> = OnceLock::new();

@@ -1,4 +1,4 @@
-//! The exported functions.
+//! The C functions through which another process opens, uses and closes a local reader.
 
 #![allow(unsafe_code)]
 
@@ -60,7 +60,7 @@ pub unsafe extern "C" fn quorate_local_open(
     (release == env!("CARGO_PKG_VERSION")).then(open)
 }
 
-/// Frees a reader.
+/// Frees a reader. The caller must not use it afterwards.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_local_close(reader: Box<LocalReader>) {
     let _call = CALLS.read();

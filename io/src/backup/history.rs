@@ -10,9 +10,9 @@ use super::format_time;
 /// The listing of one timeline.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct History {
-    /// The timeline.
+    /// The timeline that was listed: the continuous backup of one shard in one cluster.
     pub timeline: Timeline,
-    /// Its objects.
+    /// The snapshots and segments that the store holds for the timeline.
     pub catalog: Catalog,
     /// Its watermarks, at most one per node.
     pub watermarks: Vec<Watermark>,

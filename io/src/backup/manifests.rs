@@ -127,7 +127,8 @@ impl BackupStore {
         }
     }
 
-    /// See [`quorate_core::backup::BackupOp::PutManifest`].
+    /// Stores a manifest, unless the store has it intact. This carries out
+    /// [`quorate_core::backup::BackupOp::PutManifest`].
     pub(super) async fn put_manifest(
         &self,
         name: ManifestName,
@@ -147,7 +148,8 @@ impl BackupStore {
         self.put(&self.manifest_path(manifest.cluster, name, MANIFEST_SUFFIX), stored).await
     }
 
-    /// See [`quorate_core::backup::BackupOp::PruneManifests`].
+    /// Deletes earlier manifests and the timelines that only they list, under the conditions of
+    /// [`quorate_core::backup::BackupOp::PruneManifests`].
     pub(super) async fn prune_manifests(
         &self,
         keep: ManifestName,

@@ -80,7 +80,7 @@ pub enum BackupError {
     /// Replay ended before the target.
     #[error("{reason}; the last restorable point is {last}")]
     Incomplete {
-        /// Why replay ended.
+        /// Why replay could not continue, worded for the operator.
         reason: String,
         /// The point that replay has reached.
         last: RestorePoint,

@@ -70,15 +70,15 @@ pub enum ConfigError {
     /// The file cannot be opened or read.
     #[error("{file}: cannot be read: {source}; check the path and its permissions")]
     Unreadable {
-        /// The file name.
+        /// The name of the configuration file, as shown in the message.
         file: String,
-        /// The I/O error.
+        /// The error from opening or reading the file.
         source: io::Error,
     },
     /// The file exceeds [`ConfigLimits::FILE_BYTES`].
     #[error("{file}: configuration file is larger than the limit of {max} bytes; check the path")]
     TooLarge {
-        /// The file name.
+        /// The name of the configuration file, as shown in the message.
         file: String,
         /// The limit in bytes.
         max: usize,
@@ -86,7 +86,7 @@ pub enum ConfigError {
     /// The file is not valid UTF-8.
     #[error("{file}:{line}: invalid UTF-8; save the file in UTF-8")]
     NotUtf8 {
-        /// The file name.
+        /// The name of the configuration file, as shown in the message.
         file: String,
         /// The line of the first invalid byte.
         line: u32,
@@ -94,11 +94,11 @@ pub enum ConfigError {
     /// The file is not well-formed XML or JSON.
     #[error("{file}:{line}: {format} syntax error: {reason}")]
     Syntax {
-        /// The file name.
+        /// The name of the configuration file, as shown in the message.
         file: String,
-        /// The line number.
+        /// The line on which the error is, counting from 1.
         line: u32,
-        /// `XML` or `JSON`.
+        /// The format that was expected: `XML` or `JSON`.
         format: &'static str,
         /// The parser's description of the error.
         reason: String,
@@ -110,9 +110,9 @@ pub enum ConfigError {
          ${{variable}}"
     )]
     Entity {
-        /// The file name.
+        /// The name of the configuration file, as shown in the message.
         file: String,
-        /// The line number.
+        /// The line of the rejected construct, counting from 1.
         line: u32,
         /// The rejected construct, such as `a DOCTYPE` or `the entity &x;`.
         what: String,
@@ -122,7 +122,7 @@ pub enum ConfigError {
     LimitExceeded {
         /// Where the limit is exceeded.
         location: Location,
-        /// The limit.
+        /// The largest allowed number of `what`.
         max: usize,
         /// The quantity that is limited, such as `elements`.
         what: &'static str,
@@ -138,7 +138,7 @@ pub enum ConfigError {
     /// An element or key that must be unique occurs twice.
     #[error("{location}: duplicate of the entry on line {first}; remove one of them")]
     Duplicate {
-        /// The second occurrence.
+        /// The location of the second occurrence.
         location: Location,
         /// The line of the first occurrence.
         first: u32,
@@ -177,7 +177,7 @@ pub enum ConfigError {
     /// The settings of a discovery provider are invalid.
     #[error("{location}: {reason}")]
     Provider {
-        /// The provider's element.
+        /// The location of the element that configures the provider.
         location: Location,
         /// The invalid setting and how to correct it.
         reason: String,
@@ -187,7 +187,7 @@ pub enum ConfigError {
     UnsupportedJoinMethod {
         /// The location of the method's element.
         location: Location,
-        /// The supported alternatives.
+        /// Advice on which supported methods to use instead.
         instead: &'static str,
     },
     /// The heartbeat timeout does not exceed the heartbeat interval, so healthy servers would be

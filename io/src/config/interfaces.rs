@@ -37,7 +37,7 @@ impl fmt::Display for Patterns {
 pub struct Interfaces {
     /// Whether the patterns are enforced. If not, every address may be used.
     pub enabled: bool,
-    /// The allowed addresses.
+    /// The patterns of the local addresses that may be used, if `enabled` is set.
     pub patterns: Patterns,
 }
 

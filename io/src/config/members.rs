@@ -29,7 +29,7 @@ pub enum Member {
     },
     /// A host name, which may resolve to several addresses.
     Host {
-        /// The host name.
+        /// The host name, not yet resolved.
         name: String,
         /// The port. See [`Members`] for the meaning of `None`.
         port: Option<u16>,
@@ -97,7 +97,7 @@ pub(crate) fn is_host_name(text: &str) -> bool {
 pub struct Members {
     /// The entries in file order, without duplicates. The required member, if any, comes first.
     pub list: Vec<Member>,
-    /// `required-member`.
+    /// The `<required-member>`, which is tried first but not enforced.
     pub required: Option<Member>,
     /// The port settings that the nodes are assumed to share.
     pub port: Port,
@@ -116,7 +116,7 @@ pub struct Members {
 pub struct TooManyCandidates {
     /// The number of socket addresses.
     pub count: u64,
-    /// The limit.
+    /// The largest number of socket addresses that a member list may expand to.
     pub max: usize,
 }
 

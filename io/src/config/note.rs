@@ -16,11 +16,11 @@ pub enum Level {
 /// A diagnostic about a configuration file, logged at startup. Never contains a secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Note {
-    /// The severity.
+    /// The level at which the note is logged.
     pub level: Level,
     /// The location of the setting.
     pub location: Location,
-    /// The message text.
+    /// What the operator should know about the setting, without its location.
     pub message: String,
 }
 

@@ -13,14 +13,14 @@ use super::secret::Secret;
 pub enum ProviderConfig {
     /// The A and AAAA records of a name.
     Dns {
-        /// The name.
+        /// The DNS name to look up.
         name: String,
         /// The port of the nodes; `None`: this node's configured port.
         port: Option<u16>,
     },
     /// The SRV records of a name.
     Srv(String),
-    /// Running EC2 instances.
+    /// The running EC2 instances that match the configured filters.
     Ec2(Ec2Config),
     /// Pods or Service endpoints, from the Kubernetes API.
     Kubernetes(KubernetesConfig),
@@ -39,9 +39,9 @@ pub struct Ec2Config {
     pub filters: Vec<(String, String)>,
     /// The ports of the nodes; `None`: this node's configured port.
     pub ports: Option<RangeInclusive<u16>>,
-    /// The connect timeout.
+    /// The timeout for connecting to the EC2 API; `None`: the default of all HTTP providers.
     pub connect_timeout: Option<Duration>,
-    /// The response timeout.
+    /// The timeout for a response of the EC2 API; `None`: the default of all HTTP providers.
     pub read_timeout: Option<Duration>,
 }
 
@@ -75,7 +75,7 @@ pub struct KubernetesConfig {
     pub ready_only: bool,
     /// The URL of the API server.
     pub api_server: Option<String>,
-    /// The bearer token.
+    /// The bearer token for the API server; `None`: that of the pod's service account.
     pub token: Option<Secret>,
     /// The API server's certificate authority: PEM text, or the path of a PEM file.
     pub ca_certificate: Option<String>,

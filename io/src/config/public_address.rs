@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::members::{is_host_name, lookup, split_port};
 
-/// `host[:port]`.
+/// An address to advertise to peers, written as `host[:port]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PublicAddress {
     /// A host name or IP address.

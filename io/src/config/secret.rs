@@ -10,7 +10,7 @@ use zeroize::Zeroize;
 pub struct Secret(String);
 
 impl Secret {
-    /// Wraps `text`.
+    /// Wraps `text`, so that it is not printed by accident.
     #[must_use]
     pub fn new(text: String) -> Self {
         Self(text)

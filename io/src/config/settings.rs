@@ -45,9 +45,9 @@ use super::timings;
 ///   other.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The group name.
+    /// The name that, with the password, determines which nodes form a cluster.
     pub group: String,
-    /// The group password.
+    /// The group's password, with which nodes authenticate each other.
     pub password: Secret,
     /// Additional key derivation input from `<symmetric-encryption>`, if it is enabled. All fields
     /// except `algorithm` must be equal on every node of a cluster.
@@ -75,9 +75,9 @@ pub struct Settings {
     pub connect_timeout: Duration,
     /// The cluster-wide defaults that apply if this node bootstraps the cluster.
     pub defaults: Defaults,
-    /// The database configuration.
+    /// The quorums, roles and shards from the database configuration file, or their defaults.
     pub database: DatabaseConfig,
-    /// Timeouts and intervals.
+    /// The node's timeouts and intervals, adjusted by the Hazelcast properties.
     pub timings: Timings,
 }
 

@@ -28,7 +28,7 @@ impl<'a> Variables<'a> {
         Variables { lookup: &|name| std::env::var(name).ok() }
     }
 
-    /// Defines no variables.
+    /// Returns a source in which every variable is undefined.
     #[must_use]
     pub fn none() -> Variables<'static> {
         Variables { lookup: &|_| None }

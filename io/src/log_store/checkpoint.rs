@@ -16,7 +16,7 @@ use super::shared::DurableState;
 /// A checkpoint starts a new frame once the current one reaches this size.
 const FRAME_BYTES: usize = 4 * 1024 * 1024;
 
-/// A planned checkpoint.
+/// The segments that a checkpoint will free or keep, and the entries that it must rewrite.
 #[derive(Default)]
 pub(super) struct CheckpointPlan {
     /// The segments that become obsolete once the checkpoint is durable.

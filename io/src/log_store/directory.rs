@@ -366,7 +366,7 @@ fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreE
     node.map(Some).ok_or_else(unknown)
 }
 
-/// Replaces FORMAT.
+/// Replaces the FORMAT file, which records the directory's version and the id of its node.
 pub(super) fn write_format(
     fs: &dyn FileSystem,
     dir: &Path,

@@ -30,7 +30,8 @@ impl Extent {
 pub(super) struct EntryIndex {
     /// Extents by their first index. They are non-empty and do not overlap.
     extents: BTreeMap<u64, Extent>,
-    /// See [`EntryMeta::restated`].
+    /// The contents of the entries that are not a shard's data, by index. [`EntryMeta::restated`]
+    /// explains why they are kept.
     restated: BTreeMap<Index, Payload>,
 }
 

@@ -19,7 +19,7 @@ pub enum StoreError {
         match holder { Some(pid) => format!("process {pid}"), None => "another process".to_owned() }
     )]
     Locked {
-        /// The directory.
+        /// The data directory whose lock could not be taken.
         dir: PathBuf,
         /// The id of the process that holds the lock, if it is known.
         holder: Option<u32>,
@@ -28,13 +28,13 @@ pub enum StoreError {
     /// [`super::append_offline`] return this.
     #[error("{} is not a Quorate data directory: it contains no log store", dir.display())]
     NoNode {
-        /// The directory.
+        /// The path that was given as a data directory.
         dir: PathBuf,
     },
     /// The directory was written by an incompatible release.
     #[error("the data directory {} {mismatch}. Nothing was changed", dir.display())]
     Version {
-        /// The directory.
+        /// The data directory that this release cannot use.
         dir: PathBuf,
         /// Its version and the supported ones.
         mismatch: VersionMismatch,
@@ -46,7 +46,7 @@ pub enum StoreError {
         dir.display()
     )]
     Format {
-        /// The directory.
+        /// The data directory if its FORMAT file is at fault, and otherwise the marker file itself.
         dir: PathBuf,
         /// The format recorded in its FORMAT file.
         found: String,
@@ -60,7 +60,7 @@ pub enum StoreError {
         match found { Some(other) => format!("belongs to node {other}"), None => "is missing".to_owned() }
     )]
     WrongLog {
-        /// The directory.
+        /// The data directory whose log and FORMAT file disagree.
         dir: PathBuf,
         /// The node id in the FORMAT file.
         expected: NodeId,
@@ -75,7 +75,7 @@ pub enum StoreError {
         dir.display()
     )]
     IdentityUnreadable {
-        /// The directory.
+        /// The directory in which the identity was looked for.
         dir: PathBuf,
         /// A description of the corruption.
         reason: String,
@@ -88,7 +88,7 @@ pub enum StoreError {
         path.display()
     )]
     NewerRelease {
-        /// The segment file.
+        /// The segment file that contains the record.
         path: PathBuf,
         /// The offset of the record's frame.
         offset: u64,
@@ -101,15 +101,15 @@ pub enum StoreError {
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The I/O error.
+        /// The error from the file system, shared so that this error can be cloned.
         source: Arc<io::Error>,
     },
     /// A durable entry is corrupt.
     #[error("entry {index} of log {} in {} is corrupt: checksum mismatch", log.0, path.display())]
     EntryUnreadable {
-        /// The log.
+        /// The Raft log that the entry belongs to.
         log: LogId,
-        /// The entry's index.
+        /// The index of the entry in that log.
         index: u64,
         /// The segment file that contains it.
         path: PathBuf,
@@ -117,7 +117,7 @@ pub enum StoreError {
     /// A batch violates the contract of [`quorate_core::StorageOp`]. This is a bug in the caller.
     #[error("internal error: invalid log store batch {}: {reason}", id.0)]
     BadBatch {
-        /// The batch's id.
+        /// The id with which the batch was submitted.
         id: PersistId,
         /// The rule that it violates.
         reason: &'static str,

@@ -9,7 +9,7 @@ use quorate_core::raft::Index;
 /// Describes durable data that is corrupt or missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CorruptionFinding {
-    /// The segment file.
+    /// The segment file in which the problem was found.
     pub path: PathBuf,
     /// The offset in bytes.
     pub offset: u64,

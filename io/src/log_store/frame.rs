@@ -77,7 +77,7 @@ impl SegmentHeader {
         FramePosition { segment: self.number, salt: self.salt, offset, number }
     }
 
-    /// Returns both copies.
+    /// Returns the first two blocks of a segment, each of which holds a copy of this header.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(BLOCK_BYTES);
         out.extend_from_slice(&SEGMENT_MAGIC);

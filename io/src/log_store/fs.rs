@@ -43,7 +43,7 @@ pub(super) trait FileSystem: Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Creates a symlink at `at` to the directory `to`. Succeeds without change if `at` exists.
     fn link(&self, to: &Path, at: &Path) -> io::Result<()>;
-    /// Removes a file.
+    /// Removes a file. The removal is durable only after [`Self::sync_dir`].
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;

@@ -91,7 +91,7 @@ impl EntryMeta {
 /// Encoded operations, ready to be written.
 #[derive(Default, Debug)]
 pub(super) struct Batch {
-    /// The items.
+    /// The encoded items, one after the other.
     pub(super) bytes: Vec<u8>,
     pub(super) changes: Vec<Change>,
 }
@@ -161,14 +161,14 @@ impl Batch {
         self.changes.clear();
     }
 
-    /// Appends another batch.
+    /// Appends the items and changes of `other`, shifting its offsets to their new place.
     pub(super) fn extend(&mut self, other: &Self) {
         let base = self.bytes.len() as u64;
         self.bytes.extend_from_slice(&other.bytes);
         self.changes.extend(other.changes.iter().map(|change| change.shifted(base)));
     }
 
-    /// Encodes the changes.
+    /// Encodes the batch's changes as the manifest of its frame.
     pub(super) fn manifest(&self) -> Vec<u8> {
         quorate_codec::encode(&self.changes)
     }

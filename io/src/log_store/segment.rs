@@ -32,7 +32,7 @@ const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_secs(2),
 ];
 
-/// An open segment.
+/// An open segment file, and what the store knows about its contents.
 #[derive(Clone)]
 pub(super) struct Segment {
     pub(super) path: PathBuf,

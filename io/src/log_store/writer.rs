@@ -17,7 +17,7 @@ use crate::spin_wait::SpinWait;
 /// The outcome of a submitted batch: it is durable, or it has failed.
 #[derive(Debug, Clone)]
 pub struct Completion {
-    /// The batch's id.
+    /// The id with which the batch was submitted.
     pub id: PersistId,
     /// The result. After the first error, all later batches fail too.
     pub result: Result<(), StoreError>,

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::config::NetConfig;
 
-/// The listen backlog.
+/// How many incoming connections the kernel queues until they are accepted.
 const BACKLOG: u32 = 1_024;
 
 /// An error while starting the transport.
@@ -22,7 +22,7 @@ pub enum StartError {
         "no free port on {ip}: ports {first} to {last} are all in use; choose another with --port"
     )]
     NoFreePort {
-        /// The bind address.
+        /// The local address on which the node tried to listen.
         ip: IpAddr,
         /// The first port of the range.
         first: u16,
@@ -32,9 +32,9 @@ pub enum StartError {
     /// The only configured port is in use.
     #[error("port {port} on {ip} is already in use; choose another with --port")]
     PortInUse {
-        /// The bind address.
+        /// The local address on which the node tried to listen.
         ip: IpAddr,
-        /// The port.
+        /// The configured port, which another socket holds.
         port: u16,
     },
     /// The bind address does not belong to this host.
@@ -43,7 +43,7 @@ pub enum StartError {
          `ip address`"
     )]
     NoSuchAddress {
-        /// The bind address.
+        /// The address that the node was told to listen on.
         ip: IpAddr,
     },
     /// No local address matches the `interfaces` filter.
@@ -51,7 +51,7 @@ pub enum StartError {
         "no local address matches <interfaces> {filter}; correct the list in the --config file"
     )]
     NoInterface {
-        /// The filter.
+        /// The configured address patterns, formatted for the message.
         filter: String,
     },
     /// Binding or listening failed for another reason.
@@ -59,7 +59,7 @@ pub enum StartError {
     Listen {
         /// The address to listen on.
         addr: SocketAddr,
-        /// The I/O error.
+        /// The error from binding or listening.
         error: io::Error,
     },
     /// The interfaces of the host cannot be listed.
@@ -70,7 +70,7 @@ pub enum StartError {
     Multicast {
         /// The multicast group and port.
         group: SocketAddr,
-        /// The I/O error.
+        /// The error from setting up the socket.
         error: io::Error,
     },
     /// The configured group is not a multicast address.

@@ -39,14 +39,14 @@ pub struct NetConfig {
     pub interfaces: Patterns,
     /// Multicast discovery, or `None` to disable it.
     pub multicast: Option<MulticastConfig>,
-    /// Limits and timeouts.
+    /// The transport's limits and timeouts for connections, handshakes and queues.
     pub limits: NetLimits,
 }
 
 /// An explicitly configured address to advertise to peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PublicAddress {
-    /// The IP address.
+    /// The IP address that peers should dial, which need not be a local one.
     pub ip: IpAddr,
     /// The port. `None` means the listening port.
     pub port: Option<u16>,

@@ -21,11 +21,11 @@ const ARGON2_LANES: u32 = 1;
 /// algorithm is omitted, because the cipher is always the same AEAD.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncryptionSettings {
-    /// `password`.
+    /// The `<password>` element, which is distinct from the group's password.
     pub passphrase: String,
-    /// `salt`.
+    /// The text of the `<salt>` element.
     pub salt: String,
-    /// `iteration-count`.
+    /// The value of the `<iteration-count>` element.
     pub iteration_count: u32,
 }
 
@@ -75,7 +75,7 @@ impl Credentials {
         Self { secrets: Arc::new(Secrets { key, settings, process_id }) }
     }
 
-    /// The SPAKE2 password.
+    /// The derived key, which the handshake uses as its SPAKE2 password.
     pub(crate) fn key(&self) -> &[u8; 32] {
         &self.secrets.key
     }

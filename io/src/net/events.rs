@@ -26,33 +26,33 @@ pub enum NetEvent {
     },
     /// A link was closed by the peer or has failed.
     LinkDown {
-        /// The link.
+        /// The id under which the link was reported as up.
         link: LinkId,
     },
-    /// A dial failed.
+    /// An outgoing connection attempt ended without a link.
     DialFailed {
         /// The address that was dialed.
         addr: SocketAddr,
-        /// The cause.
+        /// Why no link was established.
         error: DialError,
     },
     /// An incoming connection failed authentication.
     PeerRefused {
-        /// Its source address.
+        /// The address that the connection came from.
         from: SocketAddr,
     },
     /// A complete packet was received and decrypted.
     Packet {
         /// The link on which it arrived.
         link: LinkId,
-        /// The packet.
+        /// The plaintext of the packet, which the transport does not decode.
         bytes: Bytes,
     },
     /// A multicast datagram was received from a trusted address.
     Datagram {
-        /// Its source address.
+        /// The address and port of the sender.
         from: SocketAddr,
-        /// Its payload.
+        /// The payload of the datagram, which the transport does not decode.
         bytes: Bytes,
     },
     /// The advertised address has changed. See [`Transport::advertised_addr`].
@@ -70,7 +70,7 @@ pub enum NetNotice {
     /// A peer's release has no cluster version in common with this one.
     #[error("the node at {peer} {mismatch}")]
     VersionMismatch {
-        /// The peer's address.
+        /// The address of the incompatible node.
         peer: SocketAddr,
         /// The versions of both.
         mismatch: quorate_core::VersionMismatch,
@@ -98,27 +98,27 @@ pub enum NetNotice {
     /// The other end of a connection does not use the node protocol.
     #[error("{peer} is not a Quorate node; check the member list and the port")]
     NotQuorate {
-        /// The remote address.
+        /// The address of the other end of the connection.
         peer: SocketAddr,
     },
     /// An incoming connection exceeded the limit on concurrent handshakes.
     #[error("connection from {from} rejected: too many concurrent handshakes")]
     TooManyHandshakes {
-        /// Its source address.
+        /// The address that the connection came from.
         from: SocketAddr,
     },
     /// An incoming connection exceeded the limit on open links.
     #[error("connection from {peer} rejected: the limit of {max} peer connections is reached")]
     TooManyLinks {
-        /// Its source address.
+        /// The address that the connection came from.
         peer: SocketAddr,
-        /// The limit.
+        /// The largest number of links that may be open at once.
         max: usize,
     },
     /// Accepting a connection failed.
     #[error("cannot accept peer connections: {error}; check the open file limit (ulimit -n)")]
     Accept {
-        /// The I/O error.
+        /// The error from accepting on the listening socket.
         error: io::Error,
     },
     /// A link was closed because the peer does not read fast enough.
@@ -127,9 +127,9 @@ pub enum NetNotice {
          bytes queued)"
     )]
     SlowPeer {
-        /// The link.
+        /// The id of the link that was closed.
         link: LinkId,
-        /// The peer.
+        /// The node at the other end of the link.
         peer: NodeId,
         /// The size of the write queue in bytes.
         queued_bytes: usize,
@@ -137,11 +137,11 @@ pub enum NetNotice {
     /// A link was closed because of an invalid incoming record or an oversized packet.
     #[error("closed the connection to node {peer}: {error}")]
     BadFrame {
-        /// The link.
+        /// The id of the link that was closed.
         link: LinkId,
-        /// The peer.
+        /// The node at the other end of the link.
         peer: NodeId,
-        /// The framing error.
+        /// What was wrong with the record or packet.
         error: FrameError,
     },
     /// Multicast is failing on an interface and will be retried.
@@ -149,7 +149,7 @@ pub enum NetNotice {
     MulticastFailing {
         /// The interface name and address.
         interface: String,
-        /// The I/O error.
+        /// The error from the multicast socket on that interface.
         error: io::Error,
     },
     /// Multicast started working on an interface, or recovered.
@@ -190,6 +190,6 @@ pub struct NetCounters {
     pub datagrams_dropped: u64,
     /// Datagrams delivered to the runtime.
     pub datagrams_received: u64,
-    /// Links opened.
+    /// Links established, by dialing or by accepting a connection.
     pub links_opened: u64,
 }

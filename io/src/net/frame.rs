@@ -26,7 +26,7 @@ pub enum FrameError {
     /// A record has no payload beyond its authentication tag.
     #[error("record of {bytes} bytes is too short to contain a payload")]
     RecordTooShort {
-        /// The record's length.
+        /// The length of the record in bytes.
         bytes: usize,
     },
     /// A packet exceeds the size limit.
@@ -238,7 +238,7 @@ impl PacketReader {
         self.plain.reserve(bytes.max(missing.min(RESERVE_BYTES_MAX) + bytes));
     }
 
-    /// Appends decrypted bytes.
+    /// Buffers decrypted bytes. They need not end at a packet boundary.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.plain.extend_from_slice(bytes);
     }

@@ -22,9 +22,9 @@ pub(crate) enum Reachability {
 pub(crate) struct HostAddress {
     /// The OS index of the interface. It changes when the interface is recreated.
     pub(crate) index: u32,
-    /// The interface's name.
+    /// The OS name of the interface, such as `eth0`.
     pub(crate) name: String,
-    /// The address.
+    /// One address of the interface, which may have several.
     pub(crate) ip: IpAddr,
     /// Whether the interface is up and has a carrier.
     pub(crate) up: bool,
@@ -39,7 +39,7 @@ pub(crate) struct MulticastInterface {
     pub(crate) index: u32,
     /// The source address of outgoing datagrams.
     pub(crate) ip: Ipv4Addr,
-    /// The interface's name.
+    /// The OS name of the interface, such as `eth0`.
     pub(crate) name: String,
 }
 

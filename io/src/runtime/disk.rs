@@ -98,7 +98,8 @@ impl DiskMonitor {
         Ok(Self { probes })
     }
 
-    /// Carries out [`quorate_core::Output::ProbeStorage`].
+    /// Asks the monitor's thread to time a small synced write, for
+    /// [`quorate_core::Output::ProbeStorage`]. Does not wait for the result.
     pub(super) fn probe(&self) {
         _ = self.probes.send(());
     }

@@ -37,7 +37,7 @@ impl EventLogger {
         Self { me, last_config: None, stored, state: None, auth_failure: LogThrottle::default() }
     }
 
-    /// Logs one event.
+    /// Writes the operator's log lines for `event`, if it has any.
     pub(super) fn log(&mut self, event: &Event) {
         match event {
             Event::Cluster(ClusterEvent::Configuration(configuration)) => {

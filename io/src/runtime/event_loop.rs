@@ -49,7 +49,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub struct RuntimeConfig {
     /// The core's configuration. Its addresses are filled in once the port is bound.
     pub node: NodeConfig,
-    /// The transport's configuration.
+    /// The configuration of the links to other nodes and of multicast.
     pub net: NetConfig,
     /// The sources of other nodes' addresses, apart from multicast.
     pub discovery: Sources,
@@ -103,7 +103,7 @@ pub struct Runtime {
 pub struct RunOutcome {
     /// Why the node stopped.
     pub reason: StopReason,
-    /// The node's name.
+    /// The name under which the node was running.
     pub name: String,
     /// The data directory, still locked.
     pub dir: DataDir,

@@ -73,7 +73,8 @@ impl SteppedCopies {
         self.engines.engine(read.log()).upgrade()?.read_directly(read, transaction)
     }
 
-    /// Carries out [`quorate_core::Output::CloseEngine`].
+    /// Closes the engine of a copy whose shard was dropped, for
+    /// [`quorate_core::Output::CloseEngine`].
     pub fn close_engine(&mut self, log: LogId) {
         self.engines.close(log);
     }

@@ -16,9 +16,9 @@ use crate::storage_meter;
 /// The size, lag and transactions of one local copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CopyUsage {
-    /// The database's name.
+    /// The name of the database that the shard belongs to.
     pub database: String,
-    /// The shard's name.
+    /// The name of the shard within its database, such as `main`.
     pub shard: String,
     /// Size of the SQLite file and its WAL, in bytes.
     pub bytes: u64,

@@ -23,7 +23,7 @@ pub struct Archive {
     pub database: String,
     /// The name of the shard.
     pub shard: String,
-    /// The SQLite file.
+    /// The path of the archived SQLite file.
     pub file: PathBuf,
 }
 

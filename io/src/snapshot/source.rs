@@ -31,7 +31,7 @@ pub struct SnapshotSource {
 }
 
 enum SourceKind {
-    /// An immutable file.
+    /// A snapshot file, which does not change while it is sent.
     File(OutgoingFile),
     /// The pinned live copy.
     Live(Box<PinnedCopy>),

@@ -177,7 +177,7 @@ pub struct SqliteEngine {
     syncer: Syncer,
     meta: Meta,
     state: EngineState,
-    /// Set in [`EngineState::Interactive`].
+    /// The open interactive transaction. Set only in [`EngineState::Interactive`].
     interactive: Option<InteractiveState>,
     /// Set while the applier holds the open transaction: in [`EngineState::Applying`], and in
     /// [`EngineState::Open`] if the batch was normalized, that is, replayed from its effects.

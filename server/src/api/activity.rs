@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The response of `/admin/activity`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ActivityList {
-    /// Oldest first.
+    /// The running statements and open transactions, oldest first.
     pub(crate) activity: Vec<ActivityView>,
     /// The servers that did not respond, and whose work is therefore missing.
     pub(crate) unanswered: Vec<String>,

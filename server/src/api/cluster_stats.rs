@@ -202,7 +202,7 @@ pub(crate) struct StatsSections {
     /// The shard section: `Some(None)` for all databases, `Some(Some(name))` for one.
     pub(crate) shards: Option<Option<String>>,
     pub(crate) latency: bool,
-    /// The traffic section.
+    /// Whether to include the section on traffic between the servers.
     pub(crate) messages: bool,
 }
 

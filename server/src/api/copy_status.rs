@@ -38,7 +38,7 @@ pub(crate) struct CopyStatusView {
 pub(crate) struct Progress {
     /// Name of the sending server.
     pub(crate) donor: String,
-    /// Bytes received.
+    /// Bytes received so far, out of `total`.
     pub(crate) done: u64,
     /// Total bytes; 0 while the donor prepares the snapshot.
     pub(crate) total: u64,

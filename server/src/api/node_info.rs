@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct NodeInfo {
     pub(crate) pid: u32,
-    /// Node-to-node listen address.
+    /// The address on which the node listens for other nodes.
     pub(crate) address: SocketAddr,
     pub(crate) http: Option<SocketAddr>,
-    /// Native-protocol listen address.
+    /// The address on which it listens for native clients, or `None` if that port is off.
     pub(crate) client: Option<SocketAddr>,
     /// Whether the HTTP and client ports use TLS.
     pub(crate) tls: bool,

@@ -14,7 +14,7 @@ pub(crate) const OWNER_AWAY: &str = "owner-away";
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SqlBody {
-    /// A single statement.
+    /// The text of a single statement, as an alternative to a list of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sql: Option<String>,
     /// Parameters for `sql`: an array for `?`, an object for `:name`.
@@ -41,7 +41,7 @@ pub(crate) struct SqlBody {
     pub(crate) feed: bool,
 }
 
-/// One statement.
+/// One of the statements that a [`SqlBody`] runs atomically, with its parameters.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StatementBody {

@@ -39,7 +39,7 @@ pub(crate) struct PasswordRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct TokenRequest {
-    /// Generated if omitted.
+    /// The name of the new token. One is generated if it is omitted.
     pub(crate) name: Option<String>,
     /// If omitted, the token never expires.
     pub(crate) expires_seconds: Option<u64>,

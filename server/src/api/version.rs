@@ -1,4 +1,4 @@
-//! Bodies of `/admin/version`.
+//! The JSON bodies of `/admin/version`, which reports the progress of an upgrade.
 
 use quorate_core::configuration::Configuration;
 use quorate_core::{ClusterVersion, Versions};
@@ -12,7 +12,7 @@ pub(crate) struct VersionView {
     pub(crate) pending: Option<ClusterVersion>,
     /// The servers that do not support it.
     pub(crate) remaining: Vec<String>,
-    /// Sorted by name.
+    /// The release of each server, sorted by the server's name.
     pub(crate) servers: Vec<ReleaseView>,
 }
 

@@ -112,7 +112,7 @@ pub(crate) struct UnservedShard {
 pub(crate) enum ServerHealth {
     /// Up, as far as the responding node knows.
     Online,
-    /// Recorded as down.
+    /// Recorded as down in the cluster configuration.
     Away,
     /// Not responding, and there is no quorum to record that.
     Unreachable,
@@ -136,9 +136,9 @@ pub(crate) struct ServerView {
     pub(crate) leaving: Option<usize>,
     /// Whether it is up.
     pub(crate) status: ServerHealth,
-    /// Node-to-node address.
+    /// The address at which other nodes reach it.
     pub(crate) address: SocketAddr,
-    /// Native-protocol address.
+    /// The address at which native clients reach it, if it advertises one.
     pub(crate) client: Option<SocketAddr>,
     pub(crate) http: Option<SocketAddr>,
     /// Whether it votes in the configuration log.
@@ -349,7 +349,7 @@ pub(crate) struct LayoutView {
     pub(crate) dropped: Vec<String>,
     /// Owner and copies of each shard.
     pub(crate) shards: Vec<LayoutShard>,
-    /// The incomplete copies.
+    /// The copies that are not complete, for example because they are still being transferred.
     pub(crate) copies: Vec<CopyStatusView>,
 }
 
@@ -384,9 +384,9 @@ pub(crate) struct LayoutServer {
     pub(crate) role: Role,
     pub(crate) registration: Registration,
     pub(crate) status: ServerStatus,
-    /// Node-to-node address.
+    /// The address at which other nodes reach it.
     pub(crate) address: SocketAddr,
-    /// Native-protocol address.
+    /// The address at which native clients reach it, if it advertises one.
     pub(crate) client: Option<SocketAddr>,
     pub(crate) http: Option<SocketAddr>,
     /// The data centres that database configurations assign it to.

@@ -26,7 +26,7 @@ use crate::api::sql::OWNER_AWAY;
 use crate::cli::Target;
 use crate::exit::Failure;
 
-/// Default response timeout.
+/// How long to wait for a response, unless the request has a timeout of its own.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest that a node can be configured to run a statement. TCP keepalive detects a dead node.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);

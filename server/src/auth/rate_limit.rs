@@ -26,7 +26,7 @@ pub(super) struct PasswordLimiter {
     name_hasher: RandomState,
     /// Keyed by address and hash of the user name.
     per_user: FailureLimiter<(Source, u64)>,
-    /// Keyed by address.
+    /// Keyed by address alone, so it counts the failures for all user names together.
     per_address: FailureLimiter<Source>,
 }
 

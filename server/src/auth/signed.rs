@@ -115,7 +115,7 @@ fn decode(token: &str, key: PublicKey) -> Option<Result<Claims, String>> {
 
 #[derive(Deserialize)]
 struct Claims {
-    /// One database.
+    /// The name of a single database to which the token gives access.
     id: Option<String>,
     /// The access to that database; `rw` by default.
     a: Option<Access>,

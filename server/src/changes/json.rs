@@ -44,7 +44,8 @@ pub(crate) struct Placed<'a> {
     pub position: Bookmark,
     /// See [`Event::is_last`]. A snapshot has no transactions.
     pub is_last: bool,
-    /// See [`SnapshotItem::is_listed`].
+    /// Whether this is a row that a snapshot lists, and not a later change. See
+    /// [`SnapshotItem::is_listed`].
     pub is_listed: bool,
     time_ms: u64,
     /// The transaction, and the order in it.
@@ -121,7 +122,8 @@ impl Encoder {
         mismatch
     }
 
-    /// See [`Self::begin_event`].
+    /// Completes the text that [`Self::begin_event`] has written, from the value of `source.last`
+    /// on.
     pub(crate) fn end_event(&self, out: &mut Vec<u8>, is_last: bool) {
         out.extend_from_slice(if is_last { b"true}}" } else { b"false}}" });
         if self.format == Format::Connect {

@@ -21,7 +21,7 @@ const SCAN_TIME_MAX: Duration = Duration::from_secs(1);
 /// The bounds of a page.
 #[derive(Clone, Copy)]
 pub(super) struct PageLimits {
-    /// The most events.
+    /// The largest number of events in the page.
     pub events: u32,
     /// How long to wait for an event if there is none.
     pub wait: Duration,

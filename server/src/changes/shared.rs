@@ -38,10 +38,10 @@ const PAUSE_PER_CONSUMER: Duration = Duration::from_micros(100);
 pub(crate) struct EncodedEvent {
     pub(super) position: Bookmark,
     pub(super) is_schema: bool,
-    /// See [`Placed::is_listed`].
+    /// Whether this is a row that a snapshot lists, as in [`Placed::is_listed`].
     pub(super) is_listed: bool,
     pub(super) mismatch: Option<Mismatch>,
-    /// See [`Encoder::begin_event`].
+    /// The event's JSON without its end, as written by [`Encoder::begin_event`].
     pub(super) json: Bytes,
     /// The text of `position`.
     pub(super) id: Box<str>,

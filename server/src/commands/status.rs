@@ -114,7 +114,7 @@ pub(crate) fn run(args: &Status) -> Result<(), Failure> {
     }
 }
 
-/// `quorate server list`.
+/// Runs `quorate server list`, which prints only the servers of the status.
 pub(super) fn list_servers(target: &Target, json: bool) -> Result<(), Failure> {
     let view: StatusView = Client::find(target)?.get("/status")?;
     if json { print_json(&view.servers) } else { print(&(servers(&view, false).trim_fmt() + "\n")) }

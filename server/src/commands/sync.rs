@@ -118,7 +118,7 @@ fn format_started(database: &str, started: &[SyncStarted]) -> String {
 /// State of the sync of one copy.
 #[derive(PartialEq, Debug)]
 enum SyncOutcome {
-    /// Still in progress.
+    /// The sync has neither finished nor failed yet.
     Pending,
     /// The requested copy is complete and online.
     Done,

@@ -115,7 +115,7 @@ pub(super) struct SqlText {
     pub(super) sql_id: Option<i32>,
 }
 
-/// A statement.
+/// A statement as a driver sends it, with its arguments.
 #[derive(Debug, Deserialize)]
 #[serde(from = "StmtFields")]
 pub(super) struct Stmt {
@@ -303,7 +303,7 @@ impl TryFrom<ValueFields> for RequestValue {
     }
 }
 
-/// A Hrana error.
+/// An error in the form in which Hrana sends it to a driver.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(super) struct Error {
     pub(super) message: String,

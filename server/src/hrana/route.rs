@@ -8,22 +8,22 @@ use std::borrow::Cow;
 use axum::http::{Method, Request, header};
 use percent_encoding::percent_decode_str;
 
-/// A Hrana endpoint.
+/// The operation that a libSQL driver selects with the method and path of its request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Endpoint {
     /// `GET v1`, `v2` or `v3`: checks whether the version is supported.
     Probe,
-    /// `POST v1/execute`.
+    /// `POST v1/execute`: runs one statement.
     Execute,
-    /// `POST v1/batch`.
+    /// `POST v1/batch`: runs a batch of statements.
     Batch,
     /// `POST v2/pipeline` and `v3/pipeline`.
     Pipeline { is_version_3: bool },
-    /// `POST v3/cursor`.
+    /// `POST v3/cursor`: runs a batch, and returns its results as a sequence of entries.
     Cursor,
     /// `POST` to the URL of the database itself: sqld's first HTTP API.
     Statements,
-    /// `GET version`.
+    /// `GET version`: reports the server's version.
     Version,
     /// A WebSocket handshake at the URL of the database itself.
     WebSocket,
@@ -34,7 +34,7 @@ pub(super) enum Endpoint {
 /// How a path selects the database.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum DatabaseSelector {
-    /// `/db/{db}`.
+    /// The path starts with `/db/{db}`, which names the database.
     Named(String),
     /// The path names no database.
     Default,

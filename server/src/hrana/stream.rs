@@ -276,7 +276,8 @@ impl<'r> StreamExecutor<'r> {
         })
     }
 
-    /// Executes one statement.
+    /// Executes one statement on the stream's connection, and notes whether the client wants its
+    /// rows.
     pub(super) async fn execute(&mut self, stmt: Stmt) -> Result<StmtResult, Error> {
         let without_rows = stmt.want_rows == Some(false);
         let statement = self.prepare(stmt)?;
@@ -337,7 +338,8 @@ impl<'r> StreamExecutor<'r> {
         result
     }
 
-    /// See [`Connection::execute_all`].
+    /// Runs statements in one request until one fails, under the conditions of
+    /// [`Connection::execute_all`].
     pub(super) async fn execute_all(
         &mut self,
         statements: Vec<Statement>,

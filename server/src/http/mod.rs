@@ -118,7 +118,7 @@ pub(crate) struct LoopbackPorts {
 /// Counters for the native-protocol client port.
 #[derive(Default)]
 pub(crate) struct ClientMetrics {
-    /// Open connections.
+    /// The number of connections that are open now.
     clients: AtomicU64,
     pub(crate) requests: AtomicU64,
 }

@@ -68,7 +68,7 @@ impl UpgradeGuard {
 /// A stream whose reads fail once its allowance is used up.
 pub(super) struct ReadLimit<S> {
     stream: S,
-    /// Remaining bytes.
+    /// How many more bytes may be read. It starts at `u64::MAX`, which means no limit.
     allowance: Arc<AtomicU64>,
 }
 

@@ -28,7 +28,7 @@ const PORT_SEARCH_RANGE: u16 = 100;
 /// The value of `--http` or `--client`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Listen {
-    /// Do not listen.
+    /// Do not open this port at all.
     Off,
     /// Listen on this loopback port.
     Port(u16),
@@ -54,16 +54,16 @@ impl std::str::FromStr for Listen {
 
 /// Describes one of the node's listeners.
 pub(crate) struct ListenerSpec {
-    /// Name for messages.
+    /// How messages refer to the listener.
     name: &'static str,
     /// The flag that sets its address.
     flag: &'static str,
     port: u16,
 }
 
-/// The HTTP listener.
+/// The listener for the HTTP API and the libSQL protocol.
 pub(crate) const HTTP: ListenerSpec = ListenerSpec { name: "HTTP", flag: "--http", port: 2480 };
-/// The native-protocol listener.
+/// The listener for Quorate's own clients, which use the native protocol.
 pub(crate) const CLIENTS: ListenerSpec = ListenerSpec {
     name: "the client listener",
     flag: "--client",
@@ -222,7 +222,7 @@ fn ignore_new_connections(listener: &TcpListener) {
 #[cfg(not(target_os = "linux"))]
 fn ignore_new_connections(_: &TcpListener) {}
 
-/// Binds exactly `address`.
+/// Listens on exactly `address`, without trying another port if it is in use.
 pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;

@@ -157,7 +157,7 @@ impl ClientPool {
         Arc::clone(&last)
     }
 
-    /// Drops idle clients.
+    /// Drops the clients that have been idle for too long. A borrowed client counts as in use.
     fn sweep(&self, now: Instant) {
         self.remember_layout();
         let idle = |slot: &mut Slot| {

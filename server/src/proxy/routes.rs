@@ -1,4 +1,4 @@
-//! The proxy's routes.
+//! The HTTP routes that the failover proxy serves.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Full disks.
+//! Tests of nodes whose disks fill up.
 
 use std::fs::{self, File};
 use std::time::Duration;

@@ -16,11 +16,12 @@ pub struct DatabaseConfig {
     pub auto_deploy: bool,
     /// `waitForWriteQuorum` or `executionMode` (undefined).
     pub execution_mode: ExecutionMode,
-    /// `readQuorum` (1).
+    /// `readQuorum` (1): 1 reads the local copy, and more makes reads linearizable.
     pub read_quorum: QuorumRule,
-    /// `writeQuorum` (majority).
+    /// `writeQuorum` (majority): how many copies must have a write on disk.
     pub write_quorum: QuorumRule,
-    /// `readYourWrites` (true).
+    /// `readYourWrites` (true): whether default reads see the writes that the owner has
+    /// acknowledged.
     pub read_your_writes: bool,
     /// `concurrentTransactions` (false): whether `BEGIN` and `BEGIN IMMEDIATE` act as
     /// `BEGIN CONCURRENT`. This key is a Quorate extension.
@@ -37,7 +38,7 @@ pub struct DatabaseConfig {
     pub zone: Option<String>,
     /// `commitInZone` (false), which a `writeQuorum` of `localDataCenter` implies.
     pub commits_in_zone: bool,
-    /// `newNodeStrategy` (static).
+    /// `newNodeStrategy` (static): whether a server that joins is static or dynamic.
     pub new_node_strategy: Registration,
     /// `roles` or `servers`: the role of each server by name, with `*` for all others (master). A server
     /// listed here is static.
@@ -46,7 +47,7 @@ pub struct DatabaseConfig {
     pub data_centers: BTreeMap<String, DataCenter>,
     /// `shards` or `clusters`: the rules of each shard by name, with `*` for all others.
     pub shards: BTreeMap<String, ShardRules>,
-    /// `version` (0).
+    /// `version` (0): the file's own version number. It is parsed, but has no effect.
     pub version: u64,
     /// `autoRemoveOfflineServers`, if present. This key is a Quorate extension; in OrientDB it is a
     /// server setting.
@@ -60,7 +61,7 @@ pub enum QuorumRule {
     Count(u32),
     /// `majority`: N/2+1 of the masters.
     Majority,
-    /// `all` masters.
+    /// `all`: every one of the masters.
     All,
     /// `localDataCenter`: a majority of the masters in the owner's zone.
     LocalDataCenter,
@@ -69,9 +70,9 @@ pub enum QuorumRule {
 /// An entry of `dataCenters`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DataCenter {
-    /// `writeQuorum` (majority).
+    /// `writeQuorum` (majority), as given for this data center.
     pub write_quorum: QuorumRule,
-    /// `servers`, by name.
+    /// `servers`: the names of the servers in this data center.
     pub servers: Vec<String>,
 }
 
@@ -82,13 +83,13 @@ pub struct ShardRules {
     /// `servers`: the servers that hold a copy. The first is the preferred owner unless `owner` is
     /// set.
     pub servers: Vec<PlacementRule>,
-    /// `owner`.
+    /// `owner`: the name of the shard's static owner.
     pub owner: Option<String>,
-    /// `writeQuorum`.
+    /// `writeQuorum`: overrides [`DatabaseConfig::write_quorum`] for this shard.
     pub write_quorum: Option<QuorumRule>,
-    /// `readQuorum`.
+    /// `readQuorum`: overrides [`DatabaseConfig::read_quorum`] for this shard.
     pub read_quorum: Option<QuorumRule>,
-    /// `readYourWrites`.
+    /// `readYourWrites`: overrides [`DatabaseConfig::read_your_writes`] for this shard.
     pub read_your_writes: Option<bool>,
 }
 

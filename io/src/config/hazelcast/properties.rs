@@ -12,7 +12,7 @@ use crate::config::xml::XmlNode;
 /// A value with its location in the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Located<T> {
-    /// The value.
+    /// The value as parsed from the file.
     pub value: T,
     /// The location of the value.
     pub location: Location,
@@ -34,11 +34,13 @@ pub struct Properties {
     pub heartbeat_interval: Option<Located<u32>>,
     /// `hazelcast.max.no.heartbeat.seconds` (300; OrientDB ships 30), at least 1.
     pub max_no_heartbeat: Option<Located<u32>>,
-    /// `hazelcast.merge.first.run.delay.seconds` (300).
+    /// `hazelcast.merge.first.run.delay.seconds` (300). Quorate ignores it, and compares clusters
+    /// as soon as they discover each other.
     pub merge_first_run_delay: Option<Located<u32>>,
     /// `hazelcast.merge.next.run.delay.seconds` (120; OrientDB ships 15).
     pub merge_next_run_delay: Option<Located<u32>>,
-    /// `hazelcast.initial.min.cluster.size` (0).
+    /// `hazelcast.initial.min.cluster.size` (0): how many servers the cluster must have before
+    /// databases can be created.
     pub initial_min_cluster_size: Option<Located<u32>>,
     /// `hazelcast.tcp.join.port.try.count` (3), at least 1.
     pub tcp_join_port_try_count: Option<Located<u32>>,

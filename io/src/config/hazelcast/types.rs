@@ -29,9 +29,9 @@ pub const DEFAULT_GROUP: &str = "quorate";
 /// The default is the file that OrientDB ships, minus its properties.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Hazelcast {
-    /// `<group>`.
+    /// `<group>`: the name and password that determine which nodes form a cluster.
     pub group: Group,
-    /// `<network>`.
+    /// `<network>`: the addresses, discovery and encryption of the node.
     pub network: Network,
     /// The entries of `<properties>` that Quorate recognizes.
     pub properties: Properties,
@@ -46,7 +46,7 @@ pub struct Group {
     pub password: Secret,
 }
 
-/// `<network>`.
+/// `<network>`: where a node listens, and how it finds and reaches its peers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Network {
     /// `<port>`. Default: 2434, with auto-increment over 100 ports.
@@ -54,7 +54,7 @@ pub struct Network {
     /// `<outbound-ports>`: sorted ranges of source ports for outgoing connections. Empty means any
     /// port.
     pub outbound_ports: Vec<(u16, u16)>,
-    /// `<reuse-address>`. Default: true.
+    /// `<reuse-address>`: whether to set `SO_REUSEADDR` on the listening socket. Default: true.
     pub reuse_address: bool,
     /// `<public-address>`: the address advertised to peers, if it differs from the listening
     /// address.
@@ -70,9 +70,9 @@ pub struct Network {
 /// `<join>`. At most one discovery method is enabled. With none, the node does not look for peers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Join {
-    /// `<multicast>`.
+    /// `<multicast>`: discovery by announcements on the local network.
     pub multicast: Multicast,
-    /// `<tcp-ip>`.
+    /// `<tcp-ip>`: discovery from a list of hosts.
     pub tcp_ip: TcpIp,
     /// The enabled `<aws>`, `<kubernetes>` or `<discovery-strategy>` elements.
     pub providers: Vec<ProviderConfig>,
@@ -80,7 +80,7 @@ pub struct Join {
     pub auto_detect: bool,
 }
 
-/// `<multicast>`.
+/// `<multicast>`: the settings of discovery by announcements on the local network.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Multicast {
     /// Whether multicast discovery is enabled. Default: false.
@@ -89,9 +89,9 @@ pub struct Multicast {
     /// address. Default: false. `IP_MULTICAST_LOOP` stays on regardless, so nodes on the same host
     /// find each other.
     pub loopback: bool,
-    /// `<multicast-group>`. Default: 224.2.2.3.
+    /// `<multicast-group>`: the address to which announcements are sent. Default: 224.2.2.3.
     pub group: Ipv4Addr,
-    /// `<multicast-port>`. Default: 54327.
+    /// `<multicast-port>`: the UDP port of the announcements. Default: 54327.
     pub port: u16,
     /// `<multicast-time-to-live>` in hops, at most 255. Default: 32.
     pub time_to_live: u8,
@@ -123,7 +123,7 @@ impl Default for Multicast {
     }
 }
 
-/// `<tcp-ip>`.
+/// `<tcp-ip>`: the settings of discovery from a list of hosts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TcpIp {
     /// Whether the member list is enabled. Default: false.
@@ -132,7 +132,8 @@ pub struct TcpIp {
     pub connection_timeout: Duration,
     /// The entries of `<member>`, `<members>` and `<interface>`, merged and deduplicated.
     pub members: Vec<Member>,
-    /// `<required-member>`.
+    /// `<required-member>`: a member that is tried first. Unlike Hazelcast, Quorate does not
+    /// require it.
     pub required_member: Option<Member>,
 }
 
@@ -155,9 +156,9 @@ pub struct SymmetricEncryption {
     pub enabled: bool,
     /// `<algorithm>` as written. It does not affect the cipher.
     pub algorithm: String,
-    /// `<salt>`.
+    /// `<salt>`: an input to the shared key, which must be equal on all nodes.
     pub salt: String,
-    /// `<password>`.
+    /// `<password>`: an input to the shared key, in addition to the group's password.
     pub password: Secret,
     /// `<iteration-count>`: at least 1.
     pub iteration_count: u32,

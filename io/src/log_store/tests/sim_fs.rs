@@ -50,7 +50,7 @@ pub(super) struct Faults {
     pub(super) crash_at: Option<u64>,
     /// This file sync fails, and some of its pages never reach the disk.
     pub(super) fail_sync_at: Option<u64>,
-    /// This write fails.
+    /// The write with this number fails.
     pub(super) fail_write_at: Option<u64>,
     /// The capacity of the disk in bytes.
     pub(super) space: Option<usize>,
@@ -157,7 +157,7 @@ impl SimFs {
         disk.faults = Faults::default();
     }
 
-    /// Lists a directory.
+    /// The names in `dir`, or none if it cannot be listed.
     pub(super) fn names(&self, dir: &Path) -> Vec<String> {
         self.list(dir).unwrap_or_default()
     }

@@ -23,11 +23,11 @@ pub struct Established {
     /// Whether the peer is this same process. If not, a peer with this node's id runs on a copy of
     /// its data directory.
     pub same_process: bool,
-    /// The encrypted session.
+    /// The cipher state for all further records on the connection.
     pub session: Session,
 }
 
-/// A failed handshake.
+/// The reason why a handshake failed.
 #[derive(Debug, Error)]
 pub enum HandshakeError {
     /// The connection failed or was closed during the handshake.

@@ -32,9 +32,9 @@ type SharedCipherState = Arc<RwLock<StatelessTransportState>>;
 
 /// The sending and receiving halves of a session.
 pub struct Session {
-    /// Encrypts outgoing records.
+    /// The sending half, which encrypts outgoing records.
     pub sealer: Sealer,
-    /// Decrypts incoming records.
+    /// The receiving half, which decrypts incoming records.
     pub opener: Opener,
 }
 

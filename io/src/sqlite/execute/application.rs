@@ -234,7 +234,8 @@ impl ApplicationScope {
         }
     }
 
-    /// See [`Pass::add_row`].
+    /// Adds a row of arguments to the call `id` with [`Pass::add_row`]. Refuses the statement if
+    /// the arguments are too large.
     pub(crate) fn add_row(
         &self,
         id: usize,
@@ -250,7 +251,8 @@ impl ApplicationScope {
         })
     }
 
-    /// See [`Pass::finish`].
+    /// Closes the call `id` of the function at `index` with [`Pass::finish`]. Returns its result,
+    /// or `None` for a placeholder.
     pub(crate) fn finish(
         &self,
         id: usize,
@@ -261,12 +263,13 @@ impl ApplicationScope {
         self.pass().finish(id, (index, function), width, self.answers())
     }
 
-    /// See [`Pass::examine_placeholder`].
+    /// Notes that the placeholder that `function` has just returned will reach a condition or
+    /// another call. See [`Pass::examine_placeholder`].
     pub(crate) fn examine_placeholder(&self, function: usize) {
         self.pass().examine_placeholder(function);
     }
 
-    /// See [`Pass::discard`].
+    /// Closes the call `id`, whose result is not needed.
     pub(crate) fn discard(&self, id: usize) {
         self.pass().discard(id);
     }

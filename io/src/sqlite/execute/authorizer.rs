@@ -65,7 +65,7 @@ pub(crate) struct StatementInfo {
     pub(crate) dropped: Option<String>,
     /// The table that an `ALTER TABLE` names.
     pub(crate) altered: Option<String>,
-    /// It rebuilds indexes.
+    /// It rebuilds indexes, as `REINDEX` does.
     pub(crate) reindexes: bool,
     /// It updates the statistics tables.
     pub(crate) analyzes: bool,
@@ -89,7 +89,7 @@ struct AuthorizerState {
     denial: Option<String>,
     /// Whether a function outside [`CHEAP_FUNCTIONS`] was compiled since the last reset.
     saw_costly_function: bool,
-    /// Set during [`Authorizer::observe_created_tables`].
+    /// The callback of [`Authorizer::observe_created_tables`], while that is running.
     table_observer: Option<TableObserver>,
 }
 

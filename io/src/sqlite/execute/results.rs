@@ -22,7 +22,7 @@ pub(crate) struct ResultBudget {
     /// have their own budget because they cannot be spooled.
     names_remaining: Option<usize>,
     spool: Option<SpoolWriter>,
-    /// See [`Statements::raw_text`].
+    /// Whether text that is not valid UTF-8 is returned unchanged. See [`Statements::raw_text`].
     raw_text: bool,
 }
 

@@ -92,7 +92,7 @@ impl StatementWatch {
         watchdog::wake();
     }
 
-    /// Clears the deadline.
+    /// Clears the deadline, so that later work on the connection does not time out.
     pub(crate) fn end(&self) {
         self.set_deadline(u64::MAX);
     }

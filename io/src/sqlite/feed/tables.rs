@@ -31,7 +31,7 @@ pub(super) fn captured_tables(
     Ok(tables)
 }
 
-/// A captured table.
+/// A table whose changes the feed records.
 pub(crate) struct FeedTable {
     pub(super) info: TableInfo,
     /// With the declared types.

@@ -34,7 +34,7 @@ pub enum AdoptError {
     /// The file has no SQLite header.
     #[error("the file is not a SQLite database")]
     NotADatabase,
-    /// SQLite found corruption.
+    /// SQLite found the file to be corrupt, and gave this description.
     #[error("the database file is corrupt: {0}")]
     Corrupt(String),
     /// The file has a newer format.

@@ -100,9 +100,9 @@ pub(crate) enum ConnectionRole {
     Executor,
     /// Like an executor, but takes no lock and never commits.
     Workspace,
-    /// Applies effects.
+    /// Applies the row changes of log entries.
     Applier,
-    /// Only reads.
+    /// Runs queries, and never writes.
     Reader,
 }
 

@@ -22,7 +22,7 @@ const STEP_PAGES: i32 = 256;
 pub struct SnapshotProgress {
     /// Pages copied so far.
     pub done: u64,
-    /// Total pages.
+    /// The number of pages in the database that is being copied.
     pub total: u64,
 }
 

@@ -116,7 +116,7 @@ impl HashTask {
         Ok(Self { control, thread: Some(thread) })
     }
 
-    /// Ends the throttling.
+    /// Ends the throttling, so that the rest of the task runs at full speed.
     pub fn hurry(&self) {
         self.control.set_throttled(false);
     }

@@ -19,7 +19,7 @@ const WAL_END: usize = 4;
 const FRAMES_MAX: u32 = 1 << 20;
 const WORDS: usize = WAL_END + 1 + FRAMES_MAX as usize;
 
-/// Identifies a commit.
+/// The end of the committed frames in the WAL, which identifies a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct WalEnd {
     /// Increases before a committed frame or its entry is overwritten.

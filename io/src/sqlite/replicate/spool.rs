@@ -18,7 +18,7 @@ pub(crate) struct Spool {
     file: Option<File>,
     /// The number of leading bytes that are in the file.
     spilled: u64,
-    /// The remaining bytes.
+    /// The bytes that follow those in the file, and are still in memory.
     pub(crate) tail: Vec<u8>,
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct KeyColumn {
     pub(crate) is_descending: bool,
 }
 
-/// A replicated table.
+/// What capturing and applying row changes must know about a table's definition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct TableInfo {
     /// Its name as written in the schema.

@@ -307,7 +307,7 @@ enum Survivors {
     All,
     /// The first sectors, which is also what a kill leaves.
     Prefix,
-    /// Every other sector.
+    /// Every other sector reaches the disk.
     Scattered,
     /// Like `Scattered`, and the other changed sectors are written halfway.
     Torn,

@@ -6,7 +6,7 @@ use super::*;
 use crate::sqlite::{PinnedFile, snapshot_to};
 
 const TABLE: &str = "CREATE TABLE t(a TEXT)";
-/// About 1 MB.
+/// Inserts 1,000 rows of 1,000 bytes, about 1 MB in all.
 const FILL: &str = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n LIMIT 1000)
     INSERT INTO t(a) SELECT hex(randomblob(500)) FROM n";
 /// Leaves gaps in the rowids, and most pages partly used.

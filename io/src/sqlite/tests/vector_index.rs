@@ -1,4 +1,4 @@
-//! `libsql_vector_idx` and `vector_top_k`.
+//! Tests of libSQL's vector index syntax: `libsql_vector_idx` and `vector_top_k`.
 
 use super::*;
 

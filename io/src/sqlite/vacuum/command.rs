@@ -9,7 +9,7 @@ use quorate_core::sql::lexer::Token;
 /// A statement that reclaims space in the main database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum VacuumCommand {
-    /// `VACUUM`.
+    /// `VACUUM` or `VACUUM main`, but not `VACUUM INTO`.
     Vacuum,
     /// `PRAGMA auto_vacuum = MODE`.
     SetMode(AutoVacuum),

@@ -121,7 +121,7 @@ struct TimelineView {
     segments: usize,
     newest_snapshot_lsn: Option<u64>,
     ranges: Vec<RangeView>,
-    /// Set by `verify`.
+    /// The problems that `verify` has found, or `None` if the timeline was only listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     problems: Option<Vec<String>>,
 }

@@ -49,10 +49,10 @@ impl NodeRow {
     }
 }
 
-/// The writer's statistics.
+/// The outcomes of the playground's writes so far.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct WriterStats {
-    /// Acknowledged writes.
+    /// The number of writes that the cluster has acknowledged.
     pub(super) written: u64,
     /// Failed writes. The next field holds the last error.
     pub(super) errors: u64,

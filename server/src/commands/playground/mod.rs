@@ -209,7 +209,7 @@ impl Playground {
         self.interrupted.load(Ordering::Relaxed)
     }
 
-    /// Runs a script.
+    /// Carries out the steps of `script` in order, up to its end or to `quit`.
     fn run_script(&mut self, script: &Script) -> Result<(), Failure> {
         let mut next_status = Instant::now();
         for step in &script.0 {

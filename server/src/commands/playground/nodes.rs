@@ -19,13 +19,13 @@ const TAIL_BYTES: usize = 2_000;
 pub(super) enum ProcessState {
     #[default]
     Running,
-    /// Suspended with `SIGSTOP`.
+    /// The process is suspended with `SIGSTOP`.
     Frozen,
-    /// Shutting down gracefully.
+    /// The process was asked to shut down gracefully, and has not exited yet.
     Leaving,
     Killed,
     Stopped,
-    /// Exited unexpectedly.
+    /// The process has exited without being killed or stopped by the playground.
     Exited,
 }
 
@@ -51,7 +51,7 @@ impl ProcessState {
 pub(super) struct NodeProcess {
     pub(super) name: String,
     pub(super) data: PathBuf,
-    /// Its client port.
+    /// The port on which it listens for native clients.
     pub(super) client_port: u16,
     pub(super) http_port: u16,
     pub(super) process: ProcessState,
@@ -74,7 +74,7 @@ impl NodeProcess {
         Self { name, data, client_port, http_port, process, args, log, child: None, thaw_at: None }
     }
 
-    /// Starts the process.
+    /// Starts the process, appending to its log file. Fails if it is already running.
     pub(super) fn start(&mut self) -> io::Result<()> {
         if self.child.is_some() {
             return Err(io::Error::other("process is already running"));
@@ -130,7 +130,7 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Resumes the process.
+    /// Resumes a frozen process with `SIGCONT`, and cancels any scheduled thaw.
     pub(super) fn thaw(&mut self) -> io::Result<()> {
         self.signal(Signal::CONT)?;
         (self.process, self.thaw_at) = (ProcessState::Running, None);

@@ -11,15 +11,15 @@ const STEPS_MAX: usize = 10_000;
 /// One playground action. Nodes are indexed from 0 here and numbered from 1 in the UI.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum ScriptStep {
-    /// Send `SIGKILL`.
+    /// End the node at once with `SIGKILL`.
     Kill(usize),
-    /// Shut down gracefully.
+    /// Ask the node to shut down gracefully.
     Stop(usize),
     /// Restart a killed or stopped node on the same data directory.
     Start(usize),
     /// Send `SIGSTOP`, and resume after the duration if one is given.
     Freeze(usize, Option<Duration>),
-    /// Send `SIGCONT`.
+    /// Resume a frozen node with `SIGCONT`.
     Thaw(usize),
     /// Wait while the cluster runs.
     Wait(Duration),
@@ -39,7 +39,7 @@ impl ScriptStep {
     }
 }
 
-/// A parsed `--script`.
+/// The steps of a `--script`, in the order in which they run.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Script(pub(super) Vec<ScriptStep>);
 

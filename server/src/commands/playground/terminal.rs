@@ -12,7 +12,7 @@ use super::script::ScriptStep;
 use super::{Playground, screen};
 use crate::exit::Failure;
 
-/// Redraw interval.
+/// How often the screen is redrawn.
 const FRAME_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an error from a key press stays visible.
 const NOTE_DURATION: Duration = Duration::from_secs(4);

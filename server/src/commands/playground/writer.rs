@@ -42,7 +42,7 @@ impl Lane {
     }
 }
 
-/// The running workload.
+/// The background tasks that keep writing to the playground's cluster.
 pub(super) struct Writer {
     client: Client,
     board: Arc<Board>,

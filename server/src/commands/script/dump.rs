@@ -17,7 +17,7 @@ pub(crate) const CREATE_SEQUENCES: [&str; 2] = [
 /// The kind of a statement in a script.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum DumpStatement {
-    /// Inserts constant rows.
+    /// An `INSERT` whose rows consist only of literals.
     Insert(LiteralInsert),
     /// Declares a virtual table by inserting it into `sqlite_schema`. Its shadow tables follow.
     VirtualTable,

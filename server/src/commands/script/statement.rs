@@ -6,7 +6,7 @@ use quorate_core::sql::lexer::{Scanner, Token, Tokens, statements};
 /// A statement, with its semicolon if it has one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Statement<'a> {
-    /// The trimmed text.
+    /// The text of the statement, without surrounding whitespace.
     pub(crate) text: &'a str,
     /// Number of newlines before its first word.
     pub(crate) lines_before: usize,

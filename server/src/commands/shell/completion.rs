@@ -24,7 +24,7 @@ const KEYWORDS: [&str; 85] = [
 pub(super) struct CompletionNames {
     /// Tables and views, each with its columns.
     pub(super) tables: Vec<(String, Vec<String>)>,
-    /// `DB` and `DB/SHARD`.
+    /// The names of databases and shards, in the forms `DB` and `DB/SHARD`.
     pub(super) databases: Vec<String>,
 }
 

@@ -35,7 +35,7 @@ struct SchemaObject {
     has_rowid: bool,
 }
 
-/// Buffered standard output.
+/// Buffers the text of a dump on its way to standard output.
 struct Output {
     buffer: String,
     written: u64,

@@ -26,7 +26,7 @@ pub(super) enum Input {
     Text(String),
     /// Ctrl-C discarded the input.
     Interrupted,
-    /// Ctrl-D was pressed.
+    /// The user ended the input with Ctrl-D.
     Eof,
 }
 

@@ -155,12 +155,12 @@ impl Session {
         Ok(())
     }
 
-    /// See [`EmbeddedStream::in_transaction`].
+    /// Whether a transaction has begun and the user has not ended it, even if it is lost.
     pub(super) fn in_transaction(&self) -> bool {
         self.stream.as_ref().is_some_and(EmbeddedStream::in_transaction)
     }
 
-    /// See [`EmbeddedStream::is_writing`].
+    /// Whether a write transaction is open at the owner.
     pub(super) fn is_writing(&self) -> bool {
         self.stream.as_ref().is_some_and(EmbeddedStream::is_writing)
     }
@@ -181,7 +181,8 @@ impl Session {
         self.call(may_commit, async |stream| stream.execute(statement).await)
     }
 
-    /// See [`EmbeddedStream::execute_all`].
+    /// Runs statements that change rows, in one request, until one fails. Requires
+    /// [`Self::is_writing`].
     pub(super) fn run_all(&mut self, statements: Vec<Statement>) -> Result<(), ShellError> {
         self.call(false, async |stream| stream.execute_all(statements).await)
     }

@@ -19,7 +19,7 @@ const ATTEMPTS_PER_WARNING: u64 = 30;
 /// The interval between later lookups. Just after a restart, DNS may still return an old address.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// One advertised `HOST[:PORT]`.
+/// One `HOST[:PORT]` to advertise, with the setting that it came from.
 #[derive(Clone, Debug)]
 struct Endpoint {
     /// The flag or XML element, for messages.

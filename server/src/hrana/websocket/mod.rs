@@ -130,7 +130,7 @@ impl Disconnect {
     }
 }
 
-/// One WebSocket connection.
+/// The server's state for one WebSocket connection, which can carry several streams.
 struct Connection {
     socket: WebSocket,
     guard: UpgradeGuard,

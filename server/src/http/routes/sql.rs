@@ -58,9 +58,9 @@ pub(crate) struct ShardParam {
 /// Whether a transaction may write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SqlAccess {
-    /// `/execute`.
+    /// It may write, as a request to `/execute` does.
     Write,
-    /// `/query`.
+    /// It may only read, as a request to `/query` does.
     Read,
 }
 

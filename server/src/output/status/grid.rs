@@ -115,7 +115,7 @@ impl Grid {
     }
 }
 
-/// Spaces between columns.
+/// The number of spaces between two columns.
 const GAP: usize = 2;
 /// Spaces between numbered server columns.
 const GAP_SMALL: usize = 1;

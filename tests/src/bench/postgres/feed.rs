@@ -18,7 +18,7 @@ use crate::writers::{Http, INSERT, Writer, connect, next_id, run_for};
 use crate::{block_on, in_lab};
 
 const WRITERS: u32 = 16;
-/// Produces the backlog.
+/// The load that fills the feed before the backlog is read.
 const BACKLOG: Load = Load {
     warm_up: Duration::from_secs(1),
     duration: Duration::from_secs(7),

@@ -18,7 +18,7 @@ pub(super) struct Measurement {
     pub(super) acknowledged: u64,
     /// The attempts that had a conflict and were retried, including those of the warm-up.
     pub(super) conflicts: u64,
-    /// Operations per second.
+    /// The throughput in completed operations per second.
     pub(super) rate: f64,
     pub(super) p50_ms: f64,
     pub(super) p99_ms: f64,

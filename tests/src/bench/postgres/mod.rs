@@ -240,7 +240,7 @@ fn measure_all(
     deployment.await_row(workload::CHECK_BALANCES, &workload::BALANCED);
 }
 
-/// Times durable appends.
+/// Measures how many microseconds it takes to append 4 KiB to a file and sync it.
 fn fdatasync_us() -> Samples {
     let mut file = tempfile::tempfile().expect("create a file");
     let append = |_| {

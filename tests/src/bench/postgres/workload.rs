@@ -236,7 +236,7 @@ pub(super) fn sqlite_setup() -> Vec<String> {
     statements
 }
 
-/// Returns [`Acknowledged::row_counts`].
+/// A query whose result must equal [`Acknowledged::row_counts`].
 pub(super) const COUNT_ROWS: &str = "\
     SELECT (SELECT count(*) FROM events), (SELECT count(*) FROM pgbench_history), n, \
     (SELECT count(*) FROM (SELECT 1 FROM children GROUP BY parent HAVING count(*) = 3) AS f) \

@@ -122,7 +122,7 @@ impl Capture {
         Self { watch: Some(watch), dir, ..Self::default() }
     }
 
-    /// Starts a batch.
+    /// Starts capturing a batch under `limits`, and discards whatever was captured before.
     pub(crate) fn start(&mut self, limits: &SqlLimits) {
         self.limits = *limits;
         self.discard();

@@ -38,13 +38,13 @@ const RELEASE_PAGES: u8 = 11;
 /// Identifies a row within its table.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum RowKey<'a> {
-    /// Its rowid.
+    /// Its rowid, in a table that has one.
     Rowid(i64),
     /// Its primary key values, in a WITHOUT ROWID table.
     Columns(Vec<ValueRef<'a>>),
 }
 
-/// One recorded operation.
+/// One operation in the encoded effects of a batch.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Segment<'a> {
     /// Declares a table and assigns it the next table number.
@@ -82,7 +82,7 @@ pub(crate) type SequenceRow<'a> = (i64, ValueRef<'a>);
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Statistics<'a> {
     pub(crate) table: &'a str,
-    /// Rowid and values.
+    /// The rowid and the column values of each row.
     pub(crate) rows: Vec<(i64, Vec<ValueRef<'a>>)>,
 }
 

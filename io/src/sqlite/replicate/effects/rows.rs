@@ -14,7 +14,7 @@ pub enum EffectChange<'a> {
     Insert(&'a str, i64, Vec<ValueRef<'a>>),
     /// The new values of a row, by column number. The rowid is the old one.
     Update(&'a str, i64, Vec<(usize, ValueRef<'a>)>),
-    /// A deleted row.
+    /// A deleted row, identified by its table and rowid.
     Delete(&'a str, i64),
 }
 

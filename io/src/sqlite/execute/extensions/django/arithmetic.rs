@@ -16,7 +16,8 @@ enum Operand {
     Moment(Moment),
 }
 
-/// `django_format_dtdelta(operator, left, right)`.
+/// `django_format_dtdelta(operator, left, right)`: applies `+`, `-`, `*` or `/` in an expression
+/// with durations.
 pub(super) fn combine(context: &Context<'_>) -> Result<Value> {
     match (text_at(context, 0)?.trim(), context.get_raw(1), context.get_raw(2)) {
         ("+", left, right) => add(left, 1, right),
@@ -30,13 +31,13 @@ pub(super) fn combine(context: &Context<'_>) -> Result<Value> {
     }
 }
 
-/// `django_time_diff(left, right)`.
+/// `django_time_diff(left, right)`: `left` minus `right` in microseconds, for two times of day.
 pub(super) fn time_diff(context: &Context<'_>) -> Result<Value> {
     let read = |at| parse_time(text_at(context, at)?).ok_or_else(|| function_error("invalid time"));
     integer(read(0)?.duration_since(read(1)?).as_micros())
 }
 
-/// `django_timestamp_diff(left, right)`.
+/// `django_timestamp_diff(left, right)`: `left` minus `right` in microseconds, for two timestamps.
 pub(super) fn timestamp_diff(context: &Context<'_>) -> Result<Value> {
     let read =
         |at| Moment::parse(context.get_raw(at)).ok_or_else(|| function_error("invalid date"));

@@ -25,18 +25,18 @@ pub(super) fn extract(context: &Context<'_>) -> Result<Value> {
     })
 }
 
-/// `django_time_extract(unit, time)`.
+/// `django_time_extract(unit, time)`: one part of a time of day, or NULL if `time` is not one.
 pub(super) fn time_extract(context: &Context<'_>) -> Result<Value> {
     let time = text_at(context, 1).ok().and_then(parse_time);
     time.map_or(Ok(Value::Null), |time| time_part(time, text_at(context, 0)?))
 }
 
-/// `django_datetime_cast_date(value, zone, stored_zone)`.
+/// `django_datetime_cast_date(value, zone, stored_zone)`: the date of `value` in `zone`.
 pub(super) fn cast_date(context: &Context<'_>) -> Result<Value> {
     Ok(localized(context, 0)?.map(|moment| moment.date.to_string()).into())
 }
 
-/// `django_datetime_cast_time(value, zone, stored_zone)`.
+/// `django_datetime_cast_time(value, zone, stored_zone)`: the time of day of `value` in `zone`.
 pub(super) fn cast_time(context: &Context<'_>) -> Result<Value> {
     Ok(localized(context, 0)?.map(|moment| format_time(moment.datetime().time())).into())
 }

@@ -26,13 +26,13 @@ pub(super) fn pad<const LEFT: bool>(context: &Context<'_>) -> Result<Value> {
     })
 }
 
-/// `repeat(text, count)`.
+/// `repeat(text, count)`: `text` repeated `count` times. A negative count is treated as zero.
 pub(super) fn repeat(context: &Context<'_>) -> Result<Value> {
     let (text, times) = (text_at(context, 0)?, context.get::<isize>(1)?.max(0).unsigned_abs());
     build(text.len().saturating_mul(times), || text.repeat(times))
 }
 
-/// `reverse(text)`.
+/// `reverse(text)`: the code points of `text` in reverse order.
 pub(super) fn reverse(context: &Context<'_>) -> Result<Value> {
     let text = text_at(context, 0)?;
     build(text.len(), || text.chars().rev().collect())

@@ -28,7 +28,7 @@ use ElementType::{B16, Bit, F8, F16, F32, F64};
 const F8_TRAILER: usize = 10;
 const F16_INFINITY: u16 = 0x7c00;
 
-/// A valid BLOB.
+/// A BLOB whose type byte and length have been checked to describe a vector.
 #[derive(Clone, Copy)]
 pub(super) struct Vector<'b> {
     pub(super) element_type: ElementType,
