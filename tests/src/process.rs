@@ -60,7 +60,9 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
-        if let Some(log) = self.log.as_ref().filter(|_| std::thread::panicking()) {
+        if std::thread::panicking()
+            && let Some(log) = &self.log
+        {
             eprint!("{}", log_tail(log));
         }
     }

@@ -110,7 +110,9 @@ impl ChangeStream {
                 Ok(Update::Events { events, position, is_caught_up }) => {
                     let event = |(event, is_last)| Message::Event(Event { is_last, ..event });
                     self.received.extend(events.into_iter().map(event));
-                    self.received.extend(position.filter(|_| is_caught_up).map(Message::CaughtUp));
+                    if is_caught_up {
+                        self.received.extend(position.map(Message::CaughtUp));
+                    }
                 }
                 Err(error) if error.is_transient() => {
                     self.has_failed = true;
@@ -295,7 +297,7 @@ impl<S: FeedSource> Subscription<S> {
             let is_selected = self.filter.selects(table);
             selected.extend(self.filter.push(is_selected.then_some(event), is_last));
         }
-        let position = self.cursor.position().filter(|_| !self.filter.is_holding());
+        let position = if self.filter.is_holding() { None } else { self.cursor.position() };
         let is_caught_up = self.cursor.caught_up_at().is_some();
         Ok(Update::Events { events: selected, position, is_caught_up })
     }

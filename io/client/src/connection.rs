@@ -76,7 +76,10 @@ impl ConnectSettings {
     /// The token to send on `stream`, which is connected to `to`.
     fn token_for(&self, stream: &TcpStream, to: SocketAddr) -> Option<String> {
         let local = to.ip().is_loopback() || stream.local_addr().is_ok_and(|at| at.ip() == to.ip());
-        self.token.as_deref().filter(|_| local || !self.token_is_local).map(str::to_owned)
+        if self.token_is_local && !local {
+            return None;
+        }
+        self.token.as_deref().map(str::to_owned)
     }
 
     /// Returns the names for which the certificate of `to` may be issued, in the order to try them.

@@ -485,7 +485,7 @@ impl Client {
         };
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(|_| ConnectError::Random)?;
-        let trusted_local = options.trusted_local_server.filter(|_| options.tls);
+        let trusted_local = if options.tls { options.trusted_local_server } else { None };
         let trusted_local = trusted_local.map(|at| Ok((at, tls::unverified_connector()?)));
         let settings = ConnectSettings {
             token: options.token.map(Into::into),

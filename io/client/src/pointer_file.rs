@@ -254,9 +254,11 @@ impl PointerFile {
         options.token = options.token.or_else(|| std::env::var("QUORATE_TOKEN").ok());
         options.keeps_alive = true;
         options.tls_ca = options.tls_ca.map(|name| self.path.with_file_name(name));
-        let local_reads = local_reads
-            .filter(|_| shard.as_deref().is_none_or(|name| name == "main"))
-            .map(|root| self.path.with_file_name(root).join(&database));
+        let is_main_shard = shard.as_deref().is_none_or(|name| name == "main");
+        let local_reads = match local_reads {
+            Some(root) if is_main_shard => Some(self.path.with_file_name(root).join(&database)),
+            _ => None,
+        };
         let names = prefer_server.into_iter().flat_map(|list| list.split(','));
         let prefer_server = names.map(|name| name.trim().to_ascii_lowercase()).collect();
         Ok(Target { database, shard, options, local_reads, prefer_server })

@@ -38,13 +38,16 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// Prepares for the requests of a statement. Without an open query, it starts a new snapshot.
     pub(crate) fn begin_statement(&mut self, has_open_query: bool, intent: Intent) {
-        self.at = self.at.filter(|_| has_open_query);
+        if !has_open_query {
+            self.at = None;
+        }
         self.intent = intent;
     }
 
     /// The position after which a change must make `op` fail.
     pub(crate) fn required_by(&self, op: &Op) -> Option<Position> {
-        self.at.filter(|_| self.intent != Intent::Read && matches!(op, Op::Write | Op::Step(..)))
+        let may_write = self.intent != Intent::Read && matches!(op, Op::Write | Op::Step(..));
+        if may_write { self.at } else { None }
     }
 
     /// Advances the snapshot over the connection's own commits, which have passed the check.

@@ -47,7 +47,10 @@ fn redirect(name: &CStr) -> Option<&'static File> {
         return SQLITE.get();
     }
     // A bare name has yet to be searched for. Each place in which the loader looks then comes through here.
-    let path = Some(as_path(name)).filter(|_| name.to_bytes().contains(&b'/'))?;
+    if !name.to_bytes().contains(&b'/') {
+        return None;
+    }
+    let path = as_path(name);
     path.file_name()?.as_bytes().strip_prefix(b"libsqlite3.so")?;
     let library = LIBRARY.get()?;
     let found = File::at(path).filter(|it| it.id != library.id)?;

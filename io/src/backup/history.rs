@@ -101,5 +101,6 @@ pub fn select_history(histories: &[History], time: Option<WallTime>) -> Option<&
     let has_begun = |history: &&History| history.lifetime().is_some_and(|(start, _)| start <= time);
     let begun = || histories.iter().filter(has_begun);
     let mut current = begun().filter(|history| !begun().any(|other| other.supersedes(history)));
-    current.next().filter(|_| current.next().is_none())
+    let first = current.next()?;
+    current.next().is_none().then_some(first)
 }

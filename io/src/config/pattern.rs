@@ -44,7 +44,7 @@ impl AddressPattern {
         match text.rsplit_once(':') {
             None => v4(text),
             Some((prefix, mapped)) if mapped.contains('.') => {
-                v4(mapped).filter(|_| prefix.eq_ignore_ascii_case("::ffff"))
+                if prefix.eq_ignore_ascii_case("::ffff") { v4(mapped) } else { None }
             }
             Some(_) => v6(text),
         }

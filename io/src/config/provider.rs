@@ -122,7 +122,10 @@ impl ProviderOptions {
             } else {
                 // Elsewhere it could be a mistyped `secret-key:...`, which must not be echoed.
                 let is_list = previous.starts_with("tag-") || previous.contains("-label-");
-                let list = options.values.get_mut(previous).filter(|_| is_list).ok_or(SYNTAX)?;
+                if !is_list {
+                    return Err(SYNTAX.into());
+                }
+                let list = options.values.get_mut(previous).ok_or(SYNTAX)?;
                 list.extend([",", piece]);
             }
         }
@@ -313,11 +316,11 @@ impl Ec2Config {
         if !area.ends_with('-') || zone == number {
             return Err(format!("invalid region {region:?}: expected a name such as us-east-1"));
         }
-        match region.strip_suffix(zone).filter(|_| !zone.is_empty()) {
-            Some(intended) => {
+        match region.strip_suffix(zone) {
+            Some(intended) if !zone.is_empty() => {
                 Err(format!("{region:?} is an availability zone, not a region; use {intended:?}"))
             }
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 }

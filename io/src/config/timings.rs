@@ -99,13 +99,16 @@ fn apply_bootstrap_waits(timings: &mut Timings, hazelcast: &Hazelcast, notes: &m
     let multicast = &hazelcast.network.join.multicast;
     let wait = match &properties.wait_before_join {
         Some(wait) => Some(seconds(wait)),
-        None => multicast.timeout.filter(|_| multicast.enabled),
+        None if multicast.enabled => multicast.timeout,
+        None => None,
     };
     if let Some(wait) = wait {
         let min_wait = timings.announce_seeking * 2;
         timings.bootstrap_wait = wait.max(min_wait);
         timings.defer_wait = timings.bootstrap_wait + DEFER_MARGIN;
-        if let Some(property) = properties.wait_before_join.as_ref().filter(|_| wait < min_wait) {
+        if wait < min_wait
+            && let Some(property) = &properties.wait_before_join
+        {
             let ms = min_wait.as_millis();
             let message =
                 format!("raised to {ms} ms, the minimum time needed to discover other nodes");

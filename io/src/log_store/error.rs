@@ -144,6 +144,10 @@ pub(super) fn check_format(
     format: Option<NodeId>,
     found: Option<NodeId>,
 ) -> Result<(), StoreError> {
-    let Some(expected) = format.filter(|_| found != format) else { return Ok(()) };
-    Err(StoreError::WrongLog { dir: dir.to_owned(), expected, found })
+    match format {
+        Some(expected) if found != format => {
+            Err(StoreError::WrongLog { dir: dir.to_owned(), expected, found })
+        }
+        _ => Ok(()),
+    }
 }

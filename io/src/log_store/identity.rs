@@ -23,9 +23,11 @@ pub(super) fn write(
     log: &Path,
     identity: &Identity,
 ) -> Result<(), StoreError> {
-    match log.parent().filter(|_| identity.cluster.is_some()) {
-        Some(dir) => write_small(fs, dir, NAME, encode_item(Vec::new(), identity)),
-        None => Ok(()),
+    match log.parent() {
+        Some(dir) if identity.cluster.is_some() => {
+            write_small(fs, dir, NAME, encode_item(Vec::new(), identity))
+        }
+        _ => Ok(()),
     }
 }
 

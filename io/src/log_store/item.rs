@@ -184,9 +184,12 @@ impl Batch {
     fn push_item(&mut self, log: LogId, entry: &Entry) -> Result<Span, &'static str> {
         let offset = self.bytes.len();
         self.bytes = encode_item(std::mem::take(&mut self.bytes), &(log, entry));
-        let len = u32::try_from(self.bytes.len() - offset).ok();
-        let len = len.filter(|_| self.bytes.len() <= Self::BYTES_MAX);
-        Ok(Span { offset: offset as u64, len: len.ok_or("the batch is too large")? })
+        match u32::try_from(self.bytes.len() - offset) {
+            Ok(len) if self.bytes.len() <= Self::BYTES_MAX => {
+                Ok(Span { offset: offset as u64, len })
+            }
+            _ => Err("the batch is too large"),
+        }
     }
 }
 

@@ -419,8 +419,8 @@ fn recover_identity(
 ) -> Result<NodeId, StoreError> {
     let state = &mut scanned.state;
     let unproven = scanned.unproven.as_ref().and_then(|frame| frame.batch.identity());
-    let latest = unproven.or(state.identity.as_ref().filter(|_| !state.identity_may_be_stale));
-    if let Some(latest) = latest {
+    let recorded = if state.identity_may_be_stale { None } else { state.identity.as_ref() };
+    if let Some(latest) = unproven.or(recorded) {
         return Ok(latest.node);
     }
     let is_own = |spare: &Identity| scanned.node.is_none_or(|node| node == spare.node);

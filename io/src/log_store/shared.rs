@@ -93,9 +93,10 @@ impl DurableState {
     /// Summarizes the entries after `base` and up to `last` that are not loaded into memory.
     fn on_disk(&self, log: LogId, base: Index, last: Index) -> UnloadedEntries {
         let mut unloaded = UnloadedEntries::default();
-        let Some(stored) = self.state.logs.get(&log).filter(|_| last > base) else {
+        if last <= base {
             return unloaded;
-        };
+        }
+        let Some(stored) = self.state.logs.get(&log) else { return unloaded };
         unloaded.runs = stored.entries.runs();
         unloaded.runs.retain(|(first, _)| *first <= last);
         let memberships = stored.entries.memberships().filter(|(index, _)| *index <= last);

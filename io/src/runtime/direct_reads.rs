@@ -50,8 +50,11 @@ impl DirectReads {
 
     /// Answers `request`, unless it has to go to the node.
     pub(super) fn run(&self, request: &Request<Work>) -> Option<Response> {
+        if !self.is_supported {
+            return None;
+        }
         let (read, engine) = {
-            let (permits, engines) = &*self.table.read().ok().filter(|_| self.is_supported)?;
+            let (permits, engines) = &*self.table.read().ok()?;
             let read = permits.admit(request)?;
             (read, engines.get(&read.log())?.upgrade()?)
         };

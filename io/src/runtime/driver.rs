@@ -291,12 +291,15 @@ impl Driver {
             // subscribers process the whole layout on every update.
             let mut owners = Vec::new();
             self.execute_outputs(direct_reads, wakeups, &mut owners);
-            if let Some(layout) = self.layout.as_ref().filter(|_| !owners.is_empty()) {
+            if !owners.is_empty()
+                && let Some(layout) = &self.layout
+            {
                 layout.publish(|layout| layout.owners.extend(owners));
             }
-            let Some(input) = self.inputs.pop_front().filter(|_| self.stop_reason.is_none()) else {
+            let Some(input) = self.inputs.pop_front() else { return };
+            if self.stop_reason.is_some() {
                 return;
-            };
+            }
             if let Some(backup) = &mut self.backup {
                 self.node.set_wall_clock(backup.begin_input());
             }
@@ -462,8 +465,10 @@ impl Driver {
                     self.commit_timer.on_call(log, &call.kind);
                     let opens = matches!(call.kind, shard::EngineCallKind::Open { .. });
                     wakeups.jobs.extend(self.engines.call(log, call));
-                    let config = self.node.configuration().filter(|_| opens);
-                    if let Some(shard) = config.and_then(|config| config.shard_of(log)) {
+                    if opens
+                        && let Some(config) = self.node.configuration()
+                        && let Some(shard) = config.shard_of(log)
+                    {
                         self.engines.name_copy(log, shard.database_name);
                     }
                 }

@@ -172,7 +172,9 @@ impl WorkerPool {
             if start.elapsed() >= THREAD_IDLE_TIMEOUT {
                 let mut state = lock(&self.0.state);
                 let slot = state.idle.iter().position(|idle| Arc::ptr_eq(idle, me));
-                if let Some(slot) = slot.filter(|_| state.threads > 1) {
+                if state.threads > 1
+                    && let Some(slot) = slot
+                {
                     state.idle.remove(slot);
                     state.threads -= 1;
                     return false;

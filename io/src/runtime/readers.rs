@@ -249,7 +249,9 @@ impl Readers {
         let result =
             reader.and_then(|it| panic_to_fault(|| it.query_briefly(transaction, at_least)).ok());
         let mut idle = lock(&self.idle);
-        idle.extend(connection.take_if(|_| result.is_some() && epoch == self.epoch()));
+        if result.is_some() && epoch == self.epoch() {
+            idle.extend(connection.take());
+        }
         drop(idle);
         if let Some(connection) = connection {
             close(Box::new(connection));

@@ -72,7 +72,7 @@ fn published_options(url: &str, target: &Target) -> Result<Options, Failure> {
     let tls = uri.scheme_str() == Some("https");
     let seeds = layout.servers.iter().filter_map(|Server { name, client }| {
         let (client, names) = ((*client)?, uri.host().into_iter().chain([name.as_str()]));
-        let host = certificate_name(client.ip(), names.filter(|_| tls));
+        let host = if tls { certificate_name(client.ip(), names) } else { None };
         Some((host.map_or_else(|| client.ip().to_string(), str::to_owned), client.port()))
     });
     let mut options = Options::new(seeds.collect());
@@ -100,7 +100,8 @@ pub(super) fn http_target(target: &Target) -> Result<Target, Failure> {
         .find(|(_, http)| TcpStream::connect_timeout(http, PROBE_TIMEOUT).is_ok())
         .ok_or_else(|| closed_port("HTTP", "--http 0.0.0.0:2480"))?;
     let names = options.servers.iter().map(|(host, _)| host).chain([name]).map(String::as_str);
-    let url = match certificate_name(http.ip(), names.filter(|_| options.tls)) {
+    let host = if options.tls { certificate_name(http.ip(), names) } else { None };
+    let url = match host {
         Some(host) if !host.contains(':') => format!("{host}:{}", http.port()),
         _ => http.to_string(),
     };

@@ -26,9 +26,10 @@ impl<'a> Credentials<'a> {
         let mut all = headers.get_all(header::AUTHORIZATION).iter();
         let (first, more) = (all.next(), all.next());
         let Some(value) = first else { return Self::Missing };
-        let Some(text) = value.to_str().ok().filter(|_| more.is_none()) else {
+        if more.is_some() {
             return Self::Malformed;
-        };
+        }
+        let Ok(text) = value.to_str() else { return Self::Malformed };
         let (scheme, encoded) = text.split_once(' ').unwrap_or((text, ""));
         let encoded = encoded.trim_matches(' ');
         if scheme.eq_ignore_ascii_case("bearer") {

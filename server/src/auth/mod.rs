@@ -219,8 +219,9 @@ impl Authenticator {
         {
             return AuthResult::Authenticated(peer.authenticated_as(Identity::AdminToken));
         }
-        let Some(config) = config.filter(|_| any_users) else {
-            return AuthResult::Authenticated(peer.authenticated_as(Identity::Local));
+        let config = match config {
+            Some(config) if any_users => config,
+            _ => return AuthResult::Authenticated(peer.authenticated_as(Identity::Local)),
         };
         match credentials {
             Credentials::Missing => AuthResult::Rejected(AuthError::MissingCredentials),

@@ -118,7 +118,7 @@ impl PasswordService {
         let keyed = blake3::keyed_hash(&self.key, password.expose().as_bytes());
         let work = move || {
             let matches = matches_hash(&password, stored.as_ref());
-            stored.filter(|_| matches)
+            if matches { stored } else { None }
         };
         let Some(stored) = self.run_blocking(work).await? else { return Ok(None) };
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);

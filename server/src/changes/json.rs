@@ -162,7 +162,8 @@ impl Encoder {
             self.write_column(out, column, origin.map(|(_, origin)| origin));
         }
         let key = table.key.iter().map(|column| &table.columns[*column].name);
-        let key = key.chain(table.rowid.iter().filter(|_| table.key.is_empty()));
+        let rowid = if table.key.is_empty() { table.rowid.as_ref() } else { None };
+        let key = key.chain(rowid);
         let _ = write!(out, r#"],"key":{}"#, json!(Vec::from_iter(key)));
     }
 

@@ -306,8 +306,9 @@ impl FeedSource for Source {
 
     async fn read(&self, cursor: &mut Cursor) -> Result<Vec<Self::Event>, FeedError> {
         // The first read must not wait for a change, nor lack an acknowledged one.
-        let Some(start) = cursor.position().filter(|_| !cursor.is_new()) else {
-            return Box::pin(self.read_alone(cursor)).await;
+        let start = match cursor.position() {
+            Some(start) if !cursor.is_new() => start,
+            _ => return Box::pin(self.read_alone(cursor)).await,
         };
         let read = {
             let mut recent = lock(&self.feed().recent);

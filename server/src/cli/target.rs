@@ -51,8 +51,10 @@ impl Target {
 
     /// The URL, unless the node is found through [`Self::data_dir`].
     pub(crate) fn url(&self) -> Option<String> {
-        let inherited = || env::var("QUORATE_URL").ok().filter(|url| !url.is_empty());
-        self.url.clone().or_else(|| inherited().filter(|_| self.data.is_none()))
+        if self.url.is_some() || self.data.is_some() {
+            return self.url.clone();
+        }
+        env::var("QUORATE_URL").ok().filter(|url| !url.is_empty())
     }
 
     /// The URL, if it lists client ports.

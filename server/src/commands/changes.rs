@@ -277,7 +277,8 @@ fn describe_row(change: &RowChange) -> String {
         let _ = write!(text, " {name}={}", literal(value));
     }
     let shown = if change.after.is_some() { &change.after } else { &change.before };
-    let mut old = json::cells(change, &change.before).filter(|_| change.op == RowOp::Update);
+    let replaced = if change.op == RowOp::Update { &change.before } else { &None };
+    let mut old = json::cells(change, replaced);
     for (name, _, value) in json::cells(change, shown) {
         let _ = match old.next() {
             Some((.., old)) if old != value => {

@@ -47,7 +47,7 @@ impl DatabaseSource {
             if is_stdin { standard_input() } else { File::open(path) }.map_err(read_error)?;
         let mut head = Vec::new();
         (&file).take(MAGIC.len() as u64).read_to_end(&mut head).map_err(read_error)?;
-        let bytes = input_bytes(&file).filter(|_| !is_stdin);
+        let bytes = if is_stdin { None } else { input_bytes(&file) };
         if head == MAGIC && bytes.is_some() {
             // SQLite keeps the WAL and journal next to the real file, not next to a symlink.
             check_sidecars(&path.canonicalize().map_err(read_error)?, &name)?;

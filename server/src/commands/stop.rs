@@ -70,7 +70,9 @@ fn leave(client: &Client) -> Result<(), Failure> {
                 "{name} has restarted, and is no longer leaving"
             )));
         }
-        if let Some(count @ 1..) = left.filter(|_| left != remaining) {
+        if left != remaining
+            && let Some(count @ 1..) = left
+        {
             eprintln!("{name} is leaving: copies left to move: {count}");
         }
         remaining = left;

@@ -160,9 +160,10 @@ impl JsonStream {
             Err(error) => error,
         };
         tracing::warn!(%error, "cannot finish a response");
-        let Some(error_entry) = self.format.error_entry.filter(|_| !within_row) else {
+        if within_row {
             return Err(error);
-        };
+        }
+        let Some(error_entry) = self.format.error_entry else { return Err(error) };
         (self.template, self.rows) = (Bytes::new(), None);
         Ok(Some(error_entry(&error).into()))
     }

@@ -42,10 +42,12 @@ pub(super) async fn run(
     batch: Batch,
 ) -> Result<Vec<StepOutcome>, Error> {
     let steps = prepare_steps(executor, batch)?;
-    match AtomicBatch::detect(&steps).filter(|_| executor.connection.is_autocommit()) {
-        Some(shape) => run_atomic_batch(executor, steps, &shape).await,
-        None => Ok(run_sequentially(executor, steps).await),
+    if executor.connection.is_autocommit()
+        && let Some(shape) = AtomicBatch::detect(&steps)
+    {
+        return run_atomic_batch(executor, steps, &shape).await;
     }
+    Ok(run_sequentially(executor, steps).await)
 }
 
 /// Converts step outcomes to the form used in a pipeline response.

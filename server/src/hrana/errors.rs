@@ -113,7 +113,7 @@ impl Error {
     /// primary one, whose name is its first two words. sqld has no name for `SQLITE_ERROR`, and
     /// applications match on the `SQLITE_UNKNOWN` that it sends instead.
     pub(super) fn new(code: &str, message: impl Into<String>) -> Self {
-        let end = code.match_indices('_').nth(1).filter(|_| code.starts_with("SQLITE_"));
+        let end = if code.starts_with("SQLITE_") { code.match_indices('_').nth(1) } else { None };
         let primary = match end.map_or(code, |(end, _)| &code[..end]) {
             "SQLITE_ERROR" => "SQLITE_UNKNOWN",
             primary => primary,

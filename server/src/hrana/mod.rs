@@ -286,7 +286,7 @@ impl RequestContext {
             !matches!(request, StreamRequest::GetAutocommit | StreamRequest::Close)
         };
         let closes = matches!(requests.last(), Some(StreamRequest::Close));
-        let last_before_close = requests.iter().rposition(is_work).filter(|_| closes);
+        let last_before_close = if closes { requests.iter().rposition(is_work) } else { None };
         // The Rust driver and its bindings end a COMMIT this way, and rely on the answer afterwards.
         let asks_and_closes =
             matches!(requests[..], [_, StreamRequest::GetAutocommit, StreamRequest::Close]);
@@ -363,7 +363,7 @@ fn database(
     default: Option<&str>,
     known: &BTreeSet<&str>,
 ) -> Result<String, HranaRejection> {
-    let only = known.first().filter(|_| known.len() == 1);
+    let only = if known.len() == 1 { known.first() } else { None };
     let name = match selector {
         DatabaseSelector::Named(name) => Some(name),
         DatabaseSelector::NameDropped { .. } => return Err(name_dropped()),

@@ -333,7 +333,7 @@ impl<'r> StreamExecutor<'r> {
         }
         let result = self.connection.execute(&mut self.transport, statement).await;
         let result = result.map_err(|error| self.error(&error));
-        self.commit_error = result.as_ref().err().filter(|_| commits).cloned();
+        self.commit_error = if commits { result.as_ref().err().cloned() } else { None };
         *self.has_failed_commit = self.commit_error.is_some();
         result
     }

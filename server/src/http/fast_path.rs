@@ -84,7 +84,8 @@ impl FastPath {
         let length = request.body().size_hint().exact();
         let bounded = length.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX as u64);
         let authenticate = || auth::authenticate_now(&self.app, &self.peer, request.headers());
-        if let Some((database, access)) = match_sql_route(&request).filter(|_| bounded)
+        if bounded
+            && let Some((database, access)) = match_sql_route(&request)
             && let Some(Ok(principal)) = authenticate()
             && self.app.check(&principal, access.need(database)).is_ok()
         {
@@ -118,7 +119,10 @@ fn match_sql_route<B>(request: &Request<B>) -> Option<(&str, SqlAccess)> {
     let plain = request.method() == Method::POST
         && request.uri().query().is_none()
         && json.is_some_and(|json| json == "application/json");
-    let path = request.uri().path().strip_prefix("/db/").filter(|_| plain)?;
+    if !plain {
+        return None;
+    }
+    let path = request.uri().path().strip_prefix("/db/")?;
     let (database, action) = path.split_once('/')?;
     let access = match action {
         "execute" => SqlAccess::Write,

@@ -428,7 +428,8 @@ async fn layout(State(app): State<App>, Extension(principal): Extension<Principa
     };
     let visible = principal.visibility(Some(configuration));
     let mut view = LayoutView::of(configuration, &layout).restricted_to(&visible);
-    if let Some(own) = app.loopback.get().filter(|_| principal.address.is_loopback())
+    if principal.address.is_loopback()
+        && let Some(own) = app.loopback.get()
         && let Some(server) = view.servers.iter_mut().find(|it| it.name == own.server)
     {
         server.client = server.client.or(own.client);

@@ -77,10 +77,12 @@ impl LayoutVersion {
             let mut rest =
                 Layout { is_sender_impaired: *is_impaired, ..layout::without_shards(config) };
             let own = &self.loopback;
-            for server in rest.servers.iter_mut().filter(|_| own.client.is_some()) {
-                server.address = server.address.or(local_peers.client_address(server.node));
-                if server.name == own.server {
-                    server.http = server.http.or(own.http);
+            if own.client.is_some() {
+                for server in &mut rest.servers {
+                    server.address = server.address.or(local_peers.client_address(server.node));
+                    if server.name == own.server {
+                        server.http = server.http.or(own.http);
+                    }
                 }
             }
             rest

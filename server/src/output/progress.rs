@@ -76,7 +76,9 @@ impl<R: io::Read> io::Read for CountingReader<'_, R> {
         let read = self.input.read(buffer)?;
         self.bytes += read as u64;
         self.progress.set_position(self.bytes);
-        if let Some(bar) = self.progress.bar.get().filter(|_| read == 0) {
+        if read == 0
+            && let Some(bar) = self.progress.bar.get()
+        {
             bar.set_message(self.next);
         }
         Ok(read)

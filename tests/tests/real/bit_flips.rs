@@ -166,7 +166,10 @@ fn await_healthy(nodes: &RwLock<Vec<Node>>) -> String {
             }
             owners.insert(shard["owner"].as_str().map(str::to_owned));
         }
-        owners.pop_first().flatten().filter(|_| owners.is_empty()).ok_or("no owner".to_owned())
+        match owners.pop_first().flatten() {
+            Some(owner) if owners.is_empty() => Ok(owner),
+            _ => Err("no owner".to_owned()),
+        }
     })
 }
 

@@ -269,8 +269,9 @@ impl<'a> Client<'a> {
         }
         values.iter_mut().for_each(abbreviate);
         let results = values.first().and_then(|first| first["results"].as_array());
-        let Some(mut results) = results.filter(|_| head == "200").cloned() else {
-            return format!("{head} {}", self.render(values));
+        let mut results = match results {
+            Some(results) if head == "200" => results.clone(),
+            _ => return format!("{head} {}", self.render(values)),
         };
         let autocommit = results.pop_if(|last| last["type"] == "get_autocommit");
         let state = match autocommit {

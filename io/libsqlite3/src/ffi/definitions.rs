@@ -42,7 +42,10 @@ macro_rules! definitions {
         fn $name(db: DbPtr, name: $text $(, $argument: $type)*) -> c_int {
             is_remote(db).then_some(())?;
             let code = system!($name(db => DbPtr, name => $text $(, $argument => $type)*) -> c_int);
-            let Some(name) = $read(name).filter(|_| code == code::OK) else { return Some(code) };
+            if code != code::OK {
+                return Some(code);
+            }
+            let Some(name) = $read(name) else { return Some(code) };
             let noted = with_db(db, |it| $note(it.remote.additions_mut(), name.to_ascii_lowercase()));
             Some(noted.map_or(code::MISUSE, |()| code))
         }

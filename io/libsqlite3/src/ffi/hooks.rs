@@ -28,7 +28,8 @@ write_observers! {
 
 replace! {
     fn sqlite3_progress_handler(db: DbPtr, steps: c_int, call: Option<ProgressHandler>, data: usize) -> () {
-        with_db(db, |it| it.hooks.progress = call.filter(|_| steps > 0).map(|call| ((call, data), steps)))
+        let progress = if steps > 0 { call.map(|call| ((call, data), steps)) } else { None };
+        with_db(db, |it| it.hooks.progress = progress)
     }
     fn sqlite3_busy_timeout(db: DbPtr, milliseconds: c_int) -> c_int {
         with_db(db, |it| it.remote.link.busy = BusyPolicy::timeout(milliseconds.into())).and(Some(code::OK))

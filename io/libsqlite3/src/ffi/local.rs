@@ -56,7 +56,7 @@ fn own_path() -> Option<PathBuf> {
     String::from_utf8_lossy(&maps).lines().find_map(|line| {
         let mut bounds = line.split(['-', ' ']).map_while(|it| usize::from_str_radix(it, 16).ok());
         let is_own = (bounds.next()?..bounds.next()?).contains(&LIBRARY.as_ptr().addr());
-        line.find('/').filter(|_| is_own).map(|start| line[start..].into())
+        if is_own { line.find('/').map(|start| line[start..].into()) } else { None }
     })
 }
 

@@ -225,8 +225,11 @@ replace! {
     fn sqlite3_exec(db: DbPtr, sql: Utf8, call: RowCallback, data: Opaque, error: *mut *mut u8) -> c_int {
         let code = is_remote(db).then(|| exec(db, sql, call, data).unwrap_or(code::MISUSE))?;
         if let Some(error) = error.as_mut() {
-            let message = with_db(db, |it| it.db.error().message).filter(|_| code != code::OK);
-            *error = message.as_deref().map_or(null_mut(), allocate);
+            let message = with_db(db, |it| it.db.error().message);
+            *error = match message.as_deref() {
+                Some(message) if code != code::OK => allocate(message),
+                _ => null_mut(),
+            };
         }
         Some(code)
     }

@@ -214,9 +214,10 @@ impl ApplicationScope {
 
     /// If the application has an authorizer, records an action for it or checks that it was allowed.
     pub(crate) fn check_action(&self, action: impl FnOnce() -> Action) {
-        let Some(authorized) = self.authorized().filter(|_| !self.is_authorized.get()) else {
+        if self.is_authorized.get() {
             return;
-        };
+        }
+        let Some(authorized) = self.authorized() else { return };
         let action = action();
         if self.is_described {
             let (actions, bytes) = &mut *self.actions.borrow_mut();

@@ -26,8 +26,10 @@ impl Executor {
         flags: &mut TransactionFlags,
         run: impl FnOnce(&mut Self) -> Result<T, ExecError>,
     ) -> Result<T, ExecError> {
-        let applies = !flags.is_single_statement && self.enforces_foreign_keys();
-        let Some(table) = dropped.filter(|_| applies) else { return run(self) };
+        if flags.is_single_statement || !self.enforces_foreign_keys() {
+            return run(self);
+        }
+        let Some(table) = dropped else { return run(self) };
         if !self.as_internal(|executor| executor.try_sql(|it| it.has_children(table)))? {
             return run(self);
         }

@@ -129,7 +129,9 @@ impl Executor {
     ) -> Result<(Outcome, Option<Arc<Inputs>>), Fault> {
         let source = InputSource::new(earlier, &txn.limits);
         let (outcome, source) = inputs::with_inputs(source, || self.step_statements(txn, step));
-        Ok((outcome?, source.filter(|_| records).and_then(|source| source.finish(step))))
+        let outcome = outcome?;
+        let recorded = if records { source.and_then(|source| source.finish(step)) } else { None };
+        Ok((outcome, recorded))
     }
 
     fn step_statements(
@@ -196,8 +198,8 @@ impl Executor {
         txn: &mut InteractiveState,
         statement: &Statement,
     ) -> Result<Result<Rows, SqlError>, Fault> {
-        if let Some(command) =
-            SavepointCommand::parse(&statement.sql).filter(|_| !statement.describe)
+        if !statement.describe
+            && let Some(command) = SavepointCommand::parse(&statement.sql)
         {
             return self.savepoint(txn, command);
         }

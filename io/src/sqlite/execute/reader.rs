@@ -222,7 +222,9 @@ impl SqliteReader {
         };
         set_length_limit(&self.conn, &SqlLimits::default()).map_err(fault)?;
         memory::take_refusal();
-        self.last_seen.take_if(|_| has_changed);
+        if has_changed {
+            self.last_seen = None;
+        }
         self.checked(|reader| {
             let unchanged =
                 reader.read_if_unchanged(transaction, (&limits, LOCAL_TIME), Index::ZERO)?;

@@ -99,8 +99,10 @@ impl<'a> RowCollector<'a> {
     }
 
     fn move_to_spool(&mut self) -> Result<(), ExecError> {
-        let spooler = self.spooler.filter(|_| self.budget.names_remaining.is_some());
-        let spooler = spooler.ok_or_else(|| self.budget.exceeded())?;
+        if self.budget.names_remaining.is_none() {
+            return Err(self.budget.exceeded());
+        }
+        let spooler = self.spooler.ok_or_else(|| self.budget.exceeded())?;
         let spool = self.budget.spool.take().map_or_else(|| spooler.create(), Ok);
         let spool = self.spool.insert(spool.map_err(ExecError::Sql)?);
         for value in std::mem::take(&mut self.rows).iter().flatten() {

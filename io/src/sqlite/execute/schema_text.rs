@@ -38,7 +38,8 @@ pub(crate) fn functions_of(sql: &str) -> impl Iterator<Item = &str> {
         let is_operator = token.is("regexp")
             && !matches!(before, Token::Other('(' | ','))
             && !matches!(after, Token::Other(')' | ','));
-        name(token).filter(|_| !is_name && (is_operator || after == Token::Other('(')))
+        let is_call = !is_name && (is_operator || after == Token::Other('('));
+        if is_call { name(token) } else { None }
     })
 }
 

@@ -189,8 +189,10 @@ fn restore_object(
     let (prefix, rest) = DEFINITION_PREFIXES
         .iter()
         .find_map(|prefix| Some((*prefix, definition.strip_prefix(prefix)?)))
-        .filter(|_| lexer::statements(definition).len() == 1)
         .ok_or_else(malformed)?;
+    if lexer::statements(definition).len() != 1 {
+        return Err(malformed());
+    }
     let table = quoted(name);
     let create = || {
         if name == SEQUENCES {

@@ -144,7 +144,7 @@ impl Executor {
             let temp = self.temp.new_image.take();
             let outcome = |result: Result<Vec<Rows>, SqlError>| {
                 let state = transaction.state.as_ref().map(|_| StateChange {
-                    temp: temp.filter(|_| result.is_ok()),
+                    temp: if result.is_ok() { temp } else { None },
                     failed_with_changes: self.failed_with_changes,
                     ..self.counters.current().report()
                 });

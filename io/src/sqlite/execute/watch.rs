@@ -160,7 +160,7 @@ impl StatementWatch {
 
     /// The error with which the statement was aborted for its size, if it was.
     pub(crate) fn size_error(&self) -> Option<SqlError> {
-        lock(&self.size_error).clone().filter(|_| self.is_too_large())
+        if self.is_too_large() { lock(&self.size_error).clone() } else { None }
     }
 
     /// Whether the statement was aborted for exceeding the size limit.

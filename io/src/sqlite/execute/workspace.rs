@@ -188,7 +188,7 @@ impl Workspace {
         let (started, is_new) = (Instant::now(), self.open.is_none());
         let mut open = self.open.take().map_or_else(|| self.begin(&options.limits), Ok)?;
         open.txn.set_limits(&options.limits);
-        if let Some(journal) = step.journal().filter(|_| is_new) {
+        if is_new && let Some(journal) = step.journal() {
             // The journal of a transaction that may not write any more still has to be repeated.
             let may_write = options.may_write || options.is_writer;
             self.executor.private = Some(PrivateMode { may_write });

@@ -57,8 +57,10 @@ impl Executor {
     pub(super) fn append_to_feed(&mut self, limits: &SqlLimits) -> Result<(), ExecError> {
         let (definition, mut recorder) = {
             let feed = &mut self.capture().feed;
-            let definition = feed.definition().filter(|_| !feed.recorder.is_empty());
-            let Some(definition) = definition.cloned() else { return Ok(()) };
+            if feed.recorder.is_empty() {
+                return Ok(());
+            }
+            let Some(definition) = feed.definition().cloned() else { return Ok(()) };
             (definition, std::mem::take(&mut feed.recorder))
         };
         let read = |spool: &Spool, range: std::ops::Range<u64>| {

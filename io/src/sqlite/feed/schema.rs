@@ -87,7 +87,9 @@ impl Executor {
             }
             let table = FeedTable::load(&self.conn, name)?;
             let new = &table.described;
-            if let Some(old) = old.filter(|_| !statement.rewrites) {
+            if !statement.rewrites
+                && let Some(old) = old
+            {
                 let origins = self.origins(old, &table)?;
                 let changes_rows = new.columns.len() < old.columns.len()
                     || origins.iter().any(|(_, it)| *it != ColumnOrigin::Added(Value::Null));

@@ -66,7 +66,7 @@ unsafe extern "C" fn like<const CASE_SENSITIVE: bool>(
 fn to_glob(mut pattern: &[u8], escape: &[u8], case_sensitive: bool) -> Option<CString> {
     let mut glob = Vec::with_capacity(pattern.len());
     while !pattern.is_empty() {
-        let escaped = pattern.strip_prefix(escape).filter(|_| !escape.is_empty());
+        let escaped = if escape.is_empty() { None } else { pattern.strip_prefix(escape) };
         let (&byte, rest) = escaped.unwrap_or(pattern).split_first()?;
         match byte {
             b'%' if escaped.is_none() => glob.push(b'*'),

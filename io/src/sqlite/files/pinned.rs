@@ -156,7 +156,8 @@ fn checkpoint_fully(checkpointer: &Connection) -> Result<Option<u32>, Fault> {
         checkpointer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], row);
     match result {
         Ok((busy, in_wal, checkpointed)) => {
-            Ok(u32::try_from(in_wal).ok().filter(|_| busy == 0 && in_wal == checkpointed))
+            let is_complete = busy == 0 && in_wal == checkpointed;
+            Ok(if is_complete { u32::try_from(in_wal).ok() } else { None })
         }
         // The engine is running a checkpoint itself.
         Err(Error::SqliteFailure(error, _)) if error.code == ErrorCode::DatabaseBusy => Ok(None),

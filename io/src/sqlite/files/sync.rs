@@ -239,7 +239,10 @@ impl Syncer {
         let context = || WalContext {
             written_bytes: written_pages * page_bytes().map_or(0, |bytes: u32| u64::from(bytes)),
             spare_bytes: data_spare_bytes(),
-            task_bytes: self.path.metadata().ok().filter(|_| self.pins.has_task()).map(|f| f.len()),
+            task_bytes: match self.path.metadata() {
+                Ok(file) if self.pins.has_task() => Some(file.len()),
+                _ => None,
+            },
         };
         let is_exceeded = self.pins.limit().is_exceeded(start, bytes, context);
         if !is_exceeded || !self.has_space_to_checkpoint()? {

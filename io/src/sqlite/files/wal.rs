@@ -182,8 +182,9 @@ fn visit_frames(
 ) -> std::io::Result<Result<u64, String>> {
     let mut header = [0; HEADER_BYTES];
     let is_complete = read_fully(file, &mut header, 0)?;
-    let Some(mut sums) = header_checksum(&header).filter(|_| is_complete) else {
-        return Ok(Err("the header".to_owned()));
+    let mut sums = match header_checksum(&header) {
+        Some(sums) if is_complete => sums,
+        _ => return Ok(Err("the header".to_owned())),
     };
     let mut frame = vec![0; FRAME_HEADER_BYTES + word(&header, 8) as usize];
     let mut offset = HEADER_BYTES as u64;

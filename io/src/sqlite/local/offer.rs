@@ -95,8 +95,10 @@ impl SharedCopy {
 
     fn decode(message: &[u8], mut files: impl Iterator<Item = File>) -> Option<Self> {
         let (theirs, rest) = quorate_codec::take::<&str>(message).ok()?;
-        let copy = quorate_codec::decode(rest).ok();
-        let (shard, generation, epoch) = copy.filter(|_| theirs == compatibility())?;
+        if theirs != compatibility() {
+            return None;
+        }
+        let (shard, generation, epoch) = quorate_codec::decode(rest).ok()?;
         let (board, name) = (Board::open(&files.next()?).ok()?, files.next()?);
         let path = PathBuf::from(format!("/proc/self/fd/{}", name.as_raw_fd()));
         let database = File::open(&path).ok()?;

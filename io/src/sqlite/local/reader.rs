@@ -137,9 +137,10 @@ impl Attachment {
                 self.watermark.record(Observation::At(permit.shard, at));
                 // Only the log can verify a token of another term.
                 let has_token = level.at_least().is_none_or(|token| token.term == at.term);
-                return Ok(read
-                    .finish(at, outcome)
-                    .filter(|_| has_token && !self.copy.board.is_retired()));
+                if !has_token || self.copy.board.is_retired() {
+                    return Ok(None);
+                }
+                return Ok(read.finish(at, outcome));
             }
             // A write is acknowledged just before the copies commit it.
             loop {

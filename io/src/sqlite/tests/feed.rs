@@ -81,7 +81,10 @@ impl Snapshot {
                 return None;
             }
         }
-        let mirror = self.mirror.take_if(|_| !part.position.is_in_snapshot())?;
+        if part.position.is_in_snapshot() {
+            return None;
+        }
+        let mirror = self.mirror.take()?;
         Some(Mirror { cursor: Cursor::new(Start::After(part.position.at())), ..mirror })
     }
 }
@@ -163,7 +166,10 @@ impl Mirror {
 
     fn apply_schema(&mut self, SchemaChange { table, reload, origins, .. }: &SchemaChange) {
         let Some(new) = table else { return };
-        let mut table = self.tables.remove(&new.name).filter(|_| !reload).unwrap_or_default();
+        let mut table = match self.tables.remove(&new.name) {
+            Some(table) if !reload => table,
+            _ => Default::default(),
+        };
         let columns = Vec::from_iter(new.columns.iter().map(|column| column.name.clone()));
         for row in table.rows.values_mut() {
             let old = |name| row[table.columns.iter().position(|it| it == name).unwrap()].clone();

@@ -91,7 +91,7 @@ impl SqliteEngine {
             let [statement] = transaction.statements() else {
                 return None;
             };
-            VacuumCommand::parse(&statement.sql).filter(|_| !statement.describe)
+            if statement.describe { None } else { VacuumCommand::parse(&statement.sql) }
         };
         let Some(first) = batch.first().and_then(command) else {
             let end = batch.iter().position(|transaction| command(transaction).is_some());

@@ -37,7 +37,9 @@ pub(super) fn select(
 ) -> Result<Source, Failure> {
     let mut all = BTreeMap::new();
     for (id, names) in reader.manifests()? {
-        if let Some(name) = names.last().filter(|_| Some(id.to_string()) != status.cluster) {
+        if Some(id.to_string()) != status.cluster
+            && let Some(name) = names.last()
+        {
             all.insert(id, Candidate { newest: reader.manifest(id, *name), names });
         }
     }
@@ -82,7 +84,8 @@ fn choose(
         Some(prefix) if !is_group => id.to_string().starts_with(prefix),
         _ => group.is_none_or(|group| group == wanted),
     });
-    matching.next().filter(|_| matching.next().is_none()).map(|(id, _)| *id)
+    let (first, _) = matching.next()?;
+    matching.next().is_none().then_some(*first)
 }
 
 fn refusal(

@@ -141,7 +141,7 @@ fn cluster_url(target: &Target) -> Result<String, Failure> {
     for (key, value) in [
         ("tls", Some(options.tls.to_string())),
         ("tls-ca", tls_ca.map(|file| file.display().to_string())),
-        ("token", options.token.filter(|_| !options.token_is_local)),
+        ("token", if options.token_is_local { None } else { options.token }),
     ] {
         let Some(value) = value else { continue };
         let separator = if url.contains('?') { '&' } else { '?' };

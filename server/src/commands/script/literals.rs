@@ -65,7 +65,10 @@ impl LiteralInsert {
                 _ => return None,
             }
         }
-        sql += &text[copied..end.filter(|_| depth == 0)?];
+        if depth != 0 {
+            return None;
+        }
+        sql += &text[copied..end?];
         Some(Self { table, sql, rows_at })
     }
 

@@ -171,7 +171,9 @@ fn schema(session: &mut Session, table: Option<&str>) -> Result<String, ShellErr
         of_table(table)
     );
     let rows = session.run(&sql)?.rows;
-    if let Some(name) = table.filter(|_| rows.is_empty()) {
+    if rows.is_empty()
+        && let Some(name) = table
+    {
         return Err(format!("no such table '{name}'; see .tables").into());
     }
     Ok(rows.iter().map(|row| first_column(row) + ";\n").collect())

@@ -119,13 +119,14 @@ fn dump(session: &mut Session, options: &DumpOptions<'_>) -> Result<(), ShellErr
     for object in of_kind(&["view"]).chain(of_kind(&["index", "trigger"])) {
         output.line(&terminated(&object.sql))?;
     }
-    for pragma in ["application_id", "user_version"].iter().filter(|_| options.patterns.is_empty())
-    {
-        let rows = session.run(&format!("PRAGMA {pragma}"))?.rows;
-        if let Some(Value::Integer(value @ (..=-1 | 1..))) =
-            rows.first().and_then(|row| row.first())
-        {
-            output.line(&format!("PRAGMA {pragma}={value};"))?;
+    if options.patterns.is_empty() {
+        for pragma in ["application_id", "user_version"] {
+            let rows = session.run(&format!("PRAGMA {pragma}"))?.rows;
+            if let Some(Value::Integer(value @ (..=-1 | 1..))) =
+                rows.first().and_then(|row| row.first())
+            {
+                output.line(&format!("PRAGMA {pragma}={value};"))?;
+            }
         }
     }
     output.line("COMMIT;")?;

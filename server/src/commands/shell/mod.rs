@@ -112,7 +112,9 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
         let trimmed = text.trim();
         if trimmed.starts_with('.') {
             let changes_names = [".u", ".r", ".i"].iter().any(|start| trimmed.starts_with(start));
-            names_loaded_at = names_loaded_at.filter(|_| !changes_names);
+            if changes_names {
+                names_loaded_at = None;
+            }
             match shell.command(trimmed) {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),

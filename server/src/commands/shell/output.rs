@@ -60,8 +60,10 @@ impl RowFormatter {
             OutputMode::Table => as_table(header, rows),
             OutputMode::Json if is_first => format!("[{}", as_json(&self.columns, rows)),
             OutputMode::Json => format!(",\n{}", as_json(&self.columns, rows)),
-            OutputMode::List => as_list(header.filter(|_| is_first), rows),
-            OutputMode::Csv => as_csv(header.filter(|_| is_first), rows),
+            OutputMode::List if is_first => as_list(header, rows),
+            OutputMode::List => as_list(None, rows),
+            OutputMode::Csv if is_first => as_csv(header, rows),
+            OutputMode::Csv => as_csv(None, rows),
         }
     }
 

@@ -82,13 +82,13 @@ pub(super) fn lock(args: &Start) -> Result<DataDir, Failure> {
     if args.new_identity {
         let was_node = log_store::is_data_dir(data);
         let (id, aside) = dir.new_identity().map_err(unusable)?;
-        match aside.filter(|_| was_node) {
-            Some(aside) => warn!(
+        match aside {
+            Some(aside) if was_node => warn!(
                 %id, aside = %aside.display(),
                 "created a new identity; the previous data was moved aside, nothing was deleted. \
                  To replace the old server, start with its --name once it is AWAY"
             ),
-            None => {
+            _ => {
                 warn!(%id, "--new-identity: the directory was not initialized, so nothing was moved")
             }
         }

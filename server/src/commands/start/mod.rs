@@ -219,7 +219,9 @@ async fn run_identities(
             Some(LocalAccess { client: on_loopback(client), admin_token: token.hash() });
         report_archives(data, &app);
         let runtime = Runtime::open(setup, dir).map_err(open_failure)?;
-        if let Some(cluster) = runtime.configuration().filter(|_| config.loopback_default) {
+        if config.loopback_default
+            && let Some(cluster) = runtime.configuration()
+        {
             loopback::check_members(cluster, runtime.id())?;
         }
         let (address, local) = (runtime.address(), runtime.local_address());

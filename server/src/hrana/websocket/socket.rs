@@ -73,7 +73,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
 
     /// Frees the buffer of the text message that was just received, if it was large.
     pub(super) async fn shrink(&mut self) -> Result<(), Error> {
-        if let Some(mut stream) = self.stream.take_if(|_| self.is_oversized) {
+        if self.is_oversized
+            && let Some(mut stream) = self.stream.take()
+        {
             // A pong may be waiting to be sent.
             stream.flush().await?;
             *self = Self::over(stream.into_inner()).await;

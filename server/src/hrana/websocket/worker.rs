@@ -91,7 +91,9 @@ pub(super) async fn run(
         drop(memory);
         stream.state.stored = StoredSql::default();
         last_login = Some(login);
-        activity.take_if(|_| stream.state.connection.is_autocommit() && cursor.is_none());
+        if stream.state.connection.is_autocommit() && cursor.is_none() {
+            activity = None;
+        }
     }
     // Dropping the stream would also roll back, but a shutdown would not wait for that.
     if let Some(login) = last_login {

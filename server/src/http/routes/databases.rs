@@ -103,7 +103,7 @@ fn shard_view(shard: ShardRef<'_>, status: &Status) -> ShardView {
         copies.map(|(node, status)| (name(*node), copy_status(*status, *node, unreachable)));
     let leader = status.owners.get(&shard.shard.log).copied().or(shard.preferred_leader());
     let owner = leader.filter(|node| shard.may_own(*node));
-    let caretaker = leader.filter(|_| owner.is_none());
+    let caretaker = if owner.is_none() { leader } else { None };
     ShardView {
         owner: owner.map(name),
         static_owner: shard.shard.owner.clone(),

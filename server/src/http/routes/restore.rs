@@ -146,7 +146,9 @@ async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, 
             |error| rejected(StatusCode::BAD_REQUEST, format!("incomplete upload: {error}"));
         let part = parts.next().await.transpose().map_err(incomplete)?;
         let at_end = part.is_none();
-        if let Some(part) = part.filter(|_| write_fault.is_none()) {
+        if let Some(part) = part
+            && write_fault.is_none()
+        {
             length += part.len();
             buffered.push(part);
         }

@@ -87,7 +87,8 @@ pub(crate) async fn set_role(
 ) -> Changed {
     audit(&app, &principal, &server, json!(request));
     let role = request.role;
-    let loss = quorum_loss(&app, &server).await.filter(|_| role == Role::Replica);
+    let loss = quorum_loss(&app, &server).await;
+    let loss = if role == Role::Replica { loss } else { None };
     Ok(commit(&app, Command::SetRole { server, role })
         .await?
         .with_warnings(loss.as_ref().map(ToString::to_string)))

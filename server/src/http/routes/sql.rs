@@ -228,7 +228,8 @@ pub(crate) fn value(json: serde_json::Value) -> Result<Value, String> {
         },
         Json::String(text) => Value::Text(text),
         Json::Object(object) => {
-            let text = object.get("base64").and_then(Json::as_str).filter(|_| object.len() == 1);
+            let text =
+                if object.len() == 1 { object.get("base64").and_then(Json::as_str) } else { None };
             let text =
                 text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
             Value::Blob(

@@ -34,7 +34,10 @@ pub(crate) async fn stop(
 
 async fn stop_or_refuse(app: App, StopRequest { force }: StopRequest) -> Response {
     let loss = announce(&app).await;
-    if let Some(loss) = loss.as_ref().filter(|_| !force && !app.shutdown.has_begun()) {
+    if let Some(loss) = &loss
+        && !force
+        && !app.shutdown.has_begun()
+    {
         let _ = app.handle.command(Command::AnnounceStop { is_intended: false }).await;
         let order = if loss.missing.is_empty() && loss.removal_helps { "" } else { "then " };
         let error = format!(
@@ -73,7 +76,10 @@ pub(crate) async fn announce(app: &App) -> Option<QuorumLoss> {
 async fn membership_note(app: &App) -> Option<String> {
     let status = app.handle.status().await.ok()?;
     let servers = &status.configuration.as_ref()?.servers;
-    let server = servers.get(&status.node).filter(|_| servers.len() > 1)?;
+    if servers.len() <= 1 {
+        return None;
+    }
+    let server = servers.get(&status.node)?;
     (server.registration == Registration::Static && server.role == Role::Master).then(|| {
         format!(
             "{0} is a static server and still counts towards the quorum; if it will not return, \

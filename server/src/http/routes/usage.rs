@@ -107,6 +107,9 @@ async fn used_bytes(app: &App, shard: ShardRef<'_>, deadline: Instant) -> Option
     }
     let op = Op::ReadFeed(Consistency::Local, FeedQuery::Page(None));
     let reply = send(op, Statements::default()).await.ok()?.reply;
-    let page = Page::decode(reply.rows()).ok().filter(|_| reply.error().is_none())?;
+    if reply.error().is_some() {
+        return None;
+    }
+    let page = Page::decode(reply.rows()).ok()?;
     Some(used.saturating_sub(page.map_or(0, |page| page.feed_bytes)))
 }

@@ -172,7 +172,7 @@ fn parse_element(number: &[u8], position: usize) -> Result<f64> {
     }
     let text = String::from_utf8_lossy(number);
     // Rust also parses `inf` and `nan`.
-    let parsed = text.parse().ok().filter(|_| number.iter().any(u8::is_ascii_digit));
+    let parsed = if number.iter().any(u8::is_ascii_digit) { text.parse().ok() } else { None };
     parsed.ok_or_else(|| error(&format!("invalid float at position {position}: '{text}'")))
 }
 
