@@ -50,6 +50,8 @@ pub(crate) struct IdleTrimmer {
 
 impl IdleTrimmer {
     const PERIOD: Duration = Duration::from_secs(10);
+    /// The process is nearly idle if it has used less than this fraction (1/n) of one core.
+    const IDLE_DIVISOR: u32 = 10;
 
     /// Takes the CPU time of the process so far. May block each arena briefly.
     pub(crate) fn on_usage(&mut self, cpu_time: Duration) {
@@ -58,7 +60,7 @@ impl IdleTrimmer {
             return;
         }
         self.period = None;
-        if cpu_time.saturating_sub(before) < Self::PERIOD / 10 {
+        if cpu_time.saturating_sub(before) < Self::PERIOD / Self::IDLE_DIVISOR {
             // SAFETY: `malloc_trim` takes the allocator's locks, and touches only free blocks.
             #[cfg(all(target_os = "linux", target_env = "gnu"))]
             unsafe {

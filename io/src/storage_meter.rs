@@ -76,6 +76,8 @@ pub(crate) fn written_bytes() -> u64 {
 pub(crate) fn sample_read_wait(interval: Duration) -> Duration {
     let sample = |reader: &mut Reader| {
         let sequence = reader.sequence.upgrade()?.load(Ordering::Relaxed);
+        // An odd sequence number means that a read is in progress, and an unchanged one that it is
+        // the same read as in the last sample.
         let is_waiting = sequence % 2 == 1 && sequence == reader.sampled.0;
         let waited = if is_waiting { reader.sampled.1 + interval } else { Duration::ZERO };
         reader.sampled = (sequence, waited);

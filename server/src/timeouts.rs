@@ -11,6 +11,8 @@ const SHUTDOWN_DELAY_DEFAULT: Duration = Duration::from_millis(250);
 /// Keeps a whole shutdown within the minute that `quorate stop` and service managers allow.
 const SHUTDOWN_DELAY_SECONDS_MAX: f64 = 30.0;
 const SECONDS_MAX: f64 = 30.0 * 86_400.0;
+/// The shortest timeout that a flag accepts. An error message repeats the number.
+const SECONDS_MIN: f64 = 0.1;
 
 /// The limits that a node or proxy applies to its own clients.
 #[derive(Args, Clone, Copy, Default, Debug)]
@@ -98,6 +100,6 @@ fn delay_seconds(text: &str) -> Result<Duration, &'static str> {
 }
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {
-    let seconds = text.parse().ok().filter(|seconds| (0.1..=SECONDS_MAX).contains(seconds));
+    let seconds = text.parse().ok().filter(|seconds| (SECONDS_MIN..=SECONDS_MAX).contains(seconds));
     seconds.map(Duration::from_secs_f64).ok_or("expected a number of seconds from 0.1 to 30 days")
 }

@@ -26,6 +26,9 @@ use crate::shape::ShapeCache;
 const TICK: Duration = Duration::from_millis(100);
 /// A database without connections is forgotten this long after it was last opened.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// For how long each tick drives the runtime, which has no thread of its own. This is the
+/// resolution of tokio's timer.
+const DRIVE_TIME: Duration = Duration::from_millis(1);
 
 /// The state of a process, and a place for that of its children, which it leaves empty.
 #[derive(Default)]
@@ -68,7 +71,7 @@ impl Process {
             lock(&self.databases).retain(|(database, opened)| {
                 Arc::strong_count(database) > 1 || opened.elapsed() < IDLE_TIMEOUT
             });
-            self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
+            self.runtime.block_on(async { tokio::time::sleep(DRIVE_TIME).await });
         }
     }
 }

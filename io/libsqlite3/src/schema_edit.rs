@@ -32,6 +32,7 @@ pub(crate) fn query(sql: &str, words: &[Lexeme<'_>]) -> Option<String> {
 pub(crate) fn apply(remote: &mut RemoteConnection, edits: &[Vec<Value>]) -> Result<()> {
     let refusal =
         || Error::unsupported("an edit of sqlite_schema beyond the definition of one column");
+    // Columns 2 and 3 of the query are the old and the new definition.
     match Vec::from_iter(edits.iter().filter(|it| it.get(2) != it.get(3)).map(Vec::as_slice))[..] {
         [] => {}
         [[Value::Text(kind), Value::Text(table), Value::Text(old), Value::Text(new)]]

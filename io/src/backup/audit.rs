@@ -22,6 +22,8 @@ const BYTES_PER_SECOND: u32 = 32 << 20;
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// The first bytes of a SQLite database.
 const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
+/// How many bytes are copied before the pace is checked again.
+const PACED_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Reads the objects of one timeline. Blocks, and so must not be used from an asynchronous task.
 pub(super) struct Auditor<'a> {
@@ -116,7 +118,9 @@ impl<'a> Auditor<'a> {
         to: &mut impl Write,
     ) -> Result<(), BackupError> {
         loop {
-            match std::io::copy(&mut from.take(1 << 20), to).map_err(|it| damaged(path, it))? {
+            match std::io::copy(&mut from.take(PACED_CHUNK_BYTES), to)
+                .map_err(|it| damaged(path, it))?
+            {
                 0 => return Ok(()),
                 bytes => self.pace(bytes)?,
             }

@@ -16,6 +16,10 @@ use super::ports::{Port, parse_port};
 /// Timeout for resolving one name. The system resolver waits 5 s before it tries the next name
 /// server, and does so for each search domain.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest label of a DNS name (RFC 1035, section 2.3.4).
+const LABEL_BYTES_MAX: usize = 63;
+/// The longest DNS name without its final dot. Its encoding takes two bytes more, and may have 255.
+const HOST_NAME_BYTES_MAX: usize = 253;
 
 /// One entry of the member list.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -75,13 +79,13 @@ pub(crate) fn split_port(text: &str) -> Option<(&str, Option<u16>)> {
 pub(crate) fn is_host_name(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
     let label = |label: &str| {
-        (1..=63).contains(&label.len())
+        (1..=LABEL_BYTES_MAX).contains(&label.len())
             && !label.starts_with('-')
             && !label.ends_with('-')
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
     };
     let last = name.rsplit('.').next().unwrap_or(name);
-    name.len() <= 253
+    name.len() <= HOST_NAME_BYTES_MAX
         && name.split('.').all(label)
         && !last.bytes().all(|b| b.is_ascii_digit() || b == b'-')
 }

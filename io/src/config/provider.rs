@@ -8,6 +8,9 @@ use std::time::Duration;
 use super::members::{is_host_name, split_port};
 use super::secret::Secret;
 
+/// The longest timeout in a provider's options: one day. An error message repeats the number.
+const SECONDS_MAX: u64 = 86_400;
+
 /// A service that lists the nodes of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ProviderConfig {
@@ -164,7 +167,7 @@ impl ProviderOptions {
 
     fn take_seconds(&mut self, key: &'static str) -> Result<Option<Duration>, String> {
         self.take_parsed(key, "1 to 86400 seconds", |text| {
-            text.parse().ok().filter(|n| (1..=86_400).contains(n)).map(Duration::from_secs)
+            text.parse().ok().filter(|n| (1..=SECONDS_MAX).contains(n)).map(Duration::from_secs)
         })
     }
 

@@ -19,6 +19,11 @@ const TIMEOUT_INTERVALS_MIN: u64 = 3;
 const TIMEOUT_INTERVALS_DEFAULT: u64 = 6;
 /// How much longer than its own bootstrap wait a node defers to another node.
 const DEFER_MARGIN: Duration = Duration::from_secs(1);
+/// The smallest heartbeat timeout, in election timeouts, that does not cause a warning.
+const TIMEOUT_ELECTIONS_MIN: u32 = 3;
+/// The shortest wait before bootstrapping, in intervals between the announcements of a node that is
+/// looking for a cluster.
+const BOOTSTRAP_ANNOUNCEMENTS_MIN: u32 = 2;
 
 /// Computes the timings for this file.
 pub(super) fn from_hazelcast(hazelcast: &Hazelcast, notes: &mut Notes) -> Result<Timings> {
@@ -83,7 +88,7 @@ fn heartbeat_timeout(
             return Ok(());
         }
     }
-    if timings.max_no_heartbeat < timings.election_max * 3 {
+    if timings.max_no_heartbeat < timings.election_max * TIMEOUT_ELECTIONS_MIN {
         let ms = timings.election_max.as_millis();
         let message = format!(
             "close to the election timeout (up to {ms} ms), so a brief pause may remove healthy \
@@ -103,7 +108,7 @@ fn apply_bootstrap_waits(timings: &mut Timings, hazelcast: &Hazelcast, notes: &m
         None => None,
     };
     if let Some(wait) = wait {
-        let min_wait = timings.announce_seeking * 2;
+        let min_wait = timings.announce_seeking * BOOTSTRAP_ANNOUNCEMENTS_MIN;
         timings.bootstrap_wait = wait.max(min_wait);
         timings.defer_wait = timings.bootstrap_wait + DEFER_MARGIN;
         if wait < min_wait

@@ -12,6 +12,8 @@ use super::{LookupResult, Provider};
 use crate::config::Interfaces;
 
 const DNS_PORT: u16 = 53;
+/// The C library caps the `timeout` option at this value; see resolv.conf(5).
+const TIMEOUT_SECONDS_MAX: u32 = 30;
 
 /// The A and AAAA records of a name, each combined with every port.
 #[derive(Debug)]
@@ -76,7 +78,7 @@ impl SrvName {
         // As in the C library, invalid lines are skipped and a missing file means localhost.
         let file = std::fs::read("/etc/resolv.conf").unwrap_or_default();
         let (config, _) = resolv_conf::Config::parse_with_errors(&file);
-        let timeout = Duration::from_secs(config.timeout.clamp(1, 30).into());
+        let timeout = Duration::from_secs(config.timeout.clamp(1, TIMEOUT_SECONDS_MAX).into());
         let mut failure = None;
         for name in search_names(&self.0, &config) {
             let mut result = Ok(Vec::new());

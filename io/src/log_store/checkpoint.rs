@@ -15,6 +15,10 @@ use super::shared::DurableState;
 
 /// A checkpoint starts a new frame once the current one reaches this size.
 const FRAME_BYTES: usize = 4 * 1024 * 1024;
+/// A routine checkpoint may write at most this fraction (1/n) of the bytes that it frees.
+const ROUTINE_COST_DIVISOR: u64 = 4;
+/// The allowance for frame headers and manifests, as a fraction (1/n) of a checkpoint's contents.
+const OVERHEAD_DIVISOR: u64 = 8;
 
 /// The segments that a checkpoint will free or keep, and the entries that it must rewrite.
 #[derive(Default)]
@@ -48,6 +52,8 @@ pub(super) fn plan(
     options: &Options,
     purpose: Purpose,
 ) -> Option<CheckpointPlan> {
+    // An intact segment is a candidate if at most `live_quarters` quarters of it are live, because
+    // its live entries must be written again. A shortage of space justifies more of that.
     let (live_quarters, carry_bytes_max) = match purpose {
         Purpose::Routine | Purpose::Repair => (1, options.carry_bytes_max),
         Purpose::Reclaim(bytes_max) => (3, options.carry_bytes_max.min(bytes_max)),
@@ -73,11 +79,13 @@ pub(super) fn plan(
     let carried: u64 = candidates.iter().map(|(_, live, ..)| live).sum();
     let cost = carried + shared.state.metadata_bytes();
     let is_worthwhile = match purpose {
-        Purpose::Routine => freed >= options.checkpoint_bytes_min && cost <= freed / 4,
+        Purpose::Routine => {
+            freed >= options.checkpoint_bytes_min && cost <= freed / ROUTINE_COST_DIVISOR
+        }
         Purpose::Repair => true,
         // The new segment has headers, manifests and a seal, and is allocated in steps.
         Purpose::Reclaim(_) => {
-            freed > options.allocation(FIRST_FRAME + cost + cost / 8 + 2 * BLOCK)
+            freed > options.allocation(FIRST_FRAME + cost + cost / OVERHEAD_DIVISOR + 2 * BLOCK)
         }
     };
     if !is_worthwhile {

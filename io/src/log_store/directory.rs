@@ -264,6 +264,8 @@ fn read_holder_pid(lock: &mut impl Read) -> Option<u32> {
 /// How long to retry a contended lock. A released lock can linger briefly, because a forked child
 /// process holds all open files until it calls exec.
 const LOCK_RETRY_TIMEOUT: Duration = Duration::from_millis(200);
+/// The pause between two attempts to take a contended lock.
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 fn try_lock(
     dir: &Path,
@@ -273,7 +275,7 @@ fn try_lock(
     let start = Instant::now();
     let mut result = lock_fn(lock);
     while matches!(result, Err(TryLockError::WouldBlock)) && start.elapsed() < LOCK_RETRY_TIMEOUT {
-        std::thread::sleep(LOCK_RETRY_TIMEOUT / 20);
+        std::thread::sleep(LOCK_RETRY_INTERVAL);
         result = lock_fn(lock);
     }
     match result {

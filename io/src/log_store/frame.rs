@@ -99,6 +99,7 @@ impl SegmentHeader {
     /// Returns `None` if the block is not an intact segment header.
     pub(super) fn decode(block: &[u8]) -> Option<Self> {
         let bytes = block.get(..SEGMENT_HEADER_BYTES)?;
+        // The header starts with 8 bytes of magic and a 4-byte checksum of everything after that.
         let intact =
             bytes[..8] == SEGMENT_MAGIC && crc32c::crc32c(&bytes[12..]) == u32_at(bytes, 8);
         let node = u128::from_le_bytes(bytes.get(64..80)?.try_into().ok()?);
@@ -170,6 +171,7 @@ impl FrameHeader {
     /// belongs to another segment or offset.
     pub(super) fn decode(segment: &SegmentHeader, bytes: &[u8], offset: u64) -> Option<Self> {
         let header = bytes.get(usize::try_from(offset).ok()?..)?.get(..FRAME_HEADER_BYTES)?;
+        // The header starts with 4 bytes of magic and a 4-byte checksum of everything after that.
         if header[..4] != FRAME_MAGIC || crc32c::crc32c(&header[8..]) != u32_at(header, 4) {
             return None;
         }

@@ -86,6 +86,7 @@ pub(super) fn quarantine_path_of(segment: &Path) -> PathBuf {
 /// Parses a segment's number from its file name. Returns `None` for other files.
 pub(super) fn parse_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SUFFIX)?;
+    // The number is a `u64`, padded to its full 16 hexadecimal digits.
     let is_valid = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
     is_valid.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
 }

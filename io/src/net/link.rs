@@ -22,6 +22,9 @@ use super::traffic::PeerTraffic;
 /// Bounds of the read size, which adapts to the link's traffic.
 const READ_BYTES_MIN: usize = 4 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
+/// The read size is halved after a read that fills less than this fraction (1/n) of it, and doubled
+/// after one that fills it.
+const SHRINK_DIVISOR: usize = 8;
 
 /// The reason that a link ended.
 #[derive(Debug, Error)]
@@ -124,7 +127,9 @@ async fn read(
             // Tokio yields only after 128 reads, which would delay this thread's heartbeats.
             Ok(READ_BYTES_MAX) if read_size == READ_BYTES_MAX => tokio::task::yield_now().await,
             Ok(bytes) if bytes >= read_size => read_size = (read_size * 2).min(READ_BYTES_MAX),
-            Ok(bytes) if bytes < read_size / 8 => read_size = (read_size / 2).max(READ_BYTES_MIN),
+            Ok(bytes) if bytes < read_size / SHRINK_DIVISOR => {
+                read_size = (read_size / 2).max(READ_BYTES_MIN)
+            }
             Ok(_) => {}
             Err(error) => return CloseReason::Io(error),
         }

@@ -73,5 +73,6 @@ impl Worker {
 fn cpu_ticks(stat_path: &Path) -> Option<u64> {
     let stat = std::fs::read_to_string(stat_path).ok()?;
     let fields = stat.rsplit_once(')')?.1.split_whitespace();
+    // `fields` starts at field 3, so field 14 follows the first 11.
     fields.skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum()
 }

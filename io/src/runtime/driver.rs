@@ -41,6 +41,9 @@ use crate::net::{NetEvent, NetNotice, Outbox, Transport};
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
 
+/// The delay that stands in for a deadline too distant for an `Instant`: one day.
+const FAR_FUTURE: Duration = Duration::from_secs(86_400);
+
 /// The driver of a running node, shared by the threads that deliver inputs.
 pub(super) struct SharedDriver {
     disk: Arc<DiskGauge>,
@@ -274,7 +277,7 @@ impl Clock {
     pub(super) fn instant(self, time: Time) -> Instant {
         // A deadline that overflows `Instant` is treated as far in the future.
         let later = self.0.checked_add(time.since(Time::ZERO));
-        later.unwrap_or_else(|| Instant::now() + Duration::from_secs(86_400))
+        later.unwrap_or_else(|| Instant::now() + FAR_FUTURE)
     }
 }
 

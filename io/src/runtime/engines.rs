@@ -38,6 +38,8 @@ const RECENT_COPIES: u64 = 24;
 const OPENED_COPIES_MAX: usize = 128;
 /// The idle timeout of the other copies, and of those with a pending vacuum.
 const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The recently used copies may take this fraction (1/n) of the limit on open files.
+const RECENT_FILES_DIVISOR: u64 = 3;
 
 /// An engine's response, tagged with its shard's log and the epoch of the call.
 pub(super) type TaggedResponse = (LogId, u64, EngineResponse);
@@ -239,7 +241,7 @@ impl Engines {
         });
         let mut open: Vec<LogId> = self.open.iter().copied().collect();
         open.sort_by_cached_key(|log| Reverse(copies.get(log).map(|copy| copy.engine.last_used())));
-        let recent = RECENT_COPIES.min(open_files::limit() / 3 / ENGINE_FILES);
+        let recent = RECENT_COPIES.min(open_files::limit() / RECENT_FILES_DIVISOR / ENGINE_FILES);
         let suspend = |(rank, log)| {
             let copy = copies.get_mut(&log)?;
             let can_wait = rank < recent && !copy.engine.has_pending_vacuum.load(Ordering::SeqCst);

@@ -223,6 +223,8 @@ impl Readers {
             let mut connection = lock(&self.idle).pop();
             let result = self.run_on(&mut connection, query);
             let mut idle = lock(&self.idle);
+            // Keep idle connections for up to twice as many queries as the pool runs on one copy at
+            // once.
             let has_room = idle.len() < 2 * crate::cores().max(CONCURRENT_QUERIES);
             idle.extend(connection.take_if(|it| has_room && it.epoch == self.epoch()));
             drop(idle);

@@ -317,6 +317,7 @@ pub(super) fn evictable_archives(
 /// operator.
 fn is_dated(name: &str) -> bool {
     let time = name.split_once('-').map_or("", |(time, _)| time).as_bytes();
+    // The format is `YYYYMMDDTHHMMSSZ`: 16 bytes, with the two letters at offsets 8 and 15.
     let fits = |(i, byte): (usize, &u8)| match i {
         8 => *byte == b'T',
         15 => *byte == b'Z',

@@ -20,6 +20,10 @@ use crate::sqlite::io_fault;
 
 /// How long to wait for the space of deleted files to become free.
 pub(super) const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the free space is measured during that wait.
+const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The unit of `st_blocks` in stat(2), whatever the block size of the file system.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Measures the file system of `dir`.
 pub(super) fn measure(dir: &Path) -> Result<DiskSpace, Fault> {
@@ -48,6 +52,7 @@ pub(super) fn missing(dir: &Path, bytes: u64) -> Result<u64, Fault> {
 /// reserves for the logs and for deletes free.
 pub(crate) fn has_spare_space(dir: &Path, bytes: u64) -> Result<bool, Fault> {
     let (free, reserve) = free_and_reserve(dir)?;
+    // One reserve is for the logs, and one of the same size for deletes.
     Ok(free >= bytes.saturating_add(2 * reserve))
 }
 
@@ -83,7 +88,7 @@ pub(super) fn preallocate(file: &File, bytes: u64) -> std::io::Result<bool> {
         // and report success.
         let _ = retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, bytes));
     }
-    let allocated = file.metadata()?.blocks().saturating_mul(512) >= bytes;
+    let allocated = file.metadata()?.blocks().saturating_mul(STAT_BLOCK_BYTES) >= bytes;
     if !allocated {
         file.set_len(0)?;
     }
@@ -98,7 +103,7 @@ pub(super) fn wait_for_free_space(dir: &Path, bytes: u64, missing: u64) -> Resul
         match self::missing(dir, bytes)? <= missing {
             true => return Ok(true),
             false if Instant::now() >= deadline => return Ok(false),
-            false => thread::sleep(Duration::from_millis(10)),
+            false => thread::sleep(FREE_SPACE_POLL_INTERVAL),
         }
     }
 }

@@ -33,6 +33,8 @@ pub const RESULT_BYTES_DEFAULT: u64 = 4_000_000_000;
 const FULL_RESULTS_MAX: u64 = 4;
 /// Maximum number of spools on a node. Each is an open file.
 const SPOOLS_MAX: u64 = 1024;
+/// A node allows this many spools, however little memory it has.
+const SPOOLS_MIN: u64 = 2;
 /// There is one spool for this much memory. Sending one holds several pages, and a copy of each.
 const MEMORY_PER_SPOOL: u64 = 32 << 20;
 /// How long the result of a write waits for its first request. The client learns of it only after
@@ -107,7 +109,7 @@ impl Spooler {
         let Shared { holder, dir, total_bytes, spools, .. } = &*self.shared;
         let (tenant, count) = (Tenant::current(), lock(spools).len() as u64);
         let max = crate::memory::available()
-            .map_or(SPOOLS_MAX, |bytes| (bytes / MEMORY_PER_SPOOL).clamp(2, SPOOLS_MAX));
+            .map_or(SPOOLS_MAX, |bytes| (bytes / MEMORY_PER_SPOOL).clamp(SPOOLS_MIN, SPOOLS_MAX));
         if !tenant.may_hold(tenant.spools.load(Ordering::Relaxed) + 1, count + 1, max) {
             return Err(busy(&format!("{max} results")));
         }

@@ -19,6 +19,8 @@ const LARGE_BYTES: i64 = 4 << 20;
 const DEFAULT_LIMIT_MAX: u64 = 4_000_000_000;
 /// Keeps [`HELD`] below the allowance.
 const NO_CALL: i64 = i64::MIN / 2;
+/// By default, SQLite may use at most this fraction (1/n) of the available memory.
+const DEFAULT_LIMIT_DIVISOR: u64 = 2;
 
 static USED: AtomicU64 = AtomicU64::new(0);
 static LIMIT: OnceLock<u64> = OnceLock::new();
@@ -38,7 +40,7 @@ pub fn set_sql_memory_limit(bytes: u64) {
 pub fn sql_memory_limit() -> u64 {
     *LIMIT.get_or_init(|| {
         crate::memory::available()
-            .map_or(DEFAULT_LIMIT_MAX, |bytes| DEFAULT_LIMIT_MAX.min(bytes / 2))
+            .map_or(DEFAULT_LIMIT_MAX, |bytes| DEFAULT_LIMIT_MAX.min(bytes / DEFAULT_LIMIT_DIVISOR))
     })
 }
 

@@ -44,6 +44,9 @@ const BUSY_AFTER: Duration = Duration::from_millis(100);
 const BUSY_DIVISOR: u32 = 4;
 /// Each long query takes a thread and a connection.
 pub(super) const LONG_QUERIES_MAX: u64 = 256;
+/// From this many long queries on, a further one is at risk of being refused. A busy user's short
+/// queries are then no longer made long, and a user that has no room for more yields to others.
+const MANY_LONG_QUERIES: u64 = LONG_QUERIES_MAX / 2;
 
 static SCHEDULE: Mutex<Schedule> = Mutex::new(Schedule {
     queries: BTreeMap::new(),
@@ -88,7 +91,7 @@ fn note_user(name: Option<&str>) {
 pub(crate) fn must_yield(caller: Option<&Caller>) -> bool {
     let is_busy = |it: &Caller| lock(&SCHEDULE).is_busy(it.name(), Instant::now());
     long_queries() > 0 && caller.is_some_and(is_busy)
-        || long_queries() >= LONG_QUERIES_MAX / 2 && !has_room(&Tenant::of(caller))
+        || long_queries() >= MANY_LONG_QUERIES && !has_room(&Tenant::of(caller))
 }
 
 fn has_room(tenant: &Tenant) -> bool {
@@ -115,7 +118,8 @@ struct Backlog(Instant);
 
 impl Backlog {
     fn add(&mut self, time: Duration, now: Instant) {
-        // The limit lets a user that has stopped recover within a second.
+        // The limit is twice the level of a full bucket, which lets a user that has stopped
+        // recover within a second.
         let limit = now + 2 * BUSY_AFTER * BUSY_DIVISOR;
         self.0 = limit.min(self.0.max(now) + time * BUSY_DIVISOR);
     }
@@ -181,6 +185,8 @@ impl Schedule {
     fn rest_after_turn(&mut self, number: u64) -> Option<Duration> {
         let (began, now) = (self.queries.get(&number)?.turn?, Instant::now());
         let is_contended = self.queries.values().any(|query| query.turn.is_none());
+        // With one turn per two cores, a rest of half the turn leaves 1/2 * 2/3 = 1/3 of the cores
+        // in use.
         (is_contended && self.is_shared(now)).then(|| ((now - began) / 2).min(POLL_INTERVAL))
     }
 
@@ -237,7 +243,7 @@ impl Query {
         let (mut schedule, now) = (lock(&SCHEDULE), Instant::now());
         self.charged = Some((Arc::clone(caller), now));
         // A short query must not be refused because there are too many long ones.
-        let takes_turns = long_queries() < LONG_QUERIES_MAX / 2
+        let takes_turns = long_queries() < MANY_LONG_QUERIES
             && schedule.is_shared(now)
             && schedule.is_busy(caller.name(), now);
         if schedule.may_compute(caller.name()) && !takes_turns {

@@ -32,6 +32,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 /// Timeout for a graceful shutdown or a change that must be committed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the connection to a node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 type HttpResult = Result<Response<ureq::Body>, ureq::Error>;
 
@@ -71,7 +73,7 @@ impl Client {
         };
         let authorization = credentials::authorization(target, endpoint.local)?;
         let config = Agent::config_builder()
-            .timeout_connect(Some(Duration::from_secs(3)))
+            .timeout_connect(Some(CONNECT_TIMEOUT))
             .http_status_as_error(false)
             .proxy(None)
             // Nodes never redirect, and following a redirect could leak the credentials.

@@ -32,6 +32,8 @@ const TAKEN_BYTES: usize = 256 * 1024;
 /// out by [`PAUSE_PER_CONSUMER`], so that the batches grow instead of starving the writers.
 const UNPACED_CONSUMERS_MAX: usize = 32;
 const PAUSE_PER_CONSUMER: Duration = Duration::from_micros(100);
+/// A batch is not cached if the JSON of one of its events is larger than this.
+const CACHED_EVENT_BYTES_MAX: usize = LARGE_BYTES / 2;
 
 /// An event in the form that all consumers get.
 #[derive(Debug)]
@@ -281,7 +283,7 @@ impl Source {
         let bytes = events.iter().map(|it| size_of::<EncodedEvent>() + it.json.len()).sum();
         let batch = Arc::new(Batch { start, events, end, bytes });
         // The cache must not keep the slot of a large event.
-        let is_large = batch.events.iter().any(|event| event.json.len() > LARGE_BYTES / 2);
+        let is_large = batch.events.iter().any(|event| event.json.len() > CACHED_EVENT_BYTES_MAX);
         if Arc::strong_count(self.feed()) > 1 && !is_large {
             lock(&self.feed().recent).add(&batch);
         }

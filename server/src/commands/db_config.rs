@@ -19,6 +19,10 @@ use crate::exit::Failure;
 use crate::output::terminal::confirm;
 use crate::output::{print, print_json};
 
+/// The longest statement timeout: a round number whose milliseconds fit in a `u32`. An error
+/// message repeats it.
+const TIMEOUT_SECONDS_MAX: f64 = 4e6;
+
 #[derive(Args, Debug)]
 pub(crate) struct ConfigArgs {
     /// Database name
@@ -156,7 +160,7 @@ fn whole_seconds(text: &str) -> Result<u32, &'static str> {
 }
 
 fn seconds(text: &str) -> Result<f64, &'static str> {
-    let seconds = text.parse().ok().filter(|seconds| (0.0..=4e6).contains(seconds));
+    let seconds = text.parse().ok().filter(|seconds| (0.0..=TIMEOUT_SECONDS_MAX).contains(seconds));
     let rounded = seconds.map(|seconds: f64| (seconds * 1000.0).ceil() / 1000.0);
     rounded.ok_or("expected a number of seconds from 0 to 4000000")
 }

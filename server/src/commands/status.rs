@@ -17,6 +17,10 @@ use crate::output::{print, print_json};
 
 /// ANSI sequence that clears the screen and moves the cursor to the top.
 const CLEAR: &str = "\x1b[2J\x1b[H";
+/// A shorter `--interval` is raised to this.
+const INTERVAL_SECONDS_MIN: f64 = 0.1;
+/// How often `--wait` asks whether the node is ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments of `quorate status`.
 #[derive(Args, Debug)]
@@ -94,12 +98,13 @@ pub(crate) fn run(args: &Status) -> Result<(), Failure> {
     if !args.watch {
         return show(&Client::find(&args.target)?.get(&args.path())?, args, false);
     }
-    let pause = Duration::try_from_secs_f64(args.interval.max(0.1)).map_err(|error| {
-        Failure::Usage(format!(
-            "invalid --interval {}: {error}; expected seconds, such as 0.5",
-            args.interval
-        ))
-    })?;
+    let pause =
+        Duration::try_from_secs_f64(args.interval.max(INTERVAL_SECONDS_MIN)).map_err(|error| {
+            Failure::Usage(format!(
+                "invalid --interval {}: {error}; expected seconds, such as 0.5",
+                args.interval
+            ))
+        })?;
     loop {
         // Resolve the node each time, because a restart may change its address.
         match Client::find(&args.target).and_then(|client| client.get(&args.path())) {
@@ -128,7 +133,7 @@ fn wait_until_ready(target: &Target, timeout: Duration) -> Result<(), Failure> {
     loop {
         match Client::find(&target).and_then(|client| client.check_ready()) {
             Err(Failure::NoNode(_) | Failure::NoQuorum(_)) if start.elapsed() < timeout => {
-                thread::sleep(Duration::from_millis(100));
+                thread::sleep(READY_POLL_INTERVAL);
             }
             result => return result,
         }

@@ -218,6 +218,7 @@ async fn run_atomic_batch(
     if let StatementKind::ForeignKeys(Some(on)) = steps[0].kind {
         executor.connection.set_foreign_keys(on);
     }
+    // `ROLLBACK` is at `commit + 1`, so only a longer batch ends with a pragma of its own.
     let final_fk = match steps.last().map(|step| step.kind) {
         Some(StatementKind::ForeignKeys(Some(on))) if count > shape.commit + 2 => Some(on),
         _ => None,

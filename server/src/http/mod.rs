@@ -77,6 +77,8 @@ const CREDENTIALS_BODY_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub(crate) const EVENTS_MAX: usize = 2048;
 /// Timeout for the status and health routes.
 pub(crate) const HANDLER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the node is told about its process, such as when its certificate expires.
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// State shared by all handlers. It is an `Arc` because the router clones it several times per
 /// request.
@@ -194,7 +196,7 @@ impl AppState {
                 certificate_expires: self.tls.as_ref().and_then(|tls| tls.expiry()),
                 backup_location: backup_location.clone(),
             });
-            tokio::time::sleep(Duration::from_secs(2)).await;
+            tokio::time::sleep(DESCRIBE_INTERVAL).await;
         }
     }
 

@@ -24,6 +24,10 @@ const HANDSHAKE_GRACE: Duration = Duration::from_millis(10);
 const LISTEN_BACKLOG: u32 = 4096;
 /// Number of consecutive ports tried when none is specified.
 const PORT_SEARCH_RANGE: u16 = 100;
+/// The connections of one port may take this fraction (1/n) of the limit on open files.
+const OPEN_FILES_DIVISOR: u64 = 4;
+/// A port accepts this many connections, however low the limit on open files is.
+const CONNECTIONS_MIN: u32 = 8;
 
 /// The value of `--http` or `--client`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -245,7 +249,7 @@ pub(crate) fn raise_open_files() {
 /// Logs and databases need descriptors too, and failing to open a log segment stops the node.
 fn connection_limit(max: u32) -> u32 {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    u32::try_from(files / 4).map_or(max, |share| share.clamp(8, max))
+    u32::try_from(files / OPEN_FILES_DIVISOR).map_or(max, |share| share.clamp(CONNECTIONS_MIN, max))
 }
 
 #[cfg(test)]

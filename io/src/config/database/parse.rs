@@ -34,6 +34,8 @@ const SYNONYMS: [(&str, &str); 5] = [
     ("dataCenters", "zones"),
     ("clusters", "shards"),
 ];
+/// The longest name in the change feed's list of tables. An error message repeats the number.
+const TABLE_NAME_BYTES_MAX: usize = 256;
 
 /// A JSON value with its path in the file.
 struct Field<'a> {
@@ -168,7 +170,9 @@ fn change_feed(field: &Field<'_>) -> Result<Option<FeedSettings>> {
         number.filter(|number| *number > 0).ok_or_else(expected)
     };
     let table = |(number, item): (usize, Field<'_>)| match &item.json.kind {
-        Kind::Text(name) if number < FeedSettings::TABLES_MAX && name.len() <= 256 => {
+        Kind::Text(name)
+            if number < FeedSettings::TABLES_MAX && name.len() <= TABLE_NAME_BYTES_MAX =>
+        {
             Ok(name.to_ascii_lowercase())
         }
         _ => Err(item.invalid_value("at most 256 table names of at most 256 bytes")),
@@ -375,6 +379,7 @@ fn limit(field: &Field<'_>, factor: f64, unit: &str) -> Result<Option<u32>> {
         Kind::Number(number) => number.as_f64().map(|value| value * factor),
         _ => None,
     };
+    // The tolerance allows for the rounding error of the floating-point multiplication.
     let whole = value.filter(|value| (value - value.round()).abs() < 1e-6);
     let value = whole.and_then(|value| format!("{value:.0}").parse::<u32>().ok());
     let invalid =

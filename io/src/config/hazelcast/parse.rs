@@ -23,6 +23,8 @@ const UNIQUE_ELEMENTS: [&str; 17] = [
     "member-attributes", "native-memory", "lite-member", "hot-restart-persistence",
     "user-code-deployment",
 ];
+/// The longest group name. `--group` has the same limit, and an error message repeats the number.
+const GROUP_NAME_BYTES_MAX: usize = 255;
 
 pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelcast> {
     let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
@@ -67,7 +69,7 @@ pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelca
 }
 
 fn group_name(node: &XmlNode<'_>) -> Result<String> {
-    let fits = (1..=255).contains(&node.text().len());
+    let fits = (1..=GROUP_NAME_BYTES_MAX).contains(&node.text().len());
     if !fits || node.text().chars().any(char::is_control) {
         return Err(node.invalid_value("a name of 1 to 255 bytes on one line"));
     }

@@ -50,6 +50,10 @@ pub struct Properties {
 
 /// About ten years, large enough for values that mean "never".
 const SECONDS_MAX: u32 = 315_360_000;
+/// The longest wait before bootstrapping that may be configured: one day.
+const JOIN_WAIT_SECONDS_MAX: u32 = 86_400;
+/// The longest heartbeat interval that may be configured: one hour.
+const HEARTBEAT_SECONDS_MAX: u32 = 3_600;
 
 pub(super) fn read(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Properties> {
     let mut properties = Properties::default();
@@ -96,14 +100,14 @@ fn property(
     }
     let (slot, range, unit) = match name {
         "hazelcast.wait.seconds.before.join" => {
-            (&mut properties.wait_before_join, 0..=86_400, SECONDS)
+            (&mut properties.wait_before_join, 0..=JOIN_WAIT_SECONDS_MAX, SECONDS)
         }
         "hazelcast.max.wait.seconds.before.join" => {
-            (&mut properties.max_wait_before_join, 0..=86_400, SECONDS)
+            (&mut properties.max_wait_before_join, 0..=JOIN_WAIT_SECONDS_MAX, SECONDS)
         }
         "hazelcast.max.join.seconds" => (&mut properties.max_join, 0..=SECONDS_MAX, SECONDS),
         "hazelcast.heartbeat.interval.seconds" => {
-            (&mut properties.heartbeat_interval, 1..=3_600, SECONDS)
+            (&mut properties.heartbeat_interval, 1..=HEARTBEAT_SECONDS_MAX, SECONDS)
         }
         "hazelcast.max.no.heartbeat.seconds" => {
             (&mut properties.max_no_heartbeat, 1..=SECONDS_MAX, SECONDS)

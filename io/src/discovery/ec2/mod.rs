@@ -23,6 +23,9 @@ use crate::lock;
 const PAGE_SIZE: &str = "100";
 /// Ends a lookup against a server that never stops paginating.
 const PAGES_MAX: usize = 1_000;
+/// How long the detection of EC2 waits to connect to the instance metadata service, and for its
+/// response.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Ec2 {
@@ -190,8 +193,8 @@ pub(super) fn is_instance_with_role() -> bool {
     {
         return false;
     }
-    let timeout = Duration::from_secs(1);
-    let context = signing::context(HttpClient::new(RootCerts::PlatformVerifier, timeout, timeout));
+    let client = HttpClient::new(RootCerts::PlatformVerifier, DETECTION_TIMEOUT, DETECTION_TIMEOUT);
+    let context = signing::context(client);
     matches!(block_on(IMDSv2CredentialProvider::new().provide_credential(&context)), Ok(Some(_)))
 }
 

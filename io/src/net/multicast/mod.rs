@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::wire::DATAGRAM_BYTES_MAX;
@@ -21,6 +22,12 @@ use super::interfaces::{self, HostAddress, MulticastInterface};
 use super::shared::TransportState;
 use crate::config::Patterns;
 use crate::lock;
+
+/// The lower bound on the configured interval for polling the interfaces. Tokio's `interval` panics
+/// on zero.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// The pause after a failure to receive a datagram.
+const RECEIVE_ERROR_PAUSE: Duration = Duration::from_millis(10);
 
 /// Membership of the multicast group on all selected interfaces.
 pub(crate) struct Multicast {
@@ -130,8 +137,7 @@ impl Multicast {
 
     /// Receives datagrams and polls the interfaces until the transport stops.
     async fn run(self: Arc<Self>, receiver: UdpSocket) {
-        let mut poll =
-            interval(self.config.poll_interval.max(std::time::Duration::from_millis(10)));
+        let mut poll = interval(self.config.poll_interval.max(POLL_INTERVAL_MIN));
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // One byte more than the limit, to detect oversized datagrams.
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
@@ -140,7 +146,7 @@ impl Multicast {
                 received = receiver.recv_from(&mut buffer) => match received {
                     Ok((bytes, from)) => self.receive(&buffer[..bytes], from),
                     // Avoid a busy loop if the socket keeps failing.
-                    Err(_) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
+                    Err(_) => tokio::time::sleep(RECEIVE_ERROR_PAUSE).await,
                 },
                 _ = poll.tick() => match interfaces::list() {
                     Ok(hosts) => self.update_interfaces(&receiver, &hosts),

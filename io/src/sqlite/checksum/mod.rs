@@ -87,6 +87,7 @@ impl PageSize {
         let mut field = [0; 2];
         file.read_at(&mut field, 16).map_err(|error| io_fault(path, &error))?;
         let bytes = u32::from(u16::from_be_bytes(field));
+        // The field has only 16 bits, so SQLite writes the largest page size as 1.
         Self::new(if bytes == 1 { 65_536 } else { bytes }, path)
     }
 

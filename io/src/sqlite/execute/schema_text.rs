@@ -23,6 +23,7 @@ pub(crate) fn module_of(sql: &str) -> Option<&str> {
 /// The names in a schema statement that may be calls of functions, including the `REGEXP` operator.
 pub(crate) fn functions_of(sql: &str) -> impl Iterator<Item = &str> {
     let mut tokens: Vec<Token<'_>> = significant_tokens(sql).collect();
+    // `INDEX` is at most the third word, as in `CREATE UNIQUE INDEX`.
     if tokens.iter().take(3).any(|token| token.is("index")) {
         // In an index, unlike in a join, `ON` is followed by the name of a table.
         let table = tokens.iter().position(|token| token.is("on")).map_or(0, |on| on + 2);

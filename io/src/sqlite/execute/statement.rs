@@ -28,6 +28,8 @@ use quorate_core::sql::lexer;
 pub(super) const LENGTH_MAX: u64 = 1_000_000_000;
 /// Larger statements are evicted from the cache, since 256 of them would use too much memory.
 const CACHED_SQL_BYTES_MAX: usize = 64 * 1024;
+/// The length limit in bytes is at least this, however small the memory limit is.
+const LENGTH_MIN: u64 = 1 << 20;
 
 /// A connection's statement cache, with the properties of each statement.
 pub(crate) struct StatementCache {
@@ -275,7 +277,7 @@ fn refine_info(
 
 /// The length limit of values, rows and SQL text, which follows from the memory limit.
 fn length_limit(limits: &SqlLimits) -> usize {
-    usize::try_from(limits.memory_bytes.clamp(1 << 20, LENGTH_MAX)).unwrap_or(usize::MAX)
+    usize::try_from(limits.memory_bytes.clamp(LENGTH_MIN, LENGTH_MAX)).unwrap_or(usize::MAX)
 }
 
 /// Sets the connection's length limit for values and rows.

@@ -142,7 +142,7 @@ impl FeedRowsMut for Writable<'_> {
 
     fn has_room(&mut self, bytes: u64) -> Result<bool, StoreError> {
         let Sizes { page, free, .. } = Sizes::read(&self.0.conn)?;
-        // The last page of each record may be almost empty.
+        // The last page of each record may be almost empty, for which an eighth is added.
         Ok(free >= bytes + bytes / 8 + SPARE_PAGES * page)
     }
 }

@@ -44,8 +44,10 @@ unsafe extern "C" fn like<const CASE_SENSITIVE: bool>(
             let message = c"LIKE or GLOB pattern too complex";
             return ffi::sqlite3_result_error(context, message.as_ptr(), -1);
         }
+        // The third argument, if there is one, is the `ESCAPE` expression.
         let escape = if count == 3 { text(2).map(CStr::to_bytes) } else { Some(&[][..]) };
         let Some(escape) = escape else { return };
+        // Count its characters, which are the bytes other than UTF-8 continuation bytes.
         if count == 3 && escape.iter().filter(|byte| **byte & 0xc0 != 0x80).count() != 1 {
             let message = c"ESCAPE expression must be a single character";
             return ffi::sqlite3_result_error(context, message.as_ptr(), -1);

@@ -102,11 +102,13 @@ pub(crate) fn release_to_os() {
 
 /// Whether this thread currently has a memory limit.
 pub(super) fn is_limited() -> bool {
+    // Allocations move the remainder away from its initial value, but never by half of it.
     REMAINING.get() < UNLIMITED / 2
 }
 
 /// Whether this thread is running a client's statement, which may be refused resources.
 pub(crate) fn is_client_statement() -> bool {
+    // As in `is_limited`, half of the budget leaves a margin for what has been allocated.
     REMAINING.get() < INTERNAL / 2
 }
 

@@ -281,6 +281,7 @@ impl Drop for CacheShare {
 fn share() -> u64 {
     let total =
         (crate::tenant::sql_memory_limit() / 1024 / CACHE_MEMORY_DIVISOR).min(CACHES_KIB_MAX);
+    // Each open copy has two writing connections.
     let share = total / 2 / OPEN_COPIES.load(Ordering::Relaxed).max(1);
     share.clamp(*CACHE_KIB.start(), *CACHE_KIB.end())
 }

@@ -63,6 +63,10 @@ const READER_AGE_MAX: Duration = Duration::from_secs(2);
 /// How long writes pause for that at most. Up to three generations of readers are in the way: those
 /// of earlier commits, those that share their read marks, and those that precede the checkpoint.
 const PAUSE_MAX: Duration = READER_AGE_MAX.saturating_mul(3).saturating_add(Duration::from_secs(1));
+/// Truncating the WAL is given up after this many attempts in a row that found no reader in the
+/// way. One is not enough, because an attempt also fails because of a reader that has just
+/// finished.
+const ATTEMPTS_WITHOUT_READERS_MAX: u32 = 3;
 
 /// Makes a copy durable. May run on a different thread than the engine.
 pub struct Syncer {
@@ -249,9 +253,11 @@ impl Syncer {
             return Ok(());
         }
         on_pause(start + PAUSE_MAX);
-        // An attempt also fails because of a reader that has just finished, so there are several.
         let mut attempts_without_readers = 0;
-        while self.wal_bytes() > 0 && start.elapsed() < PAUSE_MAX && attempts_without_readers < 3 {
+        while self.wal_bytes() > 0
+            && start.elapsed() < PAUSE_MAX
+            && attempts_without_readers < ATTEMPTS_WITHOUT_READERS_MAX
+        {
             let is_pinned = self.pins.end_readers(READER_AGE_MAX, bytes, on_end);
             attempts_without_readers = if is_pinned { 0 } else { attempts_without_readers + 1 };
             let attempt = Instant::now();
@@ -302,6 +308,7 @@ impl Syncer {
         let bytes: i64 = self.conn.query_row(sql, [], |row| row.get(0)).map_err(fault)?;
         let file_bytes = self.path.metadata().map_or(0, |file| file.len());
         let growth = bytes.cast_unsigned().saturating_sub(file_bytes);
+        // A small growth may use the reserve for the logs, but must leave half of it free.
         let borrowed = disk.free_bytes.saturating_sub(disk.reserve() / 2).min(SMALL_GROWTH_BYTES);
         Ok(growth <= disk.spare().max(borrowed))
     }

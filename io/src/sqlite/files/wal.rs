@@ -14,6 +14,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind};
+use std::ops::Range;
 use std::path::Path;
 
 use quorate_core::engine::Fault;
@@ -35,6 +36,10 @@ const CHUNK_BYTES: usize = 1 << 20;
 const LITTLE_ENDIAN: u32 = 0x377f_0682;
 /// The header magic for checksums over big-endian words.
 const BIG_ENDIAN: u32 = 0x377f_0683;
+/// Where the WAL's header has its two salt values, which change when the WAL is restarted.
+const HEADER_SALT: Range<usize> = 16..24;
+/// Where a frame's header repeats them.
+const FRAME_SALT: Range<usize> = 8..16;
 
 /// Rewrites and syncs the valid frames of the WAL of the copy at `path`, which must have no writer.
 /// `conn` must be a fresh, unconfigured connection, since the database pages may be unreadable.
@@ -97,6 +102,7 @@ pub(crate) fn scan(file: &File, mut visit: impl FnMut(u32, u32, &[u8])) -> std::
     let mut committed = 0;
     let _first_invalid = visit_frames(file, u32::MAX, |number, frame| {
         visit(number, word(frame, 0), &frame[FRAME_HEADER_BYTES..]);
+        // The second word is the size of the database in a commit frame, and zero in any other.
         if word(frame, 4) != 0 {
             committed = number;
         }
@@ -117,12 +123,12 @@ fn is_marked_wal(file: &File, mark: WalMark) -> std::io::Result<bool> {
         return Ok(false);
     }
     if header_checksum(&header).is_some() {
-        return Ok(header[16..24] == mark.salt);
+        return Ok(header[HEADER_SALT] == mark.salt);
     }
     let frame_bytes = FRAME_HEADER_BYTES as u64 + u64::from(mark.page_bytes);
     let offset = HEADER_BYTES as u64 + u64::from(mark.frames - 1) * frame_bytes;
     let mut frame = [0; FRAME_HEADER_BYTES];
-    Ok(read_fully(file, &mut frame, offset)? && frame[8..16] == mark.salt)
+    Ok(read_fully(file, &mut frame, offset)? && frame[FRAME_SALT] == mark.salt)
 }
 
 /// Fills `into`, or returns false if the file ends first.
@@ -192,7 +198,8 @@ fn visit_frames(
         let is_complete = read_fully(file, &mut frame, offset)?;
         sums.add(&frame[..8]);
         sums.add(&frame[FRAME_HEADER_BYTES..]);
-        if !is_complete || frame[8..16] != header[16..24] || !sums.matches_at(&frame, 16) {
+        if !is_complete || frame[FRAME_SALT] != header[HEADER_SALT] || !sums.matches_at(&frame, 16)
+        {
             return Ok(Err(format!("frame {number} of {frames}")));
         }
         visit(number, &frame);

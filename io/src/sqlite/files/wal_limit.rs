@@ -63,6 +63,8 @@ impl WalLimit {
         let available = spare.saturating_add(bytes);
         let limit = (available / CLIENT_SPACE_DIVISOR).clamp(WAL_BYTES_MIN, WAL_BYTES_MAX);
         let written = written_bytes.clamp(growth, bytes);
+        // A transaction that fills three quarters of the limit on its own is exempt: the WAL is
+        // then large because of its size, and not because of readers.
         if written >= limit - limit / 4 {
             self.exempt_bytes = self.exempt_bytes.max(written);
         }

@@ -111,6 +111,7 @@ impl Executor {
             // rolled back.
             self.to_merge.clone_from(&indexes);
         }
+        // No further merge begins once half of the transaction's time limit has passed.
         while merged && started.elapsed().as_millis() < u128::from(limits.time_ms / 2) {
             merged = self.merge(&indexes, limits)?;
         }

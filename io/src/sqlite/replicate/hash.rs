@@ -64,6 +64,7 @@ fn hash_schema(conn: &Connection, sink: &mut Sink) -> rusqlite::Result<Vec<Strin
         if is_internal_table(&name) {
             continue;
         }
+        // Hash all columns but the last, `rootpage`, which is 0 for a virtual table.
         for column in 0..5 {
             sink.value(row.get_ref(column)?);
         }

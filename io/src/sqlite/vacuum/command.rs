@@ -6,6 +6,10 @@ use crate::sqlite::auto_vacuum::AutoVacuum;
 use crate::sqlite::execute::schema_text::{name, significant_tokens};
 use quorate_core::sql::lexer::Token;
 
+/// How many tokens are read after the first. This is more than any accepted statement has, so a
+/// longer one is not mistaken for its beginning.
+const TOKENS_MAX: usize = 8;
+
 /// A statement that reclaims space in the main database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum VacuumCommand {
@@ -22,7 +26,7 @@ impl VacuumCommand {
     pub(crate) fn parse(sql: &str) -> Option<Self> {
         let mut tokens = significant_tokens(sql);
         let first = tokens.next().filter(|first| first.is("vacuum") || first.is("pragma"))?;
-        let tokens: Vec<Token<'_>> = tokens.take(8).collect();
+        let tokens: Vec<Token<'_>> = tokens.take(TOKENS_MAX).collect();
         let is = |token: Token<'_>, word: &str| {
             name(token).is_some_and(|name| name.eq_ignore_ascii_case(word))
         };

@@ -29,6 +29,10 @@ const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The writer's user name.
 const USER: &str = "playground";
+/// How often the status is requested while the nodes form their cluster.
+const FORMATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The timeout for each call of the playground's client.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts `count` nodes in `dir` and waits until they form a cluster.
 ///
@@ -59,7 +63,7 @@ pub(super) fn start(
             .and_then(|client| client.get_with_timeout::<StatusView>("/status", STATUS_TIMEOUT));
         match status {
             Ok(view) if is_formed(&view, count) => return Ok(nodes),
-            _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(50)),
+            _ if Instant::now() < deadline => std::thread::sleep(FORMATION_POLL_INTERVAL),
             Ok(_) => {
                 return Err(Failure::Refused(format!(
                     "the nodes did not form a cluster within {} s; their logs are in {} (use \
@@ -131,6 +135,6 @@ pub(super) fn provision(nodes: &[NodeProcess]) -> Result<(Options, String), Fail
     let address = |node: &NodeProcess| ("127.0.0.1".to_owned(), node.client_port);
     let mut options = Options::new(nodes.iter().map(address).collect());
     options.token = Some(add_user(USER, UserRole::Writer)?);
-    options.timeout = Duration::from_secs(30);
+    options.timeout = CLIENT_TIMEOUT;
     Ok((options, admin_token))
 }

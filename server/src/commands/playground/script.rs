@@ -7,6 +7,8 @@ use std::time::Duration;
 const SECONDS_MAX: f64 = 3_600.0;
 /// Maximum number of steps in a script.
 const STEPS_MAX: usize = 10_000;
+/// The highest node number, which is also the limit of `--nodes`.
+const NODES_MAX: usize = 9;
 
 /// One playground action. Nodes are indexed from 0 here and numbered from 1 in the UI.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -90,7 +92,7 @@ fn step(text: &str) -> Result<ScriptStep, ScriptError> {
 
 fn number(text: &str) -> Result<usize, ScriptError> {
     let number = text.trim_start_matches('n').parse::<usize>().ok();
-    let index = number.filter(|number| (1..=9).contains(number)).map(|number| number - 1);
+    let index = number.filter(|number| (1..=NODES_MAX).contains(number)).map(|number| number - 1);
     index.ok_or_else(|| ScriptError(format!("invalid node number '{text}' (must be 1 to 9)")))
 }
 

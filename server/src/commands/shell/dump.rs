@@ -179,7 +179,7 @@ fn dump_rows(
 ) -> Result<(), ShellError> {
     let info =
         session.run(&format!("PRAGMA main.table_xinfo({})", quoted(&table.name, '\'')))?.rows;
-    // Generated and hidden columns take no values.
+    // Generated and hidden columns take no values. Column 6, `hidden`, is 0 for all others.
     let stored = info.iter().filter(|column| column.get(6) == Some(&Value::Integer(0)));
     let mut columns: Vec<String> = stored.map(|column| quoted(text_of(column, 1), '"')).collect();
     let mut head = format!("INSERT INTO {}", identifier(&table.name));

@@ -48,6 +48,10 @@ use crate::{http, listener, native};
 
 /// More threads would mostly wait for the lock of the node.
 const CLIENT_THREADS_MAX: usize = 16;
+/// How long an idle blocking thread is kept: a year, which stands for "forever".
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3600);
+/// How often `--ends-with` checks for the parent process, on systems that do not signal its exit.
+const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The first signal starts a graceful shutdown, and the second exits immediately.
 fn shut_down_on_signals(app: &App, info_file: Arc<NodeInfoFile>) -> Result<(), Failure> {
@@ -108,7 +112,7 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
 fn build_runtime(builder: &mut Builder) -> Result<tokio::runtime::Runtime, Failure> {
     // `spawn_blocking` panics if the pool is empty and no thread can be created, so blocking
     // threads are kept alive.
-    let builder = builder.enable_all().thread_keep_alive(Duration::from_secs(365 * 24 * 3600));
+    let builder = builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE);
     builder.build().map_err(|error| {
         Failure::Storage(format!(
             "cannot start the async I/O runtime: {error}; check the thread and open-file limits"
@@ -129,7 +133,7 @@ fn exit_with_parent(parent: u32) -> Result<(), Failure> {
     if cfg!(not(target_os = "linux")) {
         std::thread::spawn(move || {
             while parent_id() == parent {
-                std::thread::sleep(std::time::Duration::from_millis(200));
+                std::thread::sleep(PARENT_POLL_INTERVAL);
             }
             std::process::exit(1);
         });

@@ -24,6 +24,9 @@ use super::{Start, discovery, loopback};
 use crate::exit::Failure;
 use crate::listener::Listen;
 
+/// The longest group name, as in the configuration file. An error message repeats the number.
+const GROUP_NAME_BYTES_MAX: usize = 255;
+
 /// Everything that a node needs except its directory. Reused when the node changes identity.
 #[derive(Debug)]
 pub(super) struct StartupConfig {
@@ -193,7 +196,7 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
         }
     }
     if let Some(group) = &args.group {
-        if group.is_empty() || group.len() > 255 {
+        if group.is_empty() || group.len() > GROUP_NAME_BYTES_MAX {
             return Err(Failure::usage("--group must be 1 to 255 bytes long"));
         }
         settings.group.clone_from(group);

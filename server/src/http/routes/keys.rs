@@ -17,6 +17,9 @@ use crate::auth::{Principal, format_public_key, parse_public_key, unix_time};
 use crate::http::body::{Empty, JsonBody, NoBody};
 use crate::http::{ApiError, App};
 
+/// How often a revocation checks whether the next second has begun.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 pub(crate) async fn list(State(app): State<App>) -> Result<Json<Vec<KeyView>>, Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let view = |(name, key): (&str, _)| KeyView { name: name.into(), key: format_public_key(key) };
@@ -69,7 +72,7 @@ pub(super) async fn revoke(app: &App, database: String) -> Changed {
     let response = barrier::submit(app, command).await;
     // Tokens state whole seconds. One that is issued after the response must be valid.
     while unix_time() == issued_by {
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
     }
     response
 }

@@ -31,6 +31,8 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 /// The upload is written to disk in chunks of this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
+/// How long a restore waits for the shard's foreign key setting before it assumes the default.
+const SETTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -126,7 +128,7 @@ pub(super) async fn restore_with_warnings(
 /// The shard's current foreign key setting, or the default (on) if the shard does not answer: a
 /// restore must also work when no copy can be read.
 async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
-    let (sql, timeout) = ("PRAGMA foreign_keys", Duration::from_secs(3));
+    let (sql, timeout) = ("PRAGMA foreign_keys", SETTING_TIMEOUT);
     let reply = app.read((database, shard), sql, Consistency::Linearizable, timeout).await;
     let Ok(Reply::Done { rows, .. }) = reply else {
         warn!(database, shard, "foreign key setting unavailable for restore; defaulting to on");

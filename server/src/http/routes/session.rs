@@ -20,6 +20,10 @@ use crate::http::body::NoBody;
 
 /// Timeout for opening a session.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The index in a session's id must be below this. [`SessionId::key`] shifts it left by 8 bits, so
+/// a much larger one would collide with other sessions. With this limit, the key fits in 63 bits.
+/// No log grows this long.
+const INDEX_LIMIT: u64 = 1 << 55;
 
 impl OnceBody {
     /// Validates and parses the key.
@@ -46,8 +50,7 @@ fn parse_session(text: &str) -> Result<((ClusterId, LogId), SessionId), String> 
     let parse = || {
         let [cluster, log, index, term, number] = parts.as_slice() else { return None };
         let at = Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) };
-        // No log grows this long, and larger indexes would collide with other sessions.
-        let in_range = at.index.0 < 1 << 55;
+        let in_range = at.index.0 < INDEX_LIMIT;
         let session = SessionId { at, number: number.parse().ok()? };
         let shard = (ClusterId::parse(cluster)?, LogId(log.parse().ok()?));
         in_range.then_some((shard, session))

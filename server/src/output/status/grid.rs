@@ -119,6 +119,8 @@ impl Grid {
 const GAP: usize = 2;
 /// Spaces between numbered server columns.
 const GAP_SMALL: usize = 1;
+/// What separates the items on one line of [`wrapped`].
+const ITEM_SEPARATOR: &str = "   ";
 
 fn length(text: &str) -> usize {
     text.chars().count()
@@ -129,8 +131,12 @@ pub(super) fn wrapped(items: &[String], width: Option<usize>) -> String {
     let mut lines: Vec<String> = Vec::new();
     for item in items {
         match lines.last_mut() {
-            Some(line) if width.is_none_or(|width| length(line) + 3 + length(item) <= width) => {
-                line.push_str("   ");
+            Some(line)
+                if width.is_none_or(|width| {
+                    length(line) + ITEM_SEPARATOR.len() + length(item) <= width
+                }) =>
+            {
+                line.push_str(ITEM_SEPARATOR);
                 line.push_str(item);
             }
             _ => lines.push(item.clone()),

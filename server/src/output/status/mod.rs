@@ -173,6 +173,7 @@ fn last_seen(server: &ServerView) -> String {
     if server.answering {
         return "(self)".to_owned();
     }
+    // The unit changes at one second, at two minutes and at two hours.
     match server.heard_ms {
         None => "never".to_owned(),
         Some(ms) if ms < 1_000 => format!("{ms} ms ago"),

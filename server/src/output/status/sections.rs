@@ -14,6 +14,9 @@ use crate::api::cluster_stats::{
 };
 use crate::api::view::{ServerHealth, StatusView};
 
+/// A wait that is still in progress is shown only once it has lasted this many microseconds.
+const SHOWN_WAIT_US_MIN: u64 = 1_000;
+
 /// The terminal's width, if there is a terminal, and whether to use colors.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Screen {
@@ -145,7 +148,7 @@ fn latency_cell(measured: LatencyView) -> String {
     let LatencyView { average_us, worst_us, waiting_us, .. } = measured;
     let worst = worst_us.unwrap_or_default();
     let average = average_us.map_or_else(|| "-".to_owned(), ms);
-    match (average_us, waiting_us > worst && waiting_us >= 1_000) {
+    match (average_us, waiting_us > worst && waiting_us >= SHOWN_WAIT_US_MIN) {
         (_, true) => format!("{average}/{}+", ms(waiting_us)),
         (Some(_), false) => format!("{average}/{}", ms(worst)),
         (None, false) => "-".to_owned(),
