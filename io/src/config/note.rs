@@ -20,7 +20,7 @@ pub struct Note {
     pub level: Level,
     /// The location of the setting.
     pub location: Location,
-    /// What the operator should know about the setting, without its location.
+    /// The explanation for the operator, without the location of the setting.
     pub message: String,
 }
 

@@ -141,7 +141,7 @@ pub enum NetNotice {
         link: LinkId,
         /// The node at the other end of the link.
         peer: NodeId,
-        /// What was wrong with the record or packet.
+        /// The reason why the record or packet was rejected.
         error: FrameError,
     },
     /// Multicast is failing on an interface and will be retried.

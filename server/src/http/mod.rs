@@ -77,7 +77,7 @@ const CREDENTIALS_BODY_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub(crate) const EVENTS_MAX: usize = 2048;
 /// Timeout for the status and health routes.
 pub(crate) const HANDLER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the node is told about its process, such as when its certificate expires.
+/// How often the node's description of its process, such as the certificate's expiry, is refreshed.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// State shared by all handlers. It is an `Arc` because the router clones it several times per

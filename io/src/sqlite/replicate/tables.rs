@@ -34,7 +34,7 @@ pub(crate) struct KeyColumn {
     pub(crate) is_descending: bool,
 }
 
-/// What capturing and applying row changes must know about a table's definition.
+/// The parts of a replicated table's definition that are needed to capture and apply its changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct TableInfo {
     /// Its name as written in the schema.

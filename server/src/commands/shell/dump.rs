@@ -35,7 +35,7 @@ struct SchemaObject {
     has_rowid: bool,
 }
 
-/// Buffers the text of a dump on its way to standard output.
+/// Buffers the text of a dump before it is written to standard output.
 struct Output {
     buffer: String,
     written: u64,

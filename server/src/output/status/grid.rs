@@ -119,7 +119,7 @@ impl Grid {
 const GAP: usize = 2;
 /// Spaces between numbered server columns.
 const GAP_SMALL: usize = 1;
-/// What separates the items on one line of [`wrapped`].
+/// The separator between the items on one line of [`wrapped`].
 const ITEM_SEPARATOR: &str = "   ";
 
 fn length(text: &str) -> usize {
