@@ -186,7 +186,10 @@ impl World {
         let Some(((due, _), (to, start, input))) = self.queue.pop_first() else { return };
         self.now = self.now.max(due);
         let machine = &mut self.machines[to];
-        let Some(node) = machine.node.as_ref().filter(|_| machine.starts == start) else { return };
+        if machine.starts != start {
+            return; // The input was meant for an earlier process.
+        }
+        let Some(node) = &machine.node else { return };
         match &input {
             // The timer was rescheduled.
             Input::Timer if node.next_timeout().is_none_or(|due| due > self.now) => return,
