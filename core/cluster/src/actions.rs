@@ -1,4 +1,8 @@
 //! Carries out the actions of the lifecycle, which change the node's state and identity.
+//!
+//! Bootstrapping and joining each take several writes, and a crash may preserve any prefix of them.
+//! Their order ensures that a directory with a cluster id never holds the configuration log of
+//! another cluster, and that the founder's directory never has the id without the first entries.
 
 use crate::control::requests::Purpose;
 use crate::ids::{ClusterId, LogId};
@@ -40,12 +44,10 @@ impl Cluster {
             match action {
                 Action::Transition(transition) => self.node.transition(transition),
                 Action::Stop(reason) => self.stop(reason),
-                Action::Bootstrap { cluster, hard_state, entries } => {
-                    self.bootstrap(cluster, hard_state, entries)
-                }
+                Action::Bootstrap(id, state, entries) => self.bootstrap(id, state, entries),
                 Action::Join(cluster) => self.join(cluster),
                 Action::GiveUpShards => self.node.notify(Notice::ServerLeaving),
-                Action::RequestLeave => {
+                Action::ReportShutdown => {
                     self.submit_request(CoordinatorRequest::Leave, Purpose::Leave)
                 }
                 Action::RequestChange(command) => self.submit_background_request(command),
@@ -78,6 +80,7 @@ impl Cluster {
         self.node.transition(Transition::Bootstrapped);
     }
 
+    /// Enters the cluster that has admitted this node. The coordinator sends it the log.
     fn join(&mut self, cluster: ClusterId) {
         self.node.identity.enter_cluster(cluster, self.node.view().name());
         // Discard entries left by a bootstrap that crashed. Recovered under this cluster's

@@ -141,7 +141,7 @@ impl Cluster {
             self.run(host, Lifecycle::on_keepalive);
             self.node.notify(Notice::Keepalive);
         }
-        if self.node.schedule.is_due(self.lifecycle.discovery.next()) {
+        if self.node.schedule.is_due(self.lifecycle.discovery.next_announce) {
             self.lifecycle.discovery.announce(&mut self.node.context());
         }
         if self.node.schedule.is_due(self.node.schedule.next_dial) {
@@ -159,7 +159,7 @@ impl Cluster {
         let action =
             self.lifecycle.discovery.maybe_bootstrap(&mut self.node.context(), &self.dialer);
         self.carry_out(host, action);
-        self.run(host, Lifecycle::request_join);
+        self.run(host, |it, cx| it.joining.request_join(cx, &mut it.discovery));
     }
 
     fn review_health(&mut self, host: &dyn Replicas) {
@@ -184,7 +184,7 @@ impl Cluster {
         self.coordinate(host);
         self.drive_requests(host);
         // A single-server cluster commits what was just proposed as soon as it is durable.
-        self.run(host, Lifecycle::drive_leave);
+        self.run(host, Lifecycle::drive_shutdown);
         if !self.is_stopped() {
             self.run(host, Lifecycle::check_removal);
         }

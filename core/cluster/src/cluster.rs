@@ -238,10 +238,10 @@ impl Cluster {
             Input::SpaceChecked { is_sufficient } => {
                 self.lifecycle.import.on_disk_space_checked(self.node.now, is_sufficient)
             }
-            Input::ContentChecked { link, log, content } => self
-                .lifecycle
-                .conflicts
-                .on_rows_checked(&mut self.node.context(), link, log, content),
+            Input::ContentChecked { link, log, content } => {
+                let inspections = &mut self.lifecycle.import.resolver.inspections;
+                inspections.record(&mut self.node, link, log, content)
+            }
         }
     }
 
@@ -332,7 +332,7 @@ impl Cluster {
             Packet::PeerInfo(info) => self.on_peer_info(host, link, peer, &info),
             Packet::Merge(message) => {
                 let (lifecycle, cx) = &mut self.lend(host);
-                lifecycle.conflicts.on_message(cx, link, peer, message)
+                lifecycle.import.resolver.on_message(cx, link, peer, message)
             }
             Packet::RelayedConfig(config) => self.on_relayed_config(*config),
             Packet::Raft { cluster, log, message, .. } => match &mut self.node.raft {

@@ -1,4 +1,8 @@
 //! This node's last reports to its peers and its operator.
+//!
+//! The state that is reported is derived afresh in each turn. Comparing it with the last report
+//! turns it into events and `PeerInfo` packets, so no code that changes the state has to announce
+//! that. The time without a coordinator is kept here too, and the lifecycle bases decisions on it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,6 +15,7 @@ use crate::time::Time;
 use crate::{Event, NoQuorum, State, View, membership_is_committed};
 
 /// The state that every `PeerInfo` derives from. Peers need an update only when it changes.
+/// A new field of `PeerInfo` must follow from these, or whatever changes it must send the update.
 #[derive(Clone, PartialEq, Debug)]
 struct InfoInputs {
     cluster: Option<ClusterId>,
@@ -30,34 +35,25 @@ pub(crate) fn committed_membership_index(raft: &Raft) -> Option<Index> {
 /// This node's last reports, kept so that only changes are reported again.
 #[derive(Default, Debug)]
 pub(crate) struct Reported {
-    /// The checksum of the configuration with this version.
-    checksum: (ConfigVersion, u32),
+    /// The checksum of the configuration at `checksum_version`. Computing it for every `PeerInfo`
+    /// would be too expensive.
+    pub checksum: u32,
+    checksum_version: ConfigVersion,
+    /// Since when the configuration log has had no known leader.
     leaderless_since: Option<Time>,
     no_quorum: Option<NoQuorum>,
     is_config_current: bool,
     is_impaired: bool,
     info_inputs: Option<InfoInputs>,
-    intends_to_stop: bool,
+    /// The value of `PeerInfo::intends_to_stop` in the next packets.
+    pub intends_to_stop: bool,
 }
 
 impl Reported {
     pub(crate) fn update_checksum(&mut self, config: Option<&Configuration>) {
-        if let Some(config) = config.filter(|config| config.version != self.checksum.0) {
-            self.checksum = (config.version, config.checksum());
+        if let Some(config) = config.filter(|config| config.version != self.checksum_version) {
+            (self.checksum_version, self.checksum) = (config.version, config.checksum());
         }
-    }
-
-    pub(crate) fn checksum(&self) -> u32 {
-        self.checksum.1
-    }
-
-    /// Sets `PeerInfo::intends_to_stop` for the next packets.
-    pub(crate) fn announce_stop(&mut self, is_intended: bool) {
-        self.intends_to_stop = is_intended;
-    }
-
-    pub(crate) fn intends_to_stop(&self) -> bool {
-        self.intends_to_stop
     }
 
     /// How long this node has known no coordinator.
@@ -96,8 +92,9 @@ impl Reported {
         self.leaderless_since = leaderless.then(|| self.leaderless_since.unwrap_or(cx.now));
     }
 
-    /// Returns an event if the configuration has caught up or may fall behind. Once it has caught up,
-    /// the brief lag behind each further change does not count.
+    /// Returns an event if the configuration has caught up or may fall behind. Once it has caught
+    /// up, the brief lag behind each further change does not count.
+    /// Test: `configuration_is_current_only_once_it_has_the_changes_that_the_node_missed`.
     pub(super) fn update_currency(&mut self, cx: &View) -> Option<Event> {
         let has_caught_up = |leader| match cx.links.info(leader) {
             Some(info) => info.version <= cx.config_version(),

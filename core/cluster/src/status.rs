@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::configuration::{Ailment, Impairment, Rejection, ShardRef};
-use crate::control::coordinator::{is_membership_settled, planned_shard_change};
+use crate::control::coordinator::{is_membership_settled, planned_log_change};
 use crate::history::LogConflict;
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
 use crate::lifecycle::bootstrap_blocker;
@@ -89,7 +89,7 @@ impl Cluster {
             cluster: self.node.identity.known_cluster(),
             seeking: cx.is_seeking(),
             version: config.map(|c| c.version).unwrap_or_default(),
-            checksum: self.reported.checksum(),
+            checksum: self.reported.checksum,
             cluster_version: self.node.identity.cluster_version,
             servers: config.map_or(0, |c| count(c.servers.len())),
             databases: config.map_or(0, |c| count(c.database_count_with_reserved())),
@@ -99,7 +99,7 @@ impl Cluster {
             you_were_removed: config.is_some_and(|c| c.expelled.contains_key(&peer)),
             released: self.logs_excluding(replicas, peer, peer_info),
             leaving: cx.state == State::Leaving,
-            intends_to_stop: self.reported.intends_to_stop(),
+            intends_to_stop: self.reported.intends_to_stop,
             your_cluster: absorption.copied(),
             damaged: cx.raft.is_some_and(|raft| raft.abstains()),
             import_conflict: other
@@ -159,7 +159,8 @@ impl Cluster {
         raft: &Raft,
         keeps_former_voters: bool,
     ) -> Option<MembershipChange> {
-        planned_shard_change(&self.node.view(), &self.requests, shard, raft, keeps_former_voters)
+        let cx = &self.node.view();
+        planned_log_change(cx, &self.requests, Some(shard), raft, keeps_former_voters)
     }
 
     /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
@@ -273,7 +274,7 @@ impl Cluster {
 
     /// The diagnostics as of the latest input.
     pub fn diagnostics(&self, replicas: &dyn Replicas) -> Diagnostics<'_> {
-        let (cx, placing) = (&self.node.view(), self.coordinator.placing());
+        let (cx, placing) = (&self.node.view(), &self.coordinator.placing);
         let standing = self.lifecycle.standing(cx);
         let needs_vote = |(log, raft): (LogId, &Raft)| {
             let is_done = cx.is_dropped(log) || standing.is_released_from(log);
@@ -284,7 +285,7 @@ impl Cluster {
         let campaigns = cx.raft.map_or(0, Raft::campaigns);
         Diagnostics {
             bootstrap_blocker: bootstrap_blocker(cx, &self.dialer),
-            join_refusal: self.lifecycle.joining.refused(),
+            join_refusal: self.lifecycle.joining.refused.as_ref(),
             join_advice: advice::join_advice(cx, &self.lifecycle.joining),
             needed_by: standing.is_expelled().then(needed_by),
             no_quorum: self.no_quorum(),
@@ -293,8 +294,8 @@ impl Cluster {
             refused_addresses: self.dialer.refused(cx.now),
             diverged_peers: self.diverged_peers().collect(),
             log_conflicts: self.witness.conflicts(cx),
-            splits: self.lifecycle.splits.all(),
-            is_merge_requested: self.lifecycle.is_merge_requested(cx.now),
+            splits: &self.lifecycle.splits,
+            is_merge_requested: self.lifecycle.import.resolver.requested(cx.now).is_some(),
             stalled_copies: placing.arrivals.stalled().collect(),
             is_placement_at_rest: placing.is_at_rest,
             storage_wait: write_wait.max(self.health.gauges.read_wait()),
@@ -304,6 +305,6 @@ impl Cluster {
 
     /// Whether a merge at start-up is planned, or may still be if a join target responds.
     pub fn may_merge_at_startup(&self, has_join_target: bool) -> bool {
-        self.lifecycle.may_merge_at_startup(self.node.now, has_join_target)
+        self.lifecycle.import.resolver.may_merge_at_startup(self.node.now, has_join_target)
     }
 }

@@ -30,27 +30,25 @@ impl Cluster {
     ) -> Result<(), CommandError> {
         match command {
             Command::AnnounceStop { is_intended } => {
-                self.reported.announce_stop(is_intended);
+                self.reported.intends_to_stop = is_intended;
                 self.send_infos(host);
                 let version = self.node.view().config_version();
                 self.node.context().reply(id, Ok(version));
             }
             Command::Merge { into } => {
-                let action = self.lifecycle.conflicts.accept_merge(
-                    &self.node.view(),
-                    into,
-                    self.no_quorum(),
-                )?;
+                let no_quorum = self.no_quorum();
+                let (lifecycle, cx) = &self.lend(host);
+                let action = lifecycle.import.resolver.accept_merge(cx, into, no_quorum)?;
                 self.carry_out(host, action);
                 let (lifecycle, cx) = &mut self.lend(host);
-                let action = lifecycle.conflicts.request_merge(cx, into)?;
+                let action = lifecycle.import.resolver.request_merge(cx, into)?;
                 self.carry_out(host, [action]);
                 let version = self.node.view().config_version();
                 self.node.context().reply(id, Ok(version));
             }
             Command::Stop if self.state() == State::Leaving => return Err(CommandError::Stopping),
             Command::Stop => {
-                let actions = self.lifecycle.leaving.begin(&self.node.view(), id);
+                let actions = self.lifecycle.shutdown.begin(&self.node.view(), id);
                 self.carry_out(host, actions);
             }
             Command::ChangeServer { server, change } => {
@@ -110,13 +108,13 @@ impl Cluster {
             }
         }
         if let Some(reply) = self.requests.take_leave_reply() {
-            self.lifecycle.on_left(&self.node.view(), &reply);
+            self.lifecycle.on_shutdown_response(&self.node.view(), &reply);
         }
     }
 
     fn send_pending(&mut self, host: &mut dyn Replicas, id: u64, request: CoordinatorRequest) {
         if matches!(request, CoordinatorRequest::Leave)
-            && lifecycle::must_leave_last(&self.node.view(), &self.requests)
+            && lifecycle::must_stop_last(&self.node.view(), &self.requests)
         {
             return;
         }
@@ -235,13 +233,8 @@ impl Cluster {
             CoordinatorRequest::Change(command) => command,
             CoordinatorRequest::ReserveImport { cluster, reservation }
             | CoordinatorRequest::Yield { cluster, reservation } => {
-                self.lifecycle.check_import_request(
-                    &self.node.view(),
-                    from,
-                    cluster,
-                    &reservation,
-                    gives_way,
-                )?;
+                let (lifecycle, cx) = &self.lend(host);
+                lifecycle.import.check_reservation(cx, from, cluster, &reservation, gives_way)?;
                 ConfigCommand::Reserve { cluster, reservation }
             }
             CoordinatorRequest::CancelImport { cluster, .. }
@@ -282,7 +275,7 @@ impl Cluster {
         let (cx, encoded) = (&self.node.view(), encode_command(command));
         let is_shutting_down = |node| self.requests.is_shutting_down(cx, node);
         reject_below_expected(cx, command)
-            .or_else(|| reject_during_merge(command, self.lifecycle.is_giving_way()))
+            .or_else(|| reject_during_merge(command, self.lifecycle.import.is_giving_way()))
             .or_else(|| reject_after_rollback(cx, command))
             .or_else(|| reject_name_in_use(cx, command))
             .or_else(|| reject_last_copy(cx, command))

@@ -1,4 +1,7 @@
 //! The effects that the lifecycle asks its node to carry out.
+//!
+//! They concern the node's state, its identity and other components, none of which the lifecycle
+//! may change while it borrows them. `crate::actions` carries them out.
 
 use crate::configuration::ConfigCommand;
 use crate::ids::{ClusterId, LinkId};
@@ -9,22 +12,18 @@ use crate::{StopReason, Transition};
 /// A change to the node or to another component. The node carries out the actions of one call in
 /// order, before it calls the lifecycle again.
 #[derive(Debug)]
-#[must_use]
 pub(crate) enum Action {
+    /// Change the state. This panics unless `State::TABLE` allows it in the current state.
     Transition(Transition),
     Stop(StopReason),
     /// Write the identity and the first entries of a new cluster.
-    Bootstrap {
-        cluster: ClusterId,
-        hard_state: HardState,
-        entries: Vec<Entry>,
-    },
+    Bootstrap(ClusterId, HardState, Vec<Entry>),
     /// Become a member of the cluster that has admitted this node.
     Join(ClusterId),
     /// Stop being the preferred owner of any shard.
     GiveUpShards,
-    /// Ask the coordinator to record this node's shutdown.
-    RequestLeave,
+    /// Ask the coordinator to record this node's shutdown, with a `CoordinatorRequest::Leave`.
+    ReportShutdown,
     /// Ask the coordinator for a change, and ignore its response.
     RequestChange(ConfigCommand),
     /// Run the coordinator's tasks without waiting for their timer.

@@ -1,16 +1,21 @@
 //! Replaces a node whose log is damaged, once the other servers can do without it.
 //!
-//! A damaged node abstains in every log. Each leader that meets it *vouches* for its log when a
-//! quorum has answered a heartbeat that was sent afterwards, and its own copy has everything that
-//! was committed by then. The coordinator names the shards that have started. With a voucher for each,
-//! the node stops, and its driver archives the directory and joins again under a new identity.
+//! A node that has lost records of its log has forgotten votes and acknowledgements, so it abstains
+//! in every log. Its directory may still hold the last copy of some write, so it may start afresh
+//! only on evidence that it does not.
+//!
+//! Each leader that meets it *vouches* for its log when a quorum has answered a heartbeat that was
+//! sent afterwards, and its own copy has everything that was committed by then. The coordinator
+//! names the shards that have started. With a voucher for each, the node stops, and its driver
+//! archives the directory and joins again under a new identity.
 //!
 //! Those quorums contain neither the node nor any that abstained before it. So however many nodes
 //! are damaged, the last one keeps its data unless every log has a quorum without all of them.
+//! Test: `damaged_node_with_the_only_copy_of_a_shard_stays`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::action::Action;
+use super::{Action, LifecycleContext};
 use crate::ids::{Index, LinkId, LogId, Term};
 use crate::marks::sometimes;
 use crate::raft::Raft;
@@ -35,8 +40,11 @@ struct Evidence {
 impl Evidence {
     /// Starts or checks the probe of a log. Returns its commit index once a quorum has answered.
     fn confirmed_commit(&mut self, log: LogId, raft: &Raft) -> Option<Index> {
-        let round = raft.next_round().filter(|_| raft.is_established_leader())?;
-        let fresh = Probe { term: raft.term(), round, commit: raft.commit() };
+        // Only a leader that has committed an entry of its own term knows the true commit index.
+        if !raft.is_established_leader() {
+            return None;
+        }
+        let fresh = Probe { term: raft.term(), round: raft.next_round()?, commit: raft.commit() };
         let probe = self.probes.entry(log).or_insert(fresh);
         if probe.term != fresh.term {
             *probe = fresh;
@@ -57,11 +65,12 @@ impl Evidence {
             let commit = self.confirmed_commit(LogId::CONFIGURATION, raft);
             commit.is_some_and(|commit| raft.applied() >= commit)
         });
-        let config = cx.cluster_config.filter(|_| coordinates);
-        // A shard that awaits its start has no writes, and may be waiting for the peer's replacement.
-        let required = config.map(|config| {
-            config.shards().filter(|it| !it.awaits_start()).map(|shard| shard.shard.log).collect()
-        });
+        // A shard that awaits its start has no writes, and may be waiting for the peer's
+        // replacement.
+        // Test: `damaged_node_rejoins_although_a_new_shard_is_placed_only_on_it`.
+        let shards = cx.cluster_config.into_iter().flat_map(|config| config.shards());
+        let started = shards.filter(|it| !it.awaits_start()).map(|shard| shard.shard.log);
+        let required = (coordinates && cx.cluster_config.is_some()).then(|| started.collect());
         self.voucher = Voucher { held, required };
     }
 }
@@ -91,28 +100,20 @@ impl Vouchers {
     }
 }
 
-/// The shards that no connected peer vouches for. `None` if no coordinator vouches for the
-/// configuration log.
-fn unvouched_shards(cx: &View) -> Option<BTreeSet<LogId>> {
-    let vouchers =
-        || cx.links.infos().filter(|info| cx.is_own_cluster(info.cluster)).map(|i| &i.voucher);
-    let mut lists = vouchers().filter_map(|voucher| voucher.required.as_ref()).peekable();
-    lists.peek()?;
-    let is_held = |log: &LogId| vouchers().any(|voucher| voucher.held.contains(log));
-    Some(lists.flatten().copied().filter(|log| !is_held(log)).collect())
-}
-
-/// Stops a damaged node once every log is vouched for.
-pub(super) fn rejoin_if_damaged(cx: &View) -> Option<Action> {
-    if cx.raft.is_some_and(Raft::abstains)
-        && cx.state != State::Leaving
-        && unvouched_shards(cx).is_some_and(|shards| shards.is_empty())
-    {
-        sometimes!(DamagedNodeRejoins);
-        let peers = cx.links.peers();
-        let members = peers.iter().filter(|(_, (_, info))| cx.is_own_cluster(info.cluster));
-        let addresses = members.filter_map(|(node, _)| cx.links.address(*node)).collect();
-        return Some(Action::Stop(StopReason::Rejoining { addresses }));
+/// Stops a damaged node once a coordinator has named the shards, and each of them is vouched for.
+pub(super) fn rejoin_if_damaged(cx: &LifecycleContext) -> Option<Action> {
+    if !cx.raft.as_ref()?.abstains() || cx.state() == State::Leaving {
+        return None;
     }
-    None
+    let members = Vec::from_iter(cx.peers_in(cx.identity.cluster?));
+    let vouchers = || members.iter().filter_map(|node| Some(&cx.links.info(*node)?.voucher));
+    let is_held = |log: &LogId| vouchers().any(|voucher| voucher.held.contains(log));
+    let mut required = vouchers().filter_map(|voucher| voucher.required.as_ref()).peekable();
+    required.peek()?;
+    if !required.flatten().all(is_held) {
+        return None;
+    }
+    sometimes!(DamagedNodeRejoins);
+    let addresses = members.iter().filter_map(|node| cx.links.address(*node)).collect();
+    Some(Action::Stop(StopReason::Rejoining { addresses }))
 }

@@ -1,4 +1,14 @@
 //! Multicast discovery, and bootstrapping a new cluster when there is none to join.
+//!
+//! Nodes announce themselves by multicast. An announcement is not authenticated, so it only
+//! supplies an address to dial and may delay a bootstrap for a bounded time. Everything else is
+//! learned over links.
+//!
+//! No protocol can keep nodes that do not reach each other from bootstrapping separate clusters.
+//! That is safe, because each has its own id and they merge when they meet. But a merge restarts
+//! nodes, and may need an operator once both clusters have data. So a node bootstraps only after it
+//! has searched for `Timings::bootstrap_wait` and has no sign that another cluster exists or is
+//! about to. Test: `three_nodes_started_together_become_one_cluster`.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -6,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::action::Action;
+use super::Action;
 use crate::configuration::{ConfigCommand, Role};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, NodeId};
 use crate::peers::dialer::Dialer;
@@ -19,6 +29,7 @@ use crate::{BootstrapBlocker, Context, Output, State, View, encode_command, wire
 /// How long an announcement is remembered.
 const SIGHTING_TTL: Duration = Duration::from_secs(3);
 
+/// The recent announcements of one node.
 #[derive(Clone, Copy, Debug)]
 struct Sighting {
     address: SocketAddr,
@@ -27,18 +38,21 @@ struct Sighting {
     last_seen: Time,
 }
 
+/// The announcements that this node sends and receives, and its search for a cluster.
 #[derive(Default, Debug)]
 pub(crate) struct Discovery {
     sightings: BTreeMap<NodeId, Sighting>,
+    /// When the current search began.
     since: Time,
     /// Whether a [`BootstrapBlocker`] applied at the last check.
     blocked: bool,
     /// Peers with a smaller id, and until when each has priority to bootstrap.
     deferred: BTreeMap<NodeId, Time>,
-    next_announce: Time,
+    pub next_announce: Time,
+    /// When this node last answered a seeking node's announcement with its own.
     last_answer: Option<Time>,
     /// The address in the last announcement that carried this node's own id.
-    duplicate_address: Option<SocketAddr>,
+    pub duplicate_address: Option<SocketAddr>,
     /// The first entries of a new cluster, until they are durable.
     bootstrap_log: Option<RecoveredLog>,
 }
@@ -54,10 +68,6 @@ impl Discovery {
         self.sightings.iter().filter(move |(_, s)| wanted(s)).map(|(id, s)| (*id, s.address))
     }
 
-    pub(crate) fn duplicate_address(&self) -> Option<SocketAddr> {
-        self.duplicate_address
-    }
-
     /// Takes the first entries of the new cluster, now that they are durable.
     pub(crate) fn finish_bootstrap(&mut self, now: Time) -> Option<RecoveredLog> {
         let log = self.bootstrap_log.take()?;
@@ -65,18 +75,16 @@ impl Discovery {
         Some(log)
     }
 
+    /// Starts the search again, with its full waiting times.
     pub(crate) fn begin(&mut self, now: Time) {
         self.since = now;
         self.deferred.clear();
         self.next_announce = now;
     }
 
-    pub(crate) fn next(&self) -> Time {
-        self.next_announce
-    }
-
-    pub(super) fn bootstrap_deadline(&self, bootstrap_wait: Duration) -> Time {
-        self.since + bootstrap_wait
+    /// The earliest time at which this node may bootstrap.
+    pub(super) fn search_end(&self, cx: &View) -> Time {
+        self.since + cx.options.timings.bootstrap_wait
     }
 
     pub(crate) fn announce_soon(&mut self, now: Time) {
@@ -86,26 +94,26 @@ impl Discovery {
     fn record_sighting(&mut self, cx: &View, announce: &Announce, address: SocketAddr) {
         let now = cx.now;
         self.sightings.retain(|_, s| now.since(s.last_seen) <= SIGHTING_TTL);
-        if self.sightings.len() >= cx.options.cluster_limits.sightings_max
-            && !self.sightings.contains_key(&announce.node)
-        {
-            // Nodes that keep announcing would otherwise hide all others forever.
+        let known = self.sightings.get(&announce.node).map(|s| s.first_seen);
+        if known.is_none() && self.sightings.len() >= cx.options.cluster_limits.sightings_max {
+            // Nodes that keep announcing would otherwise hide all others forever. Each keeps its
+            // place long enough to be dialled. Test: `full_table_of_sightings_hides_no_cluster`.
             let oldest = self.sightings.iter().map(|(id, s)| (s.first_seen, *id)).min();
             match oldest.filter(|(first_seen, _)| now.since(*first_seen) > SIGHTING_TTL) {
                 Some((_, node)) => self.sightings.remove(&node),
                 None => return,
             };
         }
-        let cluster = announce.cluster;
-        let seen = self.sightings.entry(announce.node);
-        let seen = seen.or_insert(Sighting { address, cluster, first_seen: now, last_seen: now });
-        (seen.address, seen.cluster, seen.last_seen) = (address, cluster, now);
+        let (cluster, first_seen) = (announce.cluster, known.unwrap_or(now));
+        let sighting = Sighting { address, cluster, first_seen, last_seen: now };
+        self.sightings.insert(announce.node, sighting);
     }
 
     pub(crate) fn announce(&mut self, cx: &mut Context) {
         let seeking = cx.is_seeking();
         let timings = &cx.options.timings;
         let interval = if seeking { timings.announce_seeking } else { timings.announce_member };
+        // Up to a quarter more keeps nodes that started together from announcing in step.
         let jitter = cx.random_duration(interval / 4);
         self.next_announce = cx.now + interval + jitter;
         send_announce(cx);
@@ -144,11 +152,12 @@ impl Discovery {
         }
         self.record_sighting(cx, &announce, address);
 
-        let answer = announce.seeking && !cx.is_seeking();
-        let due = self
-            .last_answer
-            .is_none_or(|at| cx.now.since(at) >= cx.options.timings.announce_seeking / 4);
-        if answer && due {
+        // Members announce themselves less often than a new node waits before it bootstraps, so
+        // they answer it at once. One multicast answer serves all seekers, so at most four are sent
+        // per announcement interval, however many there are.
+        let gap = cx.options.timings.announce_seeking / 4;
+        let is_due = self.last_answer.is_none_or(|at| cx.now.since(at) >= gap);
+        if announce.seeking && !cx.is_seeking() && is_due {
             self.last_answer = Some(cx.now);
             send_announce(cx);
         }
@@ -166,25 +175,21 @@ impl Discovery {
             self.begin(cx.now);
         }
         let (now, timings) = (cx.now, &cx.options.timings);
-        let waited = now.since(self.since);
-        if cx.state != State::Discovering
-            || !cx.identity.incarnation_durable()
-            || waited < timings.bootstrap_wait
-        {
+        let (waited, peers) = (now.since(self.since), cx.links.peers());
+        let is_searching = cx.state == State::Discovering && cx.identity.incarnation_durable();
+        if !is_searching || waited < timings.bootstrap_wait {
             return false;
         }
-        if cx.options.join.role == Some(Role::Replica) {
-            return false; // The first server of a cluster is necessarily a master.
-        }
-        if cx.identity.import.is_some() {
-            return false; // A node with databases to import must join the cluster that reserved them.
-        }
-        let peers = cx.links.peers();
-        if peers.values().any(|(_, info)| info.cluster.is_some()) {
-            return false; // There is a cluster to join.
-        }
-        if peers.is_empty() && dialer.was_refused(now) {
-            return false; // A node of this group exists, but the handshake with it fails.
+        // The first server of a cluster is necessarily a master. A node with databases to import
+        // must join the cluster that has reserved them.
+        // Test: `isolated_importer_never_bootstraps_a_cluster`.
+        let must_join = cx.options.join.role == Some(Role::Replica) || cx.identity.import.is_some();
+        // A failed handshake shows that a node of this group exists. A mistyped password must not
+        // result in a second cluster.
+        // Test: `wrong_password_is_refused_without_affecting_the_cluster`.
+        let is_locked_out = peers.is_empty() && dialer.was_refused(now);
+        if must_join || is_locked_out || peers.values().any(|(_, info)| info.cluster.is_some()) {
+            return false;
         }
         // An announced node that is not connected yet may be a member. The wait is bounded because
         // announcements can be forged.
@@ -201,10 +206,13 @@ impl Discovery {
             links.any(|l| !peers.contains_key(&l.peer) && now.since(l.opened_at) <= max_wait);
         // The seed list may have more addresses than are dialled at once.
         let untried = dialer.has_untried_seeds(cx);
+        // Each sighting or link delays the bootstrap by at most `max_wait`. New ones may keep
+        // arriving, so all of them together get twice that.
         if (awaits_link || handshaking || untried) && waited < max_wait * 2 {
             return false;
         }
-        // No peer has a cluster yet, as checked above. The smallest id bootstraps first.
+        // No peer has a cluster yet, as checked above. The smallest id bootstraps first. That
+        // peer may be unable to, for example as a replica, so its priority expires.
         let mut waits = false;
         for node in peers.into_keys().filter(|node| *node < cx.id()) {
             let until = self.deferred.entry(node).or_insert(now + timings.defer_wait);
@@ -229,6 +237,8 @@ impl Discovery {
             addresses: cx.options.addresses,
             incarnation: cx.identity.incarnation(),
             defaults: Box::new(cx.options.defaults.clone()),
+            // Stragglers of this machine's former clusters may find no other record of their end.
+            // Test: `straggler_follows_a_server_that_bootstrapped_after_the_dissolution`.
             dissolved_from: cx.identity.dissolved_from.clone(),
         };
         let data = encode_command(&command);
@@ -236,7 +246,7 @@ impl Discovery {
         let log = RecoveredLog { hard_state, entries: entries.clone(), ..RecoveredLog::default() };
         assert!(self.bootstrap_log.is_none(), "a node bootstraps at most once");
         self.bootstrap_log = Some(log);
-        Some(Action::Bootstrap { cluster, hard_state, entries })
+        Some(Action::Bootstrap(cluster, hard_state, entries))
     }
 }
 
@@ -280,7 +290,7 @@ mod tests {
         let (mut node, mut discovery, dialer) =
             (LocalNode::fixture(), Discovery::default(), Dialer::default());
         assert!(!discovery.should_bootstrap(&node.context(), &dialer));
-        node.now = discovery.bootstrap_deadline(node.options.timings.bootstrap_wait);
+        node.now = discovery.search_end(&node.view());
         assert!(discovery.should_bootstrap(&node.context(), &dialer));
         node.options.join.role = Some(Role::Replica);
         assert!(!discovery.should_bootstrap(&node.context(), &dialer));

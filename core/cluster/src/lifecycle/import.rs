@@ -1,91 +1,93 @@
 //! The importing side of a merge: a single-server cluster moves its databases into another cluster.
 //!
 //! The invariants of the protocol are described with the import commands in
-//! [`crate::configuration`]. This module decides when to request a reservation, when to seal and
-//! when to give up. After the node has joined, the host installs the files.
+//! [`crate::configuration`]. This module decides when the *source* takes each step:
 //!
-//! A *sealed* shard executes nothing more, and its copy durably holds its entire log. The
-//! dissolution is proposed only after all shards are sealed, and they stay sealed unless it is
-//! known to have been rejected. Every acknowledged write is therefore in the imported files.
+//! 1. It chooses a *target*, and checks that it could dissolve and has the disk space.
+//! 2. It asks the target for a *reservation* of its database names, its server name and room for
+//!    both. A dissolution cannot be undone, so whatever could reject the later join must fail here.
+//! 3. It seals its shards. A *sealed* shard executes nothing more, and its copy durably holds its
+//!    entire log.
+//! 4. It commits its dissolution. The node then stops, a new one joins the target, and the host
+//!    installs the files.
+//!
+//! The source serves normally until step 3, and can give up until step 4. The dissolution is
+//! proposed only after all shards are sealed, and they stay sealed unless it is known to have been
+//! rejected. Every acknowledged write is therefore in the imported files.
+//! Test: `importer_crash_at_any_step_loses_and_duplicates_nothing`.
+//!
+//! If the [`Resolver`] has a [`MergePlan`], that names the target and the databases to archive
+//! instead of importing them. The steps are otherwise the same.
+//!
+//! A restart forgets all progress before step 4. The source starts over, and asks any other cluster
+//! that still holds a reservation for it to release that. A restart after step 4 is covered by
+//! [`has_pending_dissolution`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::action::Action;
-use super::conflict::{Conflicts, MergePlan, Resolver};
-use super::context::LifecycleContext;
-use super::dissolution::is_sole_member;
-use super::remote::{RemoteCluster, remote_clusters, survives};
+use super::conflict::{MergePlan, Resolver};
+use super::remote::{RemoteCluster, RemoteClusters, Side, remote_clusters};
+use super::{Action, InFlight, LifecycleContext, SURVIVOR_ADDRESSES_MAX, has_pending_dissolution};
 use crate::configuration::{
     Absorption, ConfigCommand, Configuration, ImportAttempt, ImportReservation, ImportedDatabase,
     Rejection, ShardRef,
 };
-use crate::ids::{ClusterId, DatabaseId, Index, LinkId, LogId, NodeId, Term};
+use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
+use crate::raft::Raft;
 use crate::time::Time;
-use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet};
-use crate::{Event, Output, Replicas, State, View, configuration, unapplied_commands};
+use crate::wire::{CoordinatorRequest, CoordinatorResponse};
+use crate::{Event, Output, State, configuration, membership_is_committed, unapplied_commands};
 
-/// If sealing takes longer than this, the shards are unsealed and the import is retried later.
+/// If sealing takes longer than this, the shards are unsealed and the import is retried later. This
+/// bounds how long an import that does not succeed blocks writes.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before requesting a reservation again after a rejection.
 const RESERVATION_BACKOFF: Duration = Duration::from_secs(3);
 /// A target that is busy with other merges for this long counts as having rejected the import.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(15);
-
 /// How long a disk space check is awaited, and how long its result stays valid.
 const SPACE_CHECK_TTL: Duration = Duration::from_secs(30);
-
-/// Whether the disk can hold the databases twice. An import copies the files and keeps the
-/// originals.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-enum DiskSpaceCheck {
-    #[default]
-    Unknown,
-    Pending(Time),
-    Sufficient(Time),
-    Insufficient(Time),
-}
+/// A wait that should end at any moment, such as for an election, is polled this many times per
+/// `Timings::retry`. That is about once per run of the coordinator's tasks.
+const POLLS_PER_RETRY: u32 = 4;
 
 /// The state of this single-server cluster's attempt to import its databases into another cluster.
 #[derive(Default, Debug)]
 pub(crate) struct ImportSource {
+    /// Makes the plan for a merge that needs more than a plain import.
+    pub resolver: Resolver,
+    /// The resolver's plan that the current attempt carries out. A new plan restarts the attempt.
+    plan: Option<MergePlan>,
+    /// The cluster to dissolve into. The next five fields describe the attempt with that cluster.
     target: Option<ClusterId>,
-    /// The reservation request in flight: its id, link and send time.
-    in_flight: Option<(u64, LinkId, Time)>,
-    /// The databases in the last reservation request.
+    /// The reservation request that awaits its response.
+    pub(super) in_flight: Option<InFlight>,
+    /// The databases in the last reservation request, with the ids that they get in the target.
     databases: Vec<ImportedDatabase>,
     /// When the target granted the reservation.
     reserved_at: Option<Time>,
+    /// A request id drawn once all shards were sealed. Only a later summary confirms the plan.
+    seal_request_id: Option<u64>,
     /// The proposed dissolution in the local configuration log.
     dissolve_entry: Option<(Index, Term)>,
+    /// The earliest time for the next reservation request.
     next_attempt: Time,
-    /// The last rejection by each cluster, and its time.
+    /// The last obstacle to an import into each cluster, found by either side, and its time.
     rejections: BTreeMap<ClusterId, (Rejection, Time)>,
     /// Since when all reservation requests have met transient rejections, whatever their target.
     busy_since: Option<Time>,
     /// When each cluster was last asked to release its reservation.
     last_release: BTreeMap<ClusterId, Time>,
-    disk_space: DiskSpaceCheck,
-    /// The plan being carried out, if this is more than a plain import.
-    plan: Option<MergePlan>,
-    /// A request id drawn once all shards were sealed. Only a later summary confirms the plan.
-    seal_request_id: Option<u64>,
+    /// When the disk space was last asked for or reported.
+    space_checked_at: Option<Time>,
+    /// The result of that check, or `None` while it is awaited.
+    has_space: Option<bool>,
 }
 
 impl ImportSource {
     fn archived(&self) -> BTreeSet<DatabaseId> {
         self.plan.as_ref().map(MergePlan::archived).unwrap_or_default()
-    }
-
-    pub(super) fn link_down(&mut self, link: LinkId) {
-        if self.in_flight.is_some_and(|(_, via, _)| via == link) {
-            self.in_flight = None;
-        }
-    }
-
-    /// Whether `id` is the reservation request in flight.
-    pub(super) fn awaits(&self, id: u64) -> bool {
-        self.in_flight.is_some_and(|(request, ..)| request == id)
     }
 
     pub(crate) fn rejection_from(&self, cluster: ClusterId) -> Option<&Rejection> {
@@ -97,208 +99,187 @@ impl ImportSource {
         self.rejections.iter().map(|(cluster, (reason, _))| (*cluster, reason.clone())).collect()
     }
 
-    /// Whether this cluster intends to dissolve into a target that has not rejected it. It must
-    /// admit no server meanwhile, because two clusters with several servers never merge
-    /// automatically.
-    pub(super) fn is_joining_target(&self) -> bool {
+    /// Whether this cluster intends to dissolve into a target that has not rejected it.
+    fn is_joining_target(&self) -> bool {
         self.target.is_some_and(|to| !self.rejections.contains_key(&to))
     }
 
-    /// Whether a reservation in `cluster` must be kept. A refused import leaves an earlier
-    /// reservation in place, which would block that cluster from merging. It is released only while
-    /// no request is in flight, because the release would also cancel the one that request obtains.
-    fn needs_reservation(&self, cluster: ClusterId) -> bool {
-        self.target == Some(cluster)
-            && (self.is_joining_target() || self.in_flight.is_some() || self.reserved_at.is_some())
+    /// Whether this cluster is about to dissolve. It must admit no server meanwhile, because only a
+    /// single server can import. Test: `cluster_about_to_dissolve_admits_no_server`.
+    pub(crate) fn is_giving_way(&self) -> bool {
+        self.is_joining_target() || self.resolver.is_shrinking()
     }
 
     /// Advances the import into another cluster. Runs on the coordinator.
-    pub(super) fn drive(&mut self, cx: &mut LifecycleContext, conflicts: &mut Conflicts) {
+    pub(super) fn drive(&mut self, cx: &mut LifecycleContext) {
         let Some(config) = cx.cluster_config.clone() else { return };
         if let Some(entry) = self.dissolve_entry {
             if cx.view().is_entry_pending(entry) {
                 return;
             }
-            // The dissolution was rejected because the configuration changed after it was proposed.
+            // A coordinator has applied all entries of earlier terms, and this function is not
+            // called once the cluster has dissolved. So the entry was lost, or it was rejected
+            // because the configuration changed after it was proposed.
             self.cancel(cx);
         }
-        let others = remote_clusters(&cx.view());
-        let prepared = conflicts.resolve(cx, &config, &others);
-        let plan = conflicts.resolver().plan().cloned();
+        let others = remote_clusters(cx);
+        let prepared = self.resolver.resolve(cx, &config, &others);
+        let plan = self.resolver.plan().cloned();
         let target = match &plan {
-            Some(plan) => others.get(&plan.into).copied().filter(|_| prepared),
-            None => self.import_target(&cx.view(), &config, &others),
+            Some(plan) if prepared => others.get(&plan.into),
+            None if cx.state() == State::Member => self.choose_target(&config, &others),
+            _ => None,
         };
-        if target.map(|other| other.cluster) != self.target || plan != self.plan {
+        let into = target.map(|other| other.cluster);
+        if into != self.target || plan != self.plan {
             self.cancel(cx);
-            if plan != self.plan {
-                self.plan = plan;
-                self.disk_space = DiskSpaceCheck::Unknown;
-                self.next_attempt = cx.now;
-            }
-            self.target = target.map(|other| other.cluster);
+            self.target = into;
+        }
+        if plan != self.plan {
+            // Other databases are imported now, so the old space check and backoff do not apply.
+            self.plan = plan;
+            self.space_checked_at = None;
+            self.next_attempt = cx.now;
         }
         self.rejections.retain(|cluster, _| others.contains_key(cluster));
-        self.release_unused_reservations(cx, &config, &others);
+        // What the others show for a cluster without databases is an offer, not a reservation.
+        if config.database_count_with_reserved() > 0 {
+            others.values().for_each(|other| self.release_if_unused(cx, config.cluster, other));
+        }
+        if self.reserved_at.is_none() {
+            // Shards are sealed without a reservation if the node has restarted with a dissolution
+            // in its log. As above, that entry has turned out to have no effect.
+            cx.replicas.unseal();
+        }
         match target {
-            Some(other) if self.reserved_at.is_some() => {
-                self.seal_and_dissolve(cx, conflicts.resolver_mut(), other, &config)
-            }
-            Some(other) => self.request_reservation(cx, conflicts.resolver_mut(), other, &config),
-            None => {
-                self.busy_since = None;
-                cx.replicas.unseal();
-            }
+            Some(other) if self.reserved_at.is_some() => self.dissolve(cx, &config, other.cluster),
+            Some(other) => self.reserve(cx, &config, other),
+            None => self.busy_since = None,
         }
     }
 
-    /// Chooses the cluster to import into. Prefers one that has not rejected the import, then the
+    /// Chooses the target of a plain import. Prefers one that has not rejected the import, then the
     /// oldest rejection (its cause may be gone), then the current target, then the smallest id.
-    fn import_target(
+    /// Test: `importer_rejected_by_one_cluster_joins_another`.
+    fn choose_target<'a>(
         &self,
-        cx: &View,
         config: &Configuration,
-        others: &BTreeMap<ClusterId, RemoteCluster>,
-    ) -> Option<RemoteCluster> {
-        if config.database_count_with_reserved() == 0 || cx.state != State::Member {
-            return None;
-        }
+        others: &'a RemoteClusters,
+    ) -> Option<&'a RemoteCluster> {
+        // A cluster without databases is absorbed instead. One for which this cluster holds a
+        // reservation is on its way here.
         let eligible = |other: &&RemoteCluster| {
-            other.databases > 0
+            config.database_count_with_reserved() > 0
+                && other.databases > 0
                 && other.coordinator.is_some()
-                && survives(cx, other) == Some(false)
+                && other.survivor == Some(Side::Remote)
                 && !config.reservations.contains_key(&other.cluster)
         };
-        let rank = |other: &&RemoteCluster| {
+        others.values().filter(eligible).min_by_key(|other| {
             let refused_at = self.rejections.get(&other.cluster).map(|(_, at)| *at);
             (refused_at, Some(other.cluster) != self.target)
-        };
-        others.values().filter(eligible).min_by_key(rank).copied()
+        })
     }
 
-    fn request_reservation(
-        &mut self,
-        cx: &mut LifecycleContext,
-        resolver: &mut Resolver,
-        other: RemoteCluster,
-        config: &Configuration,
-    ) {
-        cx.replicas.unseal();
+    /// Steps 1 and 2: requests a reservation from the target, if a request is due and could help.
+    fn reserve(&mut self, cx: &mut LifecycleContext, config: &Configuration, to: &RemoteCluster) {
+        assert_eq!(self.target, Some(to.cluster), "a reservation is requested from the target");
+        assert!(self.reserved_at.is_none(), "the reservation was already granted");
         let (now, retry) = (cx.now, cx.options.timings.retry);
-        let pending = self.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
-        if pending || now < self.next_attempt || resolver.is_comparing(now, other.cluster) {
+        let pending = self.in_flight.is_some_and(|request| now < request.deadline);
+        if pending || now < self.next_attempt || self.resolver.is_comparing(now, to.cluster) {
             return;
         }
-        if let Some(import_obstacle) =
-            import_obstacle(&cx.view(), cx.replicas, other.cluster, config)
-        {
+        if let Some(obstacle) = import_obstacle(cx, to.cluster, config) {
             // `MergeInProgress` is transient: the blocking offer will be withdrawn.
-            if import_obstacle != Rejection::MergeInProgress {
-                self.note_obstacle(&cx.view(), resolver, other.cluster, import_obstacle);
+            if obstacle != Rejection::MergeInProgress {
+                self.note_obstacle(now, to.cluster, obstacle);
             }
             self.next_attempt = now + retry;
             return;
         }
         let config = &config.without(&self.archived());
-        match self.check_disk_space(cx, config) {
-            Some(true) => {}
-            Some(false) => {
-                if let Some(shard) = config.shards().next() {
-                    self.note_obstacle(&cx.view(), resolver, other.cluster, unusable(shard));
-                }
-                self.next_attempt = now + RESERVATION_BACKOFF;
-                return;
+        let Some(has_space) = self.check_disk_space(cx, config) else {
+            self.next_attempt = now + retry / POLLS_PER_RETRY;
+            return;
+        };
+        if !has_space {
+            if let Some(shard) = config.shards().next() {
+                self.note_obstacle(now, to.cluster, unusable(shard));
             }
-            None => {
-                self.next_attempt = now + retry / 4;
-                return;
-            }
+            self.next_attempt = now + RESERVATION_BACKOFF;
+            return;
         }
-        let Some(link) = other.coordinator.and_then(|c| cx.link_or_dial(c)) else { return };
-        // Repeat the same request: on a slow disk, the response to it may still be in flight.
-        let repeat = self.in_flight.filter(|_| config.matches_import(&self.databases));
-        let (id, databases) = match repeat {
-            Some((id, ..)) => (id, self.databases.clone()),
-            None => {
-                let mut databases = config.databases_for_import();
-                for database in &mut databases {
-                    database.id = DatabaseId(cx.node.context().random_id());
+        let Some(link) = to.coordinator.and_then(|it| cx.link_or_dial(it)) else { return };
+        // If the target takes longer to commit than the timeout, a new request each time would
+        // supersede the previous one before its response arrives. So repeat the same one while the
+        // databases are unchanged. Test: `import_succeeds_with_slow_disks_in_the_target`.
+        let id = match self.in_flight {
+            Some(request) if config.matches_import(&self.databases) => request.id,
+            _ => {
+                // New ids make the consistency tokens of this cluster stale in the target, where
+                // log positions start again. Test: `token_from_before_the_import_is_stale`.
+                self.databases = config.databases_for_import();
+                for database in &mut self.databases {
+                    database.id = DatabaseId(cx.context().random_id());
                 }
-                (cx.requests.next_id(), databases)
+                cx.requests.next_id()
             }
         };
-        let (importer, name, attempt) = (cx.id(), cx.view().name(), attempt(&cx.view(), id));
-        self.databases.clone_from(&databases);
+        let (importer, name, attempt) = (cx.id(), cx.view().name(), attempt(cx, id));
+        let databases = self.databases.clone();
         let reservation = Box::new(ImportReservation { importer, name, attempt, databases });
-        assert_eq!(self.target, Some(other.cluster), "a reservation is requested from the target");
-        assert!(self.reserved_at.is_none(), "the reservation was already granted");
-        self.in_flight = Some((id, link, now));
-        self.next_attempt = now + retry;
         let request = match self.plan {
             Some(_) => CoordinatorRequest::Yield { cluster: config.cluster, reservation },
             None => CoordinatorRequest::ReserveImport { cluster: config.cluster, reservation },
         };
-        cx.node.send_packet(link, &Packet::Request { id, request });
+        self.in_flight = Some(cx.send(link, id, request));
+        self.next_attempt = now + retry;
     }
 
-    fn note_obstacle(
-        &mut self,
-        cx: &View,
-        resolver: &mut Resolver,
-        cluster: ClusterId,
-        obstacle: Rejection,
-    ) {
+    /// Records why the import into `cluster` cannot proceed. This cluster then reports a split and
+    /// admits servers again. It keeps retrying, unless the obstacle cancels the resolver's plan.
+    fn note_obstacle(&mut self, now: Time, cluster: ClusterId, obstacle: Rejection) {
         if self.plan.is_some() {
-            resolver.fail(obstacle.clone().into());
+            self.resolver.fail(obstacle.clone().into());
         }
-        self.rejections.insert(cluster, (obstacle, cx.now));
+        self.rejections.insert(cluster, (obstacle, now));
     }
 
-    /// Whether there is disk space for the import; `None` while the check is in flight. Dissolving
-    /// without enough space would leave the databases unavailable until space is freed.
-    fn check_disk_space(
-        &mut self,
-        cx: &mut LifecycleContext,
-        config: &Configuration,
-    ) -> Option<bool> {
-        if config.databases.is_empty() {
+    /// Whether the disk can hold the databases twice; `None` while the check is in flight.
+    ///
+    /// An import copies the files and keeps the originals. Dissolving without enough space would
+    /// leave the databases unavailable until space is freed.
+    /// Test: `source_keeps_serving_while_it_lacks_disk_space_for_the_import`.
+    fn check_disk_space(&mut self, cx: &mut LifecycleContext, of: &Configuration) -> Option<bool> {
+        if of.databases.is_empty() {
             return Some(true);
         }
-        let fresh = |at: Time| cx.now.since(at) < SPACE_CHECK_TTL;
-        match self.disk_space {
-            DiskSpaceCheck::Sufficient(at) if fresh(at) => return Some(true),
-            DiskSpaceCheck::Insufficient(at) if fresh(at) => return Some(false),
-            DiskSpaceCheck::Pending(at) if fresh(at) => return None,
-            _ => {}
+        if self.space_checked_at.is_some_and(|at| cx.now.since(at) < SPACE_CHECK_TTL) {
+            return self.has_space;
         }
         let live = |log: LogId| Some((log, cx.replicas.replica(log)?.generation?));
-        let copies: Vec<_> = config.shards().filter_map(|shard| live(shard.shard.log)).collect();
-        if copies.is_empty() {
-            return None;
+        let copies: Vec<_> = of.shards().filter_map(|shard| live(shard.shard.log)).collect();
+        if !copies.is_empty() {
+            (self.space_checked_at, self.has_space) = (Some(cx.now), None);
+            cx.out.push_back(Output::CheckSpace(copies));
         }
-        self.disk_space = DiskSpaceCheck::Pending(cx.now);
-        cx.node.out.push_back(Output::CheckSpace(copies));
         None
     }
 
     pub(crate) fn on_disk_space_checked(&mut self, now: Time, is_sufficient: bool) {
-        self.disk_space = match is_sufficient {
-            true => DiskSpaceCheck::Sufficient(now),
-            false => DiskSpaceCheck::Insufficient(now),
-        };
+        (self.space_checked_at, self.has_space) = (Some(now), Some(is_sufficient));
     }
 
-    /// Handles the response to the reservation request in flight.
+    /// Handles the response to the reservation request that was in flight.
     pub(super) fn on_response(
         &mut self,
         cx: &mut LifecycleContext,
-        resolver: &mut Resolver,
         response: &CoordinatorResponse,
     ) -> Option<Action> {
-        assert!(self.in_flight.is_some(), "no reservation request is in flight");
-        self.in_flight = None;
-        let (now, retry) = (cx.now, cx.options.timings.retry);
-        let to = self.target?;
+        use Rejection::{MergeInProgress, StaleAttempt};
+        debug_assert!(self.reserved_at.is_none(), "a request was sent despite a reservation");
+        let (now, retry, to) = (cx.now, cx.options.timings.retry, self.target?);
         match response {
             CoordinatorResponse::Done { cluster, .. } if *cluster == to => {
                 self.rejections.remove(&to);
@@ -307,63 +288,48 @@ impl ImportSource {
                 return Some(Action::RunCoordinator);
             }
             CoordinatorResponse::Done { .. } => {}
-            CoordinatorResponse::Refused(
-                rejection @ (Rejection::MergeInProgress | Rejection::StaleAttempt),
-            ) => self.on_transient_rejection(cx, resolver, to, rejection),
+            // The target is busy with another merge, or has an outdated view of this cluster.
+            //
+            // A cluster that is joining another rejects all reservations, so three or more can wait
+            // for each other in a cycle. A lasting rejection therefore becomes an obstacle, which
+            // makes this cluster grant reservations again. Without the jitter, all clusters in the
+            // cycle could grant each other reservations at once.
+            // Test: `three_clusters_that_give_way_in_a_cycle_do_not_wait_forever`.
+            CoordinatorResponse::Refused(rejection @ (MergeInProgress | StaleAttempt)) => {
+                self.next_attempt = now + retry;
+                if now.since(*self.busy_since.get_or_insert(now)) >= BUSY_TIMEOUT {
+                    self.note_obstacle(now, to, rejection.clone());
+                    let jitter = cx.context().random_duration(RESERVATION_BACKOFF);
+                    self.next_attempt = now + retry + jitter;
+                }
+            }
             CoordinatorResponse::Refused(rejection) => {
                 self.busy_since = None;
-                self.note_obstacle(&cx.view(), resolver, to, rejection.clone());
+                self.note_obstacle(now, to, rejection.clone());
                 self.next_attempt = now + RESERVATION_BACKOFF;
             }
             CoordinatorResponse::NotCoordinator { .. } | CoordinatorResponse::Unknown => {
-                self.next_attempt = now + retry / 4
+                self.next_attempt = now + retry / POLLS_PER_RETRY
             }
         }
         None
     }
 
-    /// Retries because the target is busy with another merge or has an outdated view of this cluster.
-    ///
-    /// A cluster that is joining another rejects all reservations, so three or more can wait for
-    /// each other in a cycle. A lasting rejection therefore becomes an obstacle: this cluster reports
-    /// the split, and grants reservations and admits servers again.
-    fn on_transient_rejection(
-        &mut self,
-        cx: &mut LifecycleContext,
-        resolver: &mut Resolver,
-        target: ClusterId,
-        rejection: &Rejection,
-    ) {
-        let (now, retry) = (cx.now, cx.options.timings.retry);
-        self.next_attempt = now + retry;
-        if now.since(*self.busy_since.get_or_insert(now)) >= BUSY_TIMEOUT {
-            self.note_obstacle(&cx.view(), resolver, target, rejection.clone());
-            // Without jitter, all clusters in a cycle could grant each other reservations at once.
-            let jitter = cx.node.context().random_duration(RESERVATION_BACKOFF);
-            self.next_attempt = now + retry + jitter;
-        }
-    }
-
-    /// With the reservation granted, seals all shards and proposes the dissolution once they are
-    /// durable.
-    fn seal_and_dissolve(
-        &mut self,
-        cx: &mut LifecycleContext,
-        resolver: &mut Resolver,
-        other: RemoteCluster,
-        config: &Configuration,
-    ) {
-        let (now, since) = (cx.now, self.reserved_at.unwrap_or(cx.now));
+    /// Steps 3 and 4: seals all shards, and proposes the dissolution once they are durable.
+    fn dissolve(&mut self, cx: &mut LifecycleContext, config: &Configuration, into: ClusterId) {
+        let reserved_at = self.reserved_at.expect("dissolving without a reservation");
+        assert_eq!(self.target, Some(into), "the reservation is from another cluster");
+        assert!(self.dissolve_entry.is_none(), "a dissolution is already proposed");
+        // The cluster has kept serving since it asked. If its databases have changed, the target
+        // has reserved the wrong ones. If it has gained a server, it can no longer import.
         let archived = self.archived();
         let unchanged = config.without(&archived).matches_import(&self.databases);
-        if !unchanged
-            || !is_sole_member(&cx.view(), cx.replicas, config)
-            || now.since(since) > SEAL_TIMEOUT
-        {
+        if !unchanged || !is_sole_member(cx, config) || cx.now.since(reserved_at) > SEAL_TIMEOUT {
             self.cancel(cx);
-            self.next_attempt = now + RESERVATION_BACKOFF;
+            self.next_attempt = cx.now + RESERVATION_BACKOFF;
             return;
         }
+        // Do not stop at the first shard that is not ready, so that all are sealed concurrently.
         let mut sealed = true;
         for log in config.shards().map(|shard| shard.shard.log) {
             sealed &= cx.replicas.seal(log);
@@ -372,31 +338,33 @@ impl ImportSource {
             return;
         }
         if self.plan.is_some() {
-            let next = cx.requests.next_id();
-            let seal_id = *self.seal_request_id.get_or_insert(next);
+            // The plan was made while both clusters accepted writes. A database that it archives as
+            // never written may have been written since, or its replacement dropped. So compare
+            // again, now that nothing here can change, with a summary requested after this point.
+            // Tests: `a_first_write_that_commits_during_sealing_cancels_the_merge`,
+            // `recreating_the_remote_database_after_the_decision_cancels_the_merge`.
+            let seal_id = *self.seal_request_id.get_or_insert(cx.requests.next_id());
             // The dissolution names databases, not shards. It would also archive a shard that an
             // earlier, unapplied command adds, although that shard is not sealed and has no file.
+            // Test: `a_shard_added_just_before_the_dissolution_is_archived`.
             let may_change = unapplied_commands(&cx.view()).next().is_some();
-            if may_change || !resolver.is_confirmed(now, seal_id) {
+            if may_change || !self.resolver.is_confirmed(cx.now, seal_id) {
                 return;
             }
         }
-        let peers = cx.links.peers();
-        let members = peers.iter().filter(|(_, (_, info))| info.cluster == Some(other.cluster));
-        let addresses = members.filter_map(|(node, _)| cx.links.address(*node)).take(16).collect();
+        let addresses = cx.peers_in(into).filter_map(|node| cx.links.address(node));
+        let addresses = addresses.take(SURVIVOR_ADDRESSES_MAX).collect();
         let databases = self.databases.clone();
-        let (into, imports) = (other.cluster, !databases.is_empty());
         let command = ConfigCommand::DissolveImporting { into, addresses, databases, archived };
-        assert!(self.reserved_at.is_some(), "dissolving without a reservation");
-        assert_eq!(self.target, Some(into), "the reservation is from another cluster");
-        assert!(self.dissolve_entry.is_none(), "a dissolution is already proposed");
-        self.dissolve_entry = cx.node.propose(&command);
-        if self.dissolve_entry.is_some() && imports {
-            cx.node.emit(Event::ImportStarted { into: other.cluster });
+        self.dissolve_entry = cx.propose(&command);
+        if self.dissolve_entry.is_some() && !self.databases.is_empty() {
+            cx.emit(Event::ImportStarted { into });
         }
     }
 
+    /// Gives up the current attempt, and lets the shards accept writes again.
     fn cancel(&mut self, cx: &mut LifecycleContext) {
+        debug_assert!(!has_pending_dissolution(&cx.view()), "unsealing before a dissolution");
         cx.replicas.unseal();
         self.target = None;
         self.in_flight = None;
@@ -405,82 +373,81 @@ impl ImportSource {
         self.seal_request_id = None;
     }
 
-    /// Asks every cluster other than the current target to release its reservation for this one.
-    fn release_unused_reservations(
-        &mut self,
-        cx: &mut LifecycleContext,
-        config: &Configuration,
-        others: &BTreeMap<ClusterId, RemoteCluster>,
-    ) {
-        if config.database_count_with_reserved() == 0 {
-            return; // Without databases, the offer is a plain absorption.
+    /// Asks `other` to release its reservation for this cluster, `own`, unless that is still
+    /// needed. A target never does so by itself, and the reservation keeps it from dissolving.
+    /// Test: `source_that_gains_a_server_releases_its_reservation`.
+    fn release_if_unused(&mut self, cx: &mut LifecycleContext, own: ClusterId, at: &RemoteCluster) {
+        // A rejected request leaves an earlier reservation in place. That is released only while no
+        // request is in flight, because the release would also cancel what that request obtains.
+        let is_needed = self.target == Some(at.cluster)
+            && (self.is_joining_target() || self.in_flight.is_some() || self.reserved_at.is_some());
+        // Each request can cost the other cluster an entry, so allow it two intervals to commit
+        // one.
+        let last = self.last_release.get(&at.cluster);
+        let throttled = last.is_some_and(|last| cx.now.since(*last) < cx.options.timings.retry * 2);
+        if at.our_status != Some(Absorption::Offered) || is_needed || throttled {
+            return;
         }
-        let (now, retry) = (cx.now, cx.options.timings.retry);
-        for other in others.values().filter(|other| other.our_status == Some(Absorption::Offered)) {
-            let last = self.last_release.get(&other.cluster);
-            let throttled = last.is_some_and(|at| now.since(*at) < retry * 2);
-            if self.needs_reservation(other.cluster) || throttled {
-                continue;
-            }
-            let Some(link) = other.coordinator.and_then(|c| cx.link_or_dial(c)) else { continue };
-            self.last_release.insert(other.cluster, now);
-            let id = cx.requests.next_id();
-            let request = CoordinatorRequest::CancelImport {
-                cluster: config.cluster,
-                attempt: attempt(&cx.view(), id),
-            };
-            cx.node.send_packet(link, &Packet::Request { id, request });
-        }
+        let Some(link) = at.coordinator.and_then(|it| cx.link_or_dial(it)) else { return };
+        self.last_release.insert(at.cluster, cx.now);
+        // The response is ignored. The request is repeated until `our_status` changes.
+        let id = cx.requests.next_id();
+        let attempt = attempt(cx, id);
+        cx.send(link, id, CoordinatorRequest::CancelImport { cluster: own, attempt });
     }
 
-    /// Decides whether to grant a reservation that `from` requests for its single-server cluster.
-    pub(super) fn check_import_request(
+    /// On the target: decides whether to propose the reservation that `from` requests for its
+    /// single-server cluster. `has_plan` means that conflict resolution has chosen that cluster as
+    /// the source. Names and capacity are left to `configuration::apply`.
+    ///
+    /// Every reason for a rejection here may be due to an outdated report, so the source retries.
+    pub(crate) fn check_reservation(
         &self,
-        cx: &View,
-        resolver: &Resolver,
+        cx: &LifecycleContext,
         from: NodeId,
         cluster: ClusterId,
         reservation: &ImportReservation,
-        gives_way: bool,
+        has_plan: bool,
     ) -> Result<(), Rejection> {
-        let others = remote_clusters(cx);
-        let is_other_version = cx
-            .links
-            .info(from)
-            .is_some_and(|info| info.cluster_version != cx.identity.cluster_version);
-        let survives = others.get(&cluster).and_then(|other| survives(cx, other));
-        let accepts = match gives_way {
-            // Each wants to join the other: a plan wins over a plain import, then the larger id.
-            true if self.target == Some(cluster) => {
-                self.reserved_at.is_none()
-                    && (self.plan.is_none() || cx.identity.cluster < Some(cluster))
-            }
-            true => !self.is_joining_target(),
-            false => !self.is_joining_target() && survives == Some(true),
+        let accepts = if has_plan && self.target == Some(cluster) {
+            // Each wants to join the other. It is too late to turn back with a reservation in hand.
+            // Otherwise a plan wins over a plain import, and of two plans the larger id dissolves.
+            self.reserved_at.is_none()
+                && (self.plan.is_none() || cx.identity.cluster < Some(cluster))
+        } else {
+            // A reservation would keep this cluster from dissolving into its own target.
+            let survivor = remote_clusters(cx).get(&cluster).and_then(|other| other.survivor);
+            !self.is_joining_target() && (has_plan || survivor == Some(Side::Local))
         };
-        if !accepts || is_other_version || resolver.is_shrinking() || reservation.importer != from {
+        let version = cx.links.info(from).map(|info| info.cluster_version);
+        let is_valid = reservation.importer == from
+            && version.is_none_or(|version| version == cx.identity.cluster_version);
+        if !accepts || !is_valid || self.resolver.is_shrinking() {
             return Err(Rejection::MergeInProgress);
         }
         Ok(())
     }
 }
 
-/// Finds a shard that could never be sealed, because its local copy is unusable or its log is
-/// corrupt.
-fn first_unusable(replicas: &dyn Replicas, config: &Configuration) -> Option<Rejection> {
-    let is_usable = |log| replicas.replica(log).is_some_and(|local| local.is_usable);
-    config.shards().find(|shard| !is_usable(shard.shard.log)).map(unusable)
+/// Whether this node is the only member of every log and holds a copy of every shard. Only then are
+/// its files known to have every acknowledged write.
+pub(super) fn is_sole_member(cx: &LifecycleContext, config: &Configuration) -> bool {
+    let me = BTreeSet::from([cx.id()]);
+    let alone = |raft: &Raft| membership_is_committed(raft) && raft.membership().members() == me;
+    let mut logs = config.shards().map(|shard| cx.replicas.replica(shard.shard.log));
+    config.sole_server().is_some_and(|(id, _)| id == cx.id())
+        && cx.raft.as_ref().is_some_and(alone)
+        && logs.all(|local| local.is_some_and(|local| alone(local.log)))
 }
 
 /// Why this cluster could not dissolve into `into` even with a reservation. Checking this first
 /// avoids repeatedly sealing all shards in vain.
 fn import_obstacle(
-    cx: &View,
-    replicas: &dyn Replicas,
+    cx: &LifecycleContext,
     into: ClusterId,
     config: &Configuration,
 ) -> Option<Rejection> {
-    if !is_sole_member(cx, replicas, config) {
+    if !is_sole_member(cx, config) {
         return Some(Rejection::NotAlone);
     }
     if let Some(pending) = config.pending_import() {
@@ -490,12 +457,16 @@ fn import_obstacle(
     let archived = BTreeSet::new();
     let command = ConfigCommand::DissolveImporting { into, addresses, databases, archived };
     let refused = configuration::apply(&mut Some(config.clone()), &command, cx.host_rules).err();
-    refused.or_else(|| first_unusable(replicas, config))
+    // A shard whose copy is unusable or whose log is corrupt could never be sealed.
+    // Test: `unreadable_database_blocks_the_import_and_others_stay_writable`.
+    let is_usable = |log| cx.replicas.replica(log).is_some_and(|local| local.is_usable);
+    refused.or_else(|| config.shards().find(|shard| !is_usable(shard.shard.log)).map(unusable))
 }
 
-/// Orders reservation requests. The term orders those of different coordinators.
-fn attempt(cx: &View, id: u64) -> ImportAttempt {
-    (cx.raft.map_or(0, |raft| raft.term().0), id)
+/// Orders this cluster's requests to reserve and to release, so that the target can ignore a
+/// delayed one. Request ids start again with each process, so the term comes first.
+fn attempt(cx: &LifecycleContext, id: u64) -> ImportAttempt {
+    (cx.raft.as_ref().map_or(0, |raft| raft.term().0), id)
 }
 
 fn unusable(shard: ShardRef<'_>) -> Rejection {

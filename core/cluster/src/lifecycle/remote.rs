@@ -1,14 +1,20 @@
 //! The other clusters of the group as their members report them, and which one survives a merge.
+//!
+//! Both sides of a merge evaluate the same rule, [`survivor`], each with its own configuration and
+//! the other's `PeerInfo`. The rule is symmetric, so they agree once those reports are current.
+//! Until then, both may expect to survive, or both to dissolve. The result therefore only decides
+//! which requests are worth making. Safety rests on the offers and reservations in the logs.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::View;
+use super::LifecycleContext;
 use crate::configuration::{Absorption, Rejection};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
-use crate::peers::admission;
 use crate::version::ClusterVersion;
 use crate::wire::PeerInfo;
+
+pub(super) type RemoteClusters = BTreeMap<ClusterId, RemoteCluster>;
 
 /// Another cluster of the same group, as reported by its most up-to-date connected member.
 #[derive(Clone, Copy, Debug)]
@@ -20,96 +26,101 @@ pub(super) struct RemoteCluster {
     pub databases: u32,
     pub servers: u32,
     pub coordinator: Option<(NodeId, SocketAddr)>,
-    /// The other cluster's record of this one.
+    /// The other cluster's record of this one. A reservation for this one shows as `Offered`.
     pub our_status: Option<Absorption>,
+    /// The cluster that remains if the two merge by absorption or by a plain import. `None` if they
+    /// cannot, or if this node has no configuration.
+    pub survivor: Option<Side>,
 }
 
-/// Whether this cluster survives a merge with `other`.
+/// One of the two clusters in a merge.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Side {
+    Local,
+    Remote,
+}
+
+/// Decides whether this cluster or `other`, whose member sent `info`, survives a merge.
 ///
-/// - If only one has databases, that one survives.
-/// - If both have, the one with several servers survives, because a single server can import
-///   its databases. `None` if both have several servers.
-/// - If neither has, a recovered cluster survives its predecessor, whose servers follow
-///   individually.
-/// - Otherwise the smaller id survives, or among empty clusters first the lower cluster version, which
-///   the servers of both support.
-///
-/// Reserved databases count: a cluster cannot dissolve before the importing server arrives,
-/// which may never happen.
-pub(super) fn survives(cx: &View, other: &RemoteCluster) -> Option<bool> {
-    let config = cx.cluster_config?;
-    match (config.database_count_with_reserved() == 0, other.databases == 0) {
-        (false, false) => match (config.servers.len() == 1, other.servers == 1) {
-            (false, false) => None,
-            (false, true) => Some(true),
-            (true, false) => Some(false),
-            (true, true) => Some(config.cluster < other.cluster),
+/// Reserved databases count as databases: a cluster cannot dissolve before the importing server
+/// arrives, which may never happen. If it counted as empty, the other side would make and withdraw
+/// offers without end. Test: `cluster_with_only_a_reservation_is_reported_as_a_split`.
+fn survivor(cx: &LifecycleContext, other: ClusterId, info: &PeerInfo) -> Option<Side> {
+    let config = cx.cluster_config.as_ref()?;
+    let survives = match (config.database_count_with_reserved() > 0, info.databases > 0) {
+        // Test: `the_cluster_with_a_database_survives_whatever_its_id`.
+        (true, false) => true,
+        (false, true) => false,
+        // Only a single server can import its databases into the other cluster.
+        (true, true) => match (config.servers.len() == 1, info.servers == 1) {
+            (false, false) => return None,
+            (true, true) => config.cluster < other,
+            (_, is_other_single) => is_other_single,
         },
-        (false, true) => Some(true),
-        (true, false) => Some(false),
-        (true, true) if was_recovered_from(cx, other.cluster) => Some(true),
-        (true, true) if other.our_status == Some(Absorption::Abandoned) => Some(false),
-        (true, true) => Some(
-            (cx.identity.cluster_version, config.cluster) < (other.cluster_version, other.cluster),
-        ),
-    }
+        // A recovered cluster survives its predecessor, whose servers follow it one by one.
+        (false, false) if absorption_of(cx, other) == Some(Absorption::Abandoned) => true,
+        (false, false) if info.your_cluster == Some(Absorption::Abandoned) => false,
+        // The servers of the older cluster may not support the newer cluster version, and could
+        // then not join. Test: `of_two_empty_clusters_the_older_one_survives`.
+        (false, false) => {
+            (cx.identity.cluster_version, config.cluster) < (info.cluster_version, other)
+        }
+    };
+    Some(if survives { Side::Local } else { Side::Remote })
 }
 
 /// Databases move only between clusters of the same version.
-pub(super) fn version_conflict(cx: &View, other: &RemoteCluster) -> Option<Rejection> {
+/// Test: `databases_do_not_move_between_versions`.
+pub(super) fn version_conflict(cx: &LifecycleContext, other: &RemoteCluster) -> Option<Rejection> {
     let (own, theirs) = (cx.identity.cluster_version, other.cluster_version);
-    let both_hold_data =
-        cx.cluster_config?.database_count_with_reserved() > 0 && other.databases > 0;
-    (both_hold_data && own != theirs)
+    let databases = cx.cluster_config.as_ref()?.database_count_with_reserved();
+    (databases > 0 && other.databases > 0 && own != theirs)
         .then(|| Rejection::VersionsDiffer { older: own.min(theirs), newer: own.max(theirs) })
 }
 
-pub(super) fn absorption_of(cx: &View, cluster: ClusterId) -> Option<Absorption> {
-    cx.cluster_config?.absorbed.get(&cluster).copied()
-}
-
-/// Whether this cluster was created from `cluster` by `recover --unsafe`.
-pub(super) fn was_recovered_from(cx: &View, cluster: ClusterId) -> bool {
-    absorption_of(cx, cluster) == Some(Absorption::Abandoned)
+/// This cluster's record of `cluster`. `Abandoned` means that this one was created from it by
+/// `recover --unsafe`.
+pub(super) fn absorption_of(cx: &LifecycleContext, cluster: ClusterId) -> Option<Absorption> {
+    cx.cluster_config.as_ref()?.absorbed.get(&cluster).copied()
 }
 
 /// The other clusters that this one may merge with.
-pub(super) fn remote_clusters(cx: &View) -> BTreeMap<ClusterId, RemoteCluster> {
+pub(super) fn remote_clusters(cx: &LifecycleContext) -> RemoteClusters {
     let mut others = trusted_clusters(cx);
     others.retain(|_, other| version_conflict(cx, other).is_none());
     others
 }
 
-/// The same, including those with a [`version_conflict`].
-pub(super) fn trusted_clusters(cx: &View) -> BTreeMap<ClusterId, RemoteCluster> {
-    clusters_on_links(cx, |link| !admission::is_untrusted(cx, link))
+/// The other clusters whose nodes pass admission control, even with a [`version_conflict`].
+pub(super) fn trusted_clusters(cx: &LifecycleContext) -> RemoteClusters {
+    clusters_on_links(cx, |link| !crate::is_untrusted(&cx.view(), link))
 }
 
+/// The other clusters that are reported on the links for which `uses` holds.
 pub(super) fn clusters_on_links(
-    cx: &View,
-    include: impl Fn(LinkId) -> bool,
-) -> BTreeMap<ClusterId, RemoteCluster> {
-    let mut others = BTreeMap::<ClusterId, RemoteCluster>::new();
-    for (_, info) in cx.links.peers().values().filter(|(link, _)| include(*link)) {
-        let Some(cluster) = info.cluster.filter(|c| Some(*c) != cx.identity.cluster) else {
-            continue;
-        };
-        let known = others.get(&cluster).map(|other| other.version).unwrap_or_default();
-        if info.version < known || info.version == Default::default() {
-            continue;
+    cx: &LifecycleContext,
+    uses: impl Fn(LinkId) -> bool,
+) -> RemoteClusters {
+    let mut others = RemoteClusters::new();
+    for (_, info) in cx.links.peers().into_values().filter(|(link, _)| uses(*link)) {
+        // A member that has applied no configuration yet would make its cluster look empty.
+        if let Some(cluster) = info.cluster
+            && info.cluster != cx.identity.cluster
+            && info.version > ConfigVersion::ZERO
+            && others.get(&cluster).is_none_or(|known| known.version <= info.version)
+        {
+            let other = RemoteCluster {
+                cluster,
+                version: info.version,
+                cluster_version: info.cluster_version,
+                databases: info.databases,
+                servers: info.servers,
+                coordinator: info.coordinator,
+                our_status: info.your_cluster,
+                survivor: survivor(cx, cluster, info),
+            };
+            others.insert(cluster, other);
         }
-        let PeerInfo { version, databases, servers, coordinator, your_cluster, .. } = **info;
-        let (our_status, cluster_version) = (your_cluster, info.cluster_version);
-        let other = RemoteCluster {
-            cluster,
-            version,
-            cluster_version,
-            databases,
-            servers,
-            coordinator,
-            our_status,
-        };
-        others.insert(cluster, other);
     }
     others
 }

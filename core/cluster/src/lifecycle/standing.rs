@@ -1,10 +1,10 @@
 //! Answers one question: does the cluster still list this node?
 //!
-//! The node cannot simply look at its configuration. The leader stops replicating to a removed server,
-//! often before that has received its removal. And a new server replays versions from before its
-//! admission, which do not list it either. So there are three sources, and the latest version among them
-//! counts: the applied configuration, the reports of peers, and the coordinator's responses.
-//! [`Tenure::standing`] is the only place that combines them.
+//! The node cannot simply look at its configuration. The leader stops replicating to a removed
+//! server, often before that has received its removal. And a new server replays versions from
+//! before its admission, which do not list it either. So there are three sources, and the latest
+//! version among them counts: the applied configuration, the reports of peers, and the
+//! coordinator's responses. [`Tenure::standing`] is the only place that combines them.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +20,11 @@ pub(crate) enum Standing {
     Unconfirmed,
     /// The configuration lists it, and nothing later says otherwise.
     Listed,
-    /// The configuration no longer lists it. Each log keeps it as a voter until that log has committed
-    /// its exclusion too.
+    /// The configuration no longer lists it. Each log keeps it as a voter until that log has
+    /// committed its exclusion too.
     Removed {
-        /// Whether an operator removed it while it was running as a member. It then stops. After any
-        /// other removal it joins again, unless it is shutting down.
+        /// Whether an operator removed it while it was running as a member. It then stops. After
+        /// any other removal it joins again, unless it is shutting down.
         is_expelled: bool,
         /// The logs whose leaders report that they have committed its exclusion.
         released: BTreeSet<LogId>,
@@ -41,17 +41,17 @@ impl Standing {
     }
 }
 
-/// The configuration versions at which this process has learned that its membership began or ended. Each
-/// is zero until then.
+/// The configuration versions at which this process has learned that its membership began or ended.
+/// Each is zero until then.
 #[derive(Default, Debug)]
 pub(crate) struct Tenure {
     /// The node's absence from versions before this one means nothing.
-    admitted: ConfigVersion,
-    /// Its presence in versions before this one means nothing. This is remembered, because the peer that
-    /// reported it may disconnect.
-    removed: ConfigVersion,
+    pub(super) admitted: ConfigVersion,
+    /// Its presence in versions before this one means nothing. This is remembered, because the peer
+    /// that reported it may disconnect.
+    pub(super) removed: ConfigVersion,
     /// The version that recorded its shutdown, which removes a dynamic server.
-    left: ConfigVersion,
+    pub(super) shut_down: ConfigVersion,
 }
 
 impl Tenure {
@@ -59,14 +59,17 @@ impl Tenure {
         let me = cx.id();
         let own = cx.cluster_config.filter(|config| self.is_missing_from(cx, config));
         let listing = cx.cluster_config.and_then(|config| config.servers.get(&me));
-        let has_left = cx.config_version() < self.left
+        // The coordinator's response does not say whether it has removed the server or recorded it
+        // as away. Assume a removal until that version arrives, because a removed node waits
+        // longer.
+        let has_shut_down = cx.config_version() < self.shut_down
             && listing.is_some_and(|server| server.registration == Registration::Dynamic);
         let reports = || {
             let all = cx.links.all.values().filter_map(|link| Some((link, link.info.as_ref()?)));
             all.filter(|(_, info)| self.is_missing_at(cx, info))
         };
         let is_reported = self.is_current(cx, self.removed) || reports().next().is_some();
-        if own.is_none() && !has_left && !is_reported {
+        if own.is_none() && !has_shut_down && !is_reported {
             return if listing.is_some() { Standing::Listed } else { Standing::Unconfirmed };
         }
         let is_by_operator = own.is_some_and(|config| config.expelled.contains_key(&me))
@@ -84,34 +87,13 @@ impl Tenure {
         config.version >= self.admitted && !config.servers.contains_key(&cx.id())
     }
 
-    /// Whether a peer's report is evidence of a removal.
+    /// Whether a peer's report is evidence of a removal. A peer that lags behind this node may have
+    /// seen an earlier removal, and not the admission that followed it.
     pub(crate) fn is_missing_at(&self, cx: &View, info: &PeerInfo) -> bool {
         !info.you_are_member && cx.is_own_cluster(info.cluster) && self.is_current(cx, info.version)
     }
 
     fn is_current(&self, cx: &View, version: ConfigVersion) -> bool {
         version > ConfigVersion::ZERO && version >= cx.config_version().max(self.admitted)
-    }
-
-    /// Whether `config` lists the node, and is later than its removal.
-    pub(super) fn is_readmitted_by(&self, cx: &View, config: &Configuration) -> bool {
-        config.version > self.removed && config.servers.contains_key(&cx.id())
-    }
-
-    /// Whether this process has joined, as opposed to bootstrapping or returning as a member.
-    pub(super) fn has_joined(&self) -> bool {
-        self.admitted > ConfigVersion::ZERO
-    }
-
-    pub(super) fn on_admitted(&mut self, version: ConfigVersion) {
-        self.admitted = version;
-    }
-
-    pub(super) fn on_removed(&mut self, version: ConfigVersion) {
-        self.removed = self.removed.max(version);
-    }
-
-    pub(super) fn on_left(&mut self, version: ConfigVersion) {
-        self.left = version;
     }
 }

@@ -1,4 +1,8 @@
 //! The states of a node, and the table of transitions between them.
+//!
+//! A state says what the process is doing. It is not stored: a node starts as `Returning` if its
+//! directory has a cluster id, and as `Discovering` otherwise. Whether the cluster lists the node
+//! is a separate question, which `standing` answers.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,23 +20,16 @@ pub enum State {
     Returning,
     /// An active member of the cluster.
     Member,
-    /// Shutting down gracefully.
+    /// Shutting down gracefully. A server that an operator is decommissioning is not in this state:
+    /// it remains a `Member` until it is removed.
     Leaving,
-    /// Stopped.
+    /// Stopped for any reason. The node ignores all further inputs.
     Left,
 }
 
 impl core::fmt::Display for State {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.write_str(match self {
-            Self::Discovering => "discovering",
-            Self::Founding => "founding",
-            Self::Joining => "joining",
-            Self::Returning => "returning",
-            Self::Member => "member",
-            Self::Leaving => "leaving",
-            Self::Left => "left",
-        })
+        f.write_str(&format!("{self:?}").to_lowercase())
     }
 }
 
@@ -57,18 +54,19 @@ pub enum Transition {
     Shutdown,
     /// The shutdown is complete or has timed out. The node can start again on its data directory.
     Stopped,
-    /// An operator has removed the running node, and no log needs its vote any more. If it is started
-    /// again, it asks to join.
+    /// An operator has removed the running node, and no log needs its vote any more. If it is
+    /// started again, it asks to join.
     Expelled,
     /// Its cluster has merged into another. The driver starts a new node, which joins that one.
     Merged,
-    /// Its log is damaged, and every log has a quorum without it. The driver starts a new node, which
-    /// joins under the same name.
+    /// Its log is damaged, and every log has a quorum without it. The driver starts a new node,
+    /// which joins under the same name.
     Damaged,
-    /// An operator has rebuilt its cluster from the survivors. The driver starts it again in the new one.
+    /// An operator has rebuilt its cluster from the survivors. The driver starts it again in the
+    /// new one.
     Recovered,
-    /// It cannot continue safely: its data directory is outdated, contradicts the others or cannot be
-    /// written, or its release is too old. An operator has to act.
+    /// It cannot continue safely: its data directory is outdated, contradicts the others or cannot
+    /// be written, or its release is too old. An operator has to act.
     Failed,
 }
 
@@ -88,8 +86,9 @@ impl State {
             (&[Discovering, Founding, Joining, Returning, Member], Shutdown, Leaving),
             (&[Leaving], Stopped, Left),
             (&[Member], Expelled, Left),
-            // A node that is joining again after its removal still has the log of its cluster. One that
-            // is shutting down finishes that first, and takes these transitions after its next start.
+            // A node that is joining again after its removal still has the log of its cluster. One
+            // that is shutting down finishes that first, and takes these transitions after its next
+            // start.
             (&[Joining, Returning, Member], Merged, Left),
             (&[Joining, Returning, Member], Damaged, Left),
             (&[Discovering, Founding, Joining, Returning, Member, Leaving], Recovered, Left),

@@ -1,120 +1,103 @@
 //! Merging two clusters that an import alone cannot merge, because database names conflict or both
 //! have several servers.
 //!
+//! One cluster *gives way*: it becomes the source of an import, and archives its conflicting
+//! databases instead of importing them. That is automatic only where `policy` finds that no wanted
+//! data is set aside. Otherwise an operator requests it with `quorate merge`.
+//!
 //! The coordinator of the cluster that gives way:
 //!
-//! 1. compares summaries of both clusters (`policy`) and makes a [`MergePlan`];
-//! 2. if it has other servers, obtains a copy of every shard and removes them by ordinary
-//!    membership changes, which leaves every acknowledged write on this node;
+//! 1. compares *summaries* of both clusters, and makes a [`MergePlan`];
+//! 2. if it has other servers, *shrinks* the cluster: it obtains a copy of every shard and removes
+//!    them by ordinary membership changes, which leaves every acknowledged write on this node;
 //! 3. obtains a reservation from the other cluster, as for an import. A cluster cannot dissolve
 //!    while it holds a reservation, so two clusters never give way to each other;
 //! 4. seals its shards and repeats the comparison with a summary requested after sealing;
-//! 5. commits `DissolveArchiving`. The removed servers follow once it has joined.
+//! 5. commits a dissolution that names the databases to archive. The removed servers follow as
+//!    stragglers once it has joined.
 //!
-//! Steps 3 to 5 share their code with the import. Until step 5 a failure unseals the shards and
-//! lets the removed servers rejoin.
+//! `import` carries out steps 3 to 5. Until step 5, a failure or a change of coordinator unseals
+//! the shards and lets the removed servers rejoin, which they keep requesting.
+//! Test: `removed_servers_rejoin_when_a_merge_is_interrupted`.
+//!
+//! `resolver` holds the state and its timeouts, `policy` is the pure rule for step 1, and
+//! `inspection` produces summaries. This file sends the messages and proposes the commands.
 
 mod inspection;
 mod policy;
 mod resolver;
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use super::action::Action;
-use super::context::LifecycleContext;
-use super::dissolution::{follow_into, is_sole_member};
-use super::remote::{RemoteCluster, trusted_clusters, version_conflict};
+use super::dissolution::follow_into;
+use super::import::is_sole_member;
+use super::remote::{RemoteCluster, RemoteClusters, trusted_clusters, version_conflict};
+use super::{Action, LifecycleContext};
 use crate::configuration::{
     Absorption, ConfigCommand, Configuration, CopyStatus, CopyUpdate, Rejection, RemoveReason,
     ServerStatus,
 };
-use crate::ids::{ClusterId, LinkId, LogId, NodeId};
-use crate::peers::admission;
-use crate::time::Time;
-use crate::wire::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode, Packet};
-use crate::{
-    CommandError, Context, MergeError, NoQuorum, Output, Replicas, State, View, configuration,
-};
+use crate::ids::{ClusterId, LinkId, NodeId};
+use crate::wire::{ClusterSummary, MergeMessage, MergeMode, Packet};
+use crate::{CommandError, MergeError, NoQuorum, State, configuration};
 
-use self::inspection::Inspections;
 pub(crate) use self::resolver::{MergePlan, Resolver};
 
-fn has_ended(record: Option<Absorption>) -> bool {
-    matches!(record, Some(Absorption::Done | Absorption::Abandoned))
-}
-
-/// This node's part in resolving conflicts, on either side of a merge.
-#[derive(Debug)]
-pub(crate) struct Conflicts {
-    resolver: Resolver,
-    inspections: Inspections,
-}
-
-impl Conflicts {
-    pub(super) fn new(now: Time, logs_at_start: BTreeSet<LogId>) -> Self {
-        Self { resolver: Resolver::new(now, logs_at_start), inspections: Inspections::default() }
-    }
-
-    pub(super) fn resolver(&self) -> &Resolver {
-        &self.resolver
-    }
-
-    pub(super) fn resolver_mut(&mut self) -> &mut Resolver {
-        &mut self.resolver
-    }
-
+impl Resolver {
     /// Checks a [`crate::Command::Merge`]. Once a request is accepted, renewals fail only if
     /// the merge was cancelled, so an error always means that nothing will be archived.
     pub(crate) fn accept_merge(
         &self,
-        cx: &View,
+        cx: &LifecycleContext,
         into: ClusterId,
         no_quorum: Option<NoQuorum>,
     ) -> Result<Option<Action>, CommandError> {
-        if self.resolver.requested(cx.now) == Some(into) {
+        if self.requested(cx.now) == Some(into) {
             return Ok(None);
         }
-        let not_member = CommandError::NotMember { state: cx.state };
-        let config = cx.cluster_config.cloned().filter(|_| cx.state != State::Leaving);
-        let config = config.ok_or(not_member.clone())?;
+        let not_member = CommandError::NotMember { state: cx.state() };
+        let config = match &cx.cluster_config {
+            Some(config) if cx.state() != State::Leaving => config,
+            _ => return Err(not_member),
+        };
         let other = trusted_clusters(cx).remove(&into).ok_or(MergeError::Unreachable)?;
         let (_, address) = other.coordinator.ok_or(MergeError::Unreachable)?;
-        let no_quorum = no_quorum.filter(|quorum| !quorum.missing.is_empty());
-        let abandoned = no_quorum.is_some() && other.our_status == Some(Absorption::Abandoned);
-        if abandoned {
+        if let Some(no_quorum) = no_quorum.filter(|quorum| !quorum.missing.is_empty()) {
+            if other.our_status != Some(Absorption::Abandoned) {
+                return Err(CommandError::NoQuorum(no_quorum));
+            }
             // The cluster was recovered without this node and can commit nothing. Its log may be
             // ahead of its copies, so the whole data directory is kept instead of single files.
-            return Ok(Some(follow_into(cx, (config.cluster, into), Some(address), false)));
+            return Ok(Some(follow_into(config.cluster, into, Some(address), Vec::new())));
         }
-        if let Some(no_quorum) = no_quorum {
-            return Err(CommandError::NoQuorum(no_quorum));
-        }
-        if cx.state != State::Member {
+        if cx.state() != State::Member {
             return Err(not_member);
         }
         if other.databases == 0 {
             return Err(MergeError::EmptyTarget.into());
         }
         version_conflict(cx, &other).map_or(Ok(()), Err).map_err(MergeError::Refused)?;
-        if !cx.raft.is_some_and(|raft| raft.membership().is_voter(cx.id())) {
+        // This node has to become the coordinator, and then the only server.
+        if !cx.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(cx.id())) {
             return Err(MergeError::NotVoter.into());
         }
         Ok(None)
     }
 
-    /// Starts or renews a request that [`Conflicts::accept_merge`] has accepted.
+    /// Starts or renews a request that [`Self::accept_merge`] has accepted. Only this node knows of
+    /// the request, so it asks the coordinator for its role.
+    /// Test: `an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard`.
     pub(crate) fn request_merge(
         &mut self,
         cx: &mut LifecycleContext,
         into: ClusterId,
     ) -> Result<Action, MergeError> {
-        self.resolver.request(cx.now, into)?;
-        if let Some((leader, _)) = cx.view().known_coordinator() {
-            send_merge(cx, leader, MergeMessage::RequestLeadership);
+        self.request(cx.now, into)?;
+        if let Some(link) = cx.view().known_coordinator().and_then(|(it, _)| cx.links.usable(it)) {
+            cx.send_packet(link, &Packet::Merge(MergeMessage::RequestLeadership));
         }
         Ok(Action::RunCoordinator)
     }
 
+    /// Handles a message about a merge. Every sender retries, so any message may be ignored.
     pub(crate) fn on_message(
         &mut self,
         cx: &mut LifecycleContext,
@@ -122,148 +105,37 @@ impl Conflicts {
         from: NodeId,
         message: MergeMessage,
     ) {
-        let Some(config) =
-            cx.cluster_config.clone().filter(|_| !admission::is_untrusted(&cx.view(), link))
-        else {
-            return;
-        };
-        let Some(cluster) = cx.links.info(from).and_then(|info| info.cluster) else { return };
-        match message {
-            MergeMessage::Inspect { id, names, check_rows } => {
-                let names: BTreeSet<_> =
-                    names.iter().map(|name| name.to_ascii_lowercase()).collect();
-                let mut summary = self.summarize(cx, &config, cluster);
-                summary.databases.retain(|db| names.contains(&db.name.to_ascii_lowercase()));
-                self.inspect(cx, link, id, summary, check_rows);
-            }
-            MergeMessage::Summary { id, summary } => {
-                self.resolver.on_summary(cx.now, from, id, summary);
-            }
-            MergeMessage::Readmit { version } => {
-                if version == config.version
-                    && cluster != config.cluster
-                    && cx.view().is_coordinator()
-                {
-                    let command = if config.servers.contains_key(&from) {
-                        // The sender left by `recover --unsafe`, and its old entry blocks its name.
-                        ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
-                    } else {
-                        ConfigCommand::Readmit { cluster }
-                    };
-                    // The sender retries until its request expires.
-                    let _ = self.propose_step(cx, &config, &command);
-                }
-            }
-            MergeMessage::RequestLeadership => {
-                if cx.view().is_coordinator()
-                    && self.resolver.requested(cx.now).is_none()
-                    && let Some(raft) = cx.node.raft.as_mut()
-                {
-                    // Refused unless the sender is a voter of this cluster.
-                    let _ = raft.transfer(cx.node.now, from);
-                }
-            }
-        }
-    }
-
-    /// Responds with `summary`, after checking its databases for rows if `check_rows` is set.
-    fn inspect(
-        &mut self,
-        cx: &mut LifecycleContext,
-        link: LinkId,
-        id: u64,
-        summary: ClusterSummary,
-        check_rows: bool,
-    ) {
         let Some(config) = cx.cluster_config.clone() else { return };
-        if cx.view().known_coordinator().is_none() || self.inspections.is_busy(link) {
-            return;
-        }
-        let mut pending = BTreeMap::new();
-        for (index, database) in summary.databases.iter().enumerate().filter(|_| check_rows) {
-            let database = config.databases.get(&database.name);
-            for log in database.iter().flat_map(|db| db.shards.values()).map(|shard| shard.log) {
-                if content_of(cx.replicas, log) == Content::Written
-                    && let Some(live) =
-                        cx.replicas.replica(log).and_then(|replica| replica.generation)
-                {
-                    pending.insert(log, index);
-                    cx.node.out.push_back(Output::CheckContent { link, log, live });
-                }
+        let Some(cluster) = cx.links.info(from).and_then(|info| info.cluster) else { return };
+        let (now, is_coordinator) = (cx.now, cx.view().is_coordinator());
+        match message {
+            _ if crate::is_untrusted(&cx.view(), link) => {}
+            MergeMessage::Inspect { id, names, check_rows } => {
+                let mut summary = self.summarize(cx, &config, cluster);
+                inspection::keep_databases(&mut summary, &names);
+                self.inspections.begin(cx, link, id, summary, check_rows);
             }
-        }
-        if let Some(response) = self.inspections.begin(link, id, summary, pending) {
-            cx.node.send_packet(link, &Packet::Merge(response));
-        }
-    }
-
-    pub(crate) fn on_rows_checked(
-        &mut self,
-        cx: &mut Context,
-        link: LinkId,
-        log: LogId,
-        content: Content,
-    ) {
-        if let Some(response) = self.inspections.record(link, log, content)
-            && cx.links.all.contains_key(&link)
-        {
-            cx.send_packet(link, &Packet::Merge(response));
-        }
-    }
-
-    /// Describes this cluster for a comparison with `other`.
-    fn summarize(
-        &self,
-        cx: &LifecycleContext,
-        config: &Configuration,
-        other: ClusterId,
-    ) -> ClusterSummary {
-        let resolver = &self.resolver;
-        let all_online = config.servers.values().all(|s| s.status == ServerStatus::Online);
-        let mode = if resolver.requested(cx.now) == Some(other) {
-            MergeMode::Requested
-        } else if !cx.options.join.auto_archive || (config.servers.len() > 1 && !all_online) {
-            MergeMode::Disabled
-        } else if config.never_had_other_members() && resolver.met_during_startup(cx.now, other) {
-            MergeMode::Starting { targeted: self.is_join_target(cx, other) }
-        } else {
-            MergeMode::Established
-        };
-        let databases = config.databases.iter().map(|(name, database)| {
-            let logs = || database.shards.values().map(|shard| shard.log);
-            DatabaseSummary {
-                name: name.clone(),
-                id: database.id,
-                content: logs()
-                    .map(|log| content_of(cx.replicas, log))
-                    .max()
-                    .unwrap_or(Content::Unknown),
-                predates_start: logs().any(|log| resolver.predates_start(log)),
+            MergeMessage::Summary { id, summary } => self.on_summary(now, from, id, summary),
+            // The sender's cluster is about to give way to this one: see `prepare_merge`. The
+            // version keeps a delayed message from deleting a record that was made afterwards.
+            MergeMessage::Readmit { version }
+                if is_coordinator && version == config.version && cluster != config.cluster =>
+            {
+                let command = if config.servers.contains_key(&from) {
+                    // The sender left by `recover --unsafe`, and its old entry blocks its name.
+                    ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
+                } else {
+                    ConfigCommand::Readmit { cluster }
+                };
+                let _ = self.propose_step(cx, &config, &command);
             }
-        });
-        let servers = config.servers.iter().map(|(id, s)| (*id, s.name.clone(), s.addresses.node));
-        ClusterSummary {
-            cluster: config.cluster,
-            version: config.version,
-            servers: servers.collect(),
-            mode,
-            databases: databases.collect(),
+            // A coordinator with a request of its own keeps its role, or two nodes would take it
+            // from each other. Raft refuses unless the sender is a voter of this cluster.
+            MergeMessage::RequestLeadership if is_coordinator && self.requested(now).is_none() => {
+                let _ = cx.raft.as_mut().map(|raft| raft.transfer(now, from));
+            }
+            MergeMessage::Readmit { .. } | MergeMessage::RequestLeadership => {}
         }
-    }
-
-    /// Whether a `--join` address leads to a server of `cluster`.
-    fn is_join_target(&self, cx: &LifecycleContext, cluster: ClusterId) -> bool {
-        let peers = cx.links.peers();
-        let mut members = peers.iter().filter(|(_, (_, info))| info.cluster == Some(cluster));
-        let targets = &cx.options.join.targets;
-        let listed = self.resolver.summary(cluster).map(|summary| &summary.servers);
-        listed.into_iter().flatten().any(|(.., address)| targets.contains(address))
-            || members.any(|(peer, _)| {
-                let advertised = cx.links.address(*peer);
-                let leads_to_peer =
-                    |addr| advertised == Some(addr) || cx.dialer.node_at(addr) == Some(*peer);
-                targets.iter().copied().any(leads_to_peer)
-            })
     }
 
     /// The coordinator's part: keeps the plan up to date and prepares the cluster for it. Returns
@@ -272,178 +144,155 @@ impl Conflicts {
         &mut self,
         cx: &mut LifecycleContext,
         config: &Configuration,
-        others: &BTreeMap<ClusterId, RemoteCluster>,
+        others: &RemoteClusters,
     ) -> bool {
-        let (now, requested) = (cx.now, self.resolver.requested(cx.now));
-        let is_candidate = |other: &&RemoteCluster| {
-            let ended = has_ended(other.our_status)
-                || has_ended(config.absorbed.get(&other.cluster).copied());
+        let (now, requested) = (cx.now, self.requested(cx.now));
+        // If one cluster has recorded the other as ended, they share a history, and only an
+        // operator can tell whose data is wanted.
+        let is_candidate = |other: &RemoteCluster| {
+            let record = config.absorbed.get(&other.cluster).copied();
+            let is_automatic =
+                !has_ended(other.our_status) && !has_ended(record) && !config.databases.is_empty();
             cx.state() == State::Member
                 && other.databases > 0
                 && other.coordinator.is_some()
                 && !config.reservations.contains_key(&other.cluster)
-                && requested
-                    .map_or(!ended && !config.databases.is_empty(), |into| into == other.cluster)
+                && requested.map_or(is_automatic, |into| into == other.cluster)
         };
-        let candidates: Vec<RemoteCluster> =
-            others.values().filter(is_candidate).copied().collect();
-        self.resolver.expire(now, |cluster| candidates.iter().any(|c| c.cluster == cluster));
-        for other in &candidates {
-            let local = self.summarize(cx, config, other.cluster);
+        let mut candidates = others.clone();
+        candidates.retain(|_, other| is_candidate(other));
+        self.expire(now, |cluster| candidates.contains_key(&cluster));
+        for (&cluster, other) in &candidates {
+            let local = self.summarize(cx, config, cluster);
+            // Checking for rows reads files, and only the rule for a starting server needs it.
             let check_rows = matches!(local.mode, MergeMode::Starting { .. });
-            self.resolver.compare(now, other.cluster, local);
-            self.request_summary(cx, config, other, check_rows);
+            self.compare(now, cluster, local);
+            let source = other.coordinator.and_then(|it| self.poll_source(now, cluster, it));
+            let Some(source) = source else { continue };
+            let (id, names) = (cx.requests.next_id(), config.databases.keys().cloned().collect());
+            if let Some(link) = cx.link_or_dial(source) {
+                let request = MergeMessage::Inspect { id, names, check_rows };
+                cx.send_packet(link, &Packet::Merge(request));
+                self.on_sent(now, cluster, id, other.version);
+            }
         }
-        let target = self.resolver.plan().and_then(|plan| others.get(&plan.into));
-        let Some(target) = target.filter(|_| requested.is_some() || self.resolver.is_shrinking())
-        else {
+        // A single server that acts automatically has nothing to prepare.
+        if requested.is_none() && !self.is_shrinking() {
             return true;
-        };
+        }
+        let Some(target) = self.plan().and_then(|plan| others.get(&plan.into)) else { return true };
         self.prepare_merge(cx, config, target).unwrap_or_else(|error| {
-            self.resolver.fail(error);
+            self.fail(error);
             true
         })
     }
 
-    fn request_summary(
-        &mut self,
-        cx: &mut LifecycleContext,
-        config: &Configuration,
-        other: &RemoteCluster,
-        check_rows: bool,
-    ) {
-        let (now, cluster) = (cx.now, other.cluster);
-        let source = other.coordinator.and_then(|c| self.resolver.poll_source(now, cluster, c));
-        let Some((node, address)) = source else { return };
-        let (id, names) = (cx.requests.next_id(), config.databases.keys().cloned().collect());
-        if send_merge(cx, node, MergeMessage::Inspect { id, names, check_rows }) {
-            self.resolver.on_sent(now, cluster, id, other.version);
-        } else {
-            cx.link_or_dial((node, address));
-        }
-    }
-
     /// Takes the next step towards a single server that `other` can admit. Returns true when done.
+    /// Each step follows from the applied configuration, so no progress needs to be recorded.
     fn prepare_merge(
         &mut self,
         cx: &mut LifecycleContext,
         config: &Configuration,
         other: &RemoteCluster,
     ) -> Result<bool, MergeError> {
-        let Some(remote) = self.resolver.summary(other.cluster) else { return Ok(false) };
+        let Some(remote) = self.summary(other.cluster) else { return Ok(false) };
         check_compatible(config, remote)?;
         let (me, cluster) = (cx.id(), other.cluster);
+        // After a recovery, the other cluster may record this one as ended, or still list this
+        // server. It would then reject the reservation, so ask it to delete that record first.
+        // Test: `an_abandoned_cluster_and_its_recovered_successor_merge_in_either_direction`.
         if has_ended(other.our_status) || remote.servers.iter().any(|(id, ..)| *id == me) {
-            if let Some((coordinator, _)) = other.coordinator {
-                send_merge(cx, coordinator, MergeMessage::Readmit { version: other.version });
+            if let Some(link) = other.coordinator.and_then(|(node, _)| cx.links.usable(node)) {
+                let request = MergeMessage::Readmit { version: other.version };
+                cx.send_packet(link, &Packet::Merge(request));
             }
             return Ok(false);
         }
-        let is_missing = |copy: Option<&CopyStatus>| copy != Some(&CopyStatus::Online);
         let step = if config.absorbed.get(&cluster) == Some(&Absorption::Done) {
-            ConfigCommand::Readmit { cluster }
-        } else if let Some(node) = config.servers.keys().copied().find(|node| *node != me) {
-            // A shard that awaits its start has no writes, and may be waiting for this very removal.
-            let mut started = config.shards().filter(|shard| !shard.awaits_start());
-            let missing = started.find(|shard| is_missing(shard.shard.copies.get(&me)));
-            match (config.next_placement_on(me), missing) {
-                (Some(placement), _) => placement,
-                (None, None) => match config.shards().find(|it| it.awaits_start()) {
-                    None => ConfigCommand::Remove { node, reason: RemoveReason::Left },
-                    Some(unstarted) => {
-                        // No copy of it counts as complete, so only an operator may give up a server.
-                        let is_requested = self.resolver.requested(cx.now).is_some();
-                        let lost = unstarted.away_masters().find(|it| is_requested && *it != me);
-                        let Some(node) = lost else { return Ok(false) };
-                        ConfigCommand::Remove { node, reason: RemoveReason::Operator }
-                    }
-                },
-                (None, Some(shard)) => {
-                    let log = shard.shard.log;
-                    match shard.shard.copies.get(&me) {
-                        Some(CopyStatus::Offline) => {
-                            ConfigCommand::SetOffline { log, node: me, offline: false }
-                        }
-                        Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => {
-                            let (status, observed_version) =
-                                (CopyStatus::Synchronizing, config.version);
-                            ConfigCommand::SetCopies(vec![CopyUpdate {
-                                log,
-                                node: me,
-                                status,
-                                observed_version,
-                            }])
-                        }
-                        _ => return Ok(false),
-                    }
-                }
-            }
+            // A cluster cannot dissolve into one that it has recorded as absorbed.
+            Some(ConfigCommand::Readmit { cluster })
+        } else if config.servers.keys().any(|node| *node != me) {
+            shrink_step(config, me, self.requested(cx.now).is_some())
         } else {
-            let have_started = config.shards().all(|it| !it.awaits_start());
-            return Ok(have_started && is_sole_member(&cx.view(), cx.replicas, config));
+            return Ok(config.shards().all(|it| !it.awaits_start()) && is_sole_member(cx, config));
         };
-        self.propose_step(cx, config, &step)?;
+        if let Some(step) = step {
+            self.propose_step(cx, config, &step)?;
+        }
         Ok(false)
     }
 
-    /// Proposes `command` unless the previous step is still uncommitted.
+    /// Proposes `command` unless the previous step is still unapplied. Only the rules of
+    /// `configuration::apply` are checked, and not those in `request_checks`.
     fn propose_step(
         &mut self,
         cx: &mut LifecycleContext,
         config: &Configuration,
         command: &ConfigCommand,
     ) -> Result<(), Rejection> {
-        if self.resolver.proposal.is_none_or(|entry| !cx.view().is_entry_pending(entry)) {
+        if self.proposal.is_none_or(|entry| !cx.view().is_entry_pending(entry)) {
             configuration::apply(&mut Some(config.clone()), command, cx.host_rules)?;
-            self.resolver.proposal = cx.node.propose(command);
+            self.proposal = cx.propose(command);
         }
         Ok(())
     }
 }
 
-/// Returns whether the message was sent.
-fn send_merge(cx: &mut LifecycleContext, peer: NodeId, message: MergeMessage) -> bool {
-    let link = cx.links.usable(peer);
-    if let Some(link) = link {
-        cx.node.send_packet(link, &Packet::Merge(message));
+/// The next command that shrinks the cluster to the server `me`, or `None` if it has to wait.
+///
+/// No server is removed until `me` has an online copy of every shard that may have writes. Static
+/// servers are removed too. The reason is `Left`, so that they keep running and ask to rejoin.
+fn shrink_step(config: &Configuration, me: NodeId, is_requested: bool) -> Option<ConfigCommand> {
+    // Test: `an_operator_merges_from_a_server_that_the_cluster_has_given_no_copy`.
+    if let Some(placement) = config.next_placement_on(me) {
+        return Some(placement);
     }
-    link.is_some()
+    // A shard that awaits its start has no writes, and may be waiting for this very removal.
+    // Test: `merge_does_not_wait_for_a_shard_that_cannot_start`.
+    let mut started = config.shards().filter(|shard| !shard.awaits_start());
+    if let Some(shard) = started.find(|it| it.shard.copies.get(&me) != Some(&CopyStatus::Online)) {
+        // A copy comes online by itself, unless it is offline or has to be deployed by hand.
+        let (log, node, observed_version) = (shard.shard.log, me, config.version);
+        let sync = CopyUpdate { log, node, status: CopyStatus::Synchronizing, observed_version };
+        let is_manual = !shard.database.settings.auto_deploy;
+        return match shard.shard.copies.get(&me)? {
+            CopyStatus::Offline => Some(ConfigCommand::SetOffline { log, node, offline: false }),
+            CopyStatus::NotAvailable if is_manual => Some(ConfigCommand::SetCopies(vec![sync])),
+            _ => None,
+        };
+    }
+    // No copy of such a shard counts as complete, so `apply` would reject the removal of its
+    // servers. Only an operator may give one up, and only one that is away.
+    if let Some(unstarted) = config.shards().find(|it| it.awaits_start()) {
+        let node = unstarted.away_masters().find(|node| *node != me)?;
+        let reason = RemoveReason::Operator;
+        return is_requested.then_some(ConfigCommand::Remove { node, reason });
+    }
+    let node = *config.servers.keys().find(|node| **node != me)?;
+    Some(ConfigCommand::Remove { node, reason: RemoveReason::Left })
 }
 
-/// The content of the local copy of a shard, as far as its log position shows.
-fn content_of(replicas: &dyn Replicas, log: LogId) -> Content {
-    let Some(shard) = replicas.replica(log).filter(|shard| shard.is_open && shard.is_online) else {
-        return Content::Unknown;
-    };
-    if shard.is_written {
-        Content::Written
-    } else if shard.log.leader().is_some() && shard.applied == shard.log.last_index() {
-        Content::NeverWritten
-    } else {
-        Content::Unknown
-    }
+fn has_ended(record: Option<Absorption>) -> bool {
+    matches!(record, Some(Absorption::Done | Absorption::Abandoned))
 }
 
-/// Finds the obstacles that can be detected before any server is removed.
+/// Finds the obstacles that can be detected before any server is removed. The reservation covers
+/// only the last server, but the others have to be able to follow it.
+/// Test: `opposite_requests_and_duplicate_server_names_are_refused`.
 fn check_compatible(config: &Configuration, remote: &ClusterSummary) -> Result<(), MergeError> {
     if remote.mode == MergeMode::Requested {
         return Err(MergeError::Opposed);
     }
+    for (id, name, holder) in &remote.servers {
+        // A server that is away does not move with the others, so its name does not matter.
+        let is_taken =
+            config.by_name(name).is_some_and(|(_, it)| it.status == ServerStatus::Online);
+        if is_taken && !config.servers.contains_key(id) {
+            return Err(Rejection::DuplicateName { name: name.clone(), holder: *holder }.into());
+        }
+    }
     let max = Configuration::SERVERS_MAX;
-    // A server that is away does not move with the others, so its name does not matter.
-    let is_online =
-        |name| config.by_name(name).is_some_and(|(_, s)| s.status == ServerStatus::Online);
-    let mut servers = remote.servers.iter();
-    let duplicate =
-        servers.find(|(id, name, _)| is_online(name) && !config.servers.contains_key(id));
-    let rejection = if let Some((_, name, holder)) = duplicate {
-        Rejection::DuplicateName { name: name.clone(), holder: *holder }
-    } else if let Some(pending) = config.pending_import() {
-        pending
-    } else if config.servers.len() + remote.servers.len() > max {
-        Rejection::ClusterFull { max }
-    } else {
-        return Ok(());
-    };
-    Err(rejection.into())
+    let is_full = config.servers.len() + remote.servers.len() > max;
+    let obstacle = config.pending_import().or(is_full.then_some(Rejection::ClusterFull { max }));
+    obstacle.map_or(Ok(()), |rejection| Err(rejection.into()))
 }

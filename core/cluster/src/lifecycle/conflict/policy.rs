@@ -1,4 +1,17 @@
 //! The rule that decides whether a cluster gives way to another with databases of the same names.
+//!
+//! Giving way archives databases, so without an operator it is allowed in only two situations:
+//!
+//! - Nothing is set aside, because the conflicting databases were never written. That is typical of
+//!   nodes that start apart and each create the same configured database.
+//!   Test: `a_never_written_database_gives_way_on_either_side`.
+//! - A single server starts with an old directory and at once meets the cluster that it was
+//!   evidently meant to join. Either `--join` names that cluster, or it has several servers and
+//!   rows in the database. Test: `a_starting_server_archives_conflicts_and_imports_the_rest`.
+//!
+//! The rule is a pure function of two summaries, and both clusters evaluate it. Given the same
+//! summaries, at most one gives way automatically, and a written database is never replaced by one
+//! without tables. Test: `at_most_one_side_gives_way_and_written_data_only_to_written_data`.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +53,8 @@ pub(super) fn decide(local: &ClusterSummary, remote: &ClusterSummary) -> Decisio
     if local.mode == MergeMode::Requested {
         return give_way;
     }
+    // Without a conflict, a plain import is enough or only an operator can merge. If an operator
+    // has told the other cluster to give way, this one must stay.
     if conflicts.is_empty() || remote.mode == MergeMode::Requested || !could_give_way(local) {
         return Decision::Stay;
     }
@@ -55,7 +70,9 @@ pub(super) fn decide(local: &ClusterSummary, remote: &ClusterSummary) -> Decisio
     } else if conflicts.iter().any(|(db, _)| unknown(db)) {
         return Decision::Undecided;
     } else if single_server_qualifies(remote, local) {
-        // Two servers that point at each other give no hint about which data is wanted.
+        // Two servers that point at each other give no hint about which data is wanted. So
+        // only a side without writes gives way, and the larger id if neither has any.
+        // Test: `two_servers_that_point_at_each_other_stay_split`.
         !local_written && (remote_written || local.cluster > remote.cluster)
     } else {
         single_server_qualifies(local, remote)
@@ -74,6 +91,7 @@ fn single_server_qualifies(joiner: &ClusterSummary, cluster: &ClusterSummary) ->
     let may_archive = |(own, other): (&DatabaseSummary, &DatabaseSummary)| match joiner.mode {
         MergeMode::Disabled => false,
         _ if own.content == Content::NeverWritten => true,
+        // A database that was created after the start is in use, and not left over.
         MergeMode::Starting { targeted } if own.predates_start => {
             (targeted && matches!(other.content, Content::Written | Content::Rows))
                 || (cluster.servers.len() > 1 && other.content == Content::Rows)

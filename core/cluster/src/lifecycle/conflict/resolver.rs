@@ -1,11 +1,18 @@
 //! Tracks the other clusters of the group and the plan to give way to one of them.
+//!
+//! A plan is never final. Each run of the coordinator compares the current local summary with the
+//! latest remote one, and so makes, confirms or drops it. A plan that is not confirmed in time
+//! expires, as does an operator's request that is not renewed. An interrupted merge therefore
+//! needs no cleanup: the cluster resumes normal service once nothing keeps the plan alive.
+//!
+//! There is at most one plan. This file is a plain state machine that sends and proposes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::policy;
-use super::policy::{Decision, Replacements};
+use super::inspection::Inspections;
+use super::policy::{self, Decision, Replacements};
 use crate::MergeError;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
 use crate::time::Time;
@@ -19,12 +26,16 @@ const STARTUP_DEADLINE: Duration = Duration::from_secs(60);
 const REQUEST_LEASE: Duration = Duration::from_secs(15);
 /// How long a summary is awaited, and how long a plan survives without being confirmed.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(4);
+/// An operator's request fails if no comparison succeeds in this time, which allows for asking
+/// three servers in vain.
+const COMPARISON_TIMEOUT: Duration = SUMMARY_TIMEOUT.saturating_mul(3);
 /// The interval between summary requests to one cluster.
 const SUMMARY_INTERVAL: Duration = Duration::from_millis(500);
 /// A cluster that shrinks automatically in order to merge readmits its servers after this time.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The decision to dissolve into another cluster, bound to the database ids on both sides.
+/// The decision to dissolve into another cluster. It is bound to the database ids on both sides, so
+/// that dropping and recreating a database under the same name makes it a different plan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MergePlan {
     pub into: ClusterId,
@@ -41,19 +52,20 @@ impl MergePlan {
 #[derive(Debug)]
 struct ActivePlan {
     plan: MergePlan,
-    /// When a comparison last produced this plan, and the id of the summary it used.
+    /// When a comparison last produced this plan, and the request id of the summary it used.
     confirmed: (Time, u64),
     /// Since when other servers are being removed and kept out.
     shrinking: Option<Time>,
 }
 
-/// An operator's `quorate merge`.
+/// An operator's `quorate merge`, which repeats its command for as long as it runs.
 #[derive(Debug)]
 struct MergeRequest {
     into: ClusterId,
     expires: Time,
     /// The result of the first comparison. The request fails if a later one differs.
     replacements: Option<Replacements>,
+    /// Why the merge was cancelled, until the next renewal reports it.
     failure: Option<MergeError>,
 }
 
@@ -64,11 +76,13 @@ struct Remote {
     next_request: Time,
     /// The request in flight: its id, and the oldest configuration version accepted in response.
     in_flight: Option<(u64, ConfigVersion)>,
+    /// The latest summary, and the id of the request that it answered.
     summary: Option<(u64, ClusterSummary)>,
     /// The server to ask instead of the coordinator, which may hold no copy.
     source: Option<(NodeId, SocketAddr)>,
     /// The sender of `summary`, if it did not know the content of every database.
     incomplete_from: Option<NodeId>,
+    /// Whether the last comparison lacked a summary, or the content of a database.
     undecided: bool,
 }
 
@@ -76,10 +90,15 @@ struct Remote {
 /// dissolution is not yet in the log.
 #[derive(Debug, Default)]
 pub(crate) struct Resolver {
+    /// The summaries that other clusters have requested from this node.
+    pub inspections: Inspections,
+    /// When this process started.
     started: Time,
-    logs_at_start: BTreeSet<LogId>,
+    /// The logs that were in the data directory then.
+    pub(super) logs_at_start: BTreeSet<LogId>,
     met_at_startup: BTreeSet<ClusterId>,
     /// Clusters met during start-up that did not qualify then. Rows they gain later do not count.
+    /// Test: `a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later`.
     declined: BTreeSet<ClusterId>,
     /// Automatic shrinking is tried once, because it interrupts service on the removed servers.
     shrink_failed: bool,
@@ -95,6 +114,9 @@ impl Resolver {
         Self { started, logs_at_start, ..Self::default() }
     }
 
+    /// Records that a peer has reported `cluster`. A cluster that is met after start-up may be the
+    /// other side of a partition, during which this server has served its own clients.
+    /// Test: `a_server_that_meets_the_cluster_after_startup_keeps_its_data`.
     pub(crate) fn on_contact(&mut self, now: Time, cluster: Option<ClusterId>) {
         if now.since(self.started) <= STARTUP {
             self.met_at_startup.extend(cluster);
@@ -112,15 +134,12 @@ impl Resolver {
             || (has_join_target && self.declined.is_empty() && uptime <= STARTUP)
     }
 
-    pub(super) fn predates_start(&self, log: LogId) -> bool {
-        self.logs_at_start.contains(&log)
-    }
-
     /// Starts or renews an operator's request, or reports why the previous one failed.
     pub(super) fn request(&mut self, now: Time, into: ClusterId) -> Result<(), MergeError> {
         let replacements = match self.request.take().filter(|r| r.into == into && now < r.expires) {
             Some(MergeRequest { failure: Some(failure), .. }) => return Err(failure),
             Some(request) => request.replacements,
+            // A new request starts from a fresh summary, and replaces any automatic plan.
             None => {
                 self.remotes.remove(&into);
                 self.active = None;
@@ -165,7 +184,8 @@ impl Resolver {
         self.active.as_ref().is_some_and(|a| a.confirmed.0 == now && a.confirmed.1 > after)
     }
 
-    /// Whether the first comparison with `cluster` is pending, so that a SPLIT would be premature.
+    /// Whether the first comparison with `cluster` is pending. A plain import would be rejected for
+    /// its conflicting names meanwhile, and report a split that the plan is about to resolve.
     pub(crate) fn is_comparing(&self, now: Time, cluster: ClusterId) -> bool {
         let remote = self.remotes.get(&cluster);
         remote.is_some_and(|r| r.undecided && now.since(r.first_seen) < SUMMARY_TIMEOUT)
@@ -181,10 +201,8 @@ impl Resolver {
         let stuck = self.request.is_none()
             && active.shrinking.is_some_and(|since| now.since(since) > SHRINK_TIMEOUT);
         self.shrink_failed |= stuck;
-        if stuck
-            || !is_candidate(active.plan.into)
-            || now.since(active.confirmed.0) > SUMMARY_TIMEOUT
-        {
+        let is_unconfirmed = now.since(active.confirmed.0) > SUMMARY_TIMEOUT;
+        if stuck || is_unconfirmed || !is_candidate(active.plan.into) {
             self.active = None;
         }
     }
@@ -197,6 +215,8 @@ impl Resolver {
         coordinator: (NodeId, SocketAddr),
     ) -> Option<(NodeId, SocketAddr)> {
         let remote = self.remotes.get_mut(&cluster).filter(|remote| now >= remote.next_request)?;
+        // The last request was not answered, or none could be sent for as long. Discard the
+        // summary, so that it stops confirming the plan, and move on to another server.
         let unreachable = now.since(remote.next_request) > SUMMARY_TIMEOUT;
         if remote.in_flight.take().is_some() || unreachable {
             remote.source = remote.source.and_then(|(node, _)| remote.server_after(node));
@@ -206,14 +226,8 @@ impl Resolver {
         Some(remote.source.unwrap_or(coordinator))
     }
 
-    pub(super) fn on_sent(
-        &mut self,
-        now: Time,
-        cluster: ClusterId,
-        id: u64,
-        version: ConfigVersion,
-    ) {
-        if let Some(remote) = self.remotes.get_mut(&cluster) {
+    pub(super) fn on_sent(&mut self, now: Time, to: ClusterId, id: u64, version: ConfigVersion) {
+        if let Some(remote) = self.remotes.get_mut(&to) {
             remote.in_flight = Some((id, version));
             remote.next_request = now + SUMMARY_TIMEOUT;
         }
@@ -223,6 +237,8 @@ impl Resolver {
         let Some(remote) = self.remotes.get_mut(&summary.cluster) else { return };
         let Some((_, version)) = remote.in_flight.take_if(|(req, _)| *req == id) else { return };
         remote.next_request = now + SUMMARY_INTERVAL;
+        // The sender lags behind its cluster, and may describe databases that have been dropped.
+        // Ask the coordinator next.
         if summary.version < version {
             (remote.source, remote.summary) = (None, None);
             return;
@@ -239,13 +255,11 @@ impl Resolver {
     /// Compares `local` with the last summary of `cluster`, and makes, confirms or drops the plan.
     pub(super) fn compare(&mut self, now: Time, cluster: ClusterId, mut local: ClusterSummary) {
         let multi_server = local.servers.len() > 1;
-        local.mode = match local.mode {
-            MergeMode::Starting { .. } if self.declined.contains(&cluster) => {
-                MergeMode::Established
-            }
-            MergeMode::Established if multi_server && self.shrink_failed => MergeMode::Disabled,
-            mode => mode,
-        };
+        if matches!(local.mode, MergeMode::Starting { .. }) && self.declined.contains(&cluster) {
+            local.mode = MergeMode::Established;
+        } else if local.mode == MergeMode::Established && multi_server && self.shrink_failed {
+            local.mode = MergeMode::Disabled;
+        }
         if !policy::could_give_way(&local) {
             self.remotes.remove(&cluster);
             self.active.take_if(|active| active.plan.into == cluster);
@@ -260,6 +274,7 @@ impl Resolver {
         remote.undecided = decision == Decision::Undecided;
         // Ask another server only if this summary does not suffice. A plan must be confirmed in
         // time, and the next server may be down.
+        // Test: `incomplete_summary_changes_the_source_only_if_it_decides_nothing`.
         if let Some(from) = remote.incomplete_from.take()
             && remote.undecided
             && self.active.is_none()
@@ -268,9 +283,9 @@ impl Resolver {
         }
         match decision {
             Decision::Undecided => {
-                let silent = now.since(remote.first_seen) > SUMMARY_TIMEOUT * 3;
-                if let Some(request) =
-                    self.request.as_mut().filter(|r| silent && r.replacements.is_none())
+                if let Some(request) = &mut self.request
+                    && request.replacements.is_none()
+                    && now.since(remote.first_seen) > COMPARISON_TIMEOUT
                 {
                     request.failure = Some(MergeError::Unreachable);
                 }
@@ -279,6 +294,7 @@ impl Resolver {
                 self.declined.extend(self.met_at_startup.get(&cluster));
                 self.active.take_if(|active| active.plan.into == cluster);
             }
+            // The first plan stands for as long as it is confirmed.
             Decision::GiveWay(_) if self.plan().is_some_and(|plan| plan.into != cluster) => {}
             Decision::GiveWay(replacements) => {
                 self.adopt(MergePlan { into: cluster, replacements }, (now, id), multi_server);
@@ -287,11 +303,13 @@ impl Resolver {
     }
 
     fn adopt(&mut self, plan: MergePlan, confirmed: (Time, u64), multi_server: bool) {
+        debug_assert!(self.plan().is_none_or(|it| it.into == plan.into), "two plans at once");
+        // The operator has agreed to archive the databases of the first comparison, and no others.
         let request = self.request.as_mut().filter(|request| request.into == plan.into);
-        let changed = request.is_some_and(|request| {
-            *request.replacements.get_or_insert_with(|| plan.replacements.clone())
-                != plan.replacements
-        });
+        let agreed = request.map(|it| it.replacements.get_or_insert(plan.replacements.clone()));
+        let changed = agreed.is_some_and(|agreed| *agreed != plan.replacements);
+        // The cluster counts as shrinking until the plan ends, even once it has a single server.
+        // Otherwise the removed servers would be admitted again.
         let shrinking = self.active.take().and_then(|active| active.shrinking);
         let shrinking = shrinking.or(multi_server.then_some(confirmed.0));
         self.active = Some(ActivePlan { plan, confirmed, shrinking });
@@ -302,6 +320,7 @@ impl Resolver {
 }
 
 impl Remote {
+    /// The server after `node` in the latest summary, wrapping around.
     fn server_after(&self, node: NodeId) -> Option<(NodeId, SocketAddr)> {
         let servers = &self.summary.as_ref()?.1.servers;
         let next = servers.iter().find(|(id, ..)| *id > node).or(servers.first());
@@ -337,7 +356,6 @@ mod tests {
         }
     }
 
-    /// Simulator seed 30033860.
     #[test]
     fn incomplete_summary_changes_the_source_only_if_it_decides_nothing() {
         use Content::{NeverWritten, Unknown, Written};
