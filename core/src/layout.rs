@@ -1,7 +1,9 @@
 //! Derives the [`Layout`] that a node sends to its clients.
 
 use crate::client::{Layout, LayoutServer, LayoutShard};
-use crate::configuration::{Configuration, ServerStatus, ShardRef};
+use crate::configuration::{
+    Configuration, ConfigurationQueries as _, ServerStatus, ShardQueries as _, ShardRef,
+};
 use crate::ids::{LogId, NodeId, Term};
 
 /// Builds the layout from the node's applied cluster configuration and the known owner of each

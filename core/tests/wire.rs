@@ -304,20 +304,6 @@ fn foreign_datagrams_are_distinguished_from_malformed_ones() {
     assert_eq!(decode_announce(b"QRT\x01"), Err(WireError::Malformed));
 }
 
-#[test]
-fn announcement_fits_a_datagram_and_round_trips() {
-    let announce = Announce {
-        group: group_hash("a group name"),
-        node: NodeId(u128::MAX),
-        cluster: Some(ClusterId(u128::MAX)),
-        address: SocketAddr::from(([0xffff; 8], u16::MAX)),
-        seeking: true,
-    };
-    let bytes = encode_announce(&announce);
-    assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
-    assert_eq!(decode_announce(&bytes), Ok(announce));
-}
-
 proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {

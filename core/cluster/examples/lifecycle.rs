@@ -133,7 +133,9 @@ impl World {
     }
 
     fn running(&self) -> impl Iterator<Item = &Cluster> {
-        self.nodes.values().filter(|node| !matches!(node.state(), State::Leaving | State::Left))
+        self.nodes
+            .values()
+            .filter(|node| !matches!(node.view().state, State::Leaving | State::Left))
     }
 
     fn command(&mut self, port: u16, command: Command) {
@@ -143,13 +145,13 @@ impl World {
 
 /// The servers in the configuration of `node`, and its banner: `a b(static) c(static, away) "hi"`.
 fn servers(node: &Cluster) -> String {
-    let servers = node.configuration().into_iter().flat_map(|config| config.servers.values());
+    let servers = node.view().cluster_config.into_iter().flat_map(|config| config.servers.values());
     let described = servers.map(|server| match (server.registration, server.status) {
         (Registration::Dynamic, _) => server.name.clone(),
         (Registration::Static, ServerStatus::Online) => format!("{}(static)", server.name),
         (Registration::Static, ServerStatus::Away) => format!("{}(static, away)", server.name),
     });
-    let banner = node.configuration().and_then(|config| Banner::of(config));
+    let banner = node.view().cluster_config.and_then(|config| Banner::of(config));
     Vec::from_iter(described.chain(banner.map(|text| format!("{text:?}")))).join(" ")
 }
 

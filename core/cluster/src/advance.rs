@@ -9,11 +9,15 @@
 use std::time::Duration;
 
 use crate::ids::LogId;
-use crate::lifecycle::Lifecycle;
-use crate::lifecycle::{self};
+use crate::lifecycle::{self, Lifecycle};
+use crate::raft::LogBatch;
 use crate::time::Time;
 use crate::wire::Packet;
-use crate::{Cluster, LogBatch, Notice, Output, Replicas, State};
+use crate::{Cluster, Notice, Output, Replicas, State};
+
+/// A member with all its links looks for further nodes only once in this many redial intervals, which is
+/// once a second by default.
+const SLOW_REDIAL_FACTOR: u32 = 10;
 
 /// How far the current turn has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,8 +92,7 @@ impl Cluster {
     }
 
     /// Whether the work of the lifecycle can be skipped until its next timer or a change.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         !self.is_stopped() && self.node.schedule.is_idle()
     }
 
@@ -139,7 +142,7 @@ impl Cluster {
             self.review_health(host);
             self.duplicates.close_old(&mut self.node.context());
             self.run(host, Lifecycle::on_keepalive);
-            self.node.notify(Notice::Keepalive);
+            self.node.notify(Notice::Keepalive(self.health.paces.clone()));
         }
         if self.node.schedule.is_due(self.lifecycle.discovery.next_announce) {
             self.lifecycle.discovery.announce(&mut self.node.context());
@@ -150,9 +153,8 @@ impl Cluster {
             // A fully connected member can poll slowly, because any disconnect triggers a dial
             // immediately.
             let fully_connected = self.state() == State::Member && !missing;
-            self.node.schedule.dial_at(
-                now + self.node.options.timings.redial * if fully_connected { 10 } else { 1 },
-            );
+            let intervals = if fully_connected { SLOW_REDIAL_FACTOR } else { 1 };
+            self.node.schedule.dial_at(now + self.node.options.timings.redial * intervals);
         }
         let action = self.lifecycle.joining.check_for_cluster(&self.node.view());
         self.carry_out(host, action);
@@ -163,11 +165,8 @@ impl Cluster {
     }
 
     fn review_health(&mut self, host: &dyn Replicas) {
-        self.health.end_interval(
-            &mut self.node.context(),
-            self.persist.waiting_since(),
-            host.stall(),
-        );
+        let (write_since, stall) = (self.persist.waiting_since(), host.stall());
+        self.health.end_interval(&mut self.node.context(), write_since, stall);
         self.node.links.routes = self.health.relay_routes(&self.node.view());
         let is_impaired = self.should_be_avoided();
         self.node.out.extend(self.reported.update_impairment(is_impaired).map(Output::Event));
@@ -232,9 +231,10 @@ impl Cluster {
     /// Returns the number of messages taken from the configuration log.
     fn send_configuration_messages(&mut self) -> usize {
         let mut count = 0;
-        let cluster = self.node.identity.known_cluster().filter(|_| !self.is_stopped());
-        let Some(cluster) = cluster else { return count };
-        while let Some((to, message)) = self.node.raft.as_mut().and_then(|raft| raft.next_message())
+        while !self.is_stopped()
+            && let Some(cluster) = self.node.identity.known_cluster()
+            && let Some((to, message)) =
+                self.node.raft.as_mut().and_then(|raft| raft.next_message())
         {
             count += 1;
             // Without a usable link the message is dropped, and Raft retransmits it.

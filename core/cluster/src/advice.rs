@@ -4,8 +4,7 @@ use std::cmp::Reverse;
 
 use crate::configuration::Absorption;
 use crate::ids::NodeId;
-use crate::lifecycle::JoinState;
-use crate::lifecycle::Standing;
+use crate::lifecycle::{JoinState, Standing};
 use crate::{RecoveryAdvice, State, View};
 
 /// Advice from a member that cannot reach the voters in `missing`.
@@ -14,11 +13,12 @@ pub(crate) fn recovery_advice(
     standing: &Standing,
     missing: &[NodeId],
 ) -> Option<RecoveryAdvice> {
-    let config = cx.latest_config().filter(|_| !missing.is_empty())?;
+    let config = cx.latest_config()?;
     let peers = cx.links.peers();
     let mut members = peers.values().filter(|(_, info)| info.cluster == Some(config.cluster));
-    if members.any(|(_, info)| info.coordinator.is_some()) {
-        return None; // Only this node is cut off; recovering would create a second cluster.
+    if missing.is_empty() || members.any(|(_, info)| info.coordinator.is_some()) {
+        // An election is under way, or only this node is cut off. A recovery would create a second cluster.
+        return None;
     }
     let is_survivor = |node: &NodeId| match peers.get(node) {
         Some((_, info)) => {

@@ -4,7 +4,6 @@
 //! `context`, and returns whatever another component must act on. The `impl Cluster` blocks connect
 //! the components, and hold the logic that spans several of them, such as the link handshake.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,13 +11,13 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
 use crate::advance::Turn;
-use crate::configuration::{Configuration, HostRules};
+use crate::configuration::HostRules;
 use crate::context::LocalNode;
 use crate::control::coordinator::CoordinatorState;
 use crate::control::requests::Requests;
 use crate::health::Health;
 use crate::history::LOST_WRITES_GAP;
-use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, PersistId};
+use crate::ids::{Index, LinkId, LogId, NodeId, PersistId};
 use crate::lifecycle::{self, Lifecycle};
 use crate::peers::admission;
 use crate::peers::dialer::Dialer;
@@ -79,7 +78,7 @@ impl Cluster {
         let writes = write_count.max(began_at).saturating_add(gap);
         let identity = LocalIdentity::new(identity, &config, rng.next_u64(), writes);
         let member = identity.cluster.is_some();
-        let stored = logs.get(&LogId::CONFIGURATION).filter(|_| member);
+        let stored = if member { logs.get(&LogId::CONFIGURATION) } else { None };
         let commit =
             stored.map_or(Index::ZERO, |log| log.hard_state.commit.max(log.snapshot.index));
         let mut cluster = Self {
@@ -98,9 +97,8 @@ impl Cluster {
             reported: Reported::default(),
         };
         cluster.node.emit(Event::State(cluster.state()));
-        cluster
-            .persist
-            .push(cluster.node.identity.storage_op(), Some(AfterPersist::IncarnationDurable));
+        let write = cluster.node.identity.storage_op();
+        cluster.persist.push(write, Some(AfterPersist::IncarnationDurable));
         if member {
             let mut configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
             // A node abstains in all logs or in none, so that replacing it changes no quorum.
@@ -129,35 +127,15 @@ impl Cluster {
         self.node.schedule.due
     }
 
-    /// The node id.
-    #[inline]
-    #[must_use]
-    pub fn id(&self) -> NodeId {
+    pub(crate) fn id(&self) -> NodeId {
         self.node.identity.node
     }
 
-    /// The lifecycle state.
-    #[inline]
-    #[must_use]
-    pub fn state(&self) -> State {
+    pub(crate) fn state(&self) -> State {
         self.node.state()
     }
 
-    /// The cluster's id, once it is durable.
-    #[inline]
-    #[must_use]
-    pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.node.identity.known_cluster()
-    }
-
-    /// The applied cluster configuration.
-    #[inline]
-    #[must_use]
-    pub fn configuration(&self) -> Option<&Arc<Configuration>> {
-        self.node.cluster_config.as_ref()
-    }
-
-    /// The time, the options, the links and the configuration log.
+    /// All that a driver or host may read: the node's identity and state, its links and the configuration.
     #[inline]
     #[must_use]
     pub fn view(&self) -> View<'_> {
@@ -187,6 +165,8 @@ impl Cluster {
             return;
         }
         self.begin_turn(now);
+        // A late input does not set the clock back.
+        let now = self.node.now;
         // These inputs usually affect only the host. Their handlers set the flag when needed.
         use Input::{Datagram, Packet, Persisted, StorageProbed, Timer, Usage};
         if !matches!(
@@ -197,18 +177,13 @@ impl Cluster {
         }
         match input {
             // Periodic work that is almost due shares this wakeup.
-            Input::Timer => self
-                .node
-                .schedule
-                .begin_input(self.node.now, self.node.options.timings.heartbeat / 4),
+            Input::Timer => {
+                self.node.schedule.begin_input(now, self.node.options.timings.timer_slack())
+            }
             Input::Datagram { from, bytes } => {
-                if self.lifecycle.discovery.on_datagram(
-                    &mut self.node.context(),
-                    &self.dialer,
-                    from,
-                    &bytes,
-                ) {
-                    self.node.schedule.dial_at(self.node.now);
+                let cx = &mut self.node.context();
+                if self.lifecycle.discovery.on_datagram(cx, &self.dialer, from, &bytes) {
+                    self.node.schedule.dial_at(now);
                     self.node.schedule.mark_dirty();
                 }
             }
@@ -224,19 +199,19 @@ impl Cluster {
             }
             Input::Packet { link, bytes } => self.on_bytes(host, link, bytes),
             Input::Persisted { id } => self.on_persisted(host, id),
-            Input::StorageProbed => self.health.gauges.on_storage_probed(self.node.now),
-            Input::Usage(usage) => self.health.gauges.on_usage(self.node.now, usage),
+            Input::StorageProbed => self.health.gauges.on_storage_probed(now),
+            Input::Usage(usage) => self.health.gauges.on_usage(now, usage),
             Input::StorageFailed { reason } => self.stop(StopReason::StorageFailed(reason)),
             Input::AddressesChanged { addresses } => self.on_addresses_changed(addresses),
             Input::Seeds { addrs, sources, join_targets } => {
                 self.node.options.join.targets = join_targets;
                 self.node.options.seed_sources = sources;
                 self.node.options.seeds = addrs;
-                self.node.schedule.dial_at(self.node.now);
+                self.node.schedule.dial_at(now);
             }
             Input::Command { id, command } => self.on_command(host, id, command),
             Input::SpaceChecked { is_sufficient } => {
-                self.lifecycle.import.on_disk_space_checked(self.node.now, is_sufficient)
+                self.lifecycle.import.on_disk_space_checked(now, is_sufficient)
             }
             Input::ContentChecked { link, log, content } => {
                 let inspections = &mut self.lifecycle.import.resolver.inspections;
@@ -452,7 +427,7 @@ impl Cluster {
         let late = self.node.schedule.due.map_or(Duration::ZERO, |due| now.since(due));
         if late <= self.node.options.timings.pause {
             // Every timer is a little late.
-            if late > self.node.options.timings.heartbeat / 4 {
+            if late > self.node.options.timings.timer_slack() {
                 self.health.gauges.on_late_timer(late);
             }
             return;

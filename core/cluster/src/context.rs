@@ -12,9 +12,8 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
-use crate::configuration::{
-    ConfigCommand, Configuration, HostRules, Impairment, ServerStatus, ShardRef,
-};
+use crate::configuration::{ConfigCommand, Configuration, HostRules, Impairment, ServerStatus};
+use crate::history::RECENT_INCARNATIONS_MAX;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Raft;
 use crate::schedule::Schedule;
@@ -160,9 +159,9 @@ pub struct View<'a> {
     pub(crate) host_rules: &'static dyn HostRules,
     /// This node's id, incarnation and cluster.
     pub identity: &'a LocalIdentity,
-    /// The lifecycle state.
+    /// What the node is doing, such as joining or shutting down.
     pub state: State,
-    /// The open links.
+    /// The open links to other nodes, including those that are not usable yet.
     pub links: &'a Links,
     /// The local replica of the configuration log.
     pub raft: Option<&'a Raft>,
@@ -173,7 +172,7 @@ pub struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    /// This node's id.
+    /// The id of this node, which stays the same for the life of its data directory.
     pub fn id(&self) -> NodeId {
         self.identity.node
     }
@@ -196,28 +195,12 @@ impl<'a> View<'a> {
 
     /// Whether the applied configuration lists this run of the node as online, and so contains every
     /// change from before its start.
-    pub fn is_listed_online(&self) -> bool {
+    pub(crate) fn is_listed_online(&self) -> bool {
         let entry = self.cluster_config.and_then(|config| config.servers.get(&self.id()));
         entry.is_some_and(|entry| {
             entry.status == ServerStatus::Online
                 && entry.incarnation == Some(self.identity.incarnation())
         })
-    }
-
-    /// The shard with this log in the applied configuration.
-    pub fn listed_shard(&self, log: LogId) -> Option<ShardRef<'a>> {
-        self.cluster_config?.shard_of(log)
-    }
-
-    /// The servers on which the shard with this log is placed, in order of id.
-    pub fn placed_on(&self, log: LogId) -> Vec<NodeId> {
-        self.listed_shard(log).iter().flat_map(|shard| shard.shard.copies.keys()).copied().collect()
-    }
-
-    /// The usable links to nodes of this cluster, including those that the configuration does not list.
-    pub fn links_within_cluster(&self) -> Vec<LinkId> {
-        let own = self.identity.known_cluster();
-        self.links.matching(|link| link.usable() && own.is_some() && link.cluster() == own)
     }
 
     /// Whether a peer that reports `cluster` is in the same one as this node.
@@ -236,13 +219,8 @@ impl<'a> View<'a> {
     }
 
     /// Whether the latest known configuration has dropped the shard with this log.
-    pub fn is_dropped(&self, log: LogId) -> bool {
+    pub(crate) fn is_dropped(&self, log: LogId) -> bool {
         self.latest_config().is_some_and(|config| config.is_dropped(log))
-    }
-
-    /// Whether this node belongs to a cluster and so may serve from its copies.
-    pub fn accepts_requests(&self) -> bool {
-        matches!(self.state, State::Member | State::Returning) && self.cluster_config.is_some()
     }
 
     /// Whether this node leads the configuration log and has applied everything committed in it.
@@ -299,7 +277,8 @@ impl<'a> View<'a> {
             zone: self.options.join.zone.clone(),
             name: self.name(),
             incarnation: self.identity.incarnation(),
-            recent: self.identity.incarnations[count.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
+            recent: self.identity.incarnations[count.saturating_sub(RECENT_INCARNATIONS_MAX)..]
+                .to_vec(),
             writes: self.identity.incarnation().writes_before,
             is_active: self.is_active_member(),
             last_index: raft.map(|r| r.last_index()).unwrap_or_default(),

@@ -4,10 +4,12 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
 use crate::api::{ClusterOptions, Output};
-use crate::configuration::{ConfigCommand, Configuration, HostRules, HostValue, Rejection};
+use crate::configuration::{
+    ConfigCommand, Configuration, HostRules, HostValue, Rejection, ShardRef,
+};
 use crate::context::LocalNode;
 use crate::identity::LocalIdentity;
-use crate::ids::NodeId;
+use crate::ids::{DatabaseId, NodeId};
 use crate::storage::Identity;
 use crate::time::Time;
 use crate::version::ClusterVersion;
@@ -64,5 +66,27 @@ impl HostRules for Secret {
 
     fn restricts_access(&self, config: &Configuration) -> bool {
         config.host_state.is_some()
+    }
+}
+
+impl ConfigCommand {
+    /// Creates a database with the default rules: one shard, placed on every server.
+    pub(crate) fn create_database(name: impl Into<String>, id: DatabaseId) -> Self {
+        Self::CreateDatabase { name: name.into(), id, rules: Box::default() }
+    }
+}
+
+/// The choices that a host makes from [`ShardRef::candidates`].
+impl ShardRef<'_> {
+    pub(crate) fn preferred_leader(self) -> Option<NodeId> {
+        self.candidates().first().copied()
+    }
+
+    pub(crate) fn preferred_owner(self) -> Option<NodeId> {
+        self.preferred_leader().filter(|node| self.may_own(*node))
+    }
+
+    pub(crate) fn may_own(self, node: NodeId) -> bool {
+        self.shard.owner.is_none() || self.is_static_owner(node)
     }
 }

@@ -37,7 +37,7 @@ pub enum HostInput {
 
 /// The parts of a [`Cluster`] that its host shares, borrowed together.
 pub struct Shared<'a> {
-    /// The read-only parts.
+    /// The parts that the host may read but not change.
     pub view: View<'a>,
     /// The node's only source of randomness.
     pub rng: &'a mut ChaCha8Rng,
@@ -54,13 +54,6 @@ impl Cluster {
     pub fn share(&mut self) -> Shared<'_> {
         let Context { view, rng, counters, .. } = self.node.context();
         Shared { view, rng, counters, persist: &mut self.persist }
-    }
-
-    /// The node's storage queue.
-    #[inline]
-    #[must_use]
-    pub fn persist(&self) -> &PersistQueue {
-        &self.persist
     }
 
     /// Whether periodic work that is scheduled for `at` should run with the current input.

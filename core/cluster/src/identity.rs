@@ -43,7 +43,7 @@ impl LocalIdentity {
     }
 
     /// This run of the process.
-    pub fn incarnation(&self) -> Incarnation {
+    pub(crate) fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
@@ -58,13 +58,18 @@ impl LocalIdentity {
     }
 
     /// Whether the incarnation is durable. The node contacts no peer before that.
-    pub fn incarnation_durable(&self) -> bool {
+    pub(crate) fn incarnation_durable(&self) -> bool {
         self.incarnation_durable
+    }
+
+    /// This run of the process, once it is durable.
+    pub fn durable_incarnation(&self) -> Option<Incarnation> {
+        self.incarnation_durable.then_some(self.incarnation)
     }
 
     /// The cluster id, once it is durable and may be advertised.
     pub fn known_cluster(&self) -> Option<ClusterId> {
-        self.identity.cluster.filter(|_| self.cluster_durable)
+        if self.cluster_durable { self.identity.cluster } else { None }
     }
 
     /// Records the cluster that this node bootstrapped or joined. It is not durable yet.

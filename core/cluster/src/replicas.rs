@@ -7,7 +7,7 @@ use crate::raft::Raft;
 /// The local replica of a shard: its Raft log, and the copy of the data to which that is applied.
 #[derive(Clone, Copy, Debug)]
 pub struct Replica<'a> {
-    /// The Raft log.
+    /// This node's instance of the shard's Raft log.
     pub log: &'a Raft,
     /// The files of the copy, if it has any.
     pub generation: Option<Generation>,

@@ -12,7 +12,7 @@ use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, ConfigVersion, Index, NodeId};
 use crate::raft::Raft;
 use crate::time::Time;
-use crate::{Event, NoQuorum, State, View, membership_is_committed};
+use crate::{Event, NoQuorum, State, View};
 
 /// The state that every `PeerInfo` derives from. Peers need an update only when it changes.
 /// A new field of `PeerInfo` must follow from these, or whatever changes it must send the update.
@@ -29,7 +29,8 @@ struct InfoInputs {
 
 /// On a leader: the index of the current membership, if it is committed and not joint.
 pub(crate) fn committed_membership_index(raft: &Raft) -> Option<Index> {
-    (raft.is_established_leader() && membership_is_committed(raft)).then(|| raft.membership_index())
+    (raft.is_established_leader() && raft.is_membership_committed())
+        .then(|| raft.membership_index())
 }
 
 /// This node's last reports, kept so that only changes are reported again.

@@ -18,7 +18,7 @@ use crate::{
     Replicas, State, advice,
 };
 
-/// Reports to peers.
+/// What this node tells its peers about itself.
 impl Cluster {
     /// Emits an event when the quorum is lost or restored, the missing voters change, or the
     /// configuration falls behind or catches up.
@@ -132,12 +132,6 @@ impl Cluster {
         self.health.later_verdict(&self.node.view()).is_some()
     }
 
-    /// The factors for the timeouts of each peer. They change with the keepalives.
-    #[must_use]
-    pub fn paces(&self) -> &crate::raft::Paces {
-        &self.health.paces
-    }
-
     /// Whether `node` is shutting down.
     #[must_use]
     pub fn is_shutting_down(&self, node: NodeId) -> bool {
@@ -198,7 +192,7 @@ impl Cluster {
         let tie = tie.filter(|tie| missing.iter().all(|node| enough(*node) == (node == tie)));
         let advice = advice::recovery_advice(cx, &standing, &missing).map(Box::new);
         // In a conflict, each side would name itself. The operator has to choose one first.
-        let advice = advice.filter(|_| conflicts.is_empty());
+        let advice = if conflicts.is_empty() { advice } else { None };
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
         names.sort();
         Some(NoQuorum {
@@ -251,6 +245,14 @@ pub struct Diagnostics<'a> {
     pub splits: &'a BTreeMap<ClusterId, Option<Rejection>>,
     /// Whether an operator's request to merge this cluster into another is in force on this node.
     pub is_merge_requested: bool,
+    /// Whether this single server has just started, and may yet archive its databases in favour of another
+    /// cluster's.
+    pub may_archive_databases: bool,
+    /// Whether the applied configuration lists this run of the node as online, and so contains every
+    /// change from before its start.
+    pub is_listed_online: bool,
+    /// Whether the lifecycle has no work until its next timer or a change.
+    pub is_idle: bool,
     /// On the coordinator: the copies that it has given up because they made no progress.
     pub stalled_copies: Vec<(LogId, NodeId)>,
     /// Whether this node is the coordinator, and has no copy left that it could move or wait for.
@@ -296,15 +298,13 @@ impl Cluster {
             log_conflicts: self.witness.conflicts(cx),
             splits: &self.lifecycle.splits,
             is_merge_requested: self.lifecycle.import.resolver.requested(cx.now).is_some(),
+            may_archive_databases: self.lifecycle.import.resolver.may_archive_at_startup(cx),
+            is_listed_online: cx.is_listed_online(),
+            is_idle: self.is_idle(),
             stalled_copies: placing.arrivals.stalled().collect(),
             is_placement_at_rest: placing.is_at_rest,
             storage_wait: write_wait.max(self.health.gauges.read_wait()),
             counters: Counters { campaigns, ..self.node.counters },
         }
-    }
-
-    /// Whether a merge at start-up is planned, or may still be if a join target responds.
-    pub fn may_merge_at_startup(&self, has_join_target: bool) -> bool {
-        self.lifecycle.import.resolver.may_merge_at_startup(self.node.now, has_join_target)
     }
 }

@@ -61,6 +61,15 @@ pub enum ChangeError {
 }
 
 impl Raft {
+    /// Whether the membership is committed, and no change is announced or under way.
+    #[must_use]
+    pub fn is_membership_committed(&self) -> bool {
+        let membership = self.membership();
+        !membership.is_joint()
+            && membership.announced.is_none()
+            && self.membership_index() <= self.commit()
+    }
+
     /// Starts a membership change and returns the index of its entry. If the voters or the
     /// tie-breaker change, that entry is a joint membership, and the node that leads when it
     /// commits appends the final one.

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClusterId, Incarnation, Index, LogId};
 
+/// The most incarnations that a node shows to its peers. Only the node itself can check older ones.
+pub const RECENT_INCARNATIONS_MAX: usize = 32;
+
 /// The amount added to the write count of a directory that is known to have lost records. The count
 /// then exceeds any that it has reported, so the loss is not mistaken for a rollback.
 pub const LOST_WRITES_GAP: u64 = 1 << 40;

@@ -52,6 +52,7 @@ mod stored;
 #[cfg(test)]
 mod tests;
 mod types;
+mod write_queue;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -83,6 +84,7 @@ pub use types::{
     Body, ConfigVersion, Entry, Index, LogRead, Membership, Message, NodeId, Payload, ReadId,
     Snapshot, Term, VoterSet, size_of_entry,
 };
+pub use write_queue::{LogBatch, WriteQueue};
 
 /// Maximum size of an entry's data, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;

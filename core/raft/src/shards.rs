@@ -6,6 +6,11 @@ use serde::{Deserialize, Serialize};
 
 /// The shard that every database has.
 pub const MAIN: &str = "main";
+/// The name `*`. As a shard name it sets the defaults for all shards, including [`MAIN`].
+pub const WILDCARD: &str = "*";
+/// Names of OrientDB's internal clusters. Configuration files may list them, but they never become
+/// shards.
+pub const IGNORED_SHARD_NAMES: [&str; 2] = ["internal", "index"];
 
 /// The status of one server's copy of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ pub enum Caller {
         /// Distinguishes it from a later token of the same name.
         hash: TokenHash,
     },
-    /// A user's password.
+    /// A user who has given the right password.
     Password {
         /// The name of the user to whom it belongs.
         user: String,

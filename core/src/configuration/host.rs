@@ -64,9 +64,9 @@ pub enum HostCommand {
     Signing(SigningChange),
     /// Begins or finishes rebuilding the cluster from a backup.
     Restoration(Restoration, RestorationStep),
-    /// Sets [`HostState::backup_recipients`].
+    /// Sets the keys to which the backup is encrypted from now on.
     SetBackupRecipients(RecipientKeys, RecipientSource),
-    /// Sets [`HostState::allowed_origins`].
+    /// Replaces the list of web pages that may use the HTTP API.
     SetAllowedOrigins(AllowedOrigins),
 }
 

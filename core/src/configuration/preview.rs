@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::{ConfigCommand, Configuration, Rejection, ShardRef, apply};
+use super::{
+    ConfigCommand, Configuration, ConfigurationQueries as _, Rejection, ShardQueries as _,
+    ShardRef, apply,
+};
 use crate::ids::{LogId, NodeId};
 
 /// Whether a shard exists before and after a change.

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_cluster::{Cluster, membership_is_committed};
+use quorate_cluster::Cluster;
 
 use super::NodeConfig;
-use crate::configuration::{CopyStatus, ShardRef};
+use crate::configuration::{ConfigurationQueries as _, CopyStatus, ShardQueries as _, ShardRef};
 use crate::ids::{CommandId, ConfigVersion, Index, NodeId};
 use crate::node::context::{View, push_packet};
 use crate::node::shards::registry::ShardRegistry;
@@ -165,7 +165,7 @@ impl<'a> BarrierCheck<'a> {
     fn roles_are_settled(&self, shard: ShardRef<'_>) -> bool {
         let raft = self.shards.shard(shard.shard.log).map(|local| local.log());
         let Some(raft) = raft.filter(|raft| raft.is_leader()) else { return true };
-        membership_is_committed(raft)
+        raft.is_membership_committed()
             && self.cluster.planned_change(shard, raft, false).is_none()
             && self.is_expected_leader(shard, self.cx.id())
     }

@@ -6,12 +6,14 @@
 use std::collections::VecDeque;
 use std::ops::Deref;
 
-use quorate_cluster::{Cluster, Counters, PersistQueue, Shared};
+use quorate_cluster::{AfterPersist, Cluster, Counters, Link, Shared, State};
 use rand_chacha::ChaCha8Rng;
 
 use super::shards::registry::ShardRegistry;
 use super::{CommandReply, Event, NodeConfig, Output};
+use crate::configuration::ShardRef;
 use crate::ids::{CommandId, LinkId, LogId, NodeId};
+use crate::raft::WriteQueue;
 use crate::shard::CopyIdentity;
 use crate::transfer::CopyMessage;
 use crate::wire::{self, Packet};
@@ -52,7 +54,31 @@ impl<'a> Deref for View<'a> {
     }
 }
 
-impl View<'_> {
+impl<'a> View<'a> {
+    /// The shard with this log in the applied configuration.
+    pub(crate) fn listed_shard(&self, log: LogId) -> Option<ShardRef<'a>> {
+        self.cluster_config?.shard_of(log)
+    }
+
+    /// The servers on which the shard with this log is placed, in order of id.
+    pub(crate) fn placed_on(&self, log: LogId) -> Vec<NodeId> {
+        self.listed_shard(log).iter().flat_map(|shard| shard.shard.copies.keys()).copied().collect()
+    }
+
+    /// The usable links to nodes of this cluster, including those that the configuration does not list.
+    pub(crate) fn links_within_cluster(&self) -> Vec<LinkId> {
+        let own = self.identity.known_cluster();
+        let is_inside = |link: &Link| link.info.as_ref().is_some_and(|it| it.cluster == own);
+        let links =
+            self.links.all.iter().filter(|(_, it)| it.usable() && own.is_some() && is_inside(it));
+        links.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether this node belongs to a cluster and so may serve from its copies.
+    pub(crate) fn accepts_requests(&self) -> bool {
+        matches!(self.state, State::Member | State::Returning) && self.cluster_config.is_some()
+    }
+
     /// The identity stored inside every copy of the shard.
     pub(super) fn copy_identity(&self, log: LogId) -> Option<CopyIdentity> {
         self.latest_config().map(|config| CopyIdentity::new(config.origin, log))
@@ -66,7 +92,7 @@ pub(crate) struct Context<'a> {
     pub shards: &'a mut ShardRegistry,
     pub rng: &'a mut ChaCha8Rng,
     pub counters: &'a mut Counters,
-    pub persist: &'a mut PersistQueue,
+    pub persist: &'a mut WriteQueue<AfterPersist>,
 }
 
 impl<'a> Deref for Context<'a> {

@@ -132,8 +132,8 @@ impl ShardHost {
         cluster.end_turn(self.next_timeout(cluster));
         self.drain(cluster);
 
-        let is_serving = !cluster.is_stopped() && cluster.view().accepts_requests();
-        let serving = if is_serving { cluster.configuration() } else { None };
+        let is_serving = !cluster.is_stopped() && self.common.view(cluster).accepts_requests();
+        let serving = if is_serving { cluster.view().cluster_config } else { None };
         self.update_local_permits(cluster);
         self.permits.publish(serving, &mut self.common.out);
         if let Some(reason) = self.stopping.take() {
@@ -292,8 +292,8 @@ impl ShardHost {
             Notice::Recovered(logs) => self.pending.set_recovered(logs),
             Notice::StateChanged => self.common.shards.wake_all(),
             Notice::Paused => self.common.shards.on_paused(),
-            Notice::Keepalive => {
-                self.common.shards.set_paces(cluster.paces());
+            Notice::Keepalive(paces) => {
+                self.common.shards.set_paces(&paces);
                 // The voucher for a damaged peer needs a confirmed round of every log.
                 let mut infos = cluster.view().links.all.values().filter_map(|it| it.info.as_ref());
                 if infos.any(|info| info.damaged) {
@@ -388,11 +388,11 @@ impl ShardHost {
     fn receive(&mut self, cluster: &mut Cluster, log: LogId, from: NodeId, message: Message) {
         if self.common.shards.shard(log).is_some() {
             let Some(shard) = self.common.shards.recipient(log, from, &message) else { return };
-            shard.set_unwritten_bytes(cluster.persist().unwritten_bytes());
+            shard.set_unwritten_bytes(cluster.share().persist.unwritten_bytes());
             return shard.receive(self.now, from, message);
         }
         // This node may be about to initialize the log.
-        let is_expected = cluster.configuration().is_some_and(|config| log > config.last_log)
+        let is_expected = cluster.view().cluster_config.is_some_and(|config| log > config.last_log)
             || self.pending.is_initializing(log);
         let held_max = self.common.node_config.node_limits.early_messages_max;
         if !(is_expected && self.pending.hold(log, from, message, held_max)) {

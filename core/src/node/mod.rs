@@ -19,7 +19,7 @@ mod tests;
 pub use quorate_cluster::{
     ArchivedShard, BootstrapBlocker, ClusterLimits, ClusterOptions, Counters, DialError,
     JoinOptions, MergeError, NoQuorum, RecoveryAdvice, SeedSource, SeedSourceKind, SeedSourceState,
-    State, StopReason, Timings, Transition, decode_command,
+    State, StopReason, Timings, Transition,
 };
 
 pub use self::api::*;

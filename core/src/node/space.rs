@@ -245,7 +245,9 @@ impl ShardHost {
         (space, level): (DiskSpace, SpaceLevel),
         answered: u64,
     ) {
-        let Some(server) = cluster.view().links.hello(peer).map(|hello| hello.name.clone()) else {
+        let links = cluster.view().links;
+        let hello = links.usable(peer).and_then(|link| links.all[&link].hello.as_ref());
+        let Some(server) = hello.map(|hello| hello.name.clone()) else {
             return;
         };
         let disk = Disk { server, space, level, answered };

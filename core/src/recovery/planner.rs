@@ -21,8 +21,8 @@ use super::{
     Source, SurvivingCopy, Survivor,
 };
 use crate::configuration::{
-    self, ConfigCommand, Configuration, ImportOrigin, Predecessor, RecoveredContent, Role, Server,
-    ShardRecovery, ShardRef,
+    self, ConfigCommand, Configuration, ConfigurationQueries as _, ImportOrigin, Predecessor,
+    RecoveredContent, Role, Server, ShardRecovery, ShardRef,
 };
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::raft::{Membership, Quorum, Snapshot, VoterSet};

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Packet, WireError, decode_exactly, encode_packet};
+use super::{Packet, WireError, encode_packet};
 pub use crate::sql::limits::MESSAGE_BYTES_MAX;
 
 /// Splits an encoded [`Packet::Sql`] or [`Packet::SqlReply`] into encoded [`Packet::Fragment`]s.
@@ -36,7 +36,8 @@ impl Reassembly {
         if !last {
             return Ok(None);
         }
-        match decode_exactly(&std::mem::take(&mut self.received))? {
+        let message = quorate_codec::decode(&std::mem::take(&mut self.received));
+        match message.map_err(|_| WireError::Malformed)? {
             packet @ (Packet::Sql { .. } | Packet::SqlReply { .. }) => Ok(Some(packet)),
             _ => Err(WireError::Malformed),
         }

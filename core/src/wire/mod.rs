@@ -11,7 +11,6 @@ mod sleep;
 
 use std::sync::Arc;
 
-use quorate_cluster::wire::{PACKET_BYTES_TYPICAL, decode_exactly};
 use serde::{Deserialize, Serialize};
 
 use crate::activity::ActivityId;
@@ -31,12 +30,15 @@ pub use fragments::MESSAGE_BYTES_MAX;
 pub use owner::{OwnerOutcome, OwnerTask};
 pub use quorate_cluster::wire::{
     Announce, ClusterSummary, Committed, Content, CoordinatorRequest, CoordinatorResponse,
-    DATAGRAM_BYTES_MAX, DATAGRAM_MAGIC, DatabaseSummary, HEARD_MAX, Hello, LOGS_MAX, LastHeard,
-    MergeMessage, MergeMode, PACKET_BYTES_MAX, Packet as ClusterPacket, PeerInfo, StaleReason,
-    Voucher, WITNESSED_MAX, WireError, WitnessReport, decode_announce, encode_announce, group_hash,
+    DATAGRAM_BYTES_MAX, Hello, LOGS_MAX, LastHeard, MergeMessage, PACKET_BYTES_MAX,
+    Packet as ClusterPacket, PeerInfo, StaleReason, Voucher, WireError, WitnessReport,
+    decode_announce,
 };
 pub use shard_report::ShardReport;
 pub use sleep::SleepMessage;
+
+/// The initial size of the buffer for an encoded packet, which is enough for most.
+const PACKET_BYTES_TYPICAL: usize = 256;
 
 /// Maximum number of reports in a [`Packet::Copies`] or [`Packet::Shards`].
 pub const COPIES_MAX: usize = 256;
@@ -289,12 +291,15 @@ pub fn encode_packet(packet: &Packet) -> Vec<u8> {
 /// # Errors
 /// A [`WireError`] if the input is invalid. The caller should count it and close the link.
 pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
-    if bytes.len() > PACKET_BYTES_MAX {
-        return Err(WireError::TooLong);
+    // This also limits the size of the other packets.
+    match quorate_cluster::wire::decode_packet(bytes) {
+        Err(WireError::Foreign) => {}
+        lifecycle => return lifecycle.map(Packet::Cluster),
     }
-    let packet: Packet = decode_exactly(bytes)?;
+    let packet: Packet = quorate_codec::decode(bytes).map_err(|_| WireError::Malformed)?;
     let within_bounds = match &packet {
-        Packet::Cluster(packet) => packet.is_within_bounds(),
+        // Only an overlong encoding of the first byte leads here.
+        Packet::Cluster(_) => return Err(WireError::Malformed),
         Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
         Packet::Shards(reports) => reports.len() <= COPIES_MAX,
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
@@ -317,7 +322,7 @@ mod tests {
     fn encodings_match_the_recorded_schemas() {
         quorate_codec::schema::Roots::default()
             .with::<Packet>("packet")
-            .with::<Announce>("datagram")
+            .with::<([u8; 4], Announce)>("datagram")
             .with::<crate::StorageOp>("write")
             .with::<crate::configuration::ConfigCommand>("command")
             .with::<Option<crate::configuration::Configuration>>("configuration")

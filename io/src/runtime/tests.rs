@@ -153,7 +153,7 @@ async fn with_table() -> (TempDir, Running) {
     setup.node.shards = Some(ShardLimits { interactive_idle_timeout, ..ShardLimits::default() });
     let node = start(setup, &scratch);
     wait_for(&node.handle, "the node becomes coordinator", |s| s.coordinator == Some(s.node)).await;
-    let create = ConfigCommand::create_database("demo", DatabaseId(7));
+    let create = quorate_core::configuration::create_default_database("demo", DatabaseId(7));
     let reply = node.handle.command(Command::Change(create)).await.unwrap();
     assert!(matches!(reply, CommandReply::Done { .. }), "{reply:?}");
     let table = node.handle.sql(sql(Op::Write, "CREATE TABLE t (k)")).await.unwrap().reply;

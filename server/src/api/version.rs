@@ -1,6 +1,6 @@
 //! The JSON bodies of `/admin/version`, which reports the progress of an upgrade.
 
-use quorate_core::configuration::Configuration;
+use quorate_core::configuration::{Configuration, ConfigurationQueries as _};
 use quorate_core::{ClusterVersion, Versions};
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +35,8 @@ impl VersionView {
     pub(crate) fn of(config: &Configuration) -> Self {
         let mut servers = Vec::from_iter(config.servers.values().map(|server| ReleaseView {
             name: server.name.clone(),
-            release: server.release().map(|release| release.to_string()),
-            versions: server.release().map(|release| release.versions),
+            release: server.incarnation.map(|it| it.release.to_string()),
+            versions: server.incarnation.map(|it| it.release.versions),
         }));
         servers.sort_by(|a, b| a.name.cmp(&b.name));
         let pending = config.pending_version();

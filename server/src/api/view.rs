@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use quorate_core::configuration::{
-    Configuration, CopyStatus, HostState, Registration, Role, Server, ServerStatus, ShardRef,
+    Configuration, ConfigurationQueries as _, CopyStatus, HostState, Registration, Role, Server,
+    ServerStatus, ShardRef,
 };
 use quorate_core::node::{
     Blocked, BootstrapBlocker, Cause, Condition, ConditionReport, RecoveryAdvice, SeedSource,

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use imbl::ordmap::DiffItem;
-use quorate_core::configuration::{Configuration, CopyStatus, MAIN, ServerStatus, ShardRef};
+use quorate_core::configuration::{
+    Configuration, ConfigurationQueries as _, CopyStatus, MAIN, ServerStatus, ShardRef,
+};
 use quorate_core::node::{Condition, Severity, Subject};
 use quorate_core::transfer::{CopyReport, CopyState};
 use quorate_core::{LogId, NodeId};

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Bytes, BytesMut};
 use quorate_client::wire;
 use quorate_core::client::{Layout, LayoutChanges, ToClient};
-use quorate_core::configuration::{Configuration, ShardRef};
+use quorate_core::configuration::{Configuration, ConfigurationQueries as _, ShardRef};
 use quorate_core::layout;
 use quorate_io::runtime;
 use quorate_io::runtime::Handle;

@@ -32,9 +32,7 @@ impl PreviousFormats {
     pub(crate) fn check(&self, output: &Output) -> Result<(), String> {
         match output {
             Output::Packet { bytes, .. } => self.node.check("packet", bytes),
-            Output::Datagram { bytes } => {
-                self.node.check("datagram", &bytes[quorate_core::wire::DATAGRAM_MAGIC.len()..])
-            }
+            Output::Datagram { bytes } => self.node.check("datagram", bytes),
             Output::Persist { ops, .. } => ops.iter().try_for_each(|op| self.check_write(op)),
             Output::Backup(call) => match &call.op {
                 _ if call.cluster_version > Versions::SUPPORTED.oldest => {

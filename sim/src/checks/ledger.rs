@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_core::configuration::{ConfigCommand, Configuration, RemoveReason};
-use quorate_core::node::{ShardName, decode_command};
+use quorate_core::node::ShardName;
 use quorate_core::raft::{Entry, Membership, Payload, Snapshot};
 use quorate_core::shard::StageId;
 use quorate_core::sql::Position;
@@ -81,6 +81,14 @@ fn static_owners(config: &Configuration) -> BTreeMap<ShardName, String> {
     shards
         .filter_map(|shard| shard.shard.owner.clone().map(|owner| (shard.into(), owner)))
         .collect()
+}
+
+/// The shards that the dissolution in `config` says to archive.
+pub(crate) fn archived_shards(
+    config: &Configuration,
+) -> impl Iterator<Item = configuration::ShardRef<'_>> {
+    let archived = config.dissolved_into.as_ref().map(|dissolved| &dissolved.archived);
+    config.shards().filter(move |it| archived.is_some_and(|ids| ids.contains(&it.database.id)))
 }
 
 /// Whether an operator command is allowed to change static owners.
@@ -432,7 +440,7 @@ impl Ledger {
             return self.content.apply_entry(&written.entry, &self.stages);
         }
         if let Payload::Data(bytes) = &written.entry.payload {
-            let Some(command) = decode_command(bytes) else {
+            let Ok(command) = quorate_codec::decode::<ConfigCommand>(bytes) else {
                 let detail = format!("committed entry {index} of term {term} cannot be decoded");
                 return Err(Violation::new("committed-entry-does-not-decode", detail));
             };
@@ -485,7 +493,7 @@ impl Ledger {
         let imports_databases =
             config.dissolved_into.as_ref().is_some_and(|dissolution| dissolution.imports_databases);
         // `World::check_archives` verifies the archived shards.
-        let archived = if archives { config.archived_shards().count() } else { 0 };
+        let archived = archived_shards(&config).count();
         if (imports_databases || archives) && config.servers.len() != 1 {
             let detail = format!(
                 "cluster {:?} dissolves to import or archive its databases but does not have \

@@ -40,7 +40,7 @@ pub(crate) use consensus::RaftView;
 pub(crate) use content::{ShardContent, StagedFiles, restored_stage, sum_integers};
 pub(crate) use feed::{EventNumbers, ListedRows, Mirror};
 pub(crate) use formats::PreviousFormats;
-pub(crate) use ledger::Ledger;
+pub(crate) use ledger::{Ledger, archived_shards};
 pub(crate) use manifests::StoredManifests;
 pub(crate) use sessions::{OperationIntent, RequestKey};
 

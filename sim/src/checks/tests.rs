@@ -508,7 +508,8 @@ fn detects_two_configurations_with_the_same_version() {
 
 #[test]
 fn detects_configuration_version_regression() {
-    let create = ConfigCommand::create_database("db", quorate_core::DatabaseId(1));
+    let create =
+        quorate_core::configuration::create_default_database("db", quorate_core::DatabaseId(1));
     let (mut fixture, newer) = committed(&[create]);
     let older =
         fixture.checks.config_ledger(CLUSTER).and_then(|l| l.version(ConfigVersion(1))).cloned();
@@ -521,7 +522,8 @@ fn detects_configuration_version_regression() {
 
 #[test]
 fn detects_acknowledged_command_without_effect() {
-    let create = ConfigCommand::create_database("db", quorate_core::DatabaseId(1));
+    let create =
+        quorate_core::configuration::create_default_database("db", quorate_core::DatabaseId(1));
     let (mut fixture, _) = committed(std::slice::from_ref(&create));
     let acknowledges = |fixture: &mut Fixture, version, command: &Command| {
         let since = ConfigVersion(1);

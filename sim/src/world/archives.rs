@@ -34,7 +34,7 @@ impl World {
             Some(dissolved) if is_holder => dissolved.into,
             _ => return Ok(()),
         };
-        for shard in config.archived_shards() {
+        for shard in crate::checks::archived_shards(&config) {
             let log = shard.shard.log;
             let violation =
                 |name| Violation::new(name, format!("host {host}, archive of {log:?} of {from:?}"));

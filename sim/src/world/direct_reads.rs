@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use quorate_core::configuration::ShardQueries as _;
 use quorate_core::engine::Work;
 use quorate_core::node::DirectRead;
 use quorate_core::sql::{Consistency, Op, Request, Statements};

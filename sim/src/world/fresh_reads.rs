@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use quorate_core::Index;
-use quorate_core::configuration::{MAIN, ShardRef};
+use quorate_core::configuration::{MAIN, ShardQueries as _, ShardRef};
 use quorate_core::sql::{Consistency, Op, Reply, Request, Statements};
 
 use super::World;

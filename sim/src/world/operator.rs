@@ -165,7 +165,10 @@ impl World {
             }
             OperatorRequest::Create(n) => {
                 let id = DatabaseId(self.issued.len() as u128 + 1);
-                Command::Change(ConfigCommand::create_database(database(n), id))
+                Command::Change(quorate_core::configuration::create_default_database(
+                    database(n),
+                    id,
+                ))
             }
             OperatorRequest::Drop(n) => {
                 Command::Change(ConfigCommand::DropDatabase { name: database(n) })

@@ -781,7 +781,7 @@ impl World {
         let Some(term) = log.filter(|log| log.is_leader()).map(|log| log.term()) else { return };
         for entry in entries.iter().filter(|entry| entry.term == term) {
             if let Payload::Data(bytes) = &entry.payload
-                && let Some(command) = quorate_core::node::decode_command(bytes)
+                && let Ok(command) = quorate_codec::decode::<ConfigCommand>(bytes)
             {
                 for grant in grants(cluster, &command) {
                     self.queue_grant_check(host, grant);
@@ -993,8 +993,8 @@ fn describe_op(op: &StorageOp) -> String {
 /// Describes an entry's payload: the decoded command for the configuration log, or the length for a
 /// shard.
 fn describe_payload(log: LogId, bytes: &Bytes) -> String {
-    match quorate_core::node::decode_command(bytes) {
-        Some(command) if log == LogId::CONFIGURATION => format!("{command:?}"),
+    match quorate_codec::decode::<ConfigCommand>(bytes) {
+        Ok(command) if log == LogId::CONFIGURATION => format!("{command:?}"),
         _ => format!("{} bytes", bytes.len()),
     }
 }

@@ -2,7 +2,7 @@
 //! and the next steps. A run does not end while one of them misleads.
 
 use quorate_core::LogId;
-use quorate_core::configuration::{Configuration, ShardRef};
+use quorate_core::configuration::{Configuration, ConfigurationQueries as _, ShardRef};
 use quorate_core::node::{Cause, ConditionReport, NotReady, Severity};
 
 use super::World;

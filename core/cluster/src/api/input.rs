@@ -10,20 +10,16 @@ use crate::wire::Content;
 use crate::{SeedSource, Usage};
 
 /// An event that the driver passes to [`crate::Cluster::handle`].
+#[allow(missing_docs)]
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// [`crate::Cluster::next_timeout`] has passed.
+    /// The time of [`crate::Cluster::next_timeout`] has come.
     Timer,
-    /// A multicast datagram arrived.
-    Datagram {
-        /// The sender's address.
-        from: SocketAddr,
-        /// The payload.
-        bytes: Bytes,
-    },
+    /// A multicast datagram has arrived `from` this source address.
+    Datagram { from: SocketAddr, bytes: Bytes },
     /// A link is open, and the handshake proved that group, password and encryption settings match.
     LinkUp {
-        /// The new link.
+        /// The driver's id for the connection, which it never uses again.
         link: LinkId,
         /// The peer's id, authenticated by the handshake.
         peer: NodeId,
@@ -33,49 +29,26 @@ pub enum Input {
         same_host: bool,
     },
     /// A link closed. Packets in flight on it are lost.
-    LinkDown {
-        /// The closed link.
-        link: LinkId,
-    },
-    /// An [`Output::Dial`](super::Output::Dial) failed.
-    DialFailed {
-        /// The dialled address.
-        addr: SocketAddr,
-        /// The cause.
-        error: DialError,
-    },
-    /// An inbound connection failed the handshake: group, password or encryption settings differ.
-    PeerRefused {
-        /// The peer's address.
-        from: SocketAddr,
-    },
-    /// A complete, decrypted packet arrived.
-    Packet {
-        /// The link that it arrived on.
-        link: LinkId,
-        /// The encoded packet.
-        bytes: Bytes,
-    },
-    /// An [`Output::Persist`](super::Output::Persist) batch is durable. Batches complete in order.
-    Persisted {
-        /// The batch id.
-        id: PersistId,
-    },
+    LinkDown { link: LinkId },
+    /// The [`Output::Dial`](super::Output::Dial) of `addr` has not led to a link.
+    DialFailed { addr: SocketAddr, error: DialError },
+    /// An inbound connection `from` this address failed the handshake: group, password or
+    /// encryption settings differ.
+    PeerRefused { from: SocketAddr },
+    /// A complete, decrypted packet has arrived on `link`.
+    Packet { link: LinkId, bytes: Bytes },
+    /// The [`Output::Persist`](super::Output::Persist) batch with this `id` is durable. Batches
+    /// complete in order.
+    Persisted { id: PersistId },
     /// An [`Output::ProbeStorage`](super::Output::ProbeStorage) has ended, with or without an error.
     StorageProbed,
     /// The resource usage of the process. Send it twice a second, or work counts as ill health.
     Usage(Usage),
-    /// Storage failed permanently, for example because the disk is full or an fsync failed. No
-    /// further batch will complete.
-    StorageFailed {
-        /// The operating system's error message.
-        reason: String,
-    },
+    /// Storage has failed permanently, for example because the disk is full or an fsync failed. No
+    /// further batch will complete. `reason` is the operating system's message.
+    StorageFailed { reason: String },
     /// The node's advertised addresses changed, for example because an interface got a new IP.
-    AddressesChanged {
-        /// The new addresses.
-        addresses: Addresses,
-    },
+    AddressesChanged { addresses: Addresses },
     /// The result of a discovery source has changed.
     Seeds {
         /// The addresses from all sources.
@@ -86,27 +59,15 @@ pub enum Input {
         /// [`JoinOptions::targets`](super::JoinOptions::targets).
         join_targets: Vec<SocketAddr>,
     },
-    /// An operator command. It gets exactly one [`Output::Reply`](super::Output::Reply).
-    Command {
-        /// Echoed in the reply.
-        id: CommandId,
-        /// The command.
-        command: Command,
-    },
-    /// The result of an [`Output::CheckSpace`](super::Output::CheckSpace).
-    SpaceChecked {
-        /// Whether the disk has room.
-        is_sufficient: bool,
-    },
-    /// The result of an [`Output::CheckContent`](super::Output::CheckContent).
-    ContentChecked {
-        /// The link of the request.
-        link: LinkId,
-        /// The replica's log.
-        log: LogId,
-        /// The replica's content.
-        content: Content,
-    },
+    /// An operator command. It gets exactly one [`Output::Reply`](super::Output::Reply), with the
+    /// same `id`.
+    Command { id: CommandId, command: Command },
+    /// The result of an [`Output::CheckSpace`](super::Output::CheckSpace): whether the disk has
+    /// room.
+    SpaceChecked { is_sufficient: bool },
+    /// The result of the [`Output::CheckContent`](super::Output::CheckContent) with this `link` and
+    /// `log`.
+    ContentChecked { link: LinkId, log: LogId, content: Content },
 }
 
 /// Why a dial failed.
@@ -120,28 +81,20 @@ pub enum DialError {
     Myself,
 }
 
-/// An operator command.
+/// What an operator can ask of a node, or through it of the cluster.
+#[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
     /// Shut down gracefully. A dynamic server leaves the cluster; a static one stays in it.
     Stop,
-    /// Set [`PeerInfo::intends_to_stop`](crate::wire::PeerInfo::intends_to_stop) at all peers.
-    AnnounceStop {
-        /// False withdraws the announcement.
-        is_intended: bool,
-    },
-    /// Remove a server, or change its role or registration.
-    ChangeServer {
-        /// The server's name or id.
-        server: String,
-        /// The change.
-        change: OperatorChange,
-    },
-    /// Start or renew the request to dissolve this cluster into another. It lapses after 15 seconds.
-    Merge {
-        /// The cluster that remains.
-        into: ClusterId,
-    },
+    /// Set [`PeerInfo::intends_to_stop`](crate::wire::PeerInfo::intends_to_stop) at all peers, or
+    /// withdraw that announcement.
+    AnnounceStop { is_intended: bool },
+    /// Remove the `server` with this name or id, or change its role or registration.
+    ChangeServer { server: String, change: OperatorChange },
+    /// Start or renew the request to dissolve this cluster `into` another. It lapses after 15
+    /// seconds.
+    Merge { into: ClusterId },
     /// Propose a change to the cluster configuration.
     Change(Box<ConfigCommand>),
 }

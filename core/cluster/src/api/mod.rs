@@ -11,5 +11,6 @@ pub use self::event::Event;
 pub use self::input::{Command, DialError, Input};
 pub use self::notice::Notice;
 pub use self::options::{ClusterLimits, ClusterOptions, JoinOptions, Timings};
-pub use self::output::{ArchivedShard, CommandError, CommandReply, MergeError, Output, StopReason};
+pub(crate) use self::output::CommandReply;
+pub use self::output::{ArchivedShard, CommandError, MergeError, Output, StopReason};
 pub use self::status::{Counters, NoQuorum, RecoveryAdvice};

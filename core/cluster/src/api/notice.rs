@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::configuration::Configuration;
 use crate::ids::{LinkId, LogId, NodeId, ServerProcess};
-use crate::raft::{Message, Ticket};
+use crate::raft::{Message, Paces, Ticket};
 use crate::storage::RecoveredLog;
 
 /// Something that has happened in the lifecycle, and that may concern the replicas.
@@ -22,8 +22,9 @@ pub enum Notice {
     StateChanged,
     /// The process was paused, so the silence of peers means nothing.
     Paused,
-    /// Keepalives have been sent: a time for periodic checks.
-    Keepalive,
+    /// Keepalives have been sent: a time for periodic checks. The timeouts for each peer are now stretched
+    /// by these factors.
+    Keepalive(Paces),
     /// The [`Fitness`](crate::Fitness) of a server has changed.
     FitnessChanged,
     /// A new configuration has been applied.
@@ -54,7 +55,7 @@ pub enum Notice {
     PeerRestarted(NodeId),
     /// A batch is durable, with these tickets from [`Cluster::flush`](crate::Cluster::flush).
     Persisted(Vec<(LogId, Ticket)>),
-    /// The write from [`PersistQueue::initialize`](crate::PersistQueue::initialize) is durable.
+    /// The write with [`AfterPersist::ShardLogInitialized`](crate::AfterPersist) is durable.
     LogInitialized(LogId),
     /// A `peer` of this cluster has sent a Raft `message` for one of the host's logs.
     #[allow(missing_docs)]

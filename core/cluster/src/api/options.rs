@@ -15,7 +15,7 @@ pub struct ClusterOptions {
     pub name: Option<String>,
     /// The release that the node runs: [`Release::CURRENT`], except in simulations.
     pub release: Release,
-    /// The group name.
+    /// The name that, with the password, determines which nodes form a cluster.
     pub group: String,
     /// Whether the cluster password is the public default, which authenticates no peer.
     pub default_password: bool,
@@ -105,16 +105,19 @@ pub struct Timings {
 }
 
 impl Timings {
+    /// By how much a timer may be early or late without consequence: a small part of a heartbeat interval.
+    pub(crate) fn timer_slack(&self) -> Duration {
+        self.heartbeat / 4
+    }
+
     /// For how long a server must be on time after an outage before its shards return to it.
-    #[must_use]
-    pub fn failback_delay(&self) -> Duration {
+    pub(crate) fn failback_delay(&self) -> Duration {
         self.max_no_heartbeat * 2
     }
 
     /// How long a graceful shutdown waits for open transactions. The rest of its time remains for
     /// handing over leadership.
-    #[must_use]
-    pub fn drain(&self) -> Duration {
+    pub(crate) fn drain(&self) -> Duration {
         self.leave / 2
     }
 }
@@ -152,7 +155,8 @@ pub struct JoinOptions {
     pub role: Option<Role>,
     /// The registration to request after joining, unless the cluster lists this server by name.
     pub registration: Option<Registration>,
-    /// The server's [zone](crate::configuration::Server::zone).
+    /// The [zone](crate::configuration::Server::zone) to record for this server; `None` for no
+    /// zone.
     pub zone: Option<String>,
 }
 

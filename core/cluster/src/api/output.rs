@@ -16,15 +16,12 @@ use crate::wire::StaleReason;
 use crate::{Notice, State, Transition};
 
 /// An action for the driver. The outputs of one input must be executed in order.
+#[allow(missing_docs)]
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Write a batch durably, then send [`Input::Persisted`](super::Input::Persisted).
-    Persist {
-        /// Echoed in the input.
-        id: PersistId,
-        /// The operations, to be applied in order.
-        ops: Vec<StorageOp>,
-    },
+    /// Write `ops` durably and in order, then send [`Input::Persisted`](super::Input::Persisted)
+    /// with this `id`.
+    Persist { id: PersistId, ops: Vec<StorageOp> },
     /// Write and sync a few pages beside the replicas, then send
     /// [`Input::StorageProbed`](super::Input::StorageProbed). Only the time matters.
     ProbeStorage,
@@ -37,21 +34,16 @@ pub enum Output {
     Close(LinkId),
     /// Send an encoded packet. Packets must arrive in order or the link must close.
     Packet(LinkId, Bytes),
-    /// Reply to the [`Input::Command`](super::Input::Command) with this id.
+    /// Reply to the [`Input::Command`](super::Input::Command) with this id: a configuration version that
+    /// includes its change, or why it failed.
     Reply(CommandId, CommandReply),
     /// Check that the disk can hold these replicas a second time, as an import needs. Then send
     /// [`Input::SpaceChecked`](super::Input::SpaceChecked). The list is never empty.
     CheckSpace(Vec<(LogId, Generation)>),
-    /// Examine a replica that has been written, for another cluster that considers a merge. Then
-    /// send [`Input::ContentChecked`](super::Input::ContentChecked).
-    CheckContent {
-        /// Echoed in the input.
-        link: LinkId,
-        /// The replica's log.
-        log: LogId,
-        /// Its files.
-        live: Generation,
-    },
+    /// Examine the `live` files of the replica of `log`, which has been written, for another
+    /// cluster that considers a merge. Then send
+    /// [`Input::ContentChecked`](super::Input::ContentChecked) with the same `link` and `log`.
+    CheckContent { link: LinkId, log: LogId, live: Generation },
     /// Something to which a host with logs of its own must react.
     Notice(Notice),
     /// An event for logs and clients.
@@ -61,9 +53,10 @@ pub enum Output {
 }
 
 /// The result of a command: a configuration version that includes its change, or why it failed.
-pub type CommandReply = Result<ConfigVersion, CommandError>;
+pub(crate) type CommandReply = Result<ConfigVersion, CommandError>;
 
 /// Why a command failed.
+#[allow(missing_docs)]
 #[derive(Clone, PartialEq, Debug, Error)]
 pub enum CommandError {
     /// The cluster rejected the command.
@@ -75,12 +68,9 @@ pub enum CommandError {
     /// The configuration log has no leader. Nothing was changed.
     #[error("no quorum: {0}")]
     NoQuorum(NoQuorum),
-    /// The node is not a cluster member.
+    /// The node is not a cluster member, but in this `state`.
     #[error("this node is not a cluster member yet (state: {state})")]
-    NotMember {
-        /// The node's current state.
-        state: State,
-    },
+    NotMember { state: State },
     /// The command timed out and may or may not have been applied.
     #[error("the command timed out and may have been applied")]
     OutcomeUnknown,
@@ -93,6 +83,7 @@ pub enum CommandError {
 }
 
 /// Why a merge that an operator requested did not happen. No database was archived.
+#[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum MergeError {
     /// The target cluster or its coordinator is unreachable.
@@ -115,21 +106,17 @@ pub enum MergeError {
     DatabasesChanged,
     /// A shard of this cluster has lost its quorum or its content, so the merge could not collect it.
     #[error("{database}/{shard} is unavailable in this cluster, and a merge needs every shard")]
-    ShardUnavailable {
-        /// The database.
-        database: String,
-        /// The shard.
-        shard: String,
-    },
+    ShardUnavailable { database: String, shard: String },
     /// One of the clusters refused a step.
     #[error(transparent)]
     Refused(#[from] Rejection),
 }
 
 /// Why a node stopped.
+#[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StopReason {
-    /// Graceful shutdown completed.
+    /// A graceful shutdown has completed: the others have recorded it, and need none of its votes.
     #[error("shut down gracefully")]
     Left,
     /// Graceful shutdown could not hand over in time, usually for lack of a quorum.
@@ -141,25 +128,21 @@ pub enum StopReason {
     /// The data directory is an outdated backup or a clone. The node can rejoin only with a new id.
     #[error("StaleDisk: {0}")]
     StaleDisk(StaleReason),
-    /// The other servers have lost an entry that is committed here, because their data directories
-    /// were rolled back. This directory may hold the only copy of the entry and must be kept.
+    /// The other servers have lost the entry at `index` of `log`, which is committed here, because
+    /// their data directories were rolled back. This directory may hold the only copy of the entry
+    /// and must be kept.
     #[error(
         "entry {} of log {} is committed on this server, but the other servers have a different \
          entry at that index; their data directories were probably restored from a backup. Keep \
          this data directory: it may hold the only copy of committed data",
         .index.0, .log.0
     )]
-    CommittedEntryLost {
-        /// The log.
-        log: LogId,
-        /// The index of the first conflicting entry.
-        index: Index,
-    },
+    CommittedEntryLost { log: LogId, index: Index },
     /// The cluster dissolved into another. The adapter must archive the data directory, deleting
     /// nothing, and start a node with a new id that joins the other cluster.
     #[error("cluster {from} has dissolved into cluster {into}")]
     Dissolved {
-        /// The dissolved cluster.
+        /// The cluster that this node has belonged to.
         from: ClusterId,
         /// The cluster to join.
         into: ClusterId,
@@ -175,21 +158,16 @@ pub enum StopReason {
         /// The copies to archive before the directory is moved.
         archived: Vec<ArchivedShard>,
     },
-    /// The log is damaged, and the other servers have a quorum and a copy for every log. The adapter
+    /// The log is damaged, and the other servers have a quorum and a copy for every log. The driver
     /// must archive the data directory, deleting nothing, and start a node with a new id and the
-    /// same name.
+    /// same name, which joins the servers at `addresses`.
     #[error("the log is damaged; rejoining under a new identity")]
-    Rejoining {
-        /// The addresses of the servers to join.
-        addresses: Vec<SocketAddr>,
-    },
-    /// `recover --unsafe` has replaced the cluster by one in which this node is a server. The adapter
-    /// must move the data directory into that cluster, and start the node again with the same id.
+    Rejoining { addresses: Vec<SocketAddr> },
+    /// A recovery has replaced the cluster by one in which this node is a server, and whose
+    /// configuration log starts with `snapshot`. The driver must move the data directory into that
+    /// cluster, and start the node again with the same id.
     #[error("the cluster has been recovered under a new id")]
-    Recovered {
-        /// The start of the new configuration log.
-        snapshot: Box<crate::raft::Snapshot>,
-    },
+    Recovered { snapshot: Box<crate::raft::Snapshot> },
     /// An operator removed the server. If restarted, it requests to join again.
     #[error("an operator removed this server from the cluster")]
     Removed,
@@ -226,8 +204,8 @@ pub struct ArchivedShard {
     pub database: String,
     /// The name of the shard.
     pub shard: String,
-    /// The shard's log.
+    /// The shard's log in the dissolved cluster.
     pub log: LogId,
-    /// The live copy.
+    /// The files of the sealed copy.
     pub generation: Generation,
 }

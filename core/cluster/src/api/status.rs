@@ -41,7 +41,7 @@ pub struct Counters {
     /// Messages dropped because they were for another cluster or an unknown log, or the sender was
     /// not accepted.
     pub messages_dropped: u64,
-    /// Failed handshakes.
+    /// Handshakes that failed because group, password or encryption settings differ.
     pub refused: u64,
     /// Elections this node has started.
     pub campaigns: u64,

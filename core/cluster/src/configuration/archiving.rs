@@ -6,14 +6,13 @@
 use std::collections::BTreeSet;
 
 use super::import::ensure_placement;
-use super::{Absorption, Applied, ConfigCommand, Configuration, ImportedDatabase, ShardRef};
+use super::{Applied, ConfigCommand, Configuration, ImportedDatabase, ShardRef};
 use crate::ids::{ClusterId, DatabaseId, NodeId};
 
 impl Configuration {
     /// Whether this cluster has only ever had the server that bootstrapped it. False for a cluster
     /// that shrank to one server or was recovered, either of which may hold the only current data.
-    #[must_use]
-    pub fn never_had_other_members(&self) -> bool {
+    pub(crate) fn never_had_other_members(&self) -> bool {
         // `owner_slots` keeps a slot for every server that joined, except across a recovery.
         self.owner_slots.len() == 1 && self.departed.is_empty() && self.origin == self.cluster
     }
@@ -28,7 +27,7 @@ impl Configuration {
     }
 
     /// The shards that the dissolution of this cluster archives.
-    pub fn archived_shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
+    pub(crate) fn archived_shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
         let archived = self.dissolved_into.as_ref().map(|dissolved| &dissolved.archived);
         self.shards().filter(move |it| archived.is_some_and(|ids| ids.contains(&it.database.id)))
     }
@@ -45,25 +44,16 @@ impl Configuration {
         ensure_placement(&mut rules, &logs, &self.name_of(node), is_implied);
         // The import ends this setting in any case, and `node` may be in another zone.
         rules.settings.commits_in_zone = false;
-        Some(ConfigCommand::Configure {
-            name,
-            id,
-            rules: Box::new(rules),
-            drop: BTreeSet::new(),
-            based_on: None,
-        })
+        let (rules, drop) = (Box::new(rules), BTreeSet::new());
+        Some(ConfigCommand::Configure { name, id, rules, drop, based_on: None })
     }
 }
 
-/// Applies [`ConfigCommand::Readmit`].
+/// Forgets that `cluster` has ended, unless its importer is still expected.
 pub(super) fn readmit(config: &mut Configuration, cluster: ClusterId) -> Applied {
-    match config.absorbed.get(&cluster) {
-        Some(Absorption::Done | Absorption::Abandoned)
-            if !config.reservations.contains_key(&cluster) =>
-        {
-            config.absorbed.remove(&cluster);
-            Applied::Changed
-        }
-        _ => Applied::Unchanged,
+    if !config.has_ended(cluster) || config.reservations.contains_key(&cluster) {
+        return Applied::Unchanged;
     }
+    config.absorbed.remove(&cluster);
+    Applied::Changed
 }

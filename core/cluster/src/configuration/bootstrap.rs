@@ -69,7 +69,7 @@ impl ShardRef<'_> {
         };
         let copies = self.servers().map(|(id, _)| (id, status(id))).collect();
         let shard = Shard { copies, revised: self.config.version.next(), ..self.shard.clone() };
-        let tie_breaker = ShardRef { shard: &shard, ..self }.preferred_leader()?;
+        let tie_breaker = *ShardRef { shard: &shard, ..self }.candidates().first()?;
         // Of two voters, the tie-breaker commits alone, so its loss would need a manual recovery even after
         // a third master had returned. That master therefore votes from the start, as in an older shard.
         if voters.len() == 2 && self.write_quorum().copies(3) <= 2 {
@@ -84,8 +84,10 @@ impl ShardRef<'_> {
 
     /// This shard under the next log id, if it cannot start on its initial voters but could on others.
     pub(crate) fn restarted(self) -> Option<Shard> {
-        let first = &self.shard.bootstrap.as_ref().filter(|_| self.awaits_start())?.first;
-        if Quorum::of(first).is_met(|id| placement::is_online(self.config, id)) {
+        let first = &self.shard.bootstrap.as_ref()?.first;
+        if !self.awaits_start()
+            || Quorum::of(first).is_met(|id| placement::is_online(self.config, id))
+        {
             return None;
         }
         let mut shard = Shard { log: self.config.last_log.next(), ..self.shard.clone() };
@@ -113,7 +115,7 @@ fn stays(config: &Configuration, server: &Server) -> bool {
         || config.defaults.auto_remove == AutoRemove::Never
 }
 
-/// Applies [`ConfigCommand::RestartShards`](super::ConfigCommand::RestartShards).
+/// Starts those of these shards again that still cannot start on their initial voters.
 pub(super) fn restart(config: &mut Configuration, logs: &[LogId]) -> Applied {
     let mut applied = Applied::Unchanged;
     for log in logs {

@@ -29,7 +29,7 @@ pub struct Defaults {
     pub new_node_strategy: Registration,
     /// `servers`: roles by server name; `*` is for all others. A server named here is static.
     pub roles: BTreeMap<String, Role>,
-    /// `distributed.autoRemoveOfflineServers`.
+    /// `distributed.autoRemoveOfflineServers`: when an unreachable dynamic server is removed.
     pub auto_remove: AutoRemove,
     /// `--expect`: no database can be created until the cluster has had this many servers at once.
     pub expect: u32,
@@ -48,15 +48,13 @@ impl Default for Defaults {
 
 impl Defaults {
     /// The role of a server that joins under `name`.
-    #[must_use]
-    pub fn role_of(&self, name: &str) -> Role {
+    pub(crate) fn role_of(&self, name: &str) -> Role {
         let listed = self.roles.get(name).or_else(|| self.roles.get("*"));
         listed.copied().unwrap_or(Role::Master)
     }
 
     /// The registration of a server that joins under `name`.
-    #[must_use]
-    pub fn registration_of(&self, name: &str) -> Registration {
+    pub(crate) fn registration_of(&self, name: &str) -> Registration {
         if name != "*" && self.roles.contains_key(name) {
             return Registration::Static;
         }
@@ -80,14 +78,14 @@ pub enum Absorption {
 /// applied in log order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Configuration {
-    /// The cluster id.
+    /// The id of the cluster, which a recovery replaces.
     pub cluster: ClusterId,
     /// The id that the cluster had when it was bootstrapped, before any recovery. Shard copies are
     /// stamped with it.
     pub origin: ClusterId,
     /// A random value that only the members know. The host may derive keys from it.
     pub secret: ClusterSecret,
-    /// The group name.
+    /// The name of the group to which all of its nodes belong.
     pub group: String,
     /// Increases by one with every change.
     pub version: ConfigVersion,
@@ -133,7 +131,7 @@ pub struct Configuration {
 /// The point at which `recover --unsafe` has replaced a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Predecessor {
-    /// The replaced cluster.
+    /// The id that this cluster had before.
     pub cluster: ClusterId,
     /// The last version that means the same in both clusters.
     pub version: ConfigVersion,
@@ -166,47 +164,35 @@ impl Configuration {
         }
     }
 
-    /// The server's zone, and the data centres in which any database lists it.
-    #[must_use]
-    pub fn data_centers_of(&self, server: &str) -> Vec<String> {
-        let zone = self.by_name(server).and_then(|(_, server)| server.zone.as_ref());
-        let all = self.databases.values().flat_map(|database| &database.settings.data_centers);
-        let listing = all.filter(|(_, names)| names.iter().any(|name| name == server));
-        let centers: BTreeSet<&String> = listing.map(|(center, _)| center).chain(zone).collect();
-        centers.into_iter().cloned().collect()
-    }
-
     /// How many absorbed clusters are remembered.
-    pub const ABSORBED_MAX: usize = 64;
+    pub(crate) const ABSORBED_MAX: usize = 64;
     /// How many servers removed by an operator are remembered.
-    pub const EXPELLED_MAX: usize = 64;
+    pub(crate) const EXPELLED_MAX: usize = 64;
     /// How many incarnations of former servers are remembered.
-    pub const DEPARTED_MAX: usize = 256;
+    pub(crate) const DEPARTED_MAX: usize = 256;
     /// The maximum number of servers. The full mesh and the quorums are designed for this size.
     pub const SERVERS_MAX: usize = 64;
     /// The maximum number of databases.
-    pub const DATABASES_MAX: usize = 10_000;
+    pub(crate) const DATABASES_MAX: usize = 10_000;
     /// The maximum number of shards per database.
-    pub const SHARDS_MAX: usize = 256;
+    pub(crate) const SHARDS_MAX: usize = 256;
     /// The maximum number of shards in the cluster. Each is a Raft log on every server that holds
     /// it.
     pub const LOGS_MAX: usize = 16_384;
     /// The maximum encoded size, in bytes, to which commands may grow the configuration. It is sent
     /// as a Raft snapshot in a single packet ([`crate::wire::PACKET_BYTES_MAX`]). The margin covers
     /// the rest of the packet and the small growth from commands that are not checked.
-    pub const BYTES_MAX: usize = 6 * 1024 * 1024;
+    pub(crate) const BYTES_MAX: usize = 6 * 1024 * 1024;
 
     /// The encoded size on the wire and on disk, in bytes.
-    #[must_use]
-    pub fn encoded_bytes(&self) -> usize {
+    pub(crate) fn encoded_bytes(&self) -> usize {
         let rest = Self { databases: DatabaseMap::default(), ..self.clone() };
         quorate_codec::encoded_len(&rest) + self.databases.encoded_growth()
     }
 
     /// A checksum of the content, which is the same in every release. The time that it takes does not
     /// depend on the number of databases.
-    #[must_use]
-    pub fn checksum(&self) -> u32 {
+    pub(crate) fn checksum(&self) -> u32 {
         let rest = Self { databases: DatabaseMap::default(), ..self.clone() };
         crc32c::crc32c(&quorate_codec::encode(&rest)).wrapping_add(self.databases.checksum())
     }

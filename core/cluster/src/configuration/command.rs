@@ -194,15 +194,8 @@ pub enum ConfigCommand {
 }
 
 impl ConfigCommand {
-    /// Creates a database with the default rules: one shard, placed on every server.
-    #[must_use]
-    pub fn create_database(name: impl Into<String>, id: DatabaseId) -> Self {
-        Self::CreateDatabase { name: name.into(), id, rules: Box::default() }
-    }
-
     /// Whether an operator may submit this command, through any server.
-    #[must_use]
-    pub fn is_operator_command(&self) -> bool {
+    pub(crate) fn is_operator_command(&self) -> bool {
         matches!(
             self,
             Self::Operator { .. }
@@ -222,8 +215,7 @@ impl ConfigCommand {
 
     /// Whether the command must not be resent while its outcome is unknown. A second application
     /// would be rejected, or would affect something created in between.
-    #[must_use]
-    pub fn is_unsafe_to_retry(&self) -> bool {
+    pub(crate) fn is_unsafe_to_retry(&self) -> bool {
         match self {
             Self::CreateDatabase { .. }
             | Self::DropDatabase { .. }

@@ -8,13 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{HostValue, Role, Server};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId};
 use crate::raft::Membership;
-pub use crate::raft::shards::{CopyStatus, MAIN};
-
-/// The name `*`. As a shard name it sets the defaults for all shards, including [`MAIN`].
-pub const WILDCARD: &str = "*";
-/// Names of OrientDB's internal clusters. Configuration files may list them, but they never become
-/// shards.
-pub const IGNORED_SHARD_NAMES: [&str; 2] = ["internal", "index"];
+pub use crate::raft::shards::{CopyStatus, IGNORED_SHARD_NAMES, MAIN, WILDCARD};
 
 /// How many copies must take part in a write or a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -24,7 +18,7 @@ pub enum QuorumRule {
     /// N/2+1 of the voters. With an even N this is one more than Raft needs with the tie-breaker.
     #[default]
     Majority,
-    /// All voters.
+    /// Every voter, however many there are.
     All,
 }
 
@@ -218,11 +212,11 @@ pub struct Shard {
     /// The name of the static owner, which is always in `placements`. While that server is away,
     /// the shard has no owner.
     pub owner: Option<String>,
-    /// Overrides [`Settings::write_quorum`].
+    /// Replaces [`Settings::write_quorum`] for this shard, if it is set.
     pub write_quorum: Option<QuorumRule>,
-    /// Overrides [`Settings::read_quorum`].
+    /// Replaces [`Settings::read_quorum`] for this shard, if it is set.
     pub read_quorum: Option<QuorumRule>,
-    /// Overrides [`Settings::read_your_writes`].
+    /// Replaces [`Settings::read_your_writes`] for this shard, if it is set.
     pub read_your_writes: Option<bool>,
     /// The status of the copy on each server in `placements`.
     pub copies: BTreeMap<NodeId, CopyStatus>,
@@ -241,7 +235,7 @@ pub struct Shard {
 /// recovery of a shard, in the survivor's copy of the former log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ImportOrigin {
-    /// The source cluster.
+    /// The cluster in which the content was written.
     pub cluster: ClusterId,
     /// The importer's id in the source cluster.
     pub node: NodeId,

@@ -35,7 +35,7 @@ pub struct DatabaseMap {
 /// A database that was created, dropped or changed.
 #[derive(Clone, Copy, Debug)]
 pub struct DatabaseChange<'a> {
-    /// The database name.
+    /// The name, which is the same in both versions.
     pub name: &'a str,
     /// The database in the older version, if it existed.
     pub before: Option<&'a Database>,

@@ -7,44 +7,25 @@ use super::validation::{
     ShardBuilder, Validation, check_settings, check_shard_name, default_zone, shard_names,
 };
 use super::{
-    Applied, ConfigCommand, Configuration, CopyStatus, CopyUpdate, Database, DatabaseRules, MAIN,
-    Rejection, Shard, ShardRef, ShardRules, check_server_name, placement,
+    Applied, Configuration, CopyStatus, CopyUpdate, Database, DatabaseRules, MAIN, Rejection,
+    Shard, ShardRef, ShardRules, check_server_name, placement,
 };
 use crate::ids::{ConfigVersion, DatabaseId, LogId, NodeId};
 
-pub(super) fn transition(
+pub(super) fn configure(
     config: &mut Configuration,
-    command: &ConfigCommand,
+    name: &str,
+    id: DatabaseId,
+    (rules, drop): (&DatabaseRules, &BTreeSet<String>),
+    based_on: Option<u32>,
 ) -> Result<Applied, Rejection> {
-    match command {
-        ConfigCommand::CreateDatabase { name, id, rules } => {
-            create(config, name, *id, rules, Validation::Strict)
-        }
-        ConfigCommand::Configure { name, id, rules, drop, based_on } => {
-            let changed = changed_database(config, name, *id, (rules, drop))?;
-            let is_stale = based_on
-                .is_some_and(|it| it != DatabaseRules::of(&config.databases[name]).checksum());
-            match build_and_store(config, name, changed, rules, Validation::Strict)? {
-                // A repetition of the command is stale too, but changes nothing.
-                Applied::Changed if is_stale => {
-                    Err(Rejection::SettingsChanged { name: name.clone() })
-                }
-                applied => Ok(applied),
-            }
-        }
-        ConfigCommand::AddShard { name, id, shard, rules } => {
-            add_shard(config, name, *id, (shard, rules))
-        }
-        ConfigCommand::DropShard { name, id, shard } => drop_shard(config, name, *id, shard),
-        ConfigCommand::SetOwner { name, id, shard, owner } => {
-            set_owner(config, name, *id, (shard, owner.as_deref()))
-        }
-        ConfigCommand::SetCopies(updates) => set_copies(config, updates),
-        ConfigCommand::SetOffline { log, node, offline } => {
-            set_offline(config, *log, *node, *offline)
-        }
-        ConfigCommand::LogInitialized { log, nodes } => mark_log_initialized(config, *log, nodes),
-        other => unreachable!("not a database command: {other:?}"),
+    let changed = changed_database(config, name, id, (rules, drop))?;
+    let is_stale =
+        based_on.is_some_and(|it| it != DatabaseRules::of(&config.databases[name]).checksum());
+    match build_and_store(config, name, changed, rules, Validation::Strict)? {
+        // A repetition of the command is stale too, but changes nothing.
+        Applied::Changed if is_stale => Err(Rejection::SettingsChanged { name: name.to_owned() }),
+        applied => Ok(applied),
     }
 }
 
@@ -189,7 +170,7 @@ fn store_database(
     Ok(Applied::Changed)
 }
 
-fn add_shard(
+pub(super) fn add_shard(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -205,7 +186,7 @@ fn add_shard(
     store_database(config, name, database, log)
 }
 
-fn drop_shard(
+pub(super) fn drop_shard(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -220,7 +201,7 @@ fn drop_shard(
     Ok(Applied::Changed)
 }
 
-fn set_owner(
+pub(super) fn set_owner(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -238,7 +219,10 @@ fn set_owner(
     store_database(config, name, database, last_log)
 }
 
-fn set_copies(config: &mut Configuration, updates: &[CopyUpdate]) -> Result<Applied, Rejection> {
+pub(super) fn set_copies(
+    config: &mut Configuration,
+    updates: &[CopyUpdate],
+) -> Result<Applied, Rejection> {
     let (mut applied, mut rejection) = (Applied::Unchanged, None);
     for update in updates {
         match set_copy(config, *update) {
@@ -246,7 +230,10 @@ fn set_copies(config: &mut Configuration, updates: &[CopyUpdate]) -> Result<Appl
             Err(error) => _ = rejection.get_or_insert(error),
         }
     }
-    rejection.filter(|_| applied == Applied::Unchanged).map_or(Ok(applied), Err)
+    match rejection {
+        Some(rejection) if applied == Applied::Unchanged => Err(rejection),
+        _ => Ok(applied),
+    }
 }
 
 fn set_copy(config: &mut Configuration, update: CopyUpdate) -> Result<Applied, Rejection> {
@@ -269,7 +256,7 @@ fn set_copy(config: &mut Configuration, update: CopyUpdate) -> Result<Applied, R
     Ok(store_copy_status(config, log, node, to))
 }
 
-fn set_offline(
+pub(super) fn set_offline(
     config: &mut Configuration,
     log: LogId,
     node: NodeId,
@@ -284,7 +271,7 @@ fn set_offline(
     Ok(store_copy_status(config, log, node, to))
 }
 
-fn mark_log_initialized(
+pub(super) fn mark_log_initialized(
     config: &mut Configuration,
     log: LogId,
     nodes: &BTreeSet<NodeId>,
@@ -374,13 +361,9 @@ fn check_new_shard<'a>(
     mut existing_names: impl Iterator<Item = &'a String>,
 ) -> Result<(), Rejection> {
     check_shard_name(database, shard)?;
-    match existing_names.find(|existing| existing.eq_ignore_ascii_case(shard)) {
-        Some(taken) => {
-            let (database, shard) = (database.to_owned(), taken.clone());
-            Err(Rejection::ShardExists { database, shard })
-        }
-        None => Ok(()),
-    }
+    let taken = existing_names.find(|existing| existing.eq_ignore_ascii_case(shard));
+    let Some(shard) = taken.cloned() else { return Ok(()) };
+    Err(Rejection::ShardExists { database: database.to_owned(), shard })
 }
 
 /// Checks the per-database and cluster-wide shard limits for a new shard count of database `name`.
@@ -394,7 +377,8 @@ fn check_shard_limits(
         let database = name.to_owned();
         return Err(Rejection::TooManyShards { database, requested, max });
     }
-    let others = config.databases.shard_count() - config.shards_of(name).count();
+    let own = config.databases.get(name).map_or(0, |database| database.shards.len());
+    let others = config.databases.shard_count() - own;
     let (_, reserved) = config.reserved_counts();
     let (requested, max) = (others + reserved + requested, Configuration::LOGS_MAX);
     if requested > max { Err(Rejection::TooManyLogs { requested, max }) } else { Ok(()) }

@@ -1,10 +1,11 @@
 //! Applies a command to the cluster configuration by dispatching it to its transition.
 
 use super::command::{change, server_mut};
+use super::validation::Validation;
 use super::{
-    Absorption, Addresses, Applied, ConfigCommand, Configuration, Database, DatabaseChange,
-    Defaults, HostRules, Rejection, Role, Server, ServerStatus, archiving, bootstrap,
-    check_server_name, databases, import, merge, placer, servers, shard_recovery, upgrade,
+    Addresses, Applied, ConfigCommand, Configuration, Database, DatabaseChange, Defaults,
+    HostRules, Rejection, Server, archiving, bootstrap, check_server_name, databases, import,
+    merge, placer, servers, shard_recovery, upgrade,
 };
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
@@ -106,21 +107,10 @@ fn initial_config(
     defaults: &Defaults,
 ) -> Configuration {
     let version = ConfigVersion(1);
-    let first_server = Server {
-        name: name.to_owned(),
-        // The first server must vote, so it is a master whatever the defaults say.
-        role: Role::Master,
-        registration: defaults.registration_of(name),
-        status: ServerStatus::Online,
-        addresses,
-        joined: version,
-        incarnation: Some(incarnation),
-        replaces: Vec::new(),
-        impairment: None,
-        zone: None,
-        is_decommissioning: false,
-        is_short_of_space: false,
-    };
+    // The first server must vote, so it is a master whatever the defaults say.
+    let mut first_server = Server::new(name, addresses, version);
+    first_server.registration = defaults.registration_of(name);
+    first_server.incarnation = Some(incarnation);
     Configuration {
         cluster,
         origin: cluster,
@@ -146,68 +136,68 @@ fn initial_config(
 }
 
 fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<Applied, Rejection> {
+    use ConfigCommand::*;
     match command {
-        ConfigCommand::Bootstrap { .. } => Err(Rejection::InvalidBootstrapState),
-        ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id } => {
+        Bootstrap { .. } => Err(Rejection::InvalidBootstrapState),
+        Join { node, name, addresses, incarnation, dissolved_from, importer_id } => {
             let from = (&dissolved_from[..], *importer_id);
             servers::join(config, *node, name, (*addresses, *incarnation), from)
         }
-        ConfigCommand::SetStatus { node, status, addresses, incarnation } => {
+        SetStatus { node, status, addresses, incarnation } => {
             servers::set_status(config, *node, (*status, *addresses), *incarnation)
         }
-        ConfigCommand::Operator { node, name, change } => {
+        Operator { node, name, change } => {
             servers::apply_operator_change(config, *node, name.as_deref(), *change)
         }
-        ConfigCommand::Remove { node, reason } => servers::remove(config, *node, *reason),
-        ConfigCommand::SetImpairment { node, impairment } => {
+        Remove { node, reason } => servers::remove(config, *node, *reason),
+        SetImpairment { node, impairment } => {
             Ok(change(&mut server_mut(config, *node)?.impairment, *impairment))
         }
-        ConfigCommand::SetZone { node, zone } => servers::set_zone(config, *node, zone.as_deref()),
-        ConfigCommand::Finalize(version) => upgrade::finalize(config, *version),
-        ConfigCommand::SetShortOfSpace { node, is_short } => {
+        SetZone { node, zone } => servers::set_zone(config, *node, zone.as_deref()),
+        Finalize(version) => upgrade::finalize(config, *version),
+        SetShortOfSpace { node, is_short } => {
             Ok(change(&mut server_mut(config, *node)?.is_short_of_space, *is_short))
         }
-        ConfigCommand::RestartShards(logs) => Ok(bootstrap::restart(config, logs)),
-        ConfigCommand::Place(steps) => Ok(placer::apply_steps(config, steps)),
-        ConfigCommand::MovesEnded { logs, observed_version } => {
+        RestartShards(logs) => Ok(bootstrap::restart(config, logs)),
+        Place(steps) => Ok(placer::apply_steps(config, steps)),
+        MovesEnded { logs, observed_version } => {
             Ok(databases::end_moves(config, logs, *observed_version))
         }
-        ConfigCommand::RecoverShards { shards, absent } => {
-            shard_recovery::recover(config, shards, absent)
-        }
-        ConfigCommand::Absorb { cluster } => merge::absorb(config, *cluster),
-        ConfigCommand::WithdrawAbsorb { cluster } => match config.absorbed.get(cluster) {
-            // An offer with a reservation is released only by the source cluster or an operator.
-            Some(Absorption::Offered) if config.reservations.contains_key(cluster) => {
-                Ok(Applied::Unchanged)
-            }
-            Some(Absorption::Offered) => {
-                config.absorbed.remove(cluster);
-                Ok(Applied::Changed)
-            }
-            Some(Absorption::Done | Absorption::Abandoned) | None => Ok(Applied::Unchanged),
-        },
-        ConfigCommand::Absorbed { cluster } => merge::mark_absorbed(config, *cluster),
-        ConfigCommand::Dissolve { into, addresses } => merge::dissolve(config, *into, addresses),
-        ConfigCommand::Reserve { cluster, reservation } => {
-            import::reserve(config, *cluster, reservation)
-        }
-        ConfigCommand::Release { cluster, attempt } => import::release(config, *cluster, *attempt),
-        ConfigCommand::DissolveImporting { into, addresses, databases, archived } => {
+        RecoverShards { shards, absent } => shard_recovery::recover(config, shards, absent),
+        Absorb { cluster } => merge::absorb(config, *cluster),
+        WithdrawAbsorb { cluster } => Ok(merge::withdraw(config, *cluster)),
+        Absorbed { cluster } => merge::mark_absorbed(config, *cluster),
+        Dissolve { into, addresses } => merge::dissolve(config, *into, addresses),
+        Reserve { cluster, reservation } => import::reserve(config, *cluster, reservation),
+        Release { cluster, attempt } => import::release(config, *cluster, *attempt),
+        DissolveImporting { into, addresses, databases, archived } => {
             import::dissolve(config, *into, addresses, databases, archived)
         }
-        ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),
-        ConfigCommand::Recover { cluster, survivors } => {
-            merge::recover(config, *cluster, survivors)
-        }
-        ConfigCommand::SetTieBreakers(names) => servers::set_tie_breakers(config, names),
+        Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),
+        Recover { cluster, survivors } => merge::recover(config, *cluster, survivors),
+        SetTieBreakers(names) => servers::set_tie_breakers(config, names),
         // Only the host's rules know what it means.
-        ConfigCommand::Host { .. } => Ok(Applied::Unchanged),
-        ConfigCommand::DropDatabase { name } => match config.databases.remove(name) {
+        Host { .. } => Ok(Applied::Unchanged),
+        DropDatabase { name } => match config.databases.remove(name) {
             true => Ok(Applied::Changed),
             false => import::drop_reserved_name(config, name)
                 .ok_or_else(|| Rejection::UnknownDatabase { name: name.clone() }),
         },
-        database_command => databases::transition(config, database_command),
+        CreateDatabase { name, id, rules } => {
+            databases::create(config, name, *id, rules, Validation::Strict)
+        }
+        Configure { name, id, rules, drop, based_on } => {
+            databases::configure(config, name, *id, (rules, drop), *based_on)
+        }
+        AddShard { name, id, shard, rules } => {
+            databases::add_shard(config, name, *id, (shard, rules))
+        }
+        DropShard { name, id, shard } => databases::drop_shard(config, name, *id, shard),
+        SetOwner { name, id, shard, owner } => {
+            databases::set_owner(config, name, *id, (shard, owner.as_deref()))
+        }
+        SetCopies(updates) => databases::set_copies(config, updates),
+        SetOffline { log, node, offline } => databases::set_offline(config, *log, *node, *offline),
+        LogInitialized { log, nodes } => databases::mark_log_initialized(config, *log, nodes),
     }
 }

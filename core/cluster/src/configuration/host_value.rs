@@ -14,7 +14,9 @@ use serde::{Deserialize, Serialize};
 /// request next to nothing, although the configuration has a new version after every change.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "Bytes", into = "Bytes")]
-pub struct HostValue(Arc<(Bytes, OnceLock<Option<Box<dyn Any + Send + Sync>>>)>);
+pub struct HostValue(Arc<(Bytes, OnceLock<Option<Decoded>>)>);
+
+type Decoded = Box<dyn Any + Send + Sync>;
 
 impl HostValue {
     /// Encodes `value` with [`quorate_codec`].

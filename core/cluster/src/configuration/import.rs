@@ -29,8 +29,8 @@ use super::database::{rename_in, rename_owner, role_of_name};
 use super::validation::Validation::{self, AlreadyAccepted};
 use super::{
     Absorption, Addresses, Applied, Configuration, DatabaseRules, ImportAttempt, ImportOrigin,
-    ImportReservation, ImportedDatabase, PlacementRule, Registration, Rejection, Role, Server,
-    ServerStatus, Shard, databases, placement,
+    ImportReservation, ImportedDatabase, PlacementRule, Rejection, Role, Server, ServerStatus,
+    Shard, databases, placement,
 };
 use crate::ids::{ClusterId, DatabaseId, Incarnation, LogId, NodeId};
 use crate::version::Release;
@@ -43,8 +43,7 @@ impl Configuration {
     }
 
     /// Describes this cluster's databases for an import, with their current ids as the new ids.
-    #[must_use]
-    pub fn databases_for_import(&self) -> Vec<ImportedDatabase> {
+    pub(crate) fn databases_for_import(&self) -> Vec<ImportedDatabase> {
         let databases = self.databases.iter().map(|(name, database)| ImportedDatabase {
             name: name.clone(),
             source_id: database.id,
@@ -56,24 +55,21 @@ impl Configuration {
     }
 
     /// Whether `databases` describes exactly this cluster's databases, ignoring the new ids.
-    #[must_use]
-    pub fn matches_import(&self, databases: &[ImportedDatabase]) -> bool {
+    pub(crate) fn matches_import(&self, databases: &[ImportedDatabase]) -> bool {
         let expected =
             databases.iter().map(|db| ImportedDatabase { id: db.source_id, ..db.clone() });
         self.databases_for_import().into_iter().eq(expected)
     }
 
     /// The cluster's only server, if there is just one and it has a copy of every shard.
-    #[must_use]
-    pub fn sole_server(&self) -> Option<(NodeId, &Server)> {
-        let (id, server) = self.servers.iter().next().filter(|_| self.servers.len() == 1)?;
+    pub(crate) fn sole_server(&self) -> Option<(NodeId, &Server)> {
+        let (id, server) = self.servers.iter().next()?;
         let has_all = self.shards().all(|shard| shard.shard.copies.contains_key(id));
-        has_all.then_some((*id, server))
+        (self.servers.len() == 1 && has_all).then_some((*id, server))
     }
 
     /// The source cluster and reservation that hold a database name, if any.
-    #[must_use]
-    pub fn reservation_for(&self, name: &str) -> Option<(ClusterId, &ImportReservation)> {
+    pub(crate) fn reservation_for(&self, name: &str) -> Option<(ClusterId, &ImportReservation)> {
         let (cluster, reservation) =
             self.reservations.iter().find(|(_, r)| r.contains_database(name))?;
         Some((*cluster, reservation))
@@ -81,8 +77,7 @@ impl Configuration {
 
     /// The number of databases, including reserved ones. Both count in a merge, because a dissolved
     /// source cluster depends on this one to import its data.
-    #[must_use]
-    pub fn database_count_with_reserved(&self) -> usize {
+    pub(crate) fn database_count_with_reserved(&self) -> usize {
         self.databases.len() + self.reserved_counts().0
     }
 
@@ -111,8 +106,12 @@ impl Configuration {
 
     /// Whether this is `cluster`, or has taken its place through a merge or a recovery.
     pub(crate) fn continues(&self, cluster: ClusterId) -> bool {
-        self.cluster == cluster
-            || matches!(self.absorbed.get(&cluster), Some(Absorption::Done | Absorption::Abandoned))
+        self.cluster == cluster || self.has_ended(cluster)
+    }
+
+    /// Whether `cluster` is recorded as having dissolved into this one, or as abandoned for it.
+    pub(super) fn has_ended(&self, cluster: ClusterId) -> bool {
+        matches!(self.absorbed.get(&cluster), Some(Absorption::Done | Absorption::Abandoned))
     }
 
     /// The numbers of reserved databases and shards.
@@ -122,7 +121,7 @@ impl Configuration {
     }
 }
 
-/// Applies [`ConfigCommand::Reserve`](super::ConfigCommand::Reserve).
+/// Records the reservation of the source `cluster`, in place of an older one.
 pub(super) fn reserve(
     config: &mut Configuration,
     cluster: ClusterId,
@@ -131,7 +130,7 @@ pub(super) fn reserve(
     if cluster == config.cluster {
         return Err(Rejection::InvalidBootstrapState);
     }
-    if matches!(config.absorbed.get(&cluster), Some(Absorption::Done | Absorption::Abandoned)) {
+    if config.has_ended(cluster) {
         return Err(Rejection::AlreadyMerged { cluster });
     }
     let before = config.reservations.remove(&cluster);
@@ -237,25 +236,11 @@ fn simulate_import(
 fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -> Server {
     let addr = std::net::SocketAddr::from(([u16::MAX; 8], u16::MAX));
     let release = Release { number: [u16::MAX; 3], versions: config.cluster_version.into() };
-    Server {
-        name: reservation.name.clone(),
-        role: Role::Master,
-        registration: Registration::Static,
-        status: ServerStatus::Online,
-        addresses: Addresses { node: addr, client: Some(addr), http: Some(addr) },
-        joined: config.version.next(),
-        incarnation: Some(Incarnation {
-            number: u64::MAX,
-            nonce: u64::MAX,
-            release,
-            writes_before: u64::MAX,
-        }),
-        replaces: Vec::new(),
-        impairment: None,
-        zone: None,
-        is_decommissioning: false,
-        is_short_of_space: false,
-    }
+    let addresses = Addresses { node: addr, client: Some(addr), http: Some(addr) };
+    let incarnation =
+        Incarnation { number: u64::MAX, nonce: u64::MAX, release, writes_before: u64::MAX };
+    let server = Server::new(&reservation.name, addresses, config.version.next());
+    Server { incarnation: Some(incarnation), ..server }
 }
 
 /// Releases a reservation at the source cluster's request.

@@ -23,6 +23,17 @@ pub(super) fn absorb(config: &mut Configuration, cluster: ClusterId) -> Result<A
     Ok(Applied::Changed)
 }
 
+pub(super) fn withdraw(config: &mut Configuration, cluster: ClusterId) -> Applied {
+    // An offer with a reservation is released only by the source cluster or an operator.
+    if config.absorbed.get(&cluster) != Some(&Absorption::Offered)
+        || config.reservations.contains_key(&cluster)
+    {
+        return Applied::Unchanged;
+    }
+    config.absorbed.remove(&cluster);
+    Applied::Changed
+}
+
 /// Enforces the size limit by evicting a completed absorption, never an open offer or an abandoned
 /// cluster. An operator must handle any straggler of an evicted cluster.
 fn prune_absorbed(config: &mut Configuration, newest: ClusterId) {
@@ -42,7 +53,7 @@ pub(super) fn mark_absorbed(
 ) -> Result<Applied, Rejection> {
     // An abandoned cluster may still hold databases somewhere, so its record never changes to
     // `Done`.
-    if matches!(config.absorbed.get(&cluster), Some(Absorption::Done | Absorption::Abandoned)) {
+    if config.has_ended(cluster) {
         return Ok(Applied::Unchanged);
     }
     config.absorbed.insert(cluster, Absorption::Done);

@@ -1,7 +1,6 @@
 //! A view of one shard within the configuration: its servers, voters, owner and quorums.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use super::{
     Configuration, CopyStatus, Database, PlacementEntry, QuorumRule, Server, ServerStatus, Shard,
@@ -12,22 +11,31 @@ use crate::ids::{LogId, NodeId};
 /// A shard, together with the database and configuration that contain it.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardRef<'a> {
-    /// The cluster configuration.
+    /// The version of the configuration in which the shard was looked up.
     pub config: &'a Configuration,
-    /// The database name.
+    /// The name of the database to which the shard belongs.
     pub database_name: &'a str,
-    /// The database.
+    /// That database, whose settings the shard inherits.
     pub database: &'a Database,
-    /// The shard name.
+    /// The shard's name within its database.
     pub name: &'a str,
-    /// The shard's entry.
+    /// The shard's log, placement and copies.
     pub shard: &'a Shard,
 }
 
 impl Configuration {
     /// All shards, sorted by database and name.
     pub fn shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
-        self.databases.iter().flat_map(|database| self.shards_in(database))
+        self.databases.iter().flat_map(move |(database_name, database)| {
+            let shards = database.shards.iter();
+            shards.map(move |(name, shard)| ShardRef {
+                config: self,
+                database_name,
+                database,
+                name,
+                shard,
+            })
+        })
     }
 
     /// Looks up a shard by name.
@@ -43,25 +51,6 @@ impl Configuration {
     pub fn shard_of(&self, log: LogId) -> Option<ShardRef<'_>> {
         let (database, shard) = self.databases.names_of(log)?;
         self.shard(database, shard)
-    }
-
-    /// The shards of one database, sorted by name. Empty if it does not exist.
-    pub fn shards_of<'a>(&'a self, database: &str) -> impl Iterator<Item = ShardRef<'a>> + use<'a> {
-        self.databases.get_key_value(database).into_iter().flat_map(|it| self.shards_in(it))
-    }
-
-    fn shards_in<'a>(
-        &'a self,
-        (database_name, database): (&'a String, &'a Arc<Database>),
-    ) -> impl Iterator<Item = ShardRef<'a>> {
-        let shards = database.shards.iter();
-        shards.map(move |(name, shard)| ShardRef {
-            config: self,
-            database_name,
-            database,
-            name,
-            shard,
-        })
     }
 
     /// Whether the log belonged to a shard that was dropped. A log id not assigned yet belongs to a
@@ -107,8 +96,7 @@ impl<'a> ShardRef<'a> {
 
     /// Whether `node` has an `ONLINE` copy and no other master does. Taking it offline would leave
     /// the shard without an owner.
-    #[must_use]
-    pub fn is_last_online_master(self, node: NodeId) -> bool {
+    pub(crate) fn is_last_online_master(self, node: NodeId) -> bool {
         let online = |id: NodeId| self.shard.copies.get(&id) == Some(&CopyStatus::Online);
         online(node) && !self.masters().any(|(other, _)| other != node && online(other))
     }
@@ -133,18 +121,6 @@ impl<'a> ShardRef<'a> {
     #[must_use]
     pub fn read_quorum(self) -> QuorumRule {
         self.shard.read_quorum.unwrap_or(self.database.settings.read_quorum)
-    }
-
-    /// Whether the read quorum requires reads to be confirmed by the owner.
-    #[must_use]
-    pub fn reads_are_linearizable(self) -> bool {
-        self.read_quorum().copies(self.masters().count()) > 1
-    }
-
-    /// The effective `readYourWrites` setting.
-    #[must_use]
-    pub fn read_your_writes(self) -> bool {
-        self.shard.read_your_writes.unwrap_or(self.database.settings.read_your_writes)
     }
 
     /// The online masters with an `ONLINE` copy, in order of preference as leader. The static owner
@@ -182,31 +158,10 @@ impl<'a> ShardRef<'a> {
         order
     }
 
-    /// The server that should own the shard and execute its writes. `None` while the static owner
-    /// is unavailable or no copy is `ONLINE`.
-    #[must_use]
-    pub fn preferred_owner(self) -> Option<NodeId> {
-        self.preferred_leader().filter(|node| self.may_own(*node))
-    }
-
-    /// The server that should lead the shard's log: the owner, or a caretaker while the static
-    /// owner is unavailable. A caretaker handles membership, copies, reads and updates, but rejects
-    /// inserts.
-    #[must_use]
-    pub fn preferred_leader(self) -> Option<NodeId> {
-        self.candidates().first().copied()
-    }
-
     /// Whether `node` is the only server that may own the shard.
     #[must_use]
     pub fn is_static_owner(self, node: NodeId) -> bool {
-        self.shard.owner.is_some() && self.may_own(node)
-    }
-
-    /// Whether `node` would be the owner if it led the log, and not a caretaker.
-    #[must_use]
-    pub fn may_own(self, node: NodeId) -> bool {
-        let named = |owner: &str| self.config.by_name(owner).is_some_and(|(id, _)| id == node);
-        self.shard.owner.as_deref().is_none_or(named)
+        let owner = self.shard.owner.as_deref().and_then(|name| self.config.by_name(name));
+        owner.is_some_and(|(id, _)| id == node)
     }
 }

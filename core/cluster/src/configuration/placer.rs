@@ -37,7 +37,7 @@ pub struct PlacementStep {
     /// The server whose copy is added or dropped.
     pub node: NodeId,
     /// Whether the copy is added or dropped.
-    pub kind: StepKind,
+    pub(crate) kind: StepKind,
     /// The configuration version that the step is based on. It is skipped if the shard's copies
     /// have changed since.
     pub observed_version: ConfigVersion,
@@ -45,7 +45,7 @@ pub struct PlacementStep {
 
 /// The action of a [`PlacementStep`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum StepKind {
+pub(crate) enum StepKind {
     /// The server gets a copy.
     Add,
     /// The server loses its copy.
@@ -54,7 +54,7 @@ pub enum StepKind {
 
 /// The state of the servers that only the coordinator knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Prospects {
+pub(crate) struct Prospects {
     /// The servers that have been away for so long that their copies are replaced.
     pub lost: BTreeSet<NodeId>,
     /// The servers that can take further copies, each with the bytes that it has room for.
@@ -78,8 +78,7 @@ pub struct Prospects {
 /// 1. restore the number of copies of a shard, and empty the servers that are leaving;
 /// 2. spread a shard over zones;
 /// 3. move a copy to a server that has at least two fewer.
-#[must_use]
-pub fn plan_placement(
+pub(crate) fn plan_placement(
     config: &Configuration,
     prospects: &Prospects,
     size_of: &dyn Fn(LogId) -> u64,

@@ -14,7 +14,7 @@ use crate::ids::NodeId;
 use crate::raft::{Membership, MembershipChange, Quorum, VoterSet};
 
 /// The leader's view of the other members during planning.
-pub struct PeerHealth<'a> {
+pub(crate) struct PeerHealth<'a> {
     /// Whether the leader has heard from a node recently. True for the leader itself.
     pub reachable: &'a dyn Fn(NodeId) -> bool,
     /// Whether a member holds all committed entries. True for the leader itself.
@@ -62,8 +62,7 @@ struct DesiredMembership<'a> {
 /// Voters never change to a set without a reachable, caught-up quorum, because the log would stall
 /// in joint consensus; learners are still added. Nothing is planned from a configuration version
 /// older than the one that the membership reflects.
-#[must_use]
-pub fn plan(
+pub(crate) fn plan(
     config: &Configuration,
     membership: &Membership,
     health: &PeerHealth<'_>,
@@ -96,8 +95,7 @@ pub fn plan(
 /// Nothing is planned until the configuration records that the log has had a leader
 /// ([`ConfigCommand::LogInitialized`](super::ConfigCommand)), so no voter that may still have to
 /// initialize the log is removed from it.
-#[must_use]
-pub fn plan_shard(
+pub(crate) fn plan_shard(
     shard: ShardRef<'_>,
     membership: &Membership,
     health: &PeerHealth<'_>,
@@ -144,8 +142,7 @@ fn is_replaced(config: &Configuration, node: NodeId) -> bool {
 /// effect as soon as it is appended. A leader that made such a server the tie-breaker of two
 /// voters, or the only voter, could neither commit that entry nor take it back. An announcement can
 /// be taken back.
-#[must_use]
-pub fn announce_first(
+pub(crate) fn announce_first(
     planned: Option<MembershipChange>,
     membership: &Membership,
     health: &PeerHealth<'_>,

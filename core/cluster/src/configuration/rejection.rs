@@ -371,7 +371,7 @@ pub fn check_server_name(name: &str) -> Result<(), Rejection> {
 ///
 /// # Errors
 /// [`Rejection::BadZoneName`].
-pub fn check_zone_name(name: &str) -> Result<(), Rejection> {
+pub(crate) fn check_zone_name(name: &str) -> Result<(), Rejection> {
     check_server_name(name)
         .map_err(|_| Rejection::BadZoneName { name: name.chars().take(80).collect() })
 }

@@ -8,7 +8,7 @@ use super::DatabaseRules;
 use crate::ids::{DatabaseId, LogId, NodeId};
 
 /// Orders the reservation requests of one cluster: the coordinator's term, then its request id.
-pub type ImportAttempt = (u64, u64);
+pub(crate) type ImportAttempt = (u64, u64);
 
 /// A database to be imported.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -40,8 +40,7 @@ pub struct ImportReservation {
 
 impl ImportReservation {
     /// Whether a database of this name is reserved, ignoring case.
-    #[must_use]
-    pub fn contains_database(&self, name: &str) -> bool {
+    pub(crate) fn contains_database(&self, name: &str) -> bool {
         self.databases.iter().any(|database| database.name.eq_ignore_ascii_case(name))
     }
 

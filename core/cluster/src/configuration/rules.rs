@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Database, PlacementEntry, PlacementRule, QuorumRule, Role, Settings, Shard, WILDCARD};
+use super::{Database, PlacementEntry, PlacementRule, QuorumRule, Settings, Shard};
 
 /// The rules for a database: the content of its JSON configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub struct ShardRules {
     /// of `*`.
     #[serde(rename = "places")]
     pub placements: Option<Vec<PlacementRule>>,
-    /// The static owner.
+    /// The name of the only server that may own the shard.
     pub owner: Option<String>,
     /// Overrides the database's write quorum.
     pub write_quorum: Option<QuorumRule>,
@@ -52,7 +52,7 @@ impl DatabaseRules {
             let inherits = placements == settings.placements && shard.owner == settings.owner;
             ShardRules {
                 placements: (!inherits).then_some(placements),
-                owner: shard.owner.clone().filter(|_| !inherits),
+                owner: if inherits { None } else { shard.owner.clone() },
                 write_quorum: shard.write_quorum,
                 read_quorum: shard.read_quorum,
                 read_your_writes: shard.read_your_writes,
@@ -60,33 +60,6 @@ impl DatabaseRules {
         };
         let shards = database.shards.iter().map(|(name, shard)| (name.clone(), rules(shard)));
         Self { settings: settings.clone(), shards: shards.collect() }
-    }
-
-    /// Replaces every server name by its result of `rename`. Several may get the same name.
-    pub fn rename_servers(&mut self, mut rename: impl FnMut(&str) -> String) {
-        fn rename_all<T: PartialEq>(list: &mut Vec<T>, mut rename: impl FnMut(&T) -> T) {
-            for renamed in std::mem::take(list).iter().map(&mut rename) {
-                if !list.contains(&renamed) {
-                    list.push(renamed);
-                }
-            }
-        }
-        let Settings { roles, placements, owner, data_centers, .. } = &mut self.settings;
-        for (name, role) in std::mem::take(roles) {
-            let name = if name == WILDCARD { name } else { rename(&name) };
-            let known = roles.entry(name).or_insert(role);
-            *known = if role == Role::Master { role } else { *known };
-        }
-        data_centers.values_mut().for_each(|names| rename_all(names, |name| rename(name)));
-        let shards = self.shards.values_mut().map(|it| (it.placements.as_mut(), &mut it.owner));
-        for (placements, owner) in shards.chain([(Some(placements), owner)]) {
-            *owner = owner.as_deref().map(&mut rename);
-            let Some(placements) = placements else { continue };
-            rename_all(placements, |place| match place {
-                PlacementRule::Server(name) => PlacementRule::Server(rename(name)),
-                PlacementRule::NewNode => PlacementRule::NewNode,
-            });
-        }
     }
 }
 

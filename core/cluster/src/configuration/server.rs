@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ConfigVersion, Incarnation, NodeId};
 
-/// A server's role.
+/// Whether a server votes, or only holds copies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -66,7 +66,7 @@ impl fmt::Display for Ailment {
 /// The verdict that a server is unhealthy. It keeps its votes, but leads only if no other can.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Impairment {
-    /// The cause.
+    /// What was wrong with the server when the verdict was reached.
     pub ailment: Ailment,
     /// For how long the server must work well before the verdict is lifted.
     pub probation: Duration,
@@ -92,7 +92,7 @@ pub struct Server {
     pub role: Role,
     /// Whether the server is static or dynamic.
     pub registration: Registration,
-    /// Online or away.
+    /// Whether the coordinator has last recorded the server as running.
     pub status: ServerStatus,
     /// Set while the server is unhealthy or on probation.
     pub impairment: Option<Impairment>,
@@ -118,4 +118,22 @@ pub struct Server {
 impl Server {
     /// The most entries in [`Self::replaces`].
     pub(super) const PREDECESSORS_MAX: usize = 16;
+
+    /// An online, static master that has `joined` in this version, and of which nothing else is known.
+    pub(super) fn new(name: &str, addresses: Addresses, joined: ConfigVersion) -> Self {
+        Self {
+            name: name.to_owned(),
+            role: Role::Master,
+            registration: Registration::Static,
+            status: ServerStatus::Online,
+            impairment: None,
+            zone: None,
+            is_decommissioning: false,
+            is_short_of_space: false,
+            addresses,
+            joined,
+            incarnation: None,
+            replaces: Vec::new(),
+        }
+    }
 }

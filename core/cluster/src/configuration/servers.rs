@@ -24,16 +24,12 @@ pub(super) fn join(
     let holder = config.by_name(name).map(|(id, s)| (id, s.status, s.addresses.node));
     let replaces = match holder {
         Some((id, _, _)) if id == node => None,
-        Some((_, ServerStatus::Online, addr)) => {
-            return Err(Rejection::DuplicateName { name: name.to_owned(), holder: addr });
-        }
-        // An existing server cannot take another's name by renaming itself.
-        Some((_, ServerStatus::Away, addr)) if config.servers.contains_key(&node) => {
-            return Err(Rejection::DuplicateName { name: name.to_owned(), holder: addr });
-        }
         // A wiped server returns under its old name with a new id, and replaces the old entry
-        // atomically.
-        Some((id, ServerStatus::Away, _)) => Some(id),
+        // atomically. An existing server cannot take another's name by renaming itself.
+        Some((id, ServerStatus::Away, _)) if !config.servers.contains_key(&node) => Some(id),
+        Some((_, _, holder)) => {
+            return Err(Rejection::DuplicateName { name: name.to_owned(), holder });
+        }
         None => None,
     };
     let own = config.cluster;
@@ -80,23 +76,9 @@ pub(super) fn join(
         None => (config.defaults.role_of(name), config.defaults.registration_of(name), Vec::new()),
     };
     let predecessors = replaces.into_iter().chain(earlier).filter(|old| *old != node);
-    let joined = config.version.next();
-    let status = ServerStatus::Online;
-    let name = name.to_owned();
-    let server = Server {
-        name,
-        role,
-        registration,
-        status,
-        addresses,
-        joined,
-        incarnation,
-        replaces: predecessors.take(Server::PREDECESSORS_MAX).collect(),
-        impairment: None,
-        zone: None,
-        is_decommissioning: false,
-        is_short_of_space: false,
-    };
+    let mut server = Server::new(name, addresses, config.version.next());
+    (server.role, server.registration, server.incarnation) = (role, registration, incarnation);
+    server.replaces = predecessors.take(Server::PREDECESSORS_MAX).collect();
     config.servers.insert(node, server);
     placement::add_server(config, node, replaces);
     if let Some((other, Some(old_id))) = from {
@@ -204,7 +186,9 @@ pub(super) fn set_role(
     if role == Role::Replica {
         check_master_remains(config, node)?;
         check_master_copy_remains(config, node)?;
-        check_quorums_remain(config, node)?;
+        // A fixed write or read quorum may need this master.
+        let mut voted_in = config.shards().filter(|it| it.masters().any(|(id, _)| id == node));
+        voted_in.try_for_each(|shard| validation::check_quorums(shard, 1))?;
     }
     let server = server_mut(config, node)?;
     let changed = change(&mut server.role, role);
@@ -274,7 +258,7 @@ impl Configuration {
     ///
     /// # Errors
     /// [`Rejection::LastCopy`].
-    pub fn check_last_copy(&self, command: &ConfigCommand) -> Result<(), Rejection> {
+    pub(crate) fn check_last_copy(&self, command: &ConfigCommand) -> Result<(), Rejection> {
         match command {
             ConfigCommand::Operator { node, change: OperatorChange::Remove, .. } => {
                 let alone = |shard: &ShardRef<'_>| {
@@ -306,13 +290,11 @@ fn check_complete_copy_remains(
     node: NodeId,
     is_up: impl Fn(NodeId) -> bool,
 ) -> Result<(), Rejection> {
-    for shard in config.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
-        let mut others = shard.shard.copies.iter().filter(|(id, _)| **id != node);
-        if !others.any(|(id, status)| status.is_complete() && is_up(*id)) {
-            return Err(last_copy(shard, node));
-        }
-    }
-    Ok(())
+    let is_last = |shard: &ShardRef<'_>| {
+        let mut others = shard.shard.copies.keys().filter(|id| **id != node && is_up(**id));
+        shard.shard.copies.contains_key(&node) && !others.any(|id| shard.is_complete_on(*id))
+    };
+    config.shards().find(is_last).map_or(Ok(()), |shard| Err(last_copy(shard, node)))
 }
 
 /// Rejects a change that would leave a shard without a master that has a complete copy.
@@ -324,12 +306,12 @@ fn check_master_copy_remains_in(shard: ShardRef<'_>, node: NodeId) -> Result<(),
     if import::is_pending_importer(shard.shard, node) {
         return Err(last_copy(shard, node));
     }
+    let Some(status) = shard.shard.copies.get(&node) else { return Ok(()) };
     let is_master = shard.masters().any(|(id, _)| id == node);
-    let Some(status) = shard.shard.copies.get(&node).filter(|_| is_master) else { return Ok(()) };
     let mut others = shard.masters().filter(|(id, _)| *id != node).peekable();
     let alone = others.peek().is_none();
     let complete = |id: &NodeId| shard.shard.copies.get(id).is_some_and(|c| c.is_complete());
-    if (status.is_complete() || alone) && !others.any(|(id, _)| complete(&id)) {
+    if is_master && (status.is_complete() || alone) && !others.any(|(id, _)| complete(&id)) {
         return Err(last_copy(shard, node));
     }
     Ok(())
@@ -338,14 +320,6 @@ fn check_master_copy_remains_in(shard: ShardRef<'_>, node: NodeId) -> Result<(),
 fn last_copy(shard: ShardRef<'_>, node: NodeId) -> Rejection {
     let (server, (database, shard)) = (shard.config.name_of(node), shard.names());
     Rejection::LastCopy { server, database, shard }
-}
-
-/// Rejects demoting a master that a fixed write or read quorum needs.
-fn check_quorums_remain(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
-    for shard in config.shards().filter(|s| s.masters().any(|(id, _)| id == node)) {
-        validation::check_quorums(shard, 1)?;
-    }
-    Ok(())
 }
 
 /// Removes a server from the cluster.

@@ -6,27 +6,13 @@ use super::command::change;
 use super::{Applied, ConfigCommand, Configuration, Rejection, Server};
 use crate::version::{ClusterVersion, Release};
 
-impl Server {
-    /// The release that the server was last known to run.
-    #[must_use]
-    pub fn release(&self) -> Option<Release> {
-        self.incarnation.map(|incarnation| incarnation.release)
-    }
-}
-
 impl Configuration {
-    /// The version to which an upgrade has begun: some server supports it, but the cluster lacks it.
-    #[must_use]
-    pub fn pending_version(&self) -> Option<ClusterVersion> {
-        let newest = self.servers.values().filter_map(Server::release).map(|it| it.versions.newest);
-        newest.max().filter(|newest| *newest > self.cluster_version)
-    }
-
     /// The names of the servers that are not known to support `version`, sorted.
     #[must_use]
     pub fn servers_without(&self, version: ClusterVersion) -> Vec<String> {
-        let lacks =
-            |server: &&Server| !server.release().is_some_and(|it| it.versions.contains(version));
+        let lacks = |server: &&Server| {
+            !server.incarnation.is_some_and(|it| it.release.versions.contains(version))
+        };
         let mut names =
             Vec::from_iter(self.servers.values().filter(lacks).map(|it| it.name.clone()));
         names.sort();
@@ -51,7 +37,7 @@ impl Configuration {
     }
 }
 
-/// Applies [`ConfigCommand::Finalize`].
+/// Raises the cluster version to `version`, if every server is known to support it.
 pub(super) fn finalize(
     config: &mut Configuration,
     version: ClusterVersion,

@@ -65,7 +65,7 @@ pub(super) fn default_zone(config: &Configuration, settings: &Settings) -> Optio
 /// How strictly rules are validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Validation {
-    /// All checks apply.
+    /// All checks apply, as for an operator's command.
     Strict,
     /// For the databases of a cluster that merges into this one. Its other servers join later, so
     /// there may be too few for the number of copies, or none in the zone.
@@ -78,7 +78,6 @@ pub(super) enum Validation {
 /// Builds and validates the shards of one database.
 pub(super) struct ShardBuilder<'a> {
     pub(super) config: &'a Configuration,
-    /// The database name.
     pub(super) name: &'a str,
     /// The database, with its new settings.
     pub(super) database: &'a Database,
@@ -107,7 +106,7 @@ impl ShardBuilder<'_> {
                 check_server_name(name)?;
             }
         }
-        let inherited = settings.owner.as_ref().filter(|_| rules.placements.is_none());
+        let inherited = if rules.placements.is_none() { settings.owner.as_ref() } else { None };
         let old_placements = before.map(|shard| shard.placements.as_slice()).unwrap_or_default();
         let version = self.config.version.next();
         let is_included = |node: &NodeId| {
@@ -192,11 +191,11 @@ impl ShardBuilder<'_> {
             let settings = &shard.database.settings;
             let is_placed = settings.commits_in_zone && shard.wanted_copies().is_some();
             let (database, shard) = shard.names();
-            return Err(match settings.zone.clone().filter(|_| is_placed) {
-                Some(zone) => {
+            return Err(match settings.zone.clone() {
+                Some(zone) if is_placed => {
                     Rejection::NoCopyInZone { shard: format!("{database}/{shard}"), zone }
                 }
-                None => Rejection::NoMaster { database, shard },
+                _ => Rejection::NoMaster { database, shard },
             });
         }
         Ok(())

@@ -52,8 +52,7 @@ impl Resilience {
 
     /// The rule for votes: whether voters with this resilience may take over from those with
     /// `before`.
-    #[must_use]
-    pub fn may_replace(self, before: Self) -> bool {
+    pub(crate) fn may_replace(self, before: Self) -> bool {
         before.limited_to(self) == before
     }
 
@@ -81,7 +80,7 @@ impl<'a> ShardRef<'a> {
     }
 
     /// The resilience of `voters`, by the recorded status of their copies.
-    pub fn resilience(self, voters: impl IntoIterator<Item = NodeId>) -> Resilience {
+    pub(crate) fn resilience(self, voters: impl IntoIterator<Item = NodeId>) -> Resilience {
         Resilience::of(voters.into_iter().map(|it| (self.zone_of(it), self.is_complete_on(it))))
     }
 

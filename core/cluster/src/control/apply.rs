@@ -45,7 +45,7 @@ impl Cluster {
             self.carry_out(host, actions);
         }
         let Some(raft) = &mut self.node.raft else { return };
-        // A snapshot encodes every shard, so this keeps its cost per entry constant.
+        // A snapshot encodes every shard, so this keeps its cost at about eight shards per entry.
         let shards = self.node.cluster_config.as_ref().map_or(0, |it| it.databases.shard_count());
         let interval = self.node.options.limits.entries_before_snapshot.max(shards as u64 / 8);
         if raft.applied().0 >= raft.snapshot().index.0 + interval {
@@ -56,9 +56,8 @@ impl Cluster {
 
     fn set_config(&mut self, config: Option<Configuration>) {
         self.node.cluster_config = config.map(Arc::new);
-        self.node
-            .out
-            .extend(self.node.cluster_config.clone().map(Event::Configuration).map(Output::Event));
+        let event = self.node.cluster_config.clone().map(Event::Configuration);
+        self.node.out.extend(event.map(Output::Event));
     }
 
     fn apply_entry(&mut self, host: &dyn Replicas, entry: &Entry) {

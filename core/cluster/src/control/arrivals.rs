@@ -70,7 +70,7 @@ impl Arrivals {
         }
     }
 
-    /// See [`Prospects::stalled`](crate::configuration::Prospects::stalled).
+    /// The copies that have been given up, as the log and the server of each.
     pub(crate) fn stalled(&self) -> impl Iterator<Item = CopyId> {
         self.stalled.keys().copied()
     }

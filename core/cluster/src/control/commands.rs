@@ -8,6 +8,7 @@ use super::request_checks::{
     reject_too_large,
 };
 use super::requests::{PendingReply, Purpose, Step, Waiter, deduplication_key};
+use crate::configuration::ConfigCommand::Join;
 use crate::configuration::{self, Applied, ConfigCommand, OperatorChange, Rejection, RemoveReason};
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::lifecycle::{self};
@@ -58,10 +59,8 @@ impl Cluster {
             }
             Command::Change(change) => {
                 self.check_available()?;
-                self.node
-                    .cluster_config
-                    .iter()
-                    .try_for_each(|config| config.check_gate(&change))?;
+                // The coordinator may run a release that could not even decode the request.
+                self.node.cluster_config.iter().try_for_each(|it| it.check_gate(&change))?;
                 self.submit_request(CoordinatorRequest::Change(*change), Purpose::Command(id));
             }
         }
@@ -76,7 +75,7 @@ impl Cluster {
         match self.state() {
             State::Leaving => Err(CommandError::Stopping),
             state if self.node.cluster_config.is_none() || state != State::Member => {
-                let no_quorum = self.no_quorum().filter(|_| state == State::Returning);
+                let no_quorum = if state == State::Returning { self.no_quorum() } else { None };
                 Err(no_quorum.map_or(CommandError::NotMember { state }, CommandError::NoQuorum))
             }
             _ if self.requests.is_full(&self.node.view()) => Err(CommandError::Busy),
@@ -213,14 +212,7 @@ impl Cluster {
                 }
                 let (node, importer_id) = (from, import.map(|it| it.former_node));
                 let incarnation = self.node.links.hello(from).map(|hello| hello.incarnation);
-                ConfigCommand::Join {
-                    node,
-                    name,
-                    addresses,
-                    incarnation,
-                    dissolved_from,
-                    importer_id,
-                }
+                Join { node, name, addresses, incarnation, dissolved_from, importer_id }
             }
             CoordinatorRequest::Leave => match config.servers.get(&from).map(|s| s.registration) {
                 Some(configuration::Registration::Dynamic) | None
@@ -267,7 +259,7 @@ impl Cluster {
         let (applied, after) = dry_run(&self.node.view(), command)?;
         // Joins and reservations are retried faster than a slow disk commits them. The
         // configuration holds only committed state, so a repeat needs no new entry.
-        let retried = matches!(command, ConfigCommand::Join { .. } | ConfigCommand::Reserve { .. });
+        let retried = matches!(command, Join { .. } | ConfigCommand::Reserve { .. });
         if retried && applied == Applied::Unchanged {
             self.requests.respond_done(&mut self.node.context(), waiter);
             return Ok(());
@@ -306,6 +298,9 @@ impl Cluster {
     }
 
     /// Runs the coordinator's tasks. Cheap when none is due.
+    ///
+    /// Each task compares the configuration with what this node observes, and proposes at most one step.
+    /// Nothing is remembered as owed, so a step that fails or is lost is simply found again in a later run.
     pub(crate) fn coordinate(&mut self, host: &mut dyn Replicas) {
         if !self.coordinator.begin_run(&self.node.view(), &self.node.schedule) {
             return;
@@ -315,40 +310,36 @@ impl Cluster {
             // The coordinator confirms its own membership.
             self.node.transition(Transition::Confirmed);
         }
+        let Self { node: local, coordinator, detector, requests, health, .. } = self;
         for (node, server) in &config.servers {
-            let Self { coordinator, detector, requests, health, .. } = self;
-            if let Some(command) = coordinator
-                .reconcile_server(&self.node.view(), detector, requests, (*node, server))
-                .or_else(|| {
-                    coordinator.reconcile_health(&self.node.view(), health, (*node, server))
-                })
-                && dry_run(&self.node.view(), &command).is_ok()
-                && let Some((index, _)) = self.node.propose(&command)
+            let (cx, entry) = (&local.view(), (*node, server));
+            let command = coordinator.reconcile_server(cx, detector, requests, entry);
+            if let Some(command) =
+                command.or_else(|| coordinator.reconcile_health(cx, health, entry))
+                && dry_run(cx, &command).is_ok()
+                && let Some((index, _)) = local.propose(&command)
             {
-                self.coordinator.on_proposed(*node, index);
+                coordinator.on_proposed(*node, index);
             }
         }
-        let (cx, requests) = (&self.node.view(), &self.requests);
-        if let Some(command) = self.coordinator.reconcile_placement(cx, host)
+        let cx = &local.view();
+        let is_shutting_down = |node| requests.is_shutting_down(cx, node);
+        if let Some(command) = coordinator.reconcile_placement(cx, host)
             && let Ok((Applied::Changed, Some(after))) = dry_run(cx, &command)
-            && reject_quorum_loss(cx, &command, &after, |it| requests.is_shutting_down(cx, it))
-                .is_none()
+            && reject_quorum_loss(cx, &command, &after, is_shutting_down).is_none()
         {
-            self.node.propose(&command);
+            local.propose(&command);
         }
-        if let Some(change) = planned_change(&self.node.view(), &self.requests)
-            && let Some(raft) = &mut self.node.raft
+        if let Some((change, raft)) =
+            planned_change(&local.view(), requests).zip(local.raft.as_mut())
         {
             // Fails while another change is in progress; the next run plans it again.
-            let _ = raft.change(self.node.now, change);
+            let _ = raft.change(local.now, change);
         }
         // Respond to leave requests once the resulting membership changes are committed.
-        let cx = &self.node.view();
-        if self.requests.has_leavers()
-            && cx.is_coordinator()
-            && is_membership_settled(cx, &self.requests)
-        {
-            self.requests.release_leavers(&mut self.node.context());
+        let cx = &local.view();
+        if requests.has_leavers() && cx.is_coordinator() && is_membership_settled(cx, requests) {
+            requests.release_leavers(&mut local.context());
         }
         let (lifecycle, cx) = &mut self.lend(host);
         lifecycle.coordinate(cx);
@@ -369,10 +360,9 @@ fn server_change(
     server: String,
     change: OperatorChange,
 ) -> Result<ConfigCommand, Rejection> {
-    let named = cx.cluster_config.and_then(|c| c.by_name(&server).map(|(id, _)| id));
-    if let Some(node) = named {
-        return Ok(ConfigCommand::Operator { node, name: Some(server), change });
-    }
-    let node = NodeId::parse(&server).ok_or(Rejection::UnknownServer { server })?;
-    Ok(ConfigCommand::Operator { node, name: None, change })
+    let (node, name) = match cx.cluster_config.and_then(|config| config.by_name(&server)) {
+        Some((node, _)) => (node, Some(server)),
+        None => (NodeId::parse(&server).ok_or(Rejection::UnknownServer { server })?, None),
+    };
+    Ok(ConfigCommand::Operator { node, name, change })
 }

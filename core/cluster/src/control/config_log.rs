@@ -10,15 +10,13 @@ use crate::raft::Payload;
 use crate::{View, configuration};
 
 /// Encodes a command as the data of a log entry.
-#[must_use]
-pub fn encode_command(command: &ConfigCommand) -> Bytes {
+pub(crate) fn encode_command(command: &ConfigCommand) -> Bytes {
     quorate_codec::encode(command).into()
 }
 
 /// Decodes the command in a configuration log entry. Returns `None` if this release does not know
 /// it.
-#[must_use]
-pub fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
+pub(crate) fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
     quorate_codec::decode(data).ok()
 }
 

@@ -15,17 +15,13 @@ use crate::{Cluster, Notice};
 impl Cluster {
     /// Sends the configuration to a removed peer, once per version.
     pub(crate) fn relay_config(&mut self, id: LinkId) {
-        let (Some(config), Some(cluster)) =
-            (&self.node.cluster_config, self.node.identity.known_cluster())
-        else {
-            return;
-        };
-        let Some(link) = self.node.links.all.get_mut(&id).filter(|link| link.usable()) else {
-            return;
-        };
+        let Some(config) = &self.node.cluster_config else { return };
+        let Some(cluster) = self.node.identity.known_cluster() else { return };
+        let Some(link) = self.node.links.all.get_mut(&id) else { return };
         let is_behind =
             |info: &PeerInfo| info.cluster == Some(cluster) && info.version < config.version;
-        if config.servers.contains_key(&link.peer)
+        if !link.usable()
+            || config.servers.contains_key(&link.peer)
             || !link.info.as_ref().is_some_and(is_behind)
             || link.config_sent >= config.version
         {

@@ -351,7 +351,7 @@ impl CoordinatorState {
 
 /// Whether the configuration log's membership is committed and needs no further change.
 pub(crate) fn is_membership_settled(cx: &View, requests: &Requests) -> bool {
-    cx.raft.is_some_and(membership_is_committed) && planned_change(cx, requests).is_none()
+    cx.raft.is_some_and(Raft::is_membership_committed) && planned_change(cx, requests).is_none()
 }
 
 /// The next membership change for the configuration log.
@@ -391,14 +391,6 @@ pub(crate) fn planned_log_change(
     let has_stored =
         |node| node == raft.node() || raft.matched(node) >= Some(raft.membership_index());
     announce_first(planned, membership, &health, has_stored)
-}
-
-/// Whether the log's membership is committed, and no change is announced or under way.
-pub fn membership_is_committed(raft: &Raft) -> bool {
-    let membership = raft.membership();
-    !membership.is_joint()
-        && membership.announced.is_none()
-        && raft.membership_index() <= raft.commit()
 }
 
 /// The command that records `node` as away.

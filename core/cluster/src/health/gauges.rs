@@ -127,7 +127,7 @@ impl Gauges {
         }
     }
 
-    /// The latest [`Usage::read_wait`].
+    /// The longest wait for a read, as the driver has last reported it.
     pub(crate) fn read_wait(&self) -> Duration {
         self.usage.map_or(Duration::ZERO, |(_, usage)| usage.read_wait)
     }

@@ -88,7 +88,8 @@ use crate::wire::{HEARD_MAX, Packet};
 use crate::{Context, Link, Output, View};
 
 pub use gauges::{Stall, Usage};
-pub use report::{Delay, HealthReport, OwnDelays, PeerDelays};
+pub use report::HealthReport;
+pub(crate) use report::{Delay, PeerDelays};
 
 /// The padding of a probe. With its headers, it exceeds an Ethernet frame, so a path that loses
 /// only large packets loses the probe too. Test:

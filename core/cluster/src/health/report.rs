@@ -14,16 +14,16 @@ use crate::ids::NodeId;
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HealthReport {
     /// How long the sender has waited for its own processor and storage.
-    pub own: OwnDelays,
+    pub(crate) own: OwnDelays,
     /// The sender's measurements of the other servers, in order of node id; at most
     /// [`HEARD_MAX`](crate::wire::HEARD_MAX). A server about which it has nothing to say is left
     /// out.
-    pub peers: Vec<PeerDelays>,
+    pub(crate) peers: Vec<PeerDelays>,
 }
 
 /// How long a server has waited for its own machine, beyond what its own work explains.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct OwnDelays {
+pub(crate) struct OwnDelays {
     /// The total lateness of its timers.
     pub process_ms: u32,
     /// The time that a read or a small write has taken, or has been waiting.
@@ -37,7 +37,7 @@ pub struct OwnDelays {
 
 /// A server's measurements of one peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PeerDelays {
+pub(crate) struct PeerDelays {
     /// The server that was measured.
     pub node: NodeId,
     /// By how much the round trip exceeds its usual time. `None` without a link, or if the peer is
@@ -54,7 +54,7 @@ pub struct PeerDelays {
 
 /// The delay of a link, beyond its shortest round trip.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Delay {
+pub(crate) struct Delay {
     /// In the last interval, beyond what work explains.
     pub ms: u32,
     /// The longest in the last three intervals, whatever explains it.

@@ -20,7 +20,7 @@ use crate::ids::{Index, LinkId, LogId, Term};
 use crate::marks::sometimes;
 use crate::raft::Raft;
 use crate::wire::{PeerInfo, Voucher};
-use crate::{Replicas, State, StopReason, View, membership_is_committed};
+use crate::{Replicas, State, StopReason, View};
 
 /// A leader's first heartbeat round after it met a damaged peer, and its commit index at that time.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +49,7 @@ impl Evidence {
         if probe.term != fresh.term {
             *probe = fresh;
         }
-        let is_confirmed = raft.is_round_confirmed(probe.round) && membership_is_committed(raft);
+        let is_confirmed = raft.is_round_confirmed(probe.round) && raft.is_membership_committed();
         is_confirmed.then_some(probe.commit)
     }
 

@@ -79,13 +79,6 @@ fn dissolved_clusters(cx: &LifecycleContext, last: ClusterId) -> Vec<ClusterId> 
     [&earlier[earlier.len().saturating_sub(EARLIER_CLUSTERS_MAX)..], &[last]].concat()
 }
 
-/// Whether the configuration log contains an unapplied dissolution. After a restart, shards are
-/// opened sealed until its outcome is known.
-pub fn has_pending_dissolution(cx: &View) -> bool {
-    let mut commands = unapplied_commands(cx).flatten();
-    commands.any(|command| matches!(command, ConfigCommand::DissolveImporting { .. }))
-}
-
 /// Makes a straggler follow when `peer`, in another cluster, reports that this cluster has ended.
 pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<Action> {
     let info = cx.links.info(peer)?;

@@ -20,15 +20,15 @@
 //! instead of importing them. The steps are otherwise the same.
 //!
 //! A restart forgets all progress before step 4. The source starts over, and asks any other cluster
-//! that still holds a reservation for it to release that. A restart after step 4 is covered by
-//! [`has_pending_dissolution`].
+//! that still holds a reservation for it to release that. A restart after step 4 leaves the
+//! dissolution in the log, and a host that finds it there opens its shards sealed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::conflict::{MergePlan, Resolver};
 use super::remote::{RemoteCluster, RemoteClusters, Side, remote_clusters};
-use super::{Action, InFlight, LifecycleContext, SURVIVOR_ADDRESSES_MAX, has_pending_dissolution};
+use super::{Action, InFlight, LifecycleContext, SURVIVOR_ADDRESSES_MAX};
 use crate::configuration::{
     Absorption, ConfigCommand, Configuration, ImportAttempt, ImportReservation, ImportedDatabase,
     Rejection, ShardRef,
@@ -37,7 +37,7 @@ use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 use crate::raft::Raft;
 use crate::time::Time;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse};
-use crate::{Event, Output, State, configuration, membership_is_committed, unapplied_commands};
+use crate::{Event, Output, State, configuration, unapplied_commands};
 
 /// If sealing takes longer than this, the shards are unsealed and the import is retried later. This
 /// bounds how long an import that does not succeed blocks writes.
@@ -364,7 +364,8 @@ impl ImportSource {
 
     /// Gives up the current attempt, and lets the shards accept writes again.
     fn cancel(&mut self, cx: &mut LifecycleContext) {
-        debug_assert!(!has_pending_dissolution(&cx.view()), "unsealing before a dissolution");
+        let is_pending = self.dissolve_entry.is_some_and(|it| cx.view().is_entry_pending(it));
+        debug_assert!(!is_pending, "unsealing before a dissolution");
         cx.replicas.unseal();
         self.target = None;
         self.in_flight = None;
@@ -433,7 +434,7 @@ impl ImportSource {
 /// its files known to have every acknowledged write.
 pub(super) fn is_sole_member(cx: &LifecycleContext, config: &Configuration) -> bool {
     let me = BTreeSet::from([cx.id()]);
-    let alone = |raft: &Raft| membership_is_committed(raft) && raft.membership().members() == me;
+    let alone = |raft: &Raft| raft.is_membership_committed() && raft.membership().members() == me;
     let mut logs = config.shards().map(|shard| cx.replicas.replica(shard.shard.log));
     config.sole_server().is_some_and(|(id, _)| id == cx.id())
         && cx.raft.as_ref().is_some_and(alone)

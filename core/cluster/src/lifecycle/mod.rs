@@ -87,7 +87,6 @@ pub(super) use self::action::Action;
 pub(super) use self::context::LifecycleContext;
 pub(super) use self::discovery::{Discovery, bootstrap_blocker};
 pub(super) use self::dissolution::follow_dissolution;
-pub use self::dissolution::has_pending_dissolution;
 pub(super) use self::join::{JoinState, confirm_return};
 pub(super) use self::shutdown::must_stop_last;
 pub(super) use self::standing::Standing;

@@ -311,7 +311,7 @@ fn is_vote_needed(cx: &LifecycleContext, standing: &Standing, log: LogId, raft: 
     let staying = voters.iter().filter(|voter| is_staying_peer(**voter)).count();
     let quorum_possible = staying > 0 && staying * 2 >= voters.len();
     let has_quorum =
-        crate::membership_is_committed(raft) && Quorum::of(membership).is_met(is_staying_peer);
+        raft.is_membership_committed() && Quorum::of(membership).is_met(is_staying_peer);
     voters.contains(&me) && quorum_possible && !has_quorum
 }
 

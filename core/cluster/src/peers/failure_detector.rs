@@ -162,7 +162,7 @@ impl FailureDetector {
 impl Timings {
     /// The interval between keepalives on each link: a tenth of the failure timeout, so that a few
     /// late ones do not matter, but at most 500 ms and at least one heartbeat interval.
-    pub fn keepalive_interval(&self) -> Duration {
+    pub(crate) fn keepalive_interval(&self) -> Duration {
         (self.max_no_heartbeat / 10).min(KEEPALIVE_INTERVAL_MAX).max(self.heartbeat)
     }
 

@@ -78,7 +78,7 @@ impl Link {
     }
 
     /// The process at the other end, once it has introduced itself.
-    pub fn process(&self) -> Option<ServerProcess> {
+    pub(crate) fn process(&self) -> Option<ServerProcess> {
         Some(ServerProcess { node: self.peer, incarnation: self.incarnation()?.number })
     }
 
@@ -145,7 +145,7 @@ impl Links {
     }
 
     /// The ids of the links that match `filter`, in ascending order.
-    pub fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
+    pub(crate) fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
         self.all.iter().filter(|(_, link)| filter(link)).map(|(id, _)| *id).collect()
     }
 
@@ -160,7 +160,7 @@ impl Links {
     }
 
     /// Whether there is any link to `peer`, usable or not.
-    pub fn has_link(&self, peer: NodeId) -> bool {
+    pub(crate) fn has_link(&self, peer: NodeId) -> bool {
         self.all.values().any(|link| link.peer == peer)
     }
 
@@ -174,7 +174,7 @@ impl Links {
     }
 
     /// The peer's introduction on its primary link.
-    pub fn hello(&self, peer: NodeId) -> Option<&Hello> {
+    pub(crate) fn hello(&self, peer: NodeId) -> Option<&Hello> {
         // A usable link has always received a hello.
         self.primary_link(peer)?.hello.as_ref()
     }

@@ -39,3 +39,13 @@ use crate::storage::{Recovered, StorageOp};
 use crate::time::Time;
 use crate::wire::{Hello, Packet, PeerInfo, StaleReason, encode_packet};
 use crate::*;
+
+impl Cluster {
+    fn configuration(&self) -> Option<&Arc<Configuration>> {
+        self.view().cluster_config
+    }
+
+    fn cluster_id(&self) -> Option<ClusterId> {
+        self.view().identity.known_cluster()
+    }
+}

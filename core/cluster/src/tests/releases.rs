@@ -32,7 +32,8 @@ fn finalize(world: &mut World, at: usize) -> Result<(), String> {
 fn finalization_needs_every_server_even_one_that_is_away() {
     let mut world = cluster(3, &Defaults::default());
     upgrade(&mut world, &[0, 1, 2]);
-    assert_eq!(world.config(0).pending_version(), Some(NEW));
+    assert!(world.config(0).servers_without(NEW).len() < world.config(0).servers.len());
+    assert!(world.config(0).cluster_version < NEW);
     install(&mut world, 2, OLD);
     world.run(SECOND * 5);
     world.kill(2);
@@ -43,7 +44,7 @@ fn finalization_needs_every_server_even_one_that_is_away() {
     upgrade(&mut world, &[2]);
     assert_eq!(finalize(&mut world, 0), Ok(()));
     world.wait(SECOND, |world| (0..3).all(|at| world[at].disk.identity.cluster_version == NEW));
-    assert_eq!(world.config(0).pending_version(), None);
+    assert_eq!(world.config(0).cluster_version, NEW);
 }
 
 #[test]
@@ -99,7 +100,7 @@ fn databases_do_not_move_between_versions() {
 #[test]
 fn peers_notice_a_configuration_that_was_applied_differently() {
     let mut world = cluster(3, &Defaults::default());
-    assert_eq!(world.node(0).diagnostics(&()).diverged_peers.into_iter().count(), 0);
+    assert_eq!(world.node(0).diagnostics(&()).diverged_peers.len(), 0);
     let config = world[2].node.as_mut().unwrap().node.cluster_config.as_mut().unwrap();
     Arc::make_mut(config).owner_slots.reverse();
     let names = vec![world.config(0).name_of(world.id(0))];

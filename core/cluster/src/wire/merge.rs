@@ -8,6 +8,7 @@ use crate::configuration::Configuration;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, NodeId};
 
 /// The payload of [`super::Packet::Merge`]. Senders retry, so any message may be ignored.
+#[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MergeMessage {
     /// Requests a [`ClusterSummary`] from a member of another cluster.
@@ -19,19 +20,12 @@ pub enum MergeMessage {
         /// Whether to distinguish [`Content::Rows`] from [`Content::Written`], which reads files.
         check_rows: bool,
     },
-    /// The response to `Inspect`.
-    Summary {
-        /// The id of the request.
-        id: u64,
-        /// The responder's cluster.
-        summary: ClusterSummary,
-    },
+    /// The responder's description of its own cluster, for the `Inspect` with this `id`.
+    Summary { id: u64, summary: ClusterSummary },
     /// Asks another cluster's coordinator to delete records that prevent a merge: that the sender's
-    /// cluster has ended, or that the sender is still one of its servers.
-    Readmit {
-        /// The receiver's configuration version. A delayed message no longer matches it.
-        version: ConfigVersion,
-    },
+    /// cluster has ended, or that the sender is still one of its servers. `version` is that of the
+    /// receiver's configuration, which a delayed message no longer matches.
+    Readmit { version: ConfigVersion },
     /// Asks the sender's own coordinator to transfer leadership, so that the sender can run a
     /// merge.
     RequestLeadership,
@@ -53,21 +47,21 @@ impl MergeMessage {
 /// The facts about one cluster that decide whether it gives way to another.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterSummary {
-    /// The cluster described.
+    /// The id of the responder's cluster.
     pub cluster: ClusterId,
     /// The configuration version described.
     pub version: ConfigVersion,
     /// Id, name and node address of each server.
     pub servers: Vec<(NodeId, String, SocketAddr)>,
     /// Which databases this cluster may archive in favour of the other's.
-    pub mode: MergeMode,
-    /// The databases.
-    pub databases: Vec<DatabaseSummary>,
+    pub(crate) mode: MergeMode,
+    /// The databases that the request has named, as far as they exist.
+    pub(crate) databases: Vec<DatabaseSummary>,
 }
 
 /// Which databases a cluster may archive in order to join one particular other cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum MergeMode {
+pub(crate) enum MergeMode {
     /// None: automatic archiving is turned off.
     Disabled,
     /// Only databases that were never written.
@@ -84,8 +78,8 @@ pub enum MergeMode {
 
 /// One database in a [`ClusterSummary`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DatabaseSummary {
-    /// The name.
+pub(crate) struct DatabaseSummary {
+    /// The name, as the responder spells it.
     pub name: String,
     /// The id, which differs if the database is dropped and recreated.
     pub id: DatabaseId,

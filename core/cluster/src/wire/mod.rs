@@ -21,57 +21,49 @@ use crate::configuration::{
     Absorption, Addresses, ConfigCommand, Configuration, Impairment, ImportAttempt,
     ImportReservation, Rejection,
 };
-use crate::history::{History, PeerRecord, WriteMark};
+use crate::history::{History, PeerRecord, RECENT_INCARNATIONS_MAX, WriteMark};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
 use crate::raft::{Body, Message, size_of_entry};
 use crate::version::ClusterVersion;
 
-pub use crate::health::{Delay, HealthReport, OwnDelays, PeerDelays};
-pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
+pub use crate::health::HealthReport;
+pub use merge::{ClusterSummary, Content, MergeMessage};
+pub(crate) use merge::{DatabaseSummary, MergeMode};
 
 /// Maximum packet size, in bytes.
 pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum datagram size, in bytes. Fits in one Ethernet frame.
 pub const DATAGRAM_BYTES_MAX: usize = 1200;
 /// The prefix of every datagram. The last byte is the format version.
-pub const DATAGRAM_MAGIC: [u8; 4] = *b"QRT\x01";
+const DATAGRAM_MAGIC: [u8; 4] = *b"QRT\x01";
 /// Maximum number of [`LastHeard`] records in one packet.
-pub const HEARD_MAX: usize = 256;
+pub(crate) const HEARD_MAX: usize = 256;
 /// Maximum number of messages in a [`Packet::Logs`].
 pub const LOGS_MAX: usize = 256;
 /// Maximum number of reports in a [`Packet::Witnessed`].
-pub const WITNESSED_MAX: usize = 256;
+pub(crate) const WITNESSED_MAX: usize = 256;
 /// Initial encoding buffer size. Enough for nearly all packets, not counting log entries.
-pub const PACKET_BYTES_TYPICAL: usize = 256;
+pub(crate) const PACKET_BYTES_TYPICAL: usize = 256;
 /// The first byte of every encoded [`Packet`].
 const PACKET_TAG: u8 = 0;
 
 /// A message on an authenticated link. The sender's [`NodeId`] is known from the handshake.
+#[allow(missing_docs)]
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Packet {
     /// The first packet in each direction.
     Hello(Hello),
-    /// The sender has durably recorded the receiver's incarnation, and now accepts its packets.
-    Welcome {
-        /// The recorded incarnation.
-        incarnation: Incarnation,
-    },
+    /// The sender has durably recorded this `incarnation` of the receiver, and now accepts its
+    /// packets.
+    Welcome { incarnation: Incarnation },
     /// The sender has found, from the receiver's records, that its own data directory was restored
     /// or cloned. It stops after this packet.
     Stale(StaleReason),
     /// The sender's status. Sent after the hello and on every change.
     PeerInfo(PeerInfo),
-    /// A Raft message.
-    Raft {
-        /// The sender's cluster. The packet is dropped if the receiver's differs.
-        cluster: ClusterId,
-        /// The log.
-        log: LogId,
-        /// The message.
-        message: Message,
-        /// The sender's durable write count.
-        writes: u64,
-    },
+    /// A Raft `message` for one `log`, and the sender's durable count of `writes`. It is dropped if
+    /// the receiver is not in the sender's `cluster`.
+    Raft { cluster: ClusterId, log: LogId, message: Message, writes: u64 },
     /// A keepalive. Its lists are empty unless the receiver is the coordinator.
     Alive {
         /// The nodes that the sender has heard from; at most [`HEARD_MAX`].
@@ -80,67 +72,39 @@ pub enum Packet {
         /// most [`HEARD_MAX`].
         missed: BTreeSet<NodeId>,
     },
-    /// A request to the coordinator. Gets one response, unless the link is lost.
-    Request {
-        /// Echoed in the response.
-        id: u64,
-        /// The request.
-        request: CoordinatorRequest,
-    },
-    /// The response to a [`Packet::Request`].
-    Response {
-        /// The request's ID.
-        id: u64,
-        /// The response.
-        response: CoordinatorResponse,
-    },
-    /// Small Raft messages of several logs, coalesced in order.
-    Logs {
-        /// The sender's cluster. The packet is dropped if the receiver's differs.
-        cluster: ClusterId,
-        /// At most [`LOGS_MAX`].
-        messages: Vec<(LogId, Message)>,
-        /// The sender's durable write count.
-        writes: u64,
-    },
+    /// A request to the coordinator. It gets one response with the same `id`, unless the link is
+    /// lost.
+    Request { id: u64, request: CoordinatorRequest },
+    /// The response to the [`Packet::Request`] with this `id`.
+    Response { id: u64, response: CoordinatorResponse },
+    /// Up to [`LOGS_MAX`] small Raft messages of several logs, coalesced in order. The other fields
+    /// are as in [`Packet::Raft`].
+    Logs { cluster: ClusterId, messages: Vec<(LogId, Message)>, writes: u64 },
     /// The sender's cluster configuration, relayed to a removed server that shards may still need.
     RelayedConfig(Box<Configuration>),
-    /// The sender's reports on data directories. Precedes [`Packet::Welcome`], or takes its place
-    /// if the receiver is refused, and is then sent for every change. A receiver whose directory
-    /// lacks a state that is reported for it stops.
-    Witnessed {
-        /// The sender's durable write count.
-        writes: u64,
-        /// At most [`WITNESSED_MAX`].
-        reports: Vec<WitnessReport>,
-    },
+    /// Up to 256 `reports` on data directories, and the sender's durable count of `writes`.
+    /// Precedes [`Packet::Welcome`], or takes its place if the receiver is refused, and is then
+    /// sent for every change. A receiver whose directory lacks a state that is reported for it
+    /// stops.
+    Witnessed { writes: u64, reports: Vec<WitnessReport> },
     /// A step in merging two clusters that both hold databases.
     Merge(MergeMessage),
     /// The sender has met a later incarnation of the receiver. The receiver increases its write
     /// count and repeats its hello, which shows that the other runs on a copy of its directory.
     Challenge,
-    /// The sender has committed another entry than the receiver, and refuses the link or stops.
-    Conflict {
-        /// The log.
-        log: LogId,
-        /// The index of the entry.
-        index: Index,
-    },
-    /// The sender's measurements, once per keepalive interval.
-    Probe {
-        /// The measurements.
-        report: HealthReport,
-        /// Makes the packet a full-sized one. Unless it is empty, a [`Packet::Echo`] is due.
-        padding: Bytes,
-    },
+    /// The sender has committed another entry than the receiver at `index` of `log`, and refuses
+    /// the link or stops.
+    Conflict { log: LogId, index: Index },
+    /// The sender's measurements, once per keepalive interval. `padding` makes the packet a
+    /// full-sized one; unless it is empty, a [`Packet::Echo`] is due.
+    Probe { report: HealthReport, padding: Bytes },
     /// The answer to a [`Packet::Probe`].
     Echo,
 }
 
 impl Packet {
     /// Whether its lists respect their limits.
-    #[must_use]
-    pub fn is_within_bounds(&self) -> bool {
+    pub(crate) fn is_within_bounds(&self) -> bool {
         match self {
             Self::Alive { heard, missed } => heard.len().max(missed.len()) <= HEARD_MAX,
             Self::Probe { report, .. } => report.peers.len() <= HEARD_MAX,
@@ -153,7 +117,7 @@ impl Packet {
             Self::Hello(hello) => {
                 hello.name.len() <= 64
                     && hello.zone.as_ref().is_none_or(|zone| zone.len() <= 64)
-                    && hello.recent.len() <= Hello::RECENT_MAX
+                    && hello.recent.len() <= RECENT_INCARNATIONS_MAX
             }
             Self::Request { request: CoordinatorRequest::Dissolve { addresses, .. }, .. } => {
                 addresses.len() <= 16
@@ -172,7 +136,7 @@ impl Packet {
 /// When the sender last heard from a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LastHeard {
-    /// The node.
+    /// The node that the record is about.
     pub node: NodeId,
     /// Time since the last contact, in milliseconds.
     pub age_ms: u32,
@@ -181,14 +145,14 @@ pub struct LastHeard {
 /// The first packet in each direction of a link.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// The sender's name.
+    /// The name under which the sender wants to be listed.
     pub name: String,
     /// The zone that the sender was started with.
     pub zone: Option<String>,
     /// The sender's current incarnation, which is already durable.
     pub incarnation: Incarnation,
     /// The sender's latest incarnations, oldest first and including the current one; at most
-    /// [`Hello::RECENT_MAX`]. If the receiver remembers a conflicting one, the sender's data
+    /// [`RECENT_INCARNATIONS_MAX`]. If the receiver remembers a conflicting one, the sender's data
     /// directory was restored or cloned.
     pub recent: Vec<Incarnation>,
     /// The sender's durable write count.
@@ -201,20 +165,16 @@ pub struct Hello {
     pub term: Term,
     /// The sender's last committed entry in the configuration log, unless that log is damaged.
     pub committed: Option<Committed>,
-    /// The sender's addresses.
+    /// The addresses at which other nodes and clients reach the sender.
     pub addresses: Addresses,
     /// As [`PeerInfo::your_impairment`], for a link that carries nothing but this packet.
     pub your_impairment: (ConfigVersion, Option<Impairment>),
 }
 
 impl Hello {
-    /// Maximum number of incarnations in a hello. Only the sender itself can check older ones.
-    pub const RECENT_MAX: usize = 32;
-
     /// Whether the sender's history rules out `mark`. Its current incarnation may have written more
     /// since.
-    #[must_use]
-    pub fn contradicts(&self, mark: WriteMark) -> bool {
+    pub(crate) fn contradicts(&self, mark: WriteMark) -> bool {
         !History { incarnations: &self.recent, writes: u64::MAX }.contains(mark)
     }
 }
@@ -222,18 +182,18 @@ impl Hello {
 /// A committed entry of a configuration log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Committed {
-    /// The log's cluster.
+    /// The cluster whose configuration log it is.
     pub cluster: ClusterId,
-    /// The entry's term.
+    /// The term in which the entry was appended.
     pub term: Term,
-    /// The entry's index.
+    /// The position of the entry in that log.
     pub index: Index,
 }
 
 /// The sender's report on one node's data directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WitnessReport {
-    /// The node.
+    /// The node that the record is about.
     pub node: NodeId,
     /// States that the directory has been in; at most [`PeerRecord::MARKS_MAX`].
     pub marks: Vec<WriteMark>,
@@ -321,68 +281,46 @@ pub struct Voucher {
 }
 
 /// A request to the coordinator.
+#[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CoordinatorRequest {
     /// Asks to join the cluster.
     Join {
-        /// The sender's name.
+        /// The name under which the sender wants to be listed.
         name: String,
-        /// The sender's addresses.
+        /// The addresses at which other nodes and clients reach the sender.
         addresses: Addresses,
         /// The clusters that the sender has left through a committed `Dissolve`, oldest first.
         dissolved_from: Vec<ClusterId>,
         /// The import of the last one's databases, if it had any.
         import: Option<crate::storage::PendingImport>,
     },
-    /// Asks to reserve database names for an import from the sender's single-server cluster.
-    ReserveImport {
-        /// The sender's cluster.
-        cluster: ClusterId,
-        /// The databases to import; at most [`Configuration::DATABASES_MAX`].
-        reservation: Box<ImportReservation>,
-    },
-    /// Cancels an import reservation.
-    CancelImport {
-        /// The sender's cluster.
-        cluster: ClusterId,
-        /// The attempt number, which orders reservations and cancellations.
-        attempt: ImportAttempt,
-    },
+    /// Asks to reserve database names for an import from the sender's single-server `cluster`.
+    ReserveImport { cluster: ClusterId, reservation: Box<ImportReservation> },
+    /// Cancels the reservation of the sender's `cluster`, unless that is newer than `attempt`.
+    CancelImport { cluster: ClusterId, attempt: ImportAttempt },
     /// The sender is shutting down.
     Leave,
     /// A configuration change that an operator submitted on the sender.
     Change(ConfigCommand),
-    /// Asks the receiver's cluster to dissolve, because the sender's has committed `Absorb` for it.
-    Dissolve {
-        /// The sender's cluster.
-        into: ClusterId,
-        /// Addresses of that cluster's servers; at most 16.
-        addresses: Vec<SocketAddr>,
-    },
-    /// Like `ReserveImport`, but from a server that yields regardless of cluster sizes and IDs.
-    Yield {
-        /// The sender's cluster.
-        cluster: ClusterId,
-        /// The databases to import, possibly none. The sender archives the rest.
-        reservation: Box<ImportReservation>,
-    },
+    /// Asks the receiver's cluster to dissolve `into` the sender's, which has committed `Absorb`
+    /// for it. `addresses` are those of at most 16 of its servers.
+    Dissolve { into: ClusterId, addresses: Vec<SocketAddr> },
+    /// Like `ReserveImport`, but from a server that gives way regardless of the sizes and ids of
+    /// the clusters. The reservation may have no databases; the sender archives the rest.
+    Yield { cluster: ClusterId, reservation: Box<ImportReservation> },
 }
 
 /// The response to a [`CoordinatorRequest`].
+#[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CoordinatorResponse {
-    /// The request was committed.
-    Done {
-        /// The coordinator's cluster.
-        cluster: ClusterId,
-        /// The resulting configuration version.
-        version: ConfigVersion,
-    },
-    /// The receiver is not the coordinator. Retry there, or later if there is none.
-    NotCoordinator {
-        /// The coordinator and its address, if known.
-        coordinator: Option<(NodeId, SocketAddr)>,
-    },
+    /// The request was committed in the coordinator's `cluster`, and has led to this `version` of
+    /// its configuration.
+    Done { cluster: ClusterId, version: ConfigVersion },
+    /// The receiver is not the coordinator. Retry with `coordinator` at its address, or later if
+    /// there is none.
+    NotCoordinator { coordinator: Option<(NodeId, SocketAddr)> },
     /// The request was rejected.
     Refused(Rejection),
     /// The coordinator lost leadership before the outcome was known. Retry the request.
@@ -394,7 +332,7 @@ pub enum CoordinatorResponse {
 pub struct Announce {
     /// A hash of the group name (never of the password).
     pub group: u64,
-    /// The sender.
+    /// The id that the sender claims to have.
     pub node: NodeId,
     /// The sender's cluster, once that is durable.
     pub cluster: Option<ClusterId>,
@@ -421,7 +359,7 @@ pub enum WireError {
     ListTooLong,
 }
 
-/// Encodes a packet.
+/// Encodes a packet, with the first byte that tells it from those of the host.
 #[must_use]
 pub fn encode_packet(packet: &Packet) -> Vec<u8> {
     // Preallocate for the entries, to avoid copying them as the buffer grows.
@@ -447,9 +385,8 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
     if packet.is_within_bounds() { Ok(packet) } else { Err(WireError::ListTooLong) }
 }
 
-/// Encodes an announcement, prefixed with [`DATAGRAM_MAGIC`].
-#[must_use]
-pub fn encode_announce(announce: &Announce) -> Vec<u8> {
+/// Encodes an announcement, with the prefix that identifies the protocol.
+pub(crate) fn encode_announce(announce: &Announce) -> Vec<u8> {
     let bytes = quorate_codec::append(announce, DATAGRAM_MAGIC.to_vec());
     debug_assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
     bytes
@@ -470,15 +407,33 @@ pub fn decode_announce(bytes: &[u8]) -> Result<Announce, WireError> {
 ///
 /// # Errors
 /// [`WireError::Malformed`] if the input is invalid or has trailing bytes.
-pub fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+pub(crate) fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     quorate_codec::decode(bytes).map_err(|_| WireError::Malformed)
 }
 
 /// The 64-bit FNV-1a hash of a group name, used in announcements. It only separates groups on one
 /// network; authentication is done by the handshake.
-#[must_use]
-pub fn group_hash(group: &str) -> u64 {
+pub(crate) fn group_hash(group: &str) -> u64 {
     group.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn announcement_fits_a_datagram_and_round_trips() {
+        let announce = Announce {
+            group: group_hash("a group name"),
+            node: NodeId(u128::MAX),
+            cluster: Some(ClusterId(u128::MAX)),
+            address: SocketAddr::from(([0xffff; 8], u16::MAX)),
+            seeking: true,
+        };
+        let bytes = encode_announce(&announce);
+        assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
+        assert_eq!(decode_announce(&bytes), Ok(announce));
+    }
 }

@@ -102,7 +102,7 @@ fn key_needs_a_user_and_is_added_once() {
 
 #[test]
 fn evicted_revocation_applies_to_later_databases_only() {
-    let create = |name, id| ConfigCommand::create_database(name, DatabaseId(id));
+    let create = |name, id| create_default_database(name, DatabaseId(id));
     let mut config = after(&after(&with_key(), &create("blog", 1)), &revoke("shop", 100));
     edit(&mut config, |state| {
         for number in 0..SignedTokens::REVOCATIONS_MAX {

@@ -124,7 +124,7 @@ proptest! {
 /// The checksum after `command`, which may be rejected.
 fn checksum_after(state: &mut Option<Configuration>, command: &ConfigCommand) -> u32 {
     _ = apply(state, command);
-    state.as_ref().unwrap().checksum()
+    crc32c::crc32c(&quorate_codec::encode(state))
 }
 
 fn generate(runner: &mut TestRunner) -> Log {

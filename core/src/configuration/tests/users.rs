@@ -197,7 +197,7 @@ fn user_and_token_counts_are_limited() {
 fn maximum_users_with_three_tokens_take_under_a_quarter_of_the_config() {
     let long = |number: usize| format!("{number:0>64}");
     let mut config = cluster(&["n1"]);
-    let before = config.encoded_bytes();
+    let before = quorate_codec::encoded_len(&config);
     let password = hash(&"x".repeat(60));
     let tokens = (0..3).map(|n| (long(n), token(1)));
     let user =
@@ -205,9 +205,10 @@ fn maximum_users_with_three_tokens_take_under_a_quarter_of_the_config() {
     edit(&mut config, |state| {
         state.users = (0..HostState::USERS_MAX).map(|n| (long(n), user.clone().into())).collect()
     });
-    let bytes = config.encoded_bytes() - before;
+    let bytes = quorate_codec::encoded_len(&config) - before;
     println!("all users: {bytes} bytes");
-    assert!(bytes < Configuration::BYTES_MAX / 4, "{bytes}");
+    // The configuration may take three quarters of a packet.
+    assert!(bytes < crate::wire::PACKET_BYTES_MAX * 3 / 4 / 4, "{bytes}");
 }
 
 #[test]

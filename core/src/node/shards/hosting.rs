@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
 
+use quorate_cluster::AfterPersist;
 use quorate_cluster::HostInput;
-use quorate_cluster::{Cluster, has_pending_dissolution};
+use quorate_cluster::{Cluster, unapplied_commands};
 
 use super::cleanup::ARCHIVE_BACKOFF;
 use super::imports::is_uninitialized;
 use super::policy::PolicyInputs;
 use super::registry::Reason;
 use super::release::has_moved_away;
-use crate::configuration::{ConfigCommand, Configuration, ShardRef};
+use crate::configuration::{ConfigCommand, Configuration, ConfigurationQueries as _, ShardRef};
 use crate::engine::Fault;
 use crate::ids::{ClusterId, Generation, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
@@ -35,7 +36,7 @@ impl ShardHost {
         cluster: &mut Cluster,
         before: Option<&Configuration>,
     ) {
-        let Some(config) = &cluster.configuration().cloned() else { return };
+        let Some(config) = &cluster.view().cluster_config.cloned() else { return };
         let changes = before.map(|before| config.databases.changes_since(&before.databases));
         let last_open = self.common.shards.last_log();
         let changed = || changes.iter().flatten().flat_map(|change| config.shards_of(change.name));
@@ -232,7 +233,7 @@ impl ShardHost {
         let persist = cluster.share().persist;
         persist.write(append);
         let state = StorageOp::HardState { log, state: hard_state };
-        persist.initialize(log, state);
+        persist.push(state, Some(AfterPersist::ShardLogInitialized(log)));
         let recovered = RecoveredLog { hard_state, entries, ..RecoveredLog::default() };
         self.pending.begin_initializing(log, recovered);
     }
@@ -254,7 +255,7 @@ impl ShardHost {
                 local.receive(self.now, from, message);
             }
             local.start_first_election(self.now);
-        } else if cluster.configuration().is_some_and(|c| c.is_dropped(log)) {
+        } else if cluster.view().cluster_config.is_some_and(|c| c.is_dropped(log)) {
             // The shard was dropped while its first entry was being written. A drop known only from
             // a relayed configuration is ignored: see `open_placed_shards`.
             self.drop_log(cluster, log);
@@ -310,7 +311,7 @@ impl ShardHost {
             limits,
             self.now,
         );
-        if has_pending_dissolution(&self.common.view(cluster)) {
+        if has_pending_dissolution(&cluster.view()) {
             shard.seal(self.now, true);
         }
         self.common.shards.insert(log, shard);
@@ -335,7 +336,7 @@ impl ShardHost {
         let (heartbeats, revisited) =
             self.common.shards.tick_idle_shards(|node| links.usable(node));
         for (link, message) in heartbeats {
-            let Some(cluster) = cluster.cluster_id() else { break };
+            let Some(cluster) = cluster.view().identity.known_cluster() else { break };
             push_packet(&mut self.common.out, link, &Packet::Sleep { cluster, message });
         }
         self.revisit_shards(cluster, &revisited);
@@ -343,7 +344,11 @@ impl ShardHost {
         let mut leaderless = self.common.shards.take_leaderless();
         leaderless.sort_by_cached_key(|log| {
             let lost = self.common.shards.owners().get(log).map(|(node, _)| *node);
-            let candidates = cluster.view().listed_shard(*log).map(ShardRef::candidates);
+            let candidates = cluster
+                .view()
+                .cluster_config
+                .and_then(|it| it.shard_of(*log))
+                .map(ShardRef::candidates);
             candidates.into_iter().flatten().find(|node| Some(*node) != lost) != Some(self.id)
         });
         for log in leaderless {
@@ -483,8 +488,9 @@ impl ShardHost {
     /// Emits the messages, engine calls and replies of the affected shards.
     pub(crate) fn drain_shards(&mut self, cluster: &mut Cluster) {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
-        let cluster_id = if cluster.is_stopped() { None } else { cluster.cluster_id() };
-        let writes = cluster.persist().synced();
+        let cluster_id =
+            if cluster.is_stopped() { None } else { cluster.view().identity.known_cluster() };
+        let writes = cluster.share().persist.synced();
         let logs_max = self.common.node_config.node_limits.packet_logs_max;
         while let Some((log, shard, new_owner)) = self.common.shards.next_touched() {
             while let Some((to, message)) = shard.next_message() {
@@ -666,4 +672,11 @@ fn is_bulky(message: &Message) -> bool {
         Body::Install { .. } => true,
         _ => false,
     }
+}
+
+/// Whether the configuration log contains an unapplied dissolution. After a restart, shards are opened
+/// sealed until its outcome is known, because their files may be what another cluster imports.
+fn has_pending_dissolution(cx: &quorate_cluster::View) -> bool {
+    let mut commands = unapplied_commands(cx).flatten();
+    commands.any(|command| matches!(command, ConfigCommand::DissolveImporting { .. }))
 }

@@ -1,6 +1,7 @@
 //! Starts the logs that begin with existing content: those of the shards that this node brings from its
 //! former cluster, and of a shard that is recovered on this node.
 
+use quorate_cluster::AfterPersist;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -181,7 +182,7 @@ fn init_log_from_import(cx: &mut Context, pending: &mut PendingLogs, log: LogId,
     let (generation, trust) = (IMPORTED_GENERATION, crate::CopyTrust::default());
     cx.persist.write(StorageOp::Copy { log, generation, trust });
     let op = StorageOp::Snapshot { log, snapshot: snapshot.clone(), reset: true };
-    cx.persist.initialize(log, op);
+    cx.persist.push(op, Some(AfterPersist::ShardLogInitialized(log)));
     let copy = Some(IMPORTED_GENERATION);
     let recovered = RecoveredLog { hard_state, snapshot, copy, ..RecoveredLog::default() };
     pending.begin_initializing(log, recovered);

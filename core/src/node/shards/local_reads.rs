@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::direct_reads::{DirectRead, PermitPublisher};
 use super::registry::ShardRegistry;
 use super::sql_router::{SqlContext, SqlRouter, shard_named};
+use crate::configuration::ShardQueries as _;
 use crate::ids::{Index, LogId};
 use crate::node::LocalPermit;
 use crate::node::context::View;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use quorate_cluster::{Cluster, Fitness};
 
 use super::registry::ShardRegistry;
-use crate::configuration::{CopyStatus, DatabaseRecord, ExecutionMode, ShardRef, SqlSettings};
+use crate::configuration::{
+    CopyStatus, DatabaseRecord, ExecutionMode, ShardQueries as _, ShardRef, SqlSettings,
+};
 use crate::feed::{FeedOrder, FeedSettings};
 use crate::ids::NodeId;
 use crate::node::context::View;

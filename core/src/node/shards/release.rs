@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_cluster::AfterPersist;
 use quorate_cluster::Cluster;
 
 use crate::configuration::{CopyStatus, ShardRef};
@@ -134,7 +135,7 @@ impl ShardHost {
         let cx = &mut self.common.context(cluster);
         let last = ops.pop().expect("a release is always recorded");
         ops.into_iter().for_each(|op| cx.persist.write(op));
-        cx.persist.initialize(log, last);
+        cx.persist.push(last, Some(AfterPersist::ShardLogInitialized(log)));
         self.releases.logs.insert(log, (stored, false));
         cx.emit(Event::CopyReleased { database, shard });
     }

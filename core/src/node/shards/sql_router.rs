@@ -47,7 +47,7 @@ use self::targets::Route;
 use super::registry::ShardRegistry;
 use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
-use crate::configuration::{MAIN, ShardRef};
+use crate::configuration::{MAIN, ShardQueries as _, ShardRef};
 use crate::engine::{SqlLimits, Work};
 use crate::ids::{ClusterId, CommandId, Index, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
@@ -1225,7 +1225,7 @@ fn lasting_refusal(cx: &SqlContext, log: LogId) -> Option<String> {
     // This runs for every request, and a log with a local copy needs no search of the
     // configuration.
     if cx.shards.shard(log).is_none() {
-        if cx.is_dropped(log) {
+        if cx.latest_config().is_some_and(|config| config.is_dropped(log)) {
             return Some("its database was dropped or recovered".to_owned());
         }
         if let Some(shard) = cx.listed_shard(log).filter(|it| it.shard.awaits_content()) {

@@ -22,7 +22,7 @@ impl SqliteVersions {
     /// Sends the known versions to a newly accepted peer.
     pub(crate) fn send(&self, cx: &mut Context, link: LinkId) {
         let (version, incarnation) =
-            (cx.node_config.sqlite_version, cx.identity.incarnation().number);
+            (cx.node_config.sqlite_version, cx.identity.process().incarnation);
         let own = VersionReport { node: cx.id(), incarnation, version };
         let others = self.reports.values().copied().filter(|report| cx.is_server(report.node));
         let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
@@ -37,7 +37,8 @@ impl SqliteVersions {
         reports: &[VersionReport],
     ) -> bool {
         if self.reports.len() > VERSIONS_MAX {
-            self.reports.retain(|node, _| cx.is_server(*node) || cx.links.has_link(*node));
+            let has_link = |node| cx.links.all.values().any(|link| link.peer == node);
+            self.reports.retain(|node, _| cx.is_server(*node) || has_link(*node));
         }
         let mut changed = false;
         for report in reports.iter().filter(|report| report.node != cx.id()) {

@@ -13,7 +13,9 @@ use thiserror::Error;
 use super::cause::Cause;
 use super::condition::{Blocked, Condition, ShardName, Subject};
 use super::inspector::Inspector;
-use crate::configuration::{Configuration, Rejection};
+use crate::configuration::{
+    Configuration, ConfigurationQueries as _, Rejection, ShardQueries as _,
+};
 use crate::ids::{LogId, NodeId};
 use crate::node::{NoQuorum, State};
 

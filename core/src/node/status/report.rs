@@ -37,7 +37,7 @@ impl Inspector<'_> {
             unreachable: self.lifecycle.unreachable_servers.clone(),
             refused: self.lifecycle.refused_addresses.clone(),
             seed_sources: self.options.seed_sources.clone(),
-            bootstrap_blocker: self.lifecycle.bootstrap_blocker.clone(),
+            bootstrap_blocker: self.lifecycle.bootstrap_blocker,
             join_refused: self.lifecycle.join_refusal.cloned(),
             join_advice: self.lifecycle.join_advice.clone(),
             split_with: self.lifecycle.splits.keys().copied().collect(),
@@ -47,7 +47,7 @@ impl Inspector<'_> {
             expect: self.expected_servers(),
             damaged: raft.is_some_and(|r| r.abstains())
                 || self.shards.iter().any(|(_, shard)| shard.log().abstains()),
-            start: self.identity.incarnation_durable().then_some(self.identity.incarnation()),
+            start: self.identity.durable_incarnation(),
             last_index: raft.map(|r| r.last_index().0).unwrap_or_default(),
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
             copies: self.copies.known_copies(self, self.shards),

@@ -7,10 +7,12 @@ use super::cause::Cause;
 use super::condition::{Condition, ShardName, Subject};
 use super::inspector::Inspector;
 use crate::backup::WrongClock;
-use crate::configuration::{Absorption, Configuration, Impairment, ServerStatus};
+use crate::configuration::{
+    Absorption, Configuration, ConfigurationQueries as _, Impairment, ServerStatus,
+};
 use crate::ids::{LogId, NodeId};
 use crate::node::shards::backups::Backups;
-use crate::node::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState, State};
+use crate::node::{BootstrapBlocker, SeedSourceState, State};
 use crate::raft::Latency;
 use crate::space::{Disk, SpaceLevel};
 use crate::wire::PeerInfo;
@@ -120,14 +122,14 @@ impl Inspector<'_> {
         }
         match self.cluster_config {
             None => own.push(Cause::ConfigurationBehind),
-            Some(_) if !self.is_listed_online() => own.push(Cause::ConfigurationBehind),
+            Some(_) if !self.lifecycle.is_listed_online => own.push(Cause::ConfigurationBehind),
             // With a coordinator, it is about to catch up.
             Some(_)
                 if self.peers_ahead().next().is_some() && self.lifecycle.no_quorum.is_some() =>
             {
                 own.push(Cause::ConfigurationBehind);
             }
-            Some(config) if self.may_archive_databases(config) => own.push(Cause::MergePending),
+            Some(_) if self.lifecycle.may_archive_databases => own.push(Cause::MergePending),
             Some(_) => {}
         }
     }
@@ -144,21 +146,8 @@ impl Inspector<'_> {
             .filter(move |it| it.usable() && it.info.as_ref().is_some_and(is_ahead))
     }
 
-    /// Whether this single server has just started and may yet give way to another cluster.
-    fn may_archive_databases(&self, config: &Configuration) -> bool {
-        let is_unresolved = |source: &SeedSource| {
-            source.kind == SeedSourceKind::Join && source.state == SeedSourceState::Pending
-        };
-        let has_join_target = self.options.seed_sources.iter().any(is_unresolved)
-            || self.options.join.targets.iter().any(|addr| *addr != self.options.addresses.node);
-        self.options.join.auto_archive
-            && config.never_had_other_members()
-            && !config.databases.is_empty()
-            && self.cluster.may_merge_at_startup(has_join_target)
-    }
-
     fn check_discovery(&self, own: &mut Vec<Cause>) {
-        let blocker = self.lifecycle.bootstrap_blocker.clone();
+        let blocker = self.lifecycle.bootstrap_blocker;
         let failing = self.options.seed_sources.iter().filter_map(|source| match &source.state {
             SeedSourceState::Ok { .. } => None,
             SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),

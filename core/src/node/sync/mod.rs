@@ -27,7 +27,9 @@ use super::shards::cleanup::DroppedLogs;
 
 use super::SyncMethod;
 use super::shards::registry::ShardRegistry;
-use crate::configuration::{ConfigCommand, CopyStatus, CopyUpdate, Rejection, ShardRef};
+use crate::configuration::{
+    ConfigCommand, ConfigurationQueries as _, CopyStatus, CopyUpdate, Rejection, ShardRef,
+};
 use crate::ids::{Index, LogId, NodeId};
 use crate::shard::Obstacle;
 use crate::time::Time;

@@ -101,7 +101,7 @@ impl ShardHost {
     /// Sends changed reports to all peers, and repeats some periodically. A report can be lost with
     /// its link, or arrive before the configuration that lists its shard.
     fn broadcast_copy_reports(&mut self, cluster: &mut Cluster) {
-        let Some(id) = cluster.cluster_id() else { return };
+        let Some(id) = cluster.view().identity.known_cluster() else { return };
         let Copies { receiver, reports, .. } = &mut self.copies;
         let report =
             |log: LogId| Some((log, receiver.own_report(self.now, &self.common.shards, log)?));

@@ -20,7 +20,7 @@ fn a_cluster_on_another_host_is_not_merged_in_either_direction() {
             create_demo_with_table(&mut world, 0, &Settings::default());
         }
         if theirs_has_data {
-            let create = ConfigCommand::create_database("other", DatabaseId(8));
+            let create = create_default_database("other", DatabaseId(8));
             world.command(1, Command::Change(create));
         }
         world.run(SECOND);

@@ -216,7 +216,7 @@ fn recreated_database_starts_empty() {
     let old = log(&world, 0, "demo");
     world.command(1, Command::Change(drop_database("demo")));
     world.run(SECOND);
-    let create = ConfigCommand::create_database("demo", DatabaseId(8));
+    let create = create_default_database("demo", DatabaseId(8));
     world.command(2, Command::Change(create));
     world.run(SECOND);
     // The old log is deleted once the drop is durable.
@@ -273,7 +273,7 @@ fn restart_with_an_older_config_does_not_reinitialize_a_dropped_log() {
     // The remaining logs are deleted once a restart recovers the drop.
     world.run(SECOND * 2);
     let create_id =
-        world.command(0, Command::Change(ConfigCommand::create_database("next", DatabaseId(9))));
+        world.command(0, Command::Change(create_default_database("next", DatabaseId(9))));
     world.wait(SECOND * 3, |w| w[0].replies.contains_key(&create_id));
     world.run(SECOND * 2);
     (0..3).for_each(|at| world.kill(at));
@@ -617,7 +617,7 @@ fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
     }
 
     let drop = drop_database("demo");
-    let create = ConfigCommand::create_database("demo", DatabaseId(8));
+    let create = create_default_database("demo", DatabaseId(8));
     for command in [drop, create] {
         world.call(other, SECOND * 3, Command::Change(command));
     }
@@ -767,7 +767,7 @@ fn command_reply_waits_until_the_local_node_has_applied_it() {
     let mut world = cluster(3, &Defaults::default());
     for (number, at) in (0..9).zip([0, 1, 2].into_iter().cycle()) {
         let name = format!("db{number}");
-        let create = ConfigCommand::create_database(&name, DatabaseId(number));
+        let create = create_default_database(&name, DatabaseId(number));
         world.call(at, SECOND * 3, Command::Change(create));
         let applied = world.config(at);
         assert!(applied.databases.contains_key(&name), "{name} is not known at {at}");

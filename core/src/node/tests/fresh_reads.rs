@@ -156,7 +156,7 @@ fn read_that_finds_an_owner_while_it_waits_for_its_token_is_not_stale() {
     world.partition(&[follower], &[owner, 3 - owner - follower]);
     world.start(follower);
     let Reply::Done { at, .. } = write(&mut world, owner, insert(0)) else { panic!() };
-    (1..10).for_each(|key| _ = assert_done(&write(&mut world, owner, insert(key))));
+    (1..10).for_each(|key| assert_done(&write(&mut world, owner, insert(key))));
     assert_eq!(read(&mut world, follower, Op::Read(DEFAULT)).0, 0);
     world[follower].engine = SECOND / 50;
     let database = world.node(owner).configuration().unwrap().databases["demo"].id;

@@ -458,7 +458,7 @@ pub(super) fn assert_lost(reply: &Reply, cause: &str) {
 }
 
 pub(super) fn create(name: &str) -> Command {
-    Command::Change(ConfigCommand::create_database(name, DatabaseId(1)))
+    Command::Change(create_default_database(name, DatabaseId(1)))
 }
 
 /// Clusters of the given sizes, partitioned from each other.

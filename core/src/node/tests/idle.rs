@@ -4,7 +4,7 @@
 use super::*;
 
 fn all_idle(world: &World, count: usize) -> bool {
-    (0..count).all(|number| world.node(number).cluster.is_idle())
+    (0..count).all(|number| world.node(number).cluster.diagnostics(&()).is_idle)
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn partitioned_node_is_not_idle_until_it_has_a_leader_again() {
     let others = [1, 2];
     others.iter().for_each(|other| world.cut(0, *other));
     world.run(SECOND * 2);
-    assert!(!world.node(0).cluster.is_idle(), "idle without a leader: {world:?}");
+    assert!(!world.node(0).cluster.diagnostics(&()).is_idle, "idle without a leader: {world:?}");
     world.heal();
     assert!(world.until(SECOND * 10, |w| all_idle(w, 3)), "never idle again: {world:?}");
 }

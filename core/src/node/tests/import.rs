@@ -3,6 +3,12 @@
 
 use super::*;
 
+/// The cluster for whose import the database name is reserved.
+fn reserving_cluster(config: &Configuration, name: &str) -> Option<ClusterId> {
+    let mut reservations = config.reservations.iter();
+    reservations.find(|(_, it)| it.databases.iter().any(|db| db.name == name)).map(|(id, _)| *id)
+}
+
 /// The machine that forms the single-server cluster in most tests.
 const SOLO: usize = 3;
 
@@ -17,7 +23,7 @@ fn demo_and_solo() -> World {
 
 fn reserved(world: &World, at: usize, name: &str) -> bool {
     let node = world[at].node.as_ref();
-    node.and_then(|n| n.configuration()).is_some_and(|d| d.reservation_for(name).is_some())
+    node.and_then(|n| n.configuration()).is_some_and(|d| reserving_cluster(d, name).is_some())
 }
 
 /// [`demo_and_solo`] after the partition has healed and `solo` has been reserved.
@@ -370,7 +376,7 @@ fn reservation_is_kept_until_the_importer_joins() {
     let rejection = Rejection::NameReserved {
         name: "Solo".to_owned(),
         server: "n3".to_owned(),
-        cluster: world.config(0).reservation_for("solo").unwrap().0,
+        cluster: reserving_cluster(world.config(0), "solo").unwrap(),
     };
     assert_eq!(
         refused,

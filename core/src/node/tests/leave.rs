@@ -155,7 +155,7 @@ fn isolated_removed_server_never_stops_gracefully_if_its_vote_is_needed() {
 fn two_servers_stopping_together_leave_the_last_with_a_quorum() {
     for (first, ms) in (0..300).step_by(12).flat_map(|ms| [(0, ms), (1, ms)]) {
         let mut world = two_with_databases(&dynamic());
-        let create = ConfigCommand::create_database("third", DatabaseId(9));
+        let create = create_default_database("third", DatabaseId(9));
         world.command(0, Command::Change(create));
         world.run(Duration::from_millis(ms));
         world.stop(first);

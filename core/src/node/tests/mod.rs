@@ -83,6 +83,6 @@ use crate::sql::{
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
 use crate::transfer::{CopyReport, CopyState};
 use crate::versions::SqliteVersion;
-use crate::wire::{BarrierScope, ClusterPacket, Hello, Packet, StaleReason, encode_packet};
+use crate::wire::{BarrierScope, ClusterPacket, Packet, StaleReason, encode_packet};
 use crate::{ClusterError, ClusterEvent, ClusterInput};
 use crate::{Recovered, Time};

@@ -1,6 +1,7 @@
 //! Snapshots of a data directory that start beside their original, or in its place.
 
 use super::*;
+use crate::history::RECENT_INCARNATIONS_MAX;
 use crate::transfer::memory::MemoryFiles;
 
 type Image = (Recovered, BTreeMap<LogId, MemoryFiles>);
@@ -111,7 +112,7 @@ fn snapshot_that_is_restored_in_place_stops() {
         world.kill(a);
         (world[a].disk, world[a].files) = image;
         // A supervisor may restart it more often than a hello has room for.
-        for _ in 0..Hello::RECENT_MAX + 2 {
+        for _ in 0..RECENT_INCARNATIONS_MAX + 2 {
             world.start(a);
             await_stale(&mut world, a);
         }

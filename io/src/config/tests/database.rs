@@ -128,18 +128,19 @@ fn strategy_defaults_to_static_and_servers_set_roles() {
     let (config, _) = read(r#"{"servers": {"a": "replica", "*": "master"}}"#);
     let defaults = config.defaults(None, 3);
     assert_eq!(defaults.new_node_strategy, Registration::Static);
-    assert_eq!((defaults.role_of("a"), defaults.role_of("b")), (Role::Replica, Role::Master));
+    assert_eq!((defaults.roles["a"], defaults.roles["*"]), (Role::Replica, Role::Master));
     assert_eq!((defaults.auto_remove, defaults.expect), (AutoRemove::Immediately, 3));
     assert_eq!(DatabaseConfig::default().defaults(None, 0), Defaults::default());
 }
 
 #[test]
-fn listed_server_is_static_even_with_dynamic_strategy() {
+fn servers_stay_listed_with_the_dynamic_strategy() {
     let (config, _) =
         read(r#"{"newNodeStrategy": "dynamic", "servers": {"a": "master", "*": "master"}}"#);
     let defaults = config.defaults(None, 0);
-    assert_eq!(defaults.registration_of("a"), Registration::Static);
-    assert_eq!(defaults.registration_of("b"), Registration::Dynamic);
+    // The cluster registers a server as static if the roles name it.
+    assert_eq!(Vec::from_iter(defaults.roles.keys()), ["*", "a"]);
+    assert_eq!(defaults.new_node_strategy, Registration::Dynamic);
 }
 
 #[test]

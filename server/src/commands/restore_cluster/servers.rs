@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use quorate_core::configuration::{DatabaseRules, Role};
+use quorate_core::configuration::{DatabaseRules, PlacementRule, Role, Settings, WILDCARD};
 
 use crate::api::view::ServerView;
 use crate::exit::Failure;
@@ -72,7 +72,7 @@ impl ServerMap {
         mut rules: DatabaseRules,
     ) -> Result<DatabaseRules, Failure> {
         let mut missing = None;
-        rules.rename_servers(|name| match self.0.get(name) {
+        rename_servers(&mut rules, |name| match self.0.get(name) {
             Some(Some((new, _))) => new.clone(),
             Some(None) => missing.insert(name.to_owned()).clone(),
             None => name.to_owned(),
@@ -101,6 +101,33 @@ impl fmt::Display for ServerMap {
     }
 }
 
+/// Replaces every server name by its result of `rename`. Several may get the same name.
+fn rename_servers(rules: &mut DatabaseRules, mut rename: impl FnMut(&str) -> String) {
+    fn rename_all<T: PartialEq>(list: &mut Vec<T>, mut rename: impl FnMut(&T) -> T) {
+        for renamed in std::mem::take(list).iter().map(&mut rename) {
+            if !list.contains(&renamed) {
+                list.push(renamed);
+            }
+        }
+    }
+    let Settings { roles, placements, owner, data_centers, .. } = &mut rules.settings;
+    for (name, role) in std::mem::take(roles) {
+        let name = if name == WILDCARD { name } else { rename(&name) };
+        let known = roles.entry(name).or_insert(role);
+        *known = if role == Role::Master { role } else { *known };
+    }
+    data_centers.values_mut().for_each(|names| rename_all(names, |name| rename(name)));
+    let shards = rules.shards.values_mut().map(|it| (it.placements.as_mut(), &mut it.owner));
+    for (placements, owner) in shards.chain([(Some(placements), owner)]) {
+        *owner = owner.as_deref().map(&mut rename);
+        let Some(placements) = placements else { continue };
+        rename_all(placements, |place| match place {
+            PlacementRule::Server(name) => PlacementRule::Server(rename(name)),
+            PlacementRule::NewNode => PlacementRule::NewNode,
+        });
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -122,5 +149,20 @@ mod tests {
         assert_eq!(mapped("a b", "x", &["a=x", "b=x"]), "a -> x, b -> x");
         assert!(mapped("a", "x", &["a=y"]).contains("no server 'y'"));
         assert!(mapped("a", "x", &["b=x"]).contains("no server 'b'"));
+    }
+
+    #[test]
+    fn servers_that_are_renamed_to_one_name_are_listed_once() {
+        let on = |names: &[&str]| {
+            let mut rules = DatabaseRules::default();
+            rules.settings.placements =
+                names.iter().map(|it| PlacementRule::Server((*it).to_owned())).collect();
+            let placements = Some(rules.settings.placements.clone());
+            rules.shards.entry("usa".to_owned()).or_default().placements = placements;
+            rules
+        };
+        let mut renamed = on(&["a", "b", "c"]);
+        rename_servers(&mut renamed, |name| if name == "b" { "a" } else { "x" }.to_owned());
+        assert_eq!(renamed, on(&["x", "a"]));
     }
 }

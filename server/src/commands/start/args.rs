@@ -215,7 +215,11 @@ fn address(text: &str) -> Result<PublicAddress, &'static str> {
 }
 
 fn zone(text: &str) -> Result<String, configuration::Rejection> {
-    configuration::check_zone_name(text).map(|()| text.to_owned())
+    // A zone's name has the same form as a server's.
+    match configuration::check_server_name(text) {
+        Ok(()) => Ok(text.to_owned()),
+        Err(_) => Err(configuration::Rejection::BadZoneName { name: format!("{text:.80}") }),
+    }
 }
 
 impl Membership {

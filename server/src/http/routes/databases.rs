@@ -7,7 +7,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::configuration::{
-    ConfigCommand, Configuration, DatabaseRules, HostState, MAIN, Rejection, ShardRef, UserRole,
+    ConfigCommand, Configuration, DatabaseRules, HostState, MAIN, Rejection, ShardQueries as _,
+    ShardRef, UserRole,
 };
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};

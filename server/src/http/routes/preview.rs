@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quorate_core::configuration;
 use quorate_core::configuration::{
-    ConfigCommand, Configuration, DatabaseRules, QuorumRule, Settings, ShardPresence,
+    ConfigCommand, Configuration, ConfigurationQueries as _, DatabaseRules, QuorumRule, Settings,
+    ShardPresence,
 };
 use quorate_core::sql::{Consistency, Reply, Value};
 

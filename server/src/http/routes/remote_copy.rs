@@ -3,7 +3,7 @@
 
 use axum::body::{Body, Bytes};
 use futures_util::stream;
-use quorate_core::configuration::{CopyStatus, ShardRef};
+use quorate_core::configuration::{CopyStatus, ShardQueries as _, ShardRef};
 use quorate_core::transfer::{ChunkData, ChunkLayout, CopyMessage};
 use quorate_core::{Command, CommandReply, Index, LogId, NodeId};
 

@@ -168,13 +168,6 @@ fn configure_that_drops_a_shard_is_not_retried() {
 }
 
 #[test]
-fn servers_that_are_renamed_to_one_name_are_listed_once() {
-    let mut renamed = rules(&[("usa", "a b c"), ("asia", "c")]);
-    renamed.rename_servers(|name| if name == "b" { "a" } else { "x" }.to_owned());
-    assert_eq!(renamed, rules(&[("usa", "x a"), ("asia", "x")]));
-}
-
-#[test]
 fn change_does_not_undo_one_that_it_has_not_seen() {
     let config = after(&cluster(&["a"]), &create(&DatabaseRules::default()));
     let seen = DatabaseRules::of(&config.databases["demo"]);

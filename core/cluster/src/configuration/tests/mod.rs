@@ -19,6 +19,7 @@ mod transitions;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use super::placer::StepKind;
 use super::*;
 use crate::configuration::CopyUpdate;
 use crate::fixture::Secret;

@@ -147,8 +147,11 @@ fn a_placement_rule_that_ignores_zones_is_noticed() {
     let found = divergence(recorded(ClusterVersion::NEWEST).1, |state, command| {
         let servers = &mut state.as_mut().unwrap().servers;
         let places = matches!(command, ConfigCommand::CreateDatabase { rules, .. } if rules.settings.zone.is_none());
-        let zones =
-            Vec::from_iter(servers.values_mut().filter(|_| places).map(|it| it.zone.take()));
+        let zones = if places {
+            Vec::from_iter(servers.values_mut().map(|it| it.zone.take()))
+        } else {
+            Vec::new()
+        };
         _ = apply(state, command);
         let servers = state.as_mut().unwrap().servers.values_mut();
         servers.zip(zones).for_each(|(server, zone)| server.zone = zone);

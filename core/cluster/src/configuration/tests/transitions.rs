@@ -303,3 +303,13 @@ fn last_master_is_not_removed_automatically() {
     assert!(!config.is_auto_removable(node(1), |_| true));
     assert!(config.is_auto_removable(node(2), |_| true));
 }
+
+#[test]
+fn listed_server_is_static_even_with_the_dynamic_strategy() {
+    let roles = [("a".to_owned(), Role::Replica), ("*".to_owned(), Role::Master)].into();
+    let defaults =
+        Defaults { new_node_strategy: Registration::Dynamic, roles, ..Defaults::default() };
+    let joining = |name| (defaults.role_of(name), defaults.registration_of(name));
+    assert_eq!(joining("a"), (Role::Replica, Registration::Static));
+    assert_eq!(joining("b"), (Role::Master, Registration::Dynamic));
+}

@@ -26,7 +26,7 @@ pub(super) type Replacements = BTreeMap<DatabaseId, DatabaseId>;
 pub(super) enum Decision {
     /// Archive these databases and join the remote cluster.
     GiveWay(Replacements),
-    /// Archive nothing.
+    /// This cluster keeps all of its databases, and does not give way.
     Stay,
     /// The content of a database is not known yet.
     Undecided,

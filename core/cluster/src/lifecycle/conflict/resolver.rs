@@ -17,6 +17,7 @@ use crate::MergeError;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
 use crate::time::Time;
 use crate::wire::{ClusterSummary, Content, MergeMode};
+use crate::{SeedSource, SeedSourceKind, SeedSourceState, View};
 
 /// A cluster first seen this soon after the process started was met during start-up.
 const STARTUP: Duration = Duration::from_secs(10);
@@ -127,11 +128,20 @@ impl Resolver {
         self.met_at_startup.contains(&cluster) && now.since(self.started) <= STARTUP_DEADLINE
     }
 
-    /// Whether a start-up merge is planned, or may still be if a `--join` target responds.
-    pub(crate) fn may_merge_at_startup(&self, now: Time, has_join_target: bool) -> bool {
-        let uptime = now.since(self.started);
-        (self.active.is_some() && uptime <= STARTUP_DEADLINE)
-            || (has_join_target && self.declined.is_empty() && uptime <= STARTUP)
+    /// Whether a merge at start-up that archives databases is planned, or may still be once a server that
+    /// the node was told to join responds.
+    pub(crate) fn may_archive_at_startup(&self, cx: &View) -> bool {
+        let (options, uptime) = (cx.options, cx.now.since(self.started));
+        let is_unresolved = |it: &SeedSource| {
+            it.kind == SeedSourceKind::Join && it.state == SeedSourceState::Pending
+        };
+        let has_join_target = options.seed_sources.iter().any(is_unresolved)
+            || options.join.targets.iter().any(|addr| *addr != options.addresses.node);
+        let config = cx.cluster_config;
+        options.join.auto_archive
+            && config.is_some_and(|it| it.never_had_other_members() && !it.databases.is_empty())
+            && (self.active.is_some() && uptime <= STARTUP_DEADLINE
+                || has_join_target && self.declined.is_empty() && uptime <= STARTUP)
     }
 
     /// Starts or renews an operator's request, or reports why the previous one failed.

@@ -9,7 +9,7 @@ mod wake_queue;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use quorate_cluster::LogBatch;
+use crate::raft::LogBatch;
 
 use self::idle::IdleShards;
 use self::reports::ShardReports;

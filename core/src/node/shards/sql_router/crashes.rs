@@ -71,8 +71,11 @@ impl Suspicion {
     /// is another process, and so does not clear its predecessor.
     fn permits_running(&self, cx: &View) -> bool {
         self.suspects.permit_running(|process| {
-            let shows_life =
-                |link: &Link| link.last_heard > self.since && link.process() == Some(process);
+            let shows_life = |link: &Link| {
+                let incarnation = link.hello.as_ref().map(|hello| hello.incarnation.number);
+                link.last_heard > self.since
+                    && (link.peer, incarnation) == (process.node, Some(process.incarnation))
+            };
             process == cx.identity.process() || cx.links.all.values().any(shows_life)
         })
     }
