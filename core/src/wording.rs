@@ -1,14 +1,14 @@
 //! Words the lifecycle's rejections and a lost quorum for Quorate's operators.
 //!
-//! The lifecycle states only facts, because it does not know the program that runs on it. This module adds
-//! the next step wherever a fact can last, and so appears in a condition and in the log. The advice for a
-//! command that is refused at once belongs to the server.
+//! The lifecycle states only facts, because it does not know the program that runs on it. This
+//! module adds the next step wherever a fact can last, and so appears in a condition and in the
+//! log. The advice for a command that is refused at once belongs to the server.
 
 use crate::configuration::{HostRejection, Rejection};
 use crate::node::{NoQuorum, RecoveryAdvice};
 
-/// The message for `rejection`. It includes the next step if that keeps a node from joining or a cluster
-/// from merging.
+/// The message for `rejection`. It includes the next step if that keeps a node from joining or a
+/// cluster from merging.
 #[must_use]
 pub fn rejection(rejection: &Rejection) -> String {
     if let Some(own) = HostRejection::of(rejection) {

@@ -16,7 +16,8 @@ use quorate_cluster::raft::time::Time;
 use quorate_cluster::raft::version::ClusterVersion;
 use quorate_cluster::{Cluster, ClusterOptions, Command, DialError, Input, Output, State};
 
-/// The rules for this program's own part of the configuration: one short text that all servers show.
+/// The rules for this program's own part of the configuration: one short text that all servers
+/// show.
 #[derive(Debug)]
 struct Banner;
 

@@ -15,8 +15,8 @@ use crate::time::Time;
 use crate::wire::Packet;
 use crate::{Cluster, Notice, Output, Replicas, State};
 
-/// A member with all its links looks for further nodes only once in this many redial intervals, which is
-/// once a second by default.
+/// A member with all its links looks for further nodes only once in this many redial intervals,
+/// which is once a second by default.
 const SLOW_REDIAL_FACTOR: u32 = 10;
 
 /// How far the current turn has come.
@@ -34,9 +34,10 @@ pub(crate) enum Turn {
 impl Cluster {
     /// Does the next step of the work that is due. Returns `false` once none is left in this turn.
     ///
-    /// The host must react to the outputs of one step before it calls for the next, which may depend on
-    /// that reaction. For example, a server must not stop if the configuration that it has just applied
-    /// makes it a voter of a new log, and only the host's `replicas` can show that.
+    /// The host must react to the outputs of one step before it calls for the next, which may
+    /// depend on that reaction. For example, a server must not stop if the configuration that it
+    /// has just applied makes it a voter of a new log, and only the host's `replicas` can show
+    /// that.
     pub fn advance(&mut self, host: &mut dyn Replicas) -> bool {
         self.turn = match self.turn {
             Turn::Inputs if self.is_idle() => {
@@ -199,8 +200,8 @@ impl Cluster {
         }
     }
 
-    /// Emits the writes of this turn as one batch, so that they share one sync. `batches` are those of the
-    /// host's logs.
+    /// Emits the writes of this turn as one batch, so that they share one sync. `batches` are those
+    /// of the host's logs.
     pub fn flush(&mut self, mut batches: Vec<LogBatch>) {
         // An idle node has already drained its configuration log.
         let idle = self.turn == Turn::Skipped;

@@ -17,7 +17,8 @@ pub(crate) fn recovery_advice(
     let peers = cx.links.peers();
     let mut members = peers.values().filter(|(_, info)| info.cluster == Some(config.cluster));
     if missing.is_empty() || members.any(|(_, info)| info.coordinator.is_some()) {
-        // An election is under way, or only this node is cut off. A recovery would create a second cluster.
+        // An election is under way, or only this node is cut off. A recovery would create a second
+        // cluster.
         return None;
     }
     let is_survivor = |node: &NodeId| match peers.get(node) {

@@ -135,7 +135,8 @@ impl Cluster {
         self.node.state()
     }
 
-    /// All that a driver or host may read: the node's identity and state, its links and the configuration.
+    /// All that a driver or host may read: the node's identity and state, its links and the
+    /// configuration.
     #[inline]
     #[must_use]
     pub fn view(&self) -> View<'_> {
@@ -148,8 +149,8 @@ impl Cluster {
         self.state() == State::Left
     }
 
-    /// Begins a turn at time `now`, unless one is in progress. [`Cluster::handle`] does that itself, so
-    /// this is for an input that concerns only the host.
+    /// Begins a turn at time `now`, unless one is in progress. [`Cluster::handle`] does that
+    /// itself, so this is for an input that concerns only the host.
     pub fn begin_turn(&mut self, now: Time) {
         if self.turn == Turn::Ended {
             debug_assert!(self.node.out.is_empty(), "drain all outputs before the next turn");
@@ -159,7 +160,8 @@ impl Cluster {
         }
     }
 
-    /// Processes one input at time `now`. The work that follows from it is left to [`Cluster::advance`].
+    /// Processes one input at time `now`. The work that follows from it is left to
+    /// [`Cluster::advance`].
     pub fn handle(&mut self, now: Time, input: Input, host: &mut dyn Replicas) {
         if self.is_stopped() {
             return;

@@ -24,8 +24,8 @@ use crate::{
     Transition,
 };
 
-/// The part of a cluster's state that all of its components use. It is one struct, so that it can be
-/// borrowed whole beside any component.
+/// The part of a cluster's state that all of its components use. It is one struct, so that it can
+/// be borrowed whole beside any component.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     /// The time of the current input.
@@ -159,7 +159,7 @@ pub struct View<'a> {
     pub(crate) host_rules: &'static dyn HostRules,
     /// This node's id, incarnation and cluster.
     pub identity: &'a LocalIdentity,
-    /// What the node is doing, such as joining or shutting down.
+    /// The node's lifecycle state, such as joining or shutting down.
     pub state: State,
     /// The open links to other nodes, including those that are not usable yet.
     pub links: &'a Links,

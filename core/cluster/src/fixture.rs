@@ -29,8 +29,8 @@ impl LocalNode {
     }
 }
 
-/// A host that keeps one text in the configuration, and restricts access while it has one. It refuses an
-/// empty text.
+/// A host that keeps one text in the configuration, and restricts access while it has one. It
+/// refuses an empty text.
 #[derive(Debug)]
 pub(crate) struct Secret;
 

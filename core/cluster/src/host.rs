@@ -1,9 +1,10 @@
 //! The interface to a program that keeps replicated logs on the servers of a cluster.
 //!
 //! The host shares the cluster's links, its storage queue and its timer. The cluster never hands it
-//! control: it emits a [`Notice`](crate::Notice) as an output, and the host answers with a [`HostInput`]
-//! after the call has returned. So the cluster's state never changes underneath one of its own functions. What it needs to
-//! know at once, it reads through [`Replicas`], which has no access to the cluster.
+//! control: it emits a [`Notice`](crate::Notice) as an output, and the host answers with a
+//! [`HostInput`] after the call has returned. So the cluster's state never changes underneath one
+//! of its own functions. What it needs to know at once, it reads through [`Replicas`], which has no
+//! access to the cluster.
 
 use rand_chacha::ChaCha8Rng;
 
@@ -12,7 +13,7 @@ use crate::ids::{LinkId, NodeId};
 use crate::time::Time;
 use crate::{Cluster, Context, Counters, PersistQueue, Replicas, StopReason, View};
 
-/// What the host tells the cluster, or asks of it, during a turn.
+/// A report or a request from the host to the cluster, during a turn.
 #[derive(Debug)]
 pub enum HostInput {
     /// Ask the coordinator for a change, unless too many requests are pending. There is no reply:
@@ -22,7 +23,8 @@ pub enum HostInput {
     Wake,
     /// A log may have excluded a removed server, which waits for that news before it stops.
     MembershipsChanged,
-    /// A `successor` has taken a log over because its `owner` was silent. That counts against its health.
+    /// A `successor` has taken a log over because its `owner` was silent. That counts against its
+    /// health.
     #[allow(missing_docs)]
     OwnerReplaced { owner: NodeId, successor: NodeId },
     /// A packet on this link could not be decoded.

@@ -5,6 +5,13 @@
 //! unreachable, and records a static one as away. Clusters that meet merge. [`State::TABLE`] is the
 //! table of a node's transitions, and `examples/lifecycle.rs` runs a whole cluster in memory.
 //!
+//! Start reading at `lifecycle/mod.rs`, which has a map of the decisions. `control/coordinator.rs`
+//! says who may decide what, `health/mod.rs` how a slow server is found, and `peers/status.rs` what
+//! it means that a peer is up.
+//!
+//! The comment on a rule names its test. Those that need databases are in `quorate-core`, under
+//! `src/node/tests`, or are scripted runs of the simulator; the others are in this crate.
+//!
 //! This crate uses no sockets, files, clocks, threads or OS randomness, and executes no SQL.
 //!
 //! # Contract
@@ -18,9 +25,12 @@
 //! cluster.next_timeout() -> Option      when to send Input::Timer, if no other input comes first
 //! ```
 //!
-//! The *host* is the program that runs on the cluster. One that keeps further logs on the servers passes
-//! its [`Replicas`] instead of `()`, and completes the turn in steps. After each call it drains the outputs,
-//! and reacts to the [`Notice`]s among them:
+//! Between turns, [`Cluster::view`] shows the node's state and the configuration.
+//!
+//! The *host* is the program that runs on the cluster. It can keep values of its own in the
+//! configuration, under its own [`HostRules`](configuration::HostRules). One that keeps further
+//! logs on the servers passes its [`Replicas`] instead of `()`, and completes the turn in steps.
+//! After each call it drains the outputs, and reacts to the [`Notice`]s among them:
 //!
 //! ```text
 //! cluster.advance(replicas)             repeat until it returns false; then do the host's own work

@@ -18,7 +18,7 @@ use crate::{
     Replicas, State, advice,
 };
 
-/// What this node tells its peers about itself.
+/// The reports that this node sends to its peers.
 impl Cluster {
     /// Emits an event when the quorum is lost or restored, the missing voters change, or the
     /// configuration falls behind or catches up.
@@ -204,7 +204,7 @@ impl Cluster {
     }
 }
 
-/// What the health rule knows of one server.
+/// The health of one server, as this node sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerHealth {
     /// The committed verdict that it is unhealthy, if any.
@@ -245,11 +245,11 @@ pub struct Diagnostics<'a> {
     pub splits: &'a BTreeMap<ClusterId, Option<Rejection>>,
     /// Whether an operator's request to merge this cluster into another is in force on this node.
     pub is_merge_requested: bool,
-    /// Whether this single server has just started, and may yet archive its databases in favour of another
-    /// cluster's.
+    /// Whether this single server has just started, and may yet archive its databases in favour of
+    /// another cluster's.
     pub may_archive_databases: bool,
-    /// Whether the applied configuration lists this run of the node as online, and so contains every
-    /// change from before its start.
+    /// Whether the applied configuration lists this run of the node as online, and so contains
+    /// every change from before its start.
     pub is_listed_online: bool,
     /// Whether the lifecycle has no work until its next timer or a change.
     pub is_idle: bool,

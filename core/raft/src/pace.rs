@@ -26,8 +26,9 @@ impl Paces {
         Self(all.values().any(|pace| *pace > 1).then(|| Arc::new(all)))
     }
 
-    /// The longest silence for which a leader counts on a member, whatever its factor. A leader that has
-    /// been replaced serves stale reads until it notices, so that must take at most three timeouts.
+    /// The longest silence for which a leader counts on a member, whatever its factor. A leader
+    /// that has been replaced serves stale reads until it notices, so that must take at most three
+    /// timeouts.
     #[must_use]
     pub fn silence_max(election_max: Duration, heartbeat: Duration) -> Duration {
         // Two heartbeat intervals of those three timeouts are left as a margin for noticing it.

@@ -300,7 +300,8 @@ impl Raft {
         }
     }
 
-    /// Makes a leader step down if no quorum has answered it in time. Returns whether it still leads.
+    /// Makes a leader step down if no quorum has answered it in time. Returns whether it still
+    /// leads.
     pub fn check_quorum(&mut self, now: Time) -> bool {
         if self.is_leader() && !self.quorum_met(|node| self.counts_as_active(now, node)) {
             sometimes!(LeaderWithoutQuorum);

@@ -32,8 +32,9 @@ struct InFlightBatch<A> {
     actions: Vec<A>,
 }
 
-/// The writes of one node, as one sequence of batches. An `A` is an action that waits until a write is
-/// durable. Any component may add writes, but only the queue's owner closes and completes batches.
+/// The writes of one node, as one sequence of batches. An `A` is an action that waits until a write
+/// is durable. Any component may add writes, but only the queue's owner closes and completes
+/// batches.
 #[derive(Debug)]
 pub struct WriteQueue<A> {
     last_id: PersistId,

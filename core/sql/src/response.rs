@@ -44,7 +44,7 @@ impl Outcome {
 pub struct Response {
     /// The result of the operation.
     pub reply: Reply,
-    /// What the request has done to the connection state that it was sent with. See
+    /// The changes of the request to the connection state that it was sent with. See
     /// [`Outcome::state`].
     pub state: Option<StateChange>,
     /// The shard that the request was for, as the node that received it has resolved it. `None` if

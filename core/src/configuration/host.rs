@@ -12,11 +12,11 @@ use super::{
 use crate::ids::ClusterId;
 use crate::version::ClusterVersion;
 
-/// What Quorate keeps in [`Configuration::host_state`].
+/// The value that Quorate keeps in [`Configuration::host_state`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HostState {
-    /// The HTTP users by name, at most [`Self::USERS_MAX`]. If there are any, one is an admin. Without
-    /// users, only clients on a server's own machine have access.
+    /// The HTTP users by name, at most [`Self::USERS_MAX`]. If there are any, one is an admin.
+    /// Without users, only clients on a server's own machine have access.
     pub users: BTreeMap<String, Arc<User>>,
     /// The keys and revocations of signed tokens.
     pub signed_tokens: Arc<SignedTokens>,
@@ -35,15 +35,16 @@ impl HostState {
     /// The maximum number of users.
     pub const USERS_MAX: usize = 2000;
 
-    /// Quorate's part of `config`. A node never applies a configuration in which it cannot decode that.
+    /// Quorate's part of `config`. A node never applies a configuration in which it cannot decode
+    /// that.
     #[must_use]
     pub fn of(config: &Configuration) -> &Self {
         static EMPTY: LazyLock<HostState> = LazyLock::new(HostState::default);
         config.host_state.as_ref().and_then(HostValue::get).unwrap_or(&EMPTY)
     }
 
-    /// The value for [`Configuration::host_state`]. The empty state is `None`, so that a command without
-    /// an effect on a new cluster does not count as a change.
+    /// The value for [`Configuration::host_state`]. The empty state is `None`, so that a command
+    /// without an effect on a new cluster does not count as a change.
     #[must_use]
     pub fn encoded(&self) -> Option<HostValue> {
         (*self != Self::default()).then(|| HostValue::new(self))
@@ -57,7 +58,7 @@ pub enum HostCommand {
     User {
         /// The name of the user, who need not exist if the change adds one.
         name: String,
-        /// What happens to that user.
+        /// The change to make to that user.
         change: UserChange,
     },
     /// Changes which signed tokens are accepted.
@@ -85,7 +86,8 @@ impl From<HostCommand> for ConfigCommand {
             HostCommand::SetAllowedOrigins(_) => ClusterVersion::ALLOWED_ORIGINS,
             _ => ClusterVersion::FIRST,
         };
-        // Applied a second time, these would be rejected, or would affect something created in between.
+        // Applied a second time, these would be rejected, or would affect something created in
+        // between.
         let is_repeatable = !matches!(
             command,
             HostCommand::User { .. }

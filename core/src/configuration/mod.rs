@@ -1,8 +1,9 @@
 //! The cluster configuration as Quorate uses it: the lifecycle's part, and Quorate's own.
 //!
-//! Servers, databases and shards are defined by [`quorate_cluster::configuration`], and are re-exported
-//! here. Quorate is the *host* of that crate. Its users, keys, origins and backup settings are the
-//! [`HostState`], which [`HostCommand`]s change, and each database has [`SqlSettings`].
+//! Servers, databases and shards are defined by [`quorate_cluster::configuration`], and are
+//! re-exported here. Quorate is the *host* of that crate. Its users, keys, origins and backup
+//! settings are the [`HostState`], which [`HostCommand`]s change, and each database has
+//! [`SqlSettings`].
 
 mod access;
 mod grants;

@@ -1,5 +1,5 @@
-//! The questions that Quorate asks of the configuration beyond those of the lifecycle: who may own a shard,
-//! how fresh its reads must be, and what to tell clients and operators.
+//! The questions that Quorate asks of the configuration beyond those of the lifecycle: who may own
+//! a shard, how fresh its reads must be, and what to tell clients and operators.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,13 @@ use crate::version::ClusterVersion;
 
 /// Ownership and read consistency of a [`ShardRef`].
 pub trait ShardQueries {
-    /// The server that should own the shard and execute its writes. `None` while the static owner is
-    /// unavailable or no copy is `ONLINE`.
+    /// The server that should own the shard and execute its writes. `None` while the static owner
+    /// is unavailable or no copy is `ONLINE`.
     fn preferred_owner(self) -> Option<NodeId>;
 
-    /// The server that should lead the shard's log: the owner, or a caretaker while the static owner is
-    /// unavailable. A caretaker handles membership, copies, reads and updates, but rejects inserts.
+    /// The server that should lead the shard's log: the owner, or a caretaker while the static
+    /// owner is unavailable. A caretaker handles membership, copies, reads and updates, but rejects
+    /// inserts.
     fn preferred_leader(self) -> Option<NodeId>;
 
     /// Whether `node` would be the owner if it led the log, and not a caretaker.
@@ -60,7 +61,8 @@ pub trait ConfigurationQueries {
     /// The zone of the server with this name, and the data centres in which any database lists it.
     fn data_centers_of(&self, server: &str) -> Vec<String>;
 
-    /// The version to which an upgrade has begun: some server supports it, but the cluster lacks it.
+    /// The version to which an upgrade has begun: some server supports it, but the cluster lacks
+    /// it.
     fn pending_version(&self) -> Option<ClusterVersion>;
 }
 

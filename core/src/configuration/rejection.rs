@@ -7,7 +7,8 @@ use super::{HostValue, Rejection};
 
 /// Why a [`HostCommand`](super::HostCommand) was rejected. It travels as a [`Rejection::Host`].
 ///
-/// The fields are the values that the message shows. A name that is invalid or unknown is truncated.
+/// The fields are the values that the message shows. A name that is invalid or unknown is
+/// truncated.
 #[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum HostRejection {

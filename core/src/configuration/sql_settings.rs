@@ -31,8 +31,8 @@ impl SqlSettings {
         settings.host_settings.as_ref().and_then(HostValue::get).unwrap_or(&DEFAULT)
     }
 
-    /// The value for [`Settings::host_settings`]. The defaults are `None`, so that equal settings always
-    /// compare as equal.
+    /// The value for [`Settings::host_settings`]. The defaults are `None`, so that equal settings
+    /// always compare as equal.
     #[must_use]
     pub fn encoded(&self) -> Option<HostValue> {
         (*self != Self::default()).then(|| HostValue::new(self))
@@ -46,7 +46,7 @@ impl SqlSettings {
     }
 }
 
-/// What Quorate keeps in [`Database::host_record`], once the database's feed has been turned on.
+/// The value in [`Database::host_record`], once the database's feed has been turned on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DatabaseRecord {
     /// The configuration version that last changed [`SqlSettings::change_feed`].

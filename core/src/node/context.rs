@@ -65,7 +65,8 @@ impl<'a> View<'a> {
         self.listed_shard(log).iter().flat_map(|shard| shard.shard.copies.keys()).copied().collect()
     }
 
-    /// The usable links to nodes of this cluster, including those that the configuration does not list.
+    /// The usable links to nodes of this cluster, including those that the configuration does not
+    /// list.
     pub(crate) fn links_within_cluster(&self) -> Vec<LinkId> {
         let own = self.identity.known_cluster();
         let is_inside = |link: &Link| link.info.as_ref().is_some_and(|it| it.cluster == own);

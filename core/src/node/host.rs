@@ -154,7 +154,8 @@ impl ShardHost {
         self.local_reads.update(copies, is_excluded, &mut self.sql, &mut self.permits);
     }
 
-    /// Passes the outputs of the cluster on to the driver, and reacts to its notices, in their order.
+    /// Passes the outputs of the cluster on to the driver, and reacts to its notices, in their
+    /// order.
     #[inline]
     pub(super) fn drain(&mut self, cluster: &mut Cluster) {
         while let Some(output) = cluster.poll_output() {

@@ -23,8 +23,8 @@ impl LocalPeerExchange {
         &self.table
     }
 
-    /// Sends the table if the peer lacks it. The peer must have been sent this node's status, because it
-    /// ignores a table from a node that it does not know to be in its cluster.
+    /// Sends the table if the peer lacks it. The peer must have been sent this node's status,
+    /// because it ignores a table from a node that it does not know to be in its cluster.
     pub(super) fn send(&mut self, cx: &mut Context, link: LinkId) {
         if !self.table.is_empty()
             && local_peer(cx, link).is_some_and(|peer| cx.is_server(peer))

@@ -1,4 +1,5 @@
-//! One node: a [`Cluster`](quorate_cluster::Cluster), which runs the lifecycle, and the host of the databases on it.
+//! One node: a [`Cluster`](quorate_cluster::Cluster), which runs the lifecycle, and the host of the
+//! databases on it.
 
 mod api;
 mod barrier;

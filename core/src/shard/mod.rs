@@ -110,7 +110,7 @@ pub use writer::{RestoreState, WriteWait};
 /// How often pending requests are checked for expired deadlines.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the transactions of a shard may read of its other components.
+/// The parts of a shard's other components that its transactions may read.
 fn transaction_context<'a>(
     env: &'a Environment,
     raft: &'a Raft,

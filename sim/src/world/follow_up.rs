@@ -251,9 +251,9 @@ fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command
     prepare_removal(config, running).or(remove)
 }
 
-/// No server can be removed while one of its shards has no complete copy elsewhere. Offline copies are
-/// therefore brought back first, and a new shard whose rules allow no running server is given others to
-/// start on.
+/// No server can be removed while one of its shards has no complete copy elsewhere. Offline copies
+/// are therefore brought back first, and a new shard whose rules allow no running server is given
+/// others to start on.
 fn prepare_removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
     // The last master cannot be removed, and the refusal says to promote another server.
     if config.masters().all(|(node, _)| !running.contains(&node)) {

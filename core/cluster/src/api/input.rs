@@ -55,7 +55,7 @@ pub enum Input {
         addrs: Vec<SocketAddr>,
         /// The state of every source.
         sources: Vec<SeedSource>,
-        /// The addresses from `--join` alone: the new
+        /// The addresses that the operator has told the node to join: the new
         /// [`JoinOptions::targets`](super::JoinOptions::targets).
         join_targets: Vec<SocketAddr>,
     },
@@ -81,7 +81,7 @@ pub enum DialError {
     Myself,
 }
 
-/// What an operator can ask of a node, or through it of the cluster.
+/// An operator's request to a node, or through it to the cluster.
 #[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {

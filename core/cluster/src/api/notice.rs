@@ -1,4 +1,4 @@
-//! What a cluster tells the program that keeps further logs on its servers.
+//! The notices from a cluster to the program that keeps further logs on its servers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use crate::storage::RecoveredLog;
 
 /// Something that has happened in the lifecycle, and that may concern the replicas.
 ///
-/// By the time the host sees it, the cluster may be further: a link that it names may have closed, for
-/// which another notice follows.
+/// By the time the host sees it, the cluster may be further: a link that it names may have closed,
+/// for which another notice follows.
 #[derive(Clone, Debug)]
 pub enum Notice {
     /// The node has restarted as a member, with these logs besides the configuration log.
@@ -22,8 +22,8 @@ pub enum Notice {
     StateChanged,
     /// The process was paused, so the silence of peers means nothing.
     Paused,
-    /// Keepalives have been sent: a time for periodic checks. The timeouts for each peer are now stretched
-    /// by these factors.
+    /// Keepalives have been sent: a time for periodic checks. The timeouts for each peer are now
+    /// stretched by these factors.
     Keepalive(Paces),
     /// The [`Fitness`](crate::Fitness) of a server has changed.
     FitnessChanged,

@@ -105,7 +105,8 @@ pub struct Timings {
 }
 
 impl Timings {
-    /// By how much a timer may be early or late without consequence: a small part of a heartbeat interval.
+    /// By how much a timer may be early or late without consequence: a small part of a heartbeat
+    /// interval.
     pub(crate) fn timer_slack(&self) -> Duration {
         self.heartbeat / 4
     }
@@ -147,7 +148,7 @@ impl Default for Timings {
 pub struct JoinOptions {
     /// Whether conflicting databases may be archived without an operator's request.
     pub auto_archive: bool,
-    /// The addresses given with `--join`; [`Input::Seeds`](super::Input::Seeds) replaces them. They
+    /// The addresses to join; [`Input::Seeds`](super::Input::Seeds) replaces them. They
     /// identify the cluster whose data the operator wants, and are dialled only if they are also
     /// seeds.
     pub targets: Vec<SocketAddr>,

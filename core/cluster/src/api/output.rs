@@ -34,8 +34,8 @@ pub enum Output {
     Close(LinkId),
     /// Send an encoded packet. Packets must arrive in order or the link must close.
     Packet(LinkId, Bytes),
-    /// Reply to the [`Input::Command`](super::Input::Command) with this id: a configuration version that
-    /// includes its change, or why it failed.
+    /// Reply to the [`Input::Command`](super::Input::Command) with this id: a configuration version
+    /// that includes its change, or why it failed.
     Reply(CommandId, CommandReply),
     /// Check that the disk can hold these replicas a second time, as an import needs. Then send
     /// [`Input::SpaceChecked`](super::Input::SpaceChecked). The list is never empty.
@@ -150,7 +150,7 @@ pub enum StopReason {
         addresses: Vec<SocketAddr>,
         /// The clusters that this machine has left through a committed dissolution, which the new node
         /// reports when it joins ([`crate::storage::Recovered::after_dissolve`]). It ends with `from`, or
-        /// is empty if that was abandoned by `recover --unsafe`.
+        /// is empty if that was abandoned by a recovery.
         dissolved: Vec<ClusterId>,
         /// This node's id, if the new node must import its databases
         /// ([`crate::storage::Recovered::importing_from`]).

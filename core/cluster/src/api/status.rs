@@ -47,7 +47,8 @@ pub struct Counters {
     pub campaigns: u64,
 }
 
-/// The facts from which the host can advise how to restore service if the missing voters cannot return.
+/// The facts from which the host can advise how to restore service if the missing voters cannot
+/// return.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoveryAdvice {
     /// The reachable servers that hold the cluster's data, on any of which to recover it.

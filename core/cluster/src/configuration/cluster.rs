@@ -15,7 +15,8 @@ pub enum AutoRemove {
     /// As soon as it is considered unreachable (0, the default).
     #[default]
     Immediately,
-    /// After it has been `AWAY` for this many milliseconds.
+    /// Once the current coordinator has considered it unreachable for this many milliseconds. It is
+    /// `AWAY` meanwhile. A new coordinator starts counting again.
     AfterMs(u64),
     /// Never (−1), like a static server.
     Never,
@@ -31,7 +32,7 @@ pub struct Defaults {
     pub roles: BTreeMap<String, Role>,
     /// `distributed.autoRemoveOfflineServers`: when an unreachable dynamic server is removed.
     pub auto_remove: AutoRemove,
-    /// `--expect`: no database can be created until the cluster has had this many servers at once.
+    /// No database can be created until the cluster has had this many servers at once.
     pub expect: u32,
 }
 
@@ -69,7 +70,7 @@ pub enum Absorption {
     Offered,
     /// The other cluster has committed its dissolution. The record lets its stragglers follow.
     Done,
-    /// This cluster was created from the other by `recover --unsafe`. The other's servers may
+    /// This cluster was created from the other by a recovery. The other's servers may
     /// follow if they hold no database.
     Abandoned,
 }
@@ -122,13 +123,13 @@ pub struct Configuration {
     /// The names of the servers that an operator prefers as the tie-breaker of every log, best
     /// first. A name stays while its server is not a member.
     pub tie_breakers: Vec<String>,
-    /// The cluster that this one has replaced by `recover --unsafe`.
+    /// The cluster that this one has replaced in a recovery.
     pub predecessor: Option<Predecessor>,
     /// The host's own part, such as its users. `None` until its [rules](super::HostRules) set it.
     pub host_state: Option<HostValue>,
 }
 
-/// The point at which `recover --unsafe` has replaced a cluster.
+/// The point at which a recovery has replaced a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Predecessor {
     /// The id that this cluster had before.

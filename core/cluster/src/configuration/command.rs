@@ -53,13 +53,19 @@ pub struct CopyUpdate {
 
 /// A change to the cluster configuration, stored in one entry of the configuration log.
 ///
-/// In the commands about servers, `node` is the server's id. In those about a database, `name` is the
-/// database's name, and `id` guards against one that was dropped and created again under that name.
+/// In the commands about servers, `node` is the server's id. In those about a database, `name` is
+/// the database's name, and `id` guards against one that was dropped and created again under that
+/// name.
+///
+/// A new command goes at the end, because a variant is encoded as its position. Besides its arm in
+/// `dispatch::transition`, check whether it belongs in `Configuration::check_gate`,
+/// `is_operator_command`, `is_unsafe_to_retry` and `may_grow_config`: each has a default that would
+/// silently apply.
 #[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConfigCommand {
-    /// Creates the cluster, with the server that is described here as its only one. Always the first
-    /// command.
+    /// Creates the cluster, with the server that is described here as its only one. Always the
+    /// first command.
     Bootstrap {
         cluster: ClusterId,
         secret: ClusterSecret,
@@ -93,10 +99,11 @@ pub enum ConfigCommand {
         /// The current incarnation, if the server is online.
         incarnation: Option<Incarnation>,
     },
-    /// Applies an operator's change to a server. If the operator gave a `name` instead of an id, it is
-    /// rejected once the server no longer has that name.
+    /// Applies an operator's change to a server. If the operator gave a `name` instead of an id, it
+    /// is rejected once the server no longer has that name.
     Operator { node: NodeId, name: Option<String>, change: OperatorChange },
-    /// Removes a server. The `reason` decides how carefully its copies are checked, and whether it stops.
+    /// Removes a server. The `reason` decides how carefully its copies are checked, and whether it
+    /// stops.
     Remove { node: NodeId, reason: RemoveReason },
     /// Records that a server is unhealthy, or with `None` that its probation is over.
     SetImpairment { node: NodeId, impairment: Option<Impairment> },
@@ -107,8 +114,8 @@ pub enum ConfigCommand {
     /// Sets [`Configuration::tie_breakers`] to these masters.
     SetTieBreakers(Vec<String>),
 
-    /// Creates a database, with a random `id` that the proposer has chosen. The initial voters of each
-    /// shard are its online masters.
+    /// Creates a database, with a random `id` that the proposer has chosen. The initial voters of
+    /// each shard are its online masters.
     CreateDatabase { name: String, id: DatabaseId, rules: Box<DatabaseRules> },
     /// Drops a database with all its shards, or a name reserved for an import.
     DropDatabase { name: String },
@@ -135,12 +142,12 @@ pub enum ConfigCommand {
     /// brings an existing copy `ONLINE`. An invalid update is skipped, and rejects the command only
     /// if no other has an effect.
     SetCopies(Vec<CopyUpdate>),
-    /// An operator takes the copy on `node` `OFFLINE`, or returns it to `NOT_AVAILABLE` so that it can
-    /// come online again.
+    /// An operator takes the copy on `node` `OFFLINE`, or returns it to `NOT_AVAILABLE` so that it
+    /// can come online again.
     SetOffline { log: LogId, node: NodeId, offline: bool },
-    /// Records that a shard's log has started, and that `nodes` need not initialize it any more, because
-    /// they hold it or have lost their vote. Sent by the shard's leader after it has committed an entry of
-    /// its own term.
+    /// Records that a shard's log has started, and that `nodes` need not initialize it any more,
+    /// because they hold it or have lost their vote. Sent by the shard's leader after it has
+    /// committed an entry of its own term.
     LogInitialized { log: LogId, nodes: BTreeSet<NodeId> },
     /// Gives new shards that cannot start other first voters, and a new log id. A shard that has
     /// started in the meantime is skipped.
@@ -150,20 +157,22 @@ pub enum ConfigCommand {
     /// The leader of these shards reports that their voters have followed a move. A shard whose copies
     /// have changed since `observed_version` is skipped.
     MovesEnded { logs: Vec<LogId>, observed_version: ConfigVersion },
-    /// Continues shards that have lost their quorum, each under a new log id. `absent` are the servers
-    /// that are not running.
+    /// Continues shards that have lost their quorum, each under a new log id. `absent` are the
+    /// servers that are not running.
     RecoverShards { shards: Vec<ShardRecovery>, absent: BTreeSet<NodeId> },
 
     /// Offers to absorb `cluster`. This cluster cannot dissolve while the offer stands.
     Absorb { cluster: ClusterId },
-    /// Withdraws the offer to `cluster`, for example because both made one and this one has the larger id.
+    /// Withdraws the offer to `cluster`, for example because both made one and this one has the
+    /// larger id.
     WithdrawAbsorb { cluster: ClusterId },
     /// Records that `cluster` has committed its dissolution into this one.
     Absorbed { cluster: ClusterId },
     /// Reserves database names for an import from the single-server `cluster`. This cluster cannot
     /// dissolve while the reservation stands.
     Reserve { cluster: ClusterId, reservation: Box<ImportReservation> },
-    /// Releases the reservation of a `cluster` that will not import, unless it is newer than `attempt`.
+    /// Releases the reservation of a `cluster` that will not import, unless it is newer than
+    /// `attempt`.
     Release { cluster: ClusterId, attempt: ImportAttempt },
     /// Dissolves this empty cluster. Its servers join `into`, at `addresses`, with new ids.
     Dissolve { into: ClusterId, addresses: Vec<SocketAddr> },
@@ -171,14 +180,16 @@ pub enum ConfigCommand {
     DissolveImporting {
         into: ClusterId,
         addresses: Vec<SocketAddr>,
-        /// The databases that `into` has reserved. They must be exactly those that are not archived.
+        /// The databases that `into` has reserved. They must be exactly those that are not
+        /// archived.
         databases: Vec<ImportedDatabase>,
         /// The databases to archive instead, because `into` has others of their names.
         archived: BTreeSet<DatabaseId>,
     },
     /// Deletes the record that `cluster` has ended, so that an operator can merge the two.
     Readmit { cluster: ClusterId },
-    /// The `survivors` of a lost quorum continue under the new id `cluster`. All other servers are removed.
+    /// The `survivors` of a lost quorum continue under the new id `cluster`. All other servers are
+    /// removed.
     Recover { cluster: ClusterId, survivors: BTreeSet<NodeId> },
 
     /// Raises the cluster version, if every server supports the new one.
@@ -188,7 +199,8 @@ pub enum ConfigCommand {
         host_command: HostValue,
         /// The first cluster version whose releases all know the change. It is refused before that.
         needs: ClusterVersion,
-        /// Whether it may be sent again while its outcome is unknown, because applying it twice is harmless.
+        /// Whether it may be sent again while its outcome is unknown, because applying it twice is
+        /// harmless.
         is_repeatable: bool,
     },
 }
@@ -228,8 +240,8 @@ impl ConfigCommand {
         }
     }
 
-    /// Whether the command can grow the encoded configuration by more than a few bytes. These are also the
-    /// commands that the host's rules see.
+    /// Whether the command can grow the encoded configuration by more than a few bytes. These are
+    /// also the commands that the host's rules see.
     pub(super) fn may_grow_config(&self) -> bool {
         matches!(
             self,

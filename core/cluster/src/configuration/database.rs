@@ -72,7 +72,8 @@ pub struct Settings {
     pub zone: Option<String>,
     /// `localDataCenter`: only the masters in [`Self::zone`] vote.
     pub commits_in_zone: bool,
-    /// The settings that only the host understands, such as a limit on the size. `None` for its defaults.
+    /// The settings that only the host understands, such as a limit on the size. `None` for its
+    /// defaults.
     pub host_settings: Option<HostValue>,
 }
 
@@ -154,7 +155,7 @@ pub struct Database {
     pub created: ConfigVersion,
     /// The settings for all shards.
     pub settings: Settings,
-    /// What the host's [rules](super::HostRules::database_record) have recorded about it.
+    /// The record that the host's [rules](super::HostRules::database_record) keep about it.
     pub host_record: Option<HostValue>,
     /// The shards by name, always including [`MAIN`]. Unchanged shards are shared between
     /// configuration versions.

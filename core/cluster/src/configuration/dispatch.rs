@@ -12,7 +12,8 @@ use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, No
 /// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
 ///
 /// Every release must give the same result, for ever. A new rule or limit may therefore apply only from
-/// a [`Configuration::cluster_version`] on.
+/// a [`Configuration::cluster_version`] on. Builds before the first release are exempt, because
+/// their logs are refused: see `version.rs` in `quorate-raft`.
 ///
 /// # Errors
 /// A [`Rejection`], which is the same on every node. The configuration is then unchanged.
@@ -69,7 +70,8 @@ pub fn apply(
     Ok(applied)
 }
 
-/// Brings the host's values in `after` up to date with `command`, which has turned `before` into it.
+/// Brings the host's values in `after` up to date with `command`, which has turned `before` into
+/// it.
 fn apply_host_rules(
     before: &Configuration,
     after: &mut Configuration,

@@ -1,9 +1,9 @@
 //! The host's own part of the configuration.
 //!
-//! The program that runs on a cluster usually has settings that all servers must agree on, such as its
-//! users. It keeps them in the configuration, and so gets their replication, their order among the other
-//! changes, and their durability for free. The cluster stores these values without understanding them,
-//! and asks the host's [`HostRules`] whenever one may change:
+//! The program that runs on a cluster usually has settings that all servers must agree on, such as
+//! its users. It keeps them in the configuration, and so gets their replication, their order among
+//! the other changes, and their durability for free. The cluster stores these values without
+//! understanding them, and asks the host's [`HostRules`] whenever one may change:
 //!
 //! | Value | Belongs to | Changes through |
 //! |---|---|---|
@@ -19,14 +19,16 @@ use crate::ids::ConfigVersion;
 /// The rules for the host's part of the configuration. Only [`Self::apply`] is required.
 ///
 /// Every server runs them for every committed command, so they are bound by the same law as
-/// [`apply`](super::apply): the result may depend on nothing but the arguments, and must be the same in
-/// every release.
+/// [`apply`](super::apply): the result may depend on nothing but the arguments, and must be the
+/// same in every release.
 pub trait HostRules: std::fmt::Debug + Sync {
-    /// The [`Configuration::host_state`] after `command`. `config` already shows what the command does to
-    /// the cluster's own part, but still has its old version.
+    /// The [`Configuration::host_state`] after `command`. `config` already shows what the command
+    /// does to the cluster's own part, but still has its old version.
     ///
-    /// Besides [`ConfigCommand::Host`], this sees the commands that create or configure a database or
-    /// add a server. For most of them, it returns the state as it is.
+    /// Besides [`ConfigCommand::Host`], this sees every command that can make the configuration
+    /// grow, and so all that carry a database's rules. It never sees `Bootstrap`. For a command
+    /// that does not concern the host, it must return the state as it is, because `None` deletes
+    /// it.
     ///
     /// # Errors
     /// [`Rejection::Host`] to refuse the command, which then has no effect at all, or
@@ -37,8 +39,8 @@ pub trait HostRules: std::fmt::Debug + Sync {
         command: &ConfigCommand,
     ) -> Result<Option<HostValue>, Rejection>;
 
-    /// The [`Database::host_record`] of `after`, which has been created or has got other settings in the
-    /// configuration with this `version`.
+    /// The [`Database::host_record`] of `after`, which has been created or has got other settings
+    /// in the configuration with this `version`.
     fn database_record(
         &self,
         _before: Option<&Database>,
@@ -53,8 +55,9 @@ pub trait HostRules: std::fmt::Debug + Sync {
         true
     }
 
-    /// Whether the host restricts who may see its data. If the group's password is the public default,
-    /// the cluster then admits no new node from another machine, because a member sees everything.
+    /// Whether the host restricts who may see its data. If the group's password is the public
+    /// default, the cluster then admits no new node from another machine, because a member sees
+    /// everything.
     fn restricts_access(&self, _config: &Configuration) -> bool {
         false
     }

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 /// A value whose type only the host knows. Two are equal if their encodings are.
 ///
-/// It is decoded at most once, and clones share the result. Reading the host's settings therefore costs a
-/// request next to nothing, although the configuration has a new version after every change.
+/// It is decoded at most once, and clones share the result. Reading the host's settings therefore
+/// costs a request next to nothing, although the configuration has a new version after every
+/// change.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "Bytes", into = "Bytes")]
 pub struct HostValue(Arc<(Bytes, OnceLock<Option<Decoded>>)>);

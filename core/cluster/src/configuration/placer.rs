@@ -298,7 +298,7 @@ struct Addition {
     urgency: Urgency,
 }
 
-/// What a server can still take in this pass.
+/// The capacity that a server has left in this pass.
 struct Capacity {
     bytes: u64,
     /// The number of further copies that may arrive at the same time, summed over the passes.

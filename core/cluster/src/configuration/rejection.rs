@@ -13,9 +13,12 @@ use crate::version::{ClusterVersion, Release};
 /// Why a command was rejected. A rejected command changes nothing, and every node that applies it
 /// gets the same result.
 ///
-/// The fields are the values that the message shows. Servers, databases and shards are given by name, and
-/// a name that is invalid or unknown is truncated. The messages know nothing of the host's own commands,
-/// so a host will want to add the next step to some of them.
+/// The fields are the values that the message shows. Servers, databases and shards are given by
+/// name, and a name that is invalid or unknown is truncated. The messages know nothing of the
+/// host's own commands, so a host will want to add the next step to some of them.
+///
+/// A rejection travels to the requester, which may run the previous release. A new variant
+/// therefore goes at the end, and may be sent only to a node whose release knows it.
 #[allow(missing_docs)]
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum Rejection {
@@ -37,7 +40,7 @@ pub enum Rejection {
          pending import; remove one first"
     )]
     ClusterFull { max: usize },
-    /// Fewer servers than `--expect` have been members at once.
+    /// Fewer servers than expected have been members at once.
     #[error("the cluster expects {expected} servers before its first database, but has {present}")]
     ExpectNotMet { expected: u32, present: u32 },
     /// The database name is invalid.
@@ -292,8 +295,8 @@ pub enum Rejection {
          zone; set \"copies\" to at least {needed}, or \"commitInZone\" to false"
     )]
     TooFewCopiesForZone { database: String, copies: usize, needed: usize },
-    /// A database's zone has too few masters. `shard` is `DB/SHARD`, `zone` is `None` if no server has
-    /// one, and `zones` counts the masters in each zone that could hold the shard.
+    /// A database's zone has too few masters. `shard` is `DB/SHARD`, `zone` is `None` if no server
+    /// has one, and `zones` counts the masters in each zone that could hold the shard.
     #[error("{shard} needs {needed} of its masters in {}, but would have {}",
         .zone.as_ref().map_or("one zone".to_owned(), |zone| format!("zone '{zone}'")),
         masters_by_zone(.zones))]
@@ -335,7 +338,8 @@ pub enum Rejection {
     /// Two clusters that both have databases differ in their versions.
     #[error("the clusters have versions {older} and {newer}")]
     VersionsDiffer { older: ClusterVersion, newer: ClusterVersion },
-    /// The host's [rules](super::HostRules) have refused the command, for a reason that only it can read.
+    /// The host's [rules](super::HostRules) have refused the command, for a reason that only it can
+    /// read.
     #[error("the program that runs on the cluster has refused the change")]
     Host { host_rejection: HostValue },
     /// The host cannot decode its own value in the command. A node stops at such an entry.

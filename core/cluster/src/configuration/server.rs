@@ -66,7 +66,7 @@ impl fmt::Display for Ailment {
 /// The verdict that a server is unhealthy. It keeps its votes, but leads only if no other can.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Impairment {
-    /// What was wrong with the server when the verdict was reached.
+    /// The ailment that was found when the verdict was reached.
     pub ailment: Ailment,
     /// For how long the server must work well before the verdict is lifted.
     pub probation: Duration,
@@ -96,7 +96,9 @@ pub struct Server {
     pub status: ServerStatus,
     /// Set while the server is unhealthy or on probation.
     pub impairment: Option<Impairment>,
-    /// The group of servers that may fail together, such as a data centre.
+    /// The group of servers that may fail together, such as a data centre, as the server was
+    /// started with it. For one database, a list in its settings takes precedence: see
+    /// `Settings::zone_of`.
     pub zone: Option<String>,
     /// Set while the server leaves the cluster for good: its copies move elsewhere, and it is then
     /// removed. A restart clears it. A server that merely shuts down is not being decommissioned.
@@ -119,7 +121,8 @@ impl Server {
     /// The most entries in [`Self::replaces`].
     pub(super) const PREDECESSORS_MAX: usize = 16;
 
-    /// An online, static master that has `joined` in this version, and of which nothing else is known.
+    /// An online, static master that has `joined` in this version, and of which nothing else is
+    /// known.
     pub(super) fn new(name: &str, addresses: Addresses, joined: ConfigVersion) -> Self {
         Self {
             name: name.to_owned(),

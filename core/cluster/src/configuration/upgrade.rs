@@ -19,7 +19,9 @@ impl Configuration {
         names
     }
 
-    /// Rejects a command that some server may be unable to decode.
+    /// Rejects a command whose gate the cluster version has not reached, because some server may be
+    /// unable to decode it. So far, only commands of the host have a gate. A command that is added
+    /// after the first release needs an arm here.
     pub(crate) fn check_gate(&self, command: &ConfigCommand) -> Result<(), Rejection> {
         match *command {
             ConfigCommand::Host { needs, .. } if needs > self.cluster_version => {

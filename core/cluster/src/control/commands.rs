@@ -299,8 +299,9 @@ impl Cluster {
 
     /// Runs the coordinator's tasks. Cheap when none is due.
     ///
-    /// Each task compares the configuration with what this node observes, and proposes at most one step.
-    /// Nothing is remembered as owed, so a step that fails or is lost is simply found again in a later run.
+    /// Each task compares the configuration with what this node observes, and proposes at most one
+    /// step. Nothing is remembered as owed, so a step that fails or is lost is simply found again
+    /// in a later run.
     pub(crate) fn coordinate(&mut self, host: &mut dyn Replicas) {
         if !self.coordinator.begin_run(&self.node.view(), &self.node.schedule) {
             return;

@@ -14,10 +14,12 @@
 //!   only from a new cluster version on.
 //! - **On the coordinator**, if it depends on time, links or replication progress: here for what
 //!   the coordinator does by itself, and in `request_checks` for what others request. Such a rule
-//!   can only withhold a proposal, and needs no version. It sees the applied configuration, and
-//!   other entries may commit first. It does not bind a coordinator of another release or with
-//!   other local options. A setting that all coordinators must respect has to be replicated in the
-//!   configuration, as `Defaults::auto_remove` is.
+//!   can only withhold a proposal, so the rule itself needs no version. A new `Rejection` for it
+//!   does, because it travels to a requester that may run the previous release, or belong to
+//!   another cluster. The rule sees the applied configuration, and other entries may commit first.
+//!   It does not bind a coordinator of another release or with other local options. A setting that
+//!   all coordinators must respect has to be replicated in the configuration, as
+//!   `Defaults::auto_remove` is.
 //!
 //! # How a server is removed
 //!
@@ -32,8 +34,12 @@
 //! | It is away, and a node takes its name | `Cluster::serve_request` | `Join` |
 //! | It is left out of a recovery | `configuration::merge::recover` | None: a new cluster |
 //!
-//! Only the first path waits for anything like a grace period. The rules that all `Remove` commands
-//! share are in `servers::remove`: a master remains, and no shard loses its last complete copy.
+//! Only the first path waits for anything like a grace period. Whatever the path,
+//! `servers::remove` requires that a master remains. For `Unreachable` and `Left`, every shard must
+//! also keep a complete copy on another server. For `Operator`, a shard only must not lose the last
+//! complete copy among its masters. `auto_remove` has a second reader, inside `apply`:
+//! `bootstrap::stays` gives a new shard's vote to an absent server only if that is never removed.
+//!
 //! Delaying an automatic removal is safe for the data, because the server is recorded as away
 //! instead, like a static one. But it keeps its votes meanwhile, so one more failure may cost a
 //! quorum, and its name is free for a new node to take.
@@ -45,13 +51,18 @@
 //! | A node requests it | `Cluster::serve_request` | `admission`, `request_checks` |
 //! | A removed node is the coordinator | `JoinState::request_join` | Nothing |
 //! | It bootstraps the cluster | `Discovery::maybe_bootstrap` | Nothing |
-//! | A recovery adds it | The host's recovery planner | That planner |
+//! | A recovery finds it running | The host, which applies `Join` and then `Recover` | The host |
 //!
 //! The first path serves new nodes, removed ones that rejoin, replacements of wiped or damaged
 //! servers, the servers of a dissolved cluster, and importers. `lifecycle::join` describes what
 //! they expect of a rejection. A restarted server that is still listed sends no request: this
 //! module records it as online. It also proposes `Join` to rename a listed server, so a rule in
 //! `apply` that is meant for new servers has to tell the two apart.
+//!
+//! A `Join` carries only the name, the addresses and the incarnation. The zone follows in a later
+//! entry, `SetZone`, from the server's hello; a restart may change or clear it. The role and the
+//! registration follow at the server's own request. A condition on any of these can therefore be a
+//! check of the hello on the coordinator, but not an invariant of `apply`.
 //!
 //! Admission and removal change only the configuration. The leader of each log then adjusts its
 //! Raft membership, one change at a time: see [`planned_log_change`].
@@ -63,7 +74,7 @@
 //! thus only postpone a removal or the replacement of copies, and frequent changes can postpone
 //! them indefinitely. Any new timer must err in the same direction, and must be reset in
 //! [`CoordinatorState::track_leadership`] and shifted in [`CoordinatorState::discount_pause`].
-//! Waiting requesters are told that their outcome is unknown, and retry where that is safe.
+//! Waiting requesters get the response that their outcome is unknown, and retry where that is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -28,7 +28,7 @@ const SETTLED_INTERVALS: u32 = 64;
 /// `max_no_heartbeat`. That leaves time to notice the loss of a donor, and to try another.
 const STALL_TIMEOUT_MIN: u32 = 4;
 
-/// What a pass depends on, apart from sizes: the configuration version, the lost servers, and those
+/// The inputs of a pass, apart from sizes: the configuration version, the lost servers, and those
 /// that can take copies.
 type Inputs = (ConfigVersion, BTreeSet<NodeId>, Vec<NodeId>);
 

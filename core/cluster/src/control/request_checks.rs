@@ -89,7 +89,7 @@ pub(crate) fn reject_last_copy(cx: &View, command: &ConfigCommand) -> Option<Rej
     }
 }
 
-/// Rejects the first database until `--expect` servers have durably recorded their membership. A
+/// Rejects the first database until the expected servers have durably recorded their membership. A
 /// node that never learned of its admission could join another cluster and be counted there too.
 /// Test: `server_unaware_of_its_admission_does_not_count_for_expect`.
 pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Option<Rejection> {

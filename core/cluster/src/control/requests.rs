@@ -164,7 +164,7 @@ impl Requests {
         self.pending.keys().copied().collect()
     }
 
-    /// What to do about the pending request `id` now.
+    /// The next step for the pending request `id`.
     pub(super) fn next_step(&self, cx: &View, replicas: &dyn Replicas, id: u64) -> Step {
         let Some(pending) = self.pending.get(&id) else { return Step::Wait };
         if cx.now >= pending.deadline {

@@ -50,6 +50,13 @@
 //! * **A fault must stay measurable on an idle server.** Otherwise the handover would hide it, the
 //!   probation would end, and the shards would return. The storage probes and the padding of the
 //!   network probes exist for that.
+//! * **Prefer a delay to a flag.** A cause that makes a server late, such as swapping, should be
+//!   reported as the time that it costs, so that the comparison and the excuse for load apply to
+//!   it. What excuses it is the share that the server's own work explains, as `gauges.rs` computes
+//!   for the processor and the disk. A cause that would follow the shards to any server, and has no
+//!   such measure, must not lead to a verdict. A fact that is bad whatever the others do is not a
+//!   measurement: crashes bypass the score in `outages.rs`, and a full disk is a field of the
+//!   server.
 //! * **One outage does not impair a server.** Elections and the failure detector deal with that. A
 //!   silent server has no sample, so its score stands still and its probation does not run.
 //! * **Scores are local and volatile.** They differ between nodes and are lost in a restart, so
@@ -58,12 +65,12 @@
 //! * **Reports and verdicts are formats.** A node cannot decode a field or a variant that it does
 //!   not know. A new field of a report, and a new [`Ailment`], must be appended to its type and
 //!   written only once `Configuration::cluster_version` has reached a gate; see `version.rs` in
-//!   `quorate-raft` and "Compatibility" in `CONTRIBUTING.md`. Until then the field must keep its
-//!   default, which is not encoded and must mean "no delay", and [`Health::verdict`] must return
-//!   only the earlier ailments. The writers have to check that themselves: `check_gate` does not
-//!   look into `SetImpairment`. The previous release would drop such a report, and stop at such a
-//!   log entry. An ailment also travels in snapshots of the configuration, in `Hello` and
-//!   `PeerInfo`, and in the conditions of `quorate-core`.
+//!   `quorate-raft`. Until then the field must keep its default, which must mean "no delay" and
+//!   which `#[serde(default, skip_serializing_if = "quorate_codec::is_default")]` leaves out of the
+//!   encoding, and [`Health::verdict`] must return only the earlier ailments. The writers have to
+//!   check that themselves: `check_gate` does not look into `SetImpairment`. The previous release
+//!   would drop such a report, and stop at such a log entry. An ailment also travels in snapshots
+//!   of the configuration, in `Hello` and `PeerInfo`, and in the conditions of `quorate-core`.
 //! * **Reports may be missing or stale.** No rule may wait for the report of a particular server,
 //!   and a report expires after about three intervals.
 
@@ -133,8 +140,8 @@ pub(crate) struct Health {
     /// This node's impairment in the latest configuration that a peer has described to it, with the
     /// cluster and the version of that configuration.
     peer_verdict: (Option<ClusterId>, Verdict),
-    /// What the host was last notified of: the servers that are not healthy, and whether a peer had
-    /// a later configuration.
+    /// The state of the last notice to the host: the servers that are not healthy, and whether a
+    /// peer had a later configuration.
     published: (BTreeMap<NodeId, Fitness>, bool),
     /// The factors by which the Raft timeouts for each peer are stretched.
     pub paces: Paces,
@@ -192,7 +199,7 @@ impl Health {
                 probes.push((node, link, round_trips.begin_probe(now, link)));
             }
             // Pass on the peer's own measurements, because the coordinator may have no link to it.
-            // Those below the floor accuse nobody, and are left out.
+            // Those below the floor accuse no server, and are left out.
             let own = theirs.map(|it| it.own).filter(|it| it.worst_ms >= floor);
             let return_trip = theirs.and_then(|it| it.peer(me)?.round_trip);
             let return_trip = return_trip.filter(|it| it.worst_ms >= floor);
@@ -370,7 +377,7 @@ impl Health {
                 // Fitness comes before distance, because a relay also serves reads. It includes
                 // this node's own suspicion, since a node that needs a relay may receive no
                 // verdicts. Test: `read_avoids_a_slow_relay_without_a_verdict`.
-                let rank = (self.fitness(cx, *peer), first + onward);
+                let rank = (self.fitness(cx, *peer), first.saturating_add(onward));
                 (onward < report::millis(OVERDUE)).then_some((rank, *peer))
             });
             Some((target, delays.min()?.1))

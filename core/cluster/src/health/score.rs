@@ -143,7 +143,8 @@ impl Score {
         self.outages.delay_failback(now);
         if is_at_fault && self.outages.on_replaced(now) {
             self.slow_for = SCORE_MAX;
-            // Silence comes from the network, unless the server has reported pauses.
+            // Silence comes from the network, unless the server has reported pauses. Any further
+            // ailment that can silence a server has to be exempted here too.
             if self.ailment != Ailment::Process {
                 self.ailment = Ailment::Network;
             }

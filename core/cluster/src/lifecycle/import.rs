@@ -167,7 +167,7 @@ impl ImportSource {
         others: &'a RemoteClusters,
     ) -> Option<&'a RemoteCluster> {
         // A cluster without databases is absorbed instead. One for which this cluster holds a
-        // reservation is on its way here.
+        // reservation is about to join.
         let eligible = |other: &&RemoteCluster| {
             config.database_count_with_reserved() > 0
                 && other.databases > 0

@@ -22,6 +22,9 @@
 //!   Test: `server_unaware_of_its_admission_does_not_count_for_expect`.
 //! - An importer has dissolved its own cluster before it asks, and cannot go back. Whatever could
 //!   reject its join has to be checked when it reserves the import, or its databases are stranded.
+//! - The servers of an empty cluster that has dissolved cannot go back either, and have no
+//!   reservation. They hold no data, so a rejection strands nothing: like any new node, each keeps
+//!   asking until an operator has corrected the cause.
 
 use std::collections::BTreeSet;
 
@@ -92,7 +95,7 @@ impl JoinState {
         }
         self.next_request = cx.now + cx.options.timings.retry;
         // A removed server votes until the log has excluded it, so it can be elected coordinator.
-        // There is then nobody else to ask, and it proposes its own admission. Only the rules of
+        // There is then no other node to ask, and it proposes its own admission. Only the rules of
         // `configuration::apply` are checked on this path.
         // Test: `replaced_server_elected_coordinator_readmits_itself`.
         if cx.view().is_coordinator() {
@@ -252,8 +255,8 @@ impl JoinState {
             self.next_request = cx.now; // There is a coordinator to ask now.
         }
         // A node that an operator removes while it is running stops instead: see
-        // `Lifecycle::check_removal`. If the removal preceded this start, somebody has started the
-        // node on purpose. Test: `server_removed_while_down_rejoins_on_restart`.
+        // `Lifecycle::check_removal`. If the removal preceded this start, an operator has started
+        // the node on purpose. Test: `server_removed_while_down_rejoins_on_restart`.
         let may_rejoin =
             cx.state == State::Returning || cx.state == State::Member && !info.you_were_removed;
         (may_rejoin && self.tenure.is_missing_at(cx, info)).then(|| self.rejoin(cx, info.version))

@@ -132,7 +132,7 @@ impl MergeState {
         for (&cluster, state) in &config.absorbed {
             let other = others.get(&cluster);
             if let Some(reserved) = config.reservations.get(&cluster) {
-                // The source may have dissolved and be on its way, so only the source or an
+                // The source may have dissolved and be about to join, so only the source or an
                 // operator releases a reservation with databases. No data depends on one without,
                 // and it has no name that an operator could drop. It expires once its cluster has
                 // disappeared, whatever the record of that cluster says.

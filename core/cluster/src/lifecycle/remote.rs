@@ -79,7 +79,7 @@ pub(super) fn version_conflict(cx: &LifecycleContext, other: &RemoteCluster) -> 
 }
 
 /// This cluster's record of `cluster`. `Abandoned` means that this one was created from it by
-/// `recover --unsafe`.
+/// a recovery.
 pub(super) fn absorption_of(cx: &LifecycleContext, cluster: ClusterId) -> Option<Absorption> {
     cx.cluster_config.as_ref()?.absorbed.get(&cluster).copied()
 }

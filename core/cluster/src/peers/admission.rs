@@ -1,8 +1,10 @@
-//! Admission control for a cluster whose host restricts access, but which still uses the default password.
+//! Admission control for a cluster whose host restricts access, but which still uses the default
+//! password.
 //!
-//! A member receives all data, so admitting any machine that knows a public password would bypass whatever
-//! the host does to authenticate its users. Such a cluster keeps its members, but neither admits nor merges
-//! with new nodes on other machines. Test: `only_local_and_returning_nodes_are_admitted`.
+//! A member receives all data, so admitting any machine that knows a public password would bypass
+//! whatever the host does to authenticate its users. Such a cluster keeps its members, but neither
+//! admits nor merges with new nodes on other machines. Test:
+//! `only_local_and_returning_nodes_are_admitted`.
 
 use crate::ids::LinkId;
 use crate::wire::CoordinatorRequest;

@@ -23,7 +23,7 @@
 //! *challenged* to write. Either it does, which makes the copy outdated, or it has ended and its
 //! links time out. Test: `snapshot_that_lacks_nothing_does_not_displace_a_running_server`.
 //!
-//! # A copy that nobody can detect
+//! # An undetectable copy
 //!
 //! A copy that meets only nodes that know no better is accepted, and can form a second quorum.
 //! Nodes whose configuration logs show that refuse each other and report a conflict, so that

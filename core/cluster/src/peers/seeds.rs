@@ -23,7 +23,7 @@ pub struct SeedSource {
 pub enum SeedSourceKind {
     /// Part of a configuration file's member list, which often omits the node itself.
     MemberList,
-    /// Part of the `--join` list.
+    /// Part of the list of nodes that this one was told to join.
     Join,
     /// A service that lists all nodes: DNS, EC2 or Kubernetes.
     Provider,

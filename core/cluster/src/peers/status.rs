@@ -17,7 +17,7 @@
 use crate::ids::NodeId;
 use crate::{State, View};
 
-/// What this node knows of another node from its link. For this node itself, the link counts as
+/// The status of another node, as its link shows it. For this node itself, the link counts as
 /// perfect.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct PeerStatus {

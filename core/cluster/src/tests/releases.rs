@@ -39,7 +39,7 @@ fn finalization_needs_every_server_even_one_that_is_away() {
     world.kill(2);
     world.run(SECOND * 20);
     let name = world.config(0).name_of(world[2].disk.identity.node);
-    assert!(finalize(&mut world, 0).unwrap_err().contains(&format!("not supported by {name};")));
+    assert!(finalize(&mut world, 0).unwrap_err().ends_with(&format!("not supported by {name}")));
     assert!((0..3).all(|at| world[at].disk.identity.cluster_version == OLD));
     upgrade(&mut world, &[2]);
     assert_eq!(finalize(&mut world, 0), Ok(()));

@@ -69,7 +69,7 @@ pub(crate) enum MergeMode {
     /// Written ones too: a single server that never had other members met the other cluster during
     /// start-up.
     Starting {
-        /// Whether `--join` names a server of the other cluster.
+        /// Whether a join target is a server of the other cluster.
         targeted: bool,
     },
     /// Any: an operator has requested the merge.

@@ -78,8 +78,8 @@ impl Schema {
 
     /// Checks that a release with this schema can decode a `root` from the start of `bytes`.
     ///
-    /// A field of bytes may hold another encoded value. That is checked too if the schema has a root whose
-    /// name is a dot followed by the name of the field.
+    /// A field of bytes may hold another encoded value. That is checked too if the schema has a
+    /// root whose name is a dot followed by the name of the field.
     ///
     /// # Errors
     /// The path to the part that it cannot decode, such as `packet.Cluster.Hello`.

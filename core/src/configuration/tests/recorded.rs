@@ -1,6 +1,6 @@
-//! Random changes to Quorate's part of the configuration: their invariants, and the results that earlier
-//! releases have derived from them. If this release derived others, the servers of a cluster would diverge
-//! during an upgrade.
+//! Random changes to Quorate's part of the configuration: their invariants, and the results that
+//! earlier releases have derived from them. If this release derived others, the servers of a
+//! cluster would diverge during an upgrade.
 
 use std::path::PathBuf;
 

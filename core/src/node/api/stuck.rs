@@ -19,7 +19,8 @@ pub struct StuckShard {
     /// stopped at that entry.
     pub unapplied_write_entries: Option<u64>,
     /// The reachable copies that the operator can choose, ordered by name. Nothing shows which of
-    /// them is right: one that has rejected an entry may be damaged, and so may one that applied it.
+    /// them is right: one that has rejected an entry may be damaged, and so may one that applied
+    /// it.
     pub copies: Vec<StuckCopy>,
     /// Unreachable servers with a copy, which may still be healthy.
     pub unreachable: Vec<String>,

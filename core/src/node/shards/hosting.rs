@@ -674,8 +674,9 @@ fn is_bulky(message: &Message) -> bool {
     }
 }
 
-/// Whether the configuration log contains an unapplied dissolution. After a restart, shards are opened
-/// sealed until its outcome is known, because their files may be what another cluster imports.
+/// Whether the configuration log contains an unapplied dissolution. After a restart, shards are
+/// opened sealed until its outcome is known, because their files may be what another cluster
+/// imports.
 fn has_pending_dissolution(cx: &quorate_cluster::View) -> bool {
     let mut commands = unapplied_commands(cx).flatten();
     commands.any(|command| matches!(command, ConfigCommand::DissolveImporting { .. }))

@@ -526,7 +526,7 @@ impl SqlRouter {
     /// Retries a request that has no server to go to, unless it needs a quorum that is lost.
     ///
     /// An election ends soon, so it is worth waiting for. Without a quorum there will be none, and
-    /// the client is told which servers are missing long before its timeout. Test:
+    /// the client learns which servers are missing long before its timeout. Test:
     /// `write_without_a_reachable_quorum_fails_early`.
     fn await_route(&mut self, cx: &mut Context, id: RequestId) {
         let Some(PendingSql { log, op, quorum_lost_since, .. }) = self.pending.get_mut(&id) else {
@@ -1068,8 +1068,8 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
 }
 
 /// Drops a local response that no one awaits. If it has begun a transaction, no client will learn
-/// its id, so the shard is told. The transaction would otherwise block all other writes, or pin the
-/// WAL, until it timed out.
+/// its id, so the router notifies the shard. The transaction would otherwise block all other
+/// writes, or pin the WAL, until it timed out.
 fn discard(cx: &mut Context, response: &Response) {
     let now = cx.now;
     if let Reply::Began { transaction, .. } = response.reply

@@ -230,8 +230,9 @@ impl ShardCheck<'_> {
         if let (None, Some(lost)) = (owner, lost) {
             return Some(Cause::ShardNoQuorum { voters: self.missing_voters(lost) });
         }
-        // Only a voter can tell a failing election from a shard that waits for its turn to wake. Other
-        // servers go by what the voters say, because some peer may hear of it only through them.
+        // Only a voter can tell a failing election from a shard that waits for its turn to wake.
+        // Other servers go by what the voters say, because some peer may hear of it only through
+        // them.
         let (membership, seen_by) = (reported?, node.server_name());
         let raft = self.local().map(Shard::log);
         let voting = raft.filter(|it| membership.is_voter(node.id()) && !it.abstains());

@@ -155,7 +155,11 @@ fn rules_derived_from_a_database_reproduce_it() {
     let reported = reported(&owned);
     assert_eq!(reported.shards[MAIN].placements, Some(places("c +")));
     assert_eq!(reported.shards[MAIN].owner.as_deref(), Some("c"));
-    assert_unchanged(&owned, &dropping(&reported, &[]));
+    let reapplied = after(&owned, &dropping(&reported, &[]));
+    assert_eq!(copies_by_log(&reapplied), copies_by_log(&owned));
+    assert!(
+        reapplied.shards().map(|it| it.candidates()).eq(owned.shards().map(|it| it.candidates()))
+    );
     assert_eq!(BTreeSet::from_iter(reported.shards.into_keys()).len(), 3);
 }
 

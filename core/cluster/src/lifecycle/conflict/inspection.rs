@@ -121,7 +121,7 @@ impl Resolver {
         }
     }
 
-    /// Whether a `--join` address leads to a server of `cluster`: one that it lists or that a
+    /// Whether a join target leads to a server of `cluster`: one that it lists or that a
     /// connected member advertises, or one at which dialing has reached a member.
     fn is_join_target(&self, cx: &LifecycleContext, cluster: ClusterId) -> bool {
         let listed = self.summary(cluster).map_or(&[][..], |summary| &summary.servers);

@@ -3,7 +3,7 @@
 //!
 //! One cluster *gives way*: it becomes the source of an import, and archives its conflicting
 //! databases instead of importing them. That is automatic only where `policy` finds that no wanted
-//! data is set aside. Otherwise an operator requests it with `quorate merge`.
+//! data is set aside. Otherwise an operator requests it with `Command::Merge`.
 //!
 //! The coordinator of the cluster that gives way:
 //!
@@ -122,7 +122,7 @@ impl Resolver {
                 if is_coordinator && version == config.version && cluster != config.cluster =>
             {
                 let command = if config.servers.contains_key(&from) {
-                    // The sender left by `recover --unsafe`, and its old entry blocks its name.
+                    // The sender left by a recovery, and its old entry blocks its name.
                     ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
                 } else {
                     ConfigCommand::Readmit { cluster }

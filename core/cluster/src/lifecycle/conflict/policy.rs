@@ -6,8 +6,8 @@
 //!   nodes that start apart and each create the same configured database.
 //!   Test: `a_never_written_database_gives_way_on_either_side`.
 //! - A single server starts with an old directory and at once meets the cluster that it was
-//!   evidently meant to join. Either `--join` names that cluster, or it has several servers and
-//!   rows in the database. Test: `a_starting_server_archives_conflicts_and_imports_the_rest`.
+//!   evidently meant to join. Either a join target is in that cluster, or it has several servers
+//!   and rows in the database. Test: `a_starting_server_archives_conflicts_and_imports_the_rest`.
 //!
 //! The rule is a pure function of two summaries, and both clusters evaluate it. Given the same
 //! summaries, at most one gives way automatically, and a written database is never replaced by one

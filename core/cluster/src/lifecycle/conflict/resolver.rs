@@ -59,7 +59,7 @@ struct ActivePlan {
     shrinking: Option<Time>,
 }
 
-/// An operator's `quorate merge`, which repeats its command for as long as it runs.
+/// An operator's request for a merge. The host repeats it for as long as the operator waits.
 #[derive(Debug)]
 struct MergeRequest {
     into: ClusterId,
@@ -128,8 +128,8 @@ impl Resolver {
         self.met_at_startup.contains(&cluster) && now.since(self.started) <= STARTUP_DEADLINE
     }
 
-    /// Whether a merge at start-up that archives databases is planned, or may still be once a server that
-    /// the node was told to join responds.
+    /// Whether a merge at start-up that archives databases is planned, or may still be once a
+    /// server that the node was told to join responds.
     pub(crate) fn may_archive_at_startup(&self, cx: &View) -> bool {
         let (options, uptime) = (cx.options, cx.now.since(self.started));
         let is_unresolved = |it: &SeedSource| {

@@ -238,7 +238,8 @@ impl ShardRegistry {
             sometimes!(IdleShardPeerSilent);
             let heard = self.idle.led.heard(member);
             self.change_log(log, |raft| raft.set_member_silent(member, Some(heard)));
-            // A shard may wait minutes for its turn, and would serve reads as the owner all that time.
+            // A shard may wait minutes for its turn, and would serve reads as the owner all that
+            // time.
             if now.since(heard) > longest
                 && let Some(shard) = self.all.get_mut(&log).filter(|it| it.is_idle())
                 && !shard.log_mut().check_quorum(now)

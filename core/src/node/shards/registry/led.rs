@@ -136,7 +136,8 @@ impl LedSleepers {
         self.members.values_mut().filter(|it| !it.is_silent).for_each(|it| it.heard = now);
     }
 
-    /// The members that have just been silent for longer than `timeout` or `longest`, each with one of its shards.
+    /// The members that have just been silent for longer than `timeout` or `longest`, each with one
+    /// of its shards.
     pub(super) fn take_silent(
         &mut self,
         now: Time,
