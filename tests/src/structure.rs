@@ -82,6 +82,49 @@ fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     found.collect()
 }
 
+/// The path and the text of each Rust file under `directory`.
+fn rust_files(directory: &str) -> Vec<(PathBuf, String)> {
+    let paths = files(&Path::new(ROOT).join(directory), ".rs");
+    paths.into_iter().map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
+}
+
+/// The lifecycle does not know the program that runs on it, so advice belongs to that program.
+#[test]
+fn the_lifecycle_names_no_command_of_its_host() {
+    for (path, text) in rust_files("core/cluster/src") {
+        assert!(!text.contains("`quorate "), "{} names a command", path.display());
+    }
+}
+
+#[test]
+fn no_filter_stands_for_a_condition() {
+    let filter = regex_lite::Regex::new(r"\.filter\(\s*(move )?\|_\|").unwrap();
+    for (path, text) in rust_files(".") {
+        assert!(!filter.is_match(&text), "{} has a filter that ignores its item", path.display());
+    }
+}
+
+/// The comment on a rule names the test that shows why it is needed.
+#[test]
+fn the_tests_that_comments_name_exist() {
+    let pattern = |text| regex_lite::Regex::new(text).unwrap();
+    let citation = pattern(r"\bTests?:((?:(?:[\s/!,]|and)*`\w+`)+)");
+    let (quoted, function) = (pattern(r"`(\w+)`"), pattern(r"\bfn (\w+)"));
+    let files = [rust_files("core"), rust_files("sim")].concat();
+    let functions = files.iter().flat_map(|(_, text)| function.captures_iter(text));
+    let functions = BTreeSet::from_iter(functions.map(|found| found[1].to_owned()));
+    let mut checked = 0;
+    for (path, text) in &files {
+        for names in citation.captures_iter(text) {
+            for name in quoted.captures_iter(&names[1]) {
+                assert!(functions.contains(&name[1]), "{} names {}", path.display(), &name[1]);
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked > 100, "only {checked} names were found");
+}
+
 /// proptest finds the failures that it has saved by the path of the test's source file. If that file
 /// moves, they are silently no longer replayed.
 #[test]
