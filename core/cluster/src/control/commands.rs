@@ -315,9 +315,11 @@ impl Cluster {
         for (node, server) in &config.servers {
             let (cx, entry) = (&local.view(), (*node, server));
             let command = coordinator.reconcile_server(cx, detector, requests, entry);
-            if let Some(command) =
-                command.or_else(|| coordinator.reconcile_health(cx, health, entry))
-                && dry_run(cx, &command).is_ok()
+            // A change that is rejected, such as an unusable zone, is found again in every run. It
+            // must not keep the server's health from being recorded.
+            // Test: `probation_ends_for_a_server_whose_zone_is_rejected`.
+            let valid = command.filter(|command| dry_run(cx, command).is_ok());
+            if let Some(command) = valid.or_else(|| coordinator.reconcile_health(cx, health, entry))
                 && let Some((index, _)) = local.propose(&command)
             {
                 coordinator.on_proposed(*node, index);

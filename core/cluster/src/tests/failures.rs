@@ -250,3 +250,21 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
     handle(&mut node, Some(Input::Timer));
     assert_eq!(node.state(), State::Joining);
 }
+
+#[test]
+fn probation_ends_for_a_server_whose_zone_is_rejected() {
+    let mut world = cluster(3, &Defaults::default());
+    let leader = coordinator(&world, 0);
+    let crashing = (leader + 1) % 3;
+    world[crashing].config.join.zone = Some("not a zone".to_owned());
+    for _ in 0..3 {
+        world.kill(crashing);
+        world.run(SECOND);
+        world.start(crashing);
+        world.run(SECOND * 4);
+    }
+    let server = &world.config(leader).servers[&world.id(crashing)];
+    assert_eq!(server.zone, None);
+    assert_eq!(server.impairment.map(|it| it.ailment), Some(Ailment::Crashes));
+    world.wait(SECOND * 90, |w| w.config(leader).servers[&w.id(crashing)].impairment.is_none());
+}
