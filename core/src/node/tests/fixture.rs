@@ -22,13 +22,14 @@ impl Fixture {
     pub(in crate::node) fn new() -> Self {
         let (config, now) = (NodeConfig::loopback("demo", 2434), Time::ZERO);
         let recovered = Recovered::fresh(NodeId(1));
-        let cluster = Cluster::new(
+        let mut cluster = Cluster::new(
             config.cluster.clone(),
             &crate::configuration::QuorateRules,
             recovered,
             [0; 32],
             now,
         );
+        cluster.complete_turn();
         let shards = ShardRegistry::new(&config, now);
         Self { now, config, cluster, out: VecDeque::new(), shards }
     }

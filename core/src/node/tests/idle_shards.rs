@@ -294,6 +294,8 @@ fn isolated_owner_gives_up_the_shards_that_wait_to_wake() {
     world.run(SECOND * 18 / 10);
     assert_eq!(served_as_owner(&world), 0);
     assert!(world.node(0).host.common.shards.has_waiting());
+    // The partition has dropped packets, which a real link does only by closing.
+    world.wait(SECOND * 5, |w| w.node(0).cluster.view().links.all.is_empty());
     world.heal();
     world.wait(SECOND * 120, |w| served_as_owner(w) > 20 && all_idle(w, &[0, 1, 2]));
 }
