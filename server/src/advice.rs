@@ -71,7 +71,9 @@ fn next_step_after(rejection: &HostRejection) -> &'static str {
         R::LastAdmin { .. } => "; first promote another user with `quorate user role NAME admin`",
         R::TokenExists { .. } => "; choose another name with --name, or drop that token first",
         R::KeyWithoutUsers => "; first run `quorate user add NAME --role admin`",
-        R::KeyExists { .. } => "; `quorate key list` lists the keys",
+        R::KeyExists { .. } => {
+            "; it has the same name or the same public key. `quorate key list` lists the keys"
+        }
         R::UnknownKey { .. } => "; `quorate key list` lists them",
         R::RestorationNeedsEmptyCluster => {
             "; restore a whole cluster into a new one, or single databases with `quorate restore DB \

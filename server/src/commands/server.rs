@@ -176,7 +176,10 @@ fn set_tie_breakers(servers: &[String], target: &Target) -> Result<(), Failure> 
     let request = TieBreakerRequest { servers: servers.to_vec() };
     let version =
         commit_change(&Client::find(target)?, Method::PUT, "/admin/tie-breakers", &request)?;
-    let choice = if servers.is_empty() { "none".to_owned() } else { servers.join(", then ") };
+    // The cluster keeps only the first mention of a name.
+    let first = servers.iter().enumerate().filter(|(at, name)| !servers[..*at].contains(name));
+    let names = Vec::from_iter(first.map(|(_, name)| name.as_str()));
+    let choice = if names.is_empty() { "none".to_owned() } else { names.join(", then ") };
     println!("preferred tie-breaker: {choice} (configuration version {version})");
     Ok(())
 }

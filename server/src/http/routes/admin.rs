@@ -84,8 +84,10 @@ pub(crate) async fn set_origins(
     app.auth.audit.action(&principal, "change of the allowed origins requested", json!(request));
     let origins = request.origins.0.iter().map(|origin| as_sent_by_browsers(origin));
     let origins = AllowedOrigins(origins.collect::<Result<_, _>>().map_err(ApiError::from)?);
+    // The restoration of a cluster brings its users last.
+    let stays_empty = |state: &HostState| state.users.is_empty() && state.restoration.is_none();
     let lacks_users = !origins.0.is_empty()
-        && app.handle.configuration().is_some_and(|config| HostState::of(&config).users.is_empty());
+        && app.handle.configuration().is_some_and(|config| stays_empty(HostState::of(&config)));
     let warning = "the origins have no effect until the cluster has users; see `quorate user add`";
     let change = barrier::submit(&app, HostCommand::SetAllowedOrigins(origins).into()).await?;
     Ok(change.with_warnings(lacks_users.then(|| warning.to_owned())))
