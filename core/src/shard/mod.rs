@@ -1215,8 +1215,11 @@ impl Shard {
         self.drive();
     }
 
-    pub(crate) fn has_long_log(&self) -> bool {
+    /// Whether the log or the change feed may hold something that has become too old to keep.
+    /// Neither sets a timer, so an idle shard has to be woken to find out.
+    pub(crate) fn may_need_pruning(&self, now: Time) -> bool {
         self.retention.is_long(&self.raft, &self.env)
+            || self.raft.is_leader() && self.writer.is_feed_upkeep_due(now)
     }
 
     /// Evicts the log entries of an idle shard from memory, unless the backup still needs them.

@@ -362,8 +362,9 @@ impl ShardHost {
     fn revisit_shards(&mut self, cluster: &mut Cluster, logs: &[LogId]) {
         for &log in logs {
             self.refresh_policies(cluster, &[log]);
-            let is_long = self.common.shards.shard(log).is_some_and(Shard::has_long_log);
-            if is_long || self.has_work(cluster, log) {
+            let local = self.common.shards.shard(log);
+            if local.is_some_and(|it| it.may_need_pruning(self.now)) || self.has_work(cluster, log)
+            {
                 self.common.shards.wake_soon(log);
             }
         }

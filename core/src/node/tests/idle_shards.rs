@@ -245,6 +245,21 @@ fn revisits_wake_no_shard_without_work() {
 }
 
 #[test]
+fn idle_shard_is_woken_to_prune_its_change_feed() {
+    let (mut world, _) = demo(3);
+    // The feed is then pruned every 20 s, which leaves the shard time to become idle in between.
+    let change_feed = Some(FeedSettings { max_age_seconds: 160, ..FeedSettings::default() });
+    let host_settings = SqlSettings { change_feed, ..SqlSettings::default() }.encoded();
+    configure(&mut world, 0, Settings { host_settings, ..Settings::default() });
+    world.run(SECOND * 11);
+    for _ in 0..2 {
+        world.wait(SECOND * 10, |w| all_idle(w, &[0, 1, 2]));
+        let calls = world.engine_calls;
+        world.wait(SECOND * 50, |w| w.engine_calls > calls);
+    }
+}
+
+#[test]
 fn new_server_wakes_no_shard_that_stays_where_it_is() {
     let mut world = machines(4, &Defaults::default());
     start_members(&mut world, &[0, 1, 2], &[0, 1, 2]);

@@ -30,7 +30,8 @@ pub(super) struct FeedUpkeep {
     /// The conditions of the last write.
     last: Option<Conditions>,
     is_pending: bool,
-    /// When to write again under the same conditions. No timer is set, so this may be late.
+    /// When to write again under the same conditions. No timer is set, so this may be late: an idle
+    /// shard waits until its node revisits it.
     due: Option<Time>,
 }
 
@@ -63,6 +64,11 @@ impl Writer {
             // So that a client's write which follows the change of configuration is captured.
             false => self.queue.push_front(write),
         }
+    }
+
+    /// Whether the time has come to repeat the write.
+    pub(in crate::shard) fn is_feed_upkeep_due(&self, now: Time) -> bool {
+        self.feed.due.is_some_and(|due| now >= due)
     }
 
     /// Takes the outcome of [`UPKEEP_REQUEST`].
