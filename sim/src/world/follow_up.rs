@@ -29,6 +29,9 @@ impl World {
                 // The documented step for both is a restart with `--new-identity`.
                 self.kill(host, false, None)?;
                 self.start_afresh(host);
+            } else if self.is_last_master_leaving(host) {
+                // Status reports the blocked leave, and advises a restart to cancel it.
+                self.kill(host, false, Some(MS))?;
             }
         }
         self.add_expected_server();
@@ -51,6 +54,19 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Whether the host's server was asked to leave, and operators have since removed or demoted
+    /// every other master. A server that has restarted since the request has cancelled it already.
+    fn is_last_master_leaving(&self, host: usize) -> bool {
+        let (Some(node), Some(dir)) = (self.node(host), self.hosts[host].dir) else { return false };
+        let Some(config) = node.cluster().and_then(|it| self.checks.config(it)) else {
+            return false;
+        };
+        let incarnation = self.disks.get(dir).durable.identity.incarnations.last().copied();
+        let server = config.servers.get(&node.id());
+        server.is_some_and(|it| it.is_decommissioning && it.incarnation == incarnation)
+            && config.masters().all(|(id, _)| id == node.id())
     }
 
     /// Whether a node waits to import databases, all of which an operator has dropped in the meantime.
