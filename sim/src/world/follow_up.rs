@@ -333,12 +333,13 @@ pub(super) fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
         staying.filter(|(_, it)| shard.database.configured_role(it) == Role::Master).count();
     // A server whose copy has been dropped keeps its vote until another server takes it over.
     let mut holders = shard.shard.copies.keys().chain(&shard.shard.outgoing);
-    let holds_up_leave =
+    let has_leaving_holder =
         holders.any(|it| shard.config.servers.get(it).is_some_and(|it| it.is_decommissioning));
+    let blocks_leave = has_leaving_holder && shard.wanted_copies() > Some(staying);
     if copies_needed(shard.write_quorum(), masters.len()) <= masters.len()
         && !masters.is_empty()
         && !lacks_server_in_zone(shard)
-        && !(holds_up_leave && shard.wanted_copies() > Some(staying))
+        && !blocks_leave
         && shard.shard.owner.as_ref().is_none_or(|owner| masters.contains(&owner))
         && shard.missing_servers().next().is_none()
     {
