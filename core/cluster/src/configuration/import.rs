@@ -133,16 +133,11 @@ pub(super) fn reserve(
     if config.has_ended(cluster) {
         return Err(Rejection::AlreadyMerged { cluster });
     }
-    let before = config.reservations.remove(&cluster);
-    if let Some(before) = &before {
-        if before.attempt > reservation.attempt {
-            return Err(Rejection::StaleAttempt);
-        }
-        if before == reservation {
-            config.reservations.insert(cluster, reservation.clone());
-            return Ok(Applied::Unchanged);
-        }
-    }
+    match config.reservations.get(&cluster) {
+        Some(old) if old.attempt > reservation.attempt => return Err(Rejection::StaleAttempt),
+        Some(old) if old == reservation => return Ok(Applied::Unchanged),
+        _ => config.reservations.remove(&cluster),
+    };
     check_name(config, cluster, reservation)?;
     check_server_capacity(config, None)?;
     check_names_and_limits(config, reservation)?;
@@ -249,13 +244,11 @@ pub(super) fn release(
     cluster: ClusterId,
     attempt: ImportAttempt,
 ) -> Result<Applied, Rejection> {
-    let Some(reservation) = config.reservations.get(&cluster) else {
-        return Ok(Applied::Unchanged);
+    match config.reservations.get(&cluster) {
+        Some(old) if old.attempt > attempt => return Err(Rejection::StaleAttempt),
+        Some(_) => config.reservations.remove(&cluster),
+        None => return Ok(Applied::Unchanged),
     };
-    if reservation.attempt > attempt {
-        return Err(Rejection::StaleAttempt);
-    }
-    config.reservations.remove(&cluster);
     if config.absorbed.get(&cluster) == Some(&Absorption::Offered) {
         config.absorbed.remove(&cluster);
     }
@@ -329,13 +322,10 @@ fn create_imported_databases(
         else {
             continue;
         };
-        for (shard, log) in &database.logs {
+        for (shard, &log) in &database.logs {
             let Some(shard) = created.shards.get_mut(shard).map(Arc::make_mut) else { continue };
-            shard.start_from(
-                node,
-                ImportOrigin { cluster, node: reservation.importer, log: *log, recovered: None },
-                version,
-            );
+            let origin = ImportOrigin { cluster, node: reservation.importer, log, recovered: None };
+            shard.start_from(node, origin, version);
         }
         config.databases.insert(&database.name, created);
     }
