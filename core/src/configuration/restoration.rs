@@ -63,7 +63,7 @@ pub(super) fn transition(
         }
         RestorationStep::Finish(credentials) if is_running => {
             users::add_all(state, &credentials.users)?;
-            Arc::make_mut(&mut state.signed_tokens).merge(&credentials.signed_tokens)?;
+            Arc::make_mut(&mut state.signed_tokens).merge(&credentials.signed_tokens, config)?;
             (state.restoration, state.restored_from) = (None, Some(restoration.source));
         }
         _ if state.restoration.is_some() => return Err(HostRejection::OtherRestoration.into()),

@@ -1,5 +1,8 @@
 //! The rules by which commands change Quorate's own part of the configuration.
 
+use std::borrow::Cow;
+use std::sync::Arc;
+
 use quorate_cluster::configuration as cluster;
 
 use super::{
@@ -38,22 +41,28 @@ impl HostRules for QuorateRules {
         if !can_read_settings_in(command) {
             return Err(Rejection::Unreadable);
         }
-        let revocation;
-        let change = match command {
+        let before = HostState::of(config);
+        let mut state = Cow::Borrowed(before);
+        match command {
             ConfigCommand::Host { host_command, .. } => {
-                Some(host_command.get().ok_or(Rejection::Unreadable)?)
+                let change = host_command.get().ok_or(Rejection::Unreadable)?;
+                transition(state.to_mut(), config, change)?;
             }
-            // A token for a dropped database must not open a new one of the same name.
-            ConfigCommand::CreateDatabase { name, .. } => {
-                let signed_tokens = &HostState::of(config).signed_tokens;
-                revocation = signed_tokens.initial_revocation(name).map(HostCommand::Signing);
-                revocation.as_ref()
+            ConfigCommand::CreateDatabase { name, .. } if before.signed_tokens.has_evicted() => {
+                Arc::make_mut(&mut state.to_mut().signed_tokens).admit([name], None, config);
             }
-            _ => None,
-        };
-        let Some(change) = change else { return Ok(config.host_state.clone()) };
-        let mut state = HostState::of(config).clone();
-        transition(&mut state, config, change)?;
+            // The revocations take effect with the reservation, which can still be rejected if they
+            // do not fit. They remain if the import is cancelled.
+            // Test: `revoked_token_does_not_open_an_imported_database`.
+            ConfigCommand::Reserve { reservation, .. } => {
+                let names = reservation.databases.iter().map(|database| &database.name);
+                let inherited = reservation.restrictions.as_ref();
+                let inherited = inherited.map(|it| it.get().ok_or(Rejection::Unreadable));
+                let signed_tokens = Arc::make_mut(&mut state.to_mut().signed_tokens);
+                signed_tokens.admit(names, inherited.transpose()?, config);
+            }
+            _ => return Ok(config.host_state.clone()),
+        }
         Ok(state.encoded())
     }
 
@@ -68,6 +77,10 @@ impl HostRules for QuorateRules {
             return after.host_record.clone();
         }
         Some(HostValue::new(&DatabaseRecord { feed_version: version }))
+    }
+
+    fn restrictions(&self, config: &Configuration) -> Option<HostValue> {
+        HostState::of(config).signed_tokens.revocations().map(|it| HostValue::new(&it))
     }
 
     fn can_read(&self, config: &Configuration) -> bool {

@@ -2,13 +2,14 @@
 //!
 //! The cluster never sees a signed token before it is used. A revocation therefore names a database
 //! and a time, and covers every token for that name that was issued by then. It outlives the
-//! database, so that an old token does not open a new database of the same name.
+//! database, so that an old token does not open a new database of the same name. It also outlives
+//! the cluster, because the one that takes over the databases may trust the same key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostRejection, Rejection, check_server_name};
+use super::{Configuration, HostRejection, Rejection, check_server_name};
 
 /// An Ed25519 public key, encoded as in RFC 8032.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -65,31 +66,50 @@ impl SignedTokens {
         self.revoked.get(database).is_some_and(|issued_by| issued <= *issued_by)
     }
 
-    /// The revocation with which a new database starts.
-    pub(super) fn initial_revocation(&self, database: &str) -> Option<SigningChange> {
-        let issued_by = self.evicted?;
-        Some(SigningChange::Revoke { database: database.to_owned(), issued_by })
+    /// Whether a revocation has been evicted, so that every new database starts with one.
+    pub(super) fn has_evicted(&self) -> bool {
+        self.evicted.is_some()
+    }
+
+    /// The revocations without the keys, or `None` if no token was ever revoked.
+    pub(super) fn revocations(&self) -> Option<Self> {
+        let revocations = Self { keys: BTreeMap::new(), ..self.clone() };
+        (revocations != Self::default()).then_some(revocations)
+    }
+
+    /// Prepares for `databases`, which `config` has just created or reserved. `inherited` has the
+    /// revocations of the cluster from which they come. Its keys are ignored.
+    pub(super) fn admit<'a>(
+        &mut self,
+        databases: impl IntoIterator<Item = &'a String>,
+        inherited: Option<&Self>,
+        config: &Configuration,
+    ) {
+        if let Some(inherited) = inherited {
+            self.add_revocations(inherited);
+        }
+        // A token for a dropped database must not open a new one of the same name.
+        if let Some(issued_by) = self.evicted {
+            databases.into_iter().for_each(|database| self.revoke(database, issued_by));
+        }
+        self.evict(config);
     }
 
     /// Adds the keys and revocations of `other`. Its keys replace those of the same name or value.
-    pub(super) fn merge(&mut self, other: &Self) -> Result<(), Rejection> {
+    pub(super) fn merge(&mut self, other: &Self, config: &Configuration) -> Result<(), Rejection> {
         self.keys.retain(|name, key| other.keys().all(|it| it.0 != name && it.1 != *key));
         for (name, key) in other.keys() {
-            self.apply(&SigningChange::AddKey { name: name.to_owned(), key }, |_| true)?;
+            self.apply(&SigningChange::AddKey { name: name.to_owned(), key }, config)?;
         }
-        for (database, issued_by) in &other.revoked {
-            let time = self.revoked.entry(database.clone()).or_default();
-            *time = (*time).max(*issued_by);
-        }
-        self.evicted = self.evicted.max(other.evicted);
+        self.add_revocations(other);
         Ok(())
     }
 
-    /// Applies a change. `exists` says whether a database exists.
+    /// Applies a change. `config` says which databases exist.
     pub(super) fn apply(
         &mut self,
         change: &SigningChange,
-        exists: impl Fn(&str) -> bool,
+        config: &Configuration,
     ) -> Result<(), Rejection> {
         match change {
             SigningChange::AddKey { name, key } => {
@@ -111,16 +131,39 @@ impl SignedTokens {
             }
             SigningChange::Revoke { database, issued_by } => {
                 check_server_name(database)?;
-                let time = self.revoked.entry(database.clone()).or_default();
-                *time = (*time).max(*issued_by);
-                if self.revoked.len() > Self::REVOCATIONS_MAX {
-                    let dropped = self.revoked.iter().filter(|(name, _)| !exists(name));
-                    let oldest = dropped.min_by_key(|(_, time)| **time).map(|it| it.0.clone());
-                    let time = oldest.and_then(|name| self.revoked.remove(&name));
-                    self.evicted = self.evicted.max(time);
-                }
+                self.revoke(database, *issued_by);
+                self.evict(config);
             }
         }
         Ok(())
+    }
+
+    fn revoke(&mut self, database: &str, issued_by: u64) {
+        let time = self.revoked.entry(database.to_owned()).or_default();
+        *time = (*time).max(issued_by);
+    }
+
+    fn add_revocations(&mut self, other: &Self) {
+        other.revoked.iter().for_each(|(database, issued_by)| self.revoke(database, *issued_by));
+        self.evicted = self.evicted.max(other.evicted);
+    }
+
+    /// Enforces [`Self::REVOCATIONS_MAX`]. A database that is reserved for an import counts as
+    /// existing, because nothing would restore its revocation when it arrives.
+    /// Test: `revocation_of_a_reserved_database_is_not_evicted`.
+    fn evict(&mut self, config: &Configuration) {
+        let excess = self.revoked.len().saturating_sub(Self::REVOCATIONS_MAX);
+        if excess == 0 {
+            return;
+        }
+        let reserved = config.reservations.values().flat_map(|it| &it.databases);
+        let reserved = BTreeSet::from_iter(reserved.map(|database| &database.name));
+        let exists = |name: &String| config.databases.contains_key(name) || reserved.contains(name);
+        let dropped = self.revoked.iter().filter(|(name, _)| !exists(name));
+        let by_age = BTreeSet::from_iter(dropped.map(|(name, time)| (*time, name.clone())));
+        for (time, name) in by_age.into_iter().take(excess) {
+            self.revoked.remove(&name);
+            self.evicted = self.evicted.max(Some(time));
+        }
     }
 }

@@ -64,8 +64,7 @@ pub(super) fn change_signing(
     if state.users.is_empty() && matches!(requested, SigningChange::AddKey { .. }) {
         return Err(HostRejection::KeyWithoutUsers.into());
     }
-    Arc::make_mut(&mut state.signed_tokens)
-        .apply(requested, |name| config.databases.contains_key(name))
+    Arc::make_mut(&mut state.signed_tokens).apply(requested, config)
 }
 
 fn add(

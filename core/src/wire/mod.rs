@@ -331,6 +331,7 @@ mod tests {
             .with::<crate::configuration::HostRejection>(".host_rejection")
             .with::<crate::configuration::SqlSettings>(".host_settings")
             .with::<crate::configuration::DatabaseRecord>(".host_record")
+            .with::<crate::configuration::SignedTokens>(".restrictions")
             .with::<crate::backup::Segment>("backup segment")
             .with::<crate::backup::Manifest>("backup manifest")
             .assert_recorded("node", crate::ClusterVersion::READABLE);

@@ -183,6 +183,8 @@ pub enum ConfigCommand {
         /// The databases that `into` has reserved. They must be exactly those that are not
         /// archived.
         databases: Vec<ImportedDatabase>,
+        /// The host's restrictions in the reservation, which must still be the current ones.
+        restrictions: Option<HostValue>,
         /// The databases to archive instead, because `into` has others of their names.
         archived: BTreeSet<DatabaseId>,
     },

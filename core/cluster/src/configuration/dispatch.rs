@@ -51,6 +51,13 @@ pub fn apply(
         return Err(Rejection::Dissolved { into: dissolved.into });
     }
     config.check_gate(command)?;
+    // A restriction that was added after the reservation would end with this cluster.
+    // Test: `dissolution_is_rejected_after_a_revocation_that_the_target_lacks`.
+    if let ConfigCommand::DissolveImporting { restrictions, .. } = command
+        && *restrictions != host.restrictions(config)
+    {
+        return Err(Rejection::ImportMismatch);
+    }
     let applied = if command.may_grow_config() {
         // Work on a copy, because the host's rules or the size may still reject the command.
         let mut trial = config.clone();
@@ -172,7 +179,7 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         Dissolve { into, addresses } => merge::dissolve(config, *into, addresses),
         Reserve { cluster, reservation } => import::reserve(config, *cluster, reservation),
         Release { cluster, attempt } => import::release(config, *cluster, *attempt),
-        DissolveImporting { into, addresses, databases, archived } => {
+        DissolveImporting { into, addresses, databases, archived, .. } => {
             import::dissolve(config, *into, addresses, databases, archived)
         }
         Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),

@@ -11,6 +11,9 @@
 //! | [`Settings::host_settings`](super::Settings::host_settings) | The rules of a database | The commands that set those rules |
 //! | [`Database::host_record`] | A database | [`HostRules::database_record`] |
 //!
+//! When a cluster merges into another, its databases keep their rules. Of its `host_state`, only
+//! the [`HostRules::restrictions`] reach the other cluster.
+//!
 //! `examples/lifecycle.rs` keeps a small value in this way.
 
 use super::{ConfigCommand, Configuration, Database, HostValue, Rejection};
@@ -47,6 +50,13 @@ pub trait HostRules: std::fmt::Debug + Sync {
         _after: &Database,
         _version: ConfigVersion,
     ) -> Option<HostValue> {
+        None
+    }
+
+    /// The part of the [`Configuration::host_state`] that denies access to databases, and so must
+    /// not be lost when another cluster imports them. [`Self::apply`] receives it there in
+    /// [`ConfigCommand::Reserve`]. An import starts again if this value changes.
+    fn restrictions(&self, _config: &Configuration) -> Option<HostValue> {
         None
     }
 

@@ -14,6 +14,9 @@
 //!   one changes nothing.
 //! * *The source dissolves with exactly what was reserved.* The dissolution lists the databases and
 //!   is rejected if the configuration differs by then.
+//! * *Restrictions travel with the databases.* The reservation carries the host's
+//!   [restrictions](super::HostRules::restrictions), so the target has them before it has the data.
+//!   The dissolution repeats them, and is rejected if they have changed since.
 //! * *A shard is imported once.* Its log in the target is bootstrapped with the importer as the
 //!   only voter, starting from the imported copy: see [`super::ShardBootstrap`]. No write can
 //!   precede the content, and a log is initialized only once. Log indexes restart, and the database

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::DatabaseRules;
+use super::{DatabaseRules, HostValue};
 use crate::ids::{DatabaseId, LogId, NodeId};
 
 /// Orders the reservation requests of one cluster: the coordinator's term, then its request id.
@@ -36,6 +36,8 @@ pub struct ImportReservation {
     pub attempt: ImportAttempt,
     /// The databases, sorted by name, without any that an operator has dropped since.
     pub databases: Vec<ImportedDatabase>,
+    /// The host's [restrictions](super::HostRules::restrictions) in the source cluster.
+    pub restrictions: Option<HostValue>,
 }
 
 impl ImportReservation {

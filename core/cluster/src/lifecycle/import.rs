@@ -30,8 +30,8 @@ use super::conflict::{MergePlan, Resolver};
 use super::remote::{RemoteCluster, RemoteClusters, Side, remote_clusters};
 use super::{Action, InFlight, LifecycleContext, SURVIVOR_ADDRESSES_MAX};
 use crate::configuration::{
-    Absorption, ConfigCommand, Configuration, ImportAttempt, ImportReservation, ImportedDatabase,
-    Rejection, ShardRef,
+    Absorption, ConfigCommand, Configuration, HostValue, ImportAttempt, ImportReservation,
+    ImportedDatabase, Rejection, ShardRef,
 };
 use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 use crate::raft::Raft;
@@ -59,12 +59,14 @@ pub(crate) struct ImportSource {
     pub resolver: Resolver,
     /// The resolver's plan that the current attempt carries out. A new plan restarts the attempt.
     plan: Option<MergePlan>,
-    /// The cluster to dissolve into. The next five fields describe the attempt with that cluster.
+    /// The cluster to dissolve into. The next six fields describe the attempt with that cluster.
     target: Option<ClusterId>,
     /// The reservation request that awaits its response.
     pub(super) in_flight: Option<InFlight>,
     /// The databases in the last reservation request, with the ids that they get in the target.
     databases: Vec<ImportedDatabase>,
+    /// The host's restrictions in that request.
+    restrictions: Option<HostValue>,
     /// When the target granted the reservation.
     reserved_at: Option<Time>,
     /// A request id drawn once all shards were sealed. Only a later summary confirms the plan.
@@ -223,12 +225,14 @@ impl ImportSource {
                 for database in &mut self.databases {
                     database.id = DatabaseId(cx.context().random_id());
                 }
+                self.restrictions = cx.host_rules.restrictions(config);
                 cx.requests.next_id()
             }
         };
         let (importer, name, attempt) = (cx.id(), cx.view().name(), attempt(cx, id));
-        let databases = self.databases.clone();
-        let reservation = Box::new(ImportReservation { importer, name, attempt, databases });
+        let (databases, restrictions) = (self.databases.clone(), self.restrictions.clone());
+        let reservation =
+            Box::new(ImportReservation { importer, name, attempt, databases, restrictions });
         let request = match self.plan {
             Some(_) => CoordinatorRequest::Yield { cluster: config.cluster, reservation },
             None => CoordinatorRequest::ReserveImport { cluster: config.cluster, reservation },
@@ -320,10 +324,11 @@ impl ImportSource {
         let reserved_at = self.reserved_at.expect("dissolving without a reservation");
         assert_eq!(self.target, Some(into), "the reservation is from another cluster");
         assert!(self.dissolve_entry.is_none(), "a dissolution is already proposed");
-        // The cluster has kept serving since it asked. If its databases have changed, the target
-        // has reserved the wrong ones. If it has gained a server, it can no longer import.
+        // The cluster has kept serving since it asked. If its databases or restrictions have changed,
+        // the target has the wrong ones. If it has gained a server, it can no longer import.
         let archived = self.archived();
-        let unchanged = config.without(&archived).matches_import(&self.databases);
+        let unchanged = config.without(&archived).matches_import(&self.databases)
+            && cx.host_rules.restrictions(config) == self.restrictions;
         if !unchanged || !is_sole_member(cx, config) || cx.now.since(reserved_at) > SEAL_TIMEOUT {
             self.cancel(cx);
             self.next_attempt = cx.now + RESERVATION_BACKOFF;
@@ -354,8 +359,9 @@ impl ImportSource {
         }
         let addresses = cx.peers_in(into).filter_map(|node| cx.links.address(node));
         let addresses = addresses.take(SURVIVOR_ADDRESSES_MAX).collect();
-        let databases = self.databases.clone();
-        let command = ConfigCommand::DissolveImporting { into, addresses, databases, archived };
+        let (databases, restrictions) = (self.databases.clone(), self.restrictions.clone());
+        let command =
+            ConfigCommand::DissolveImporting { into, addresses, databases, restrictions, archived };
         self.dissolve_entry = cx.propose(&command);
         if self.dissolve_entry.is_some() && !self.databases.is_empty() {
             cx.emit(Event::ImportStarted { into });
@@ -455,8 +461,9 @@ fn import_obstacle(
         return Some(pending);
     }
     let (addresses, databases) = (Vec::new(), config.databases_for_import());
-    let archived = BTreeSet::new();
-    let command = ConfigCommand::DissolveImporting { into, addresses, databases, archived };
+    let (restrictions, archived) = (cx.host_rules.restrictions(config), BTreeSet::new());
+    let command =
+        ConfigCommand::DissolveImporting { into, addresses, databases, restrictions, archived };
     let refused = configuration::apply(&mut Some(config.clone()), &command, cx.host_rules).err();
     // A shard whose copy is unusable or whose log is corrupt could never be sealed.
     // Test: `unreadable_database_blocks_the_import_and_others_stay_writable`.

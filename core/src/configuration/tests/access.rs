@@ -100,20 +100,92 @@ fn key_needs_a_user_and_is_added_once() {
     assert_eq!(refused(&with_key(), &add_key("app", PublicKey([8; 32]))), exists);
 }
 
+/// `config` after so many revocations for dropped databases that the older ones are evicted.
+fn with_many_revocations(config: &Configuration, issued_by: u64) -> Configuration {
+    let mut changed = config.clone();
+    edit(&mut changed, |state| {
+        for number in 0..SignedTokens::REVOCATIONS_MAX {
+            let revoke = SigningChange::Revoke { database: format!("db{number}"), issued_by };
+            std::sync::Arc::make_mut(&mut state.signed_tokens).apply(&revoke, config).unwrap();
+        }
+    });
+    changed
+}
+
 #[test]
 fn evicted_revocation_applies_to_later_databases_only() {
     let create = |name, id| create_default_database(name, DatabaseId(id));
-    let mut config = after(&after(&with_key(), &create("blog", 1)), &revoke("shop", 100));
-    edit(&mut config, |state| {
-        for number in 0..SignedTokens::REVOCATIONS_MAX {
-            let revoke = SigningChange::Revoke { database: format!("db{number}"), issued_by: 200 };
-            std::sync::Arc::make_mut(&mut state.signed_tokens).apply(&revoke, |_| false).unwrap();
-        }
-    });
-    let config = after(&config, &create("shop", 2));
+    let config = after(&after(&with_key(), &create("blog", 1)), &revoke("shop", 100));
+    let config = after(&with_many_revocations(&config, 200), &create("shop", 2));
     let roles = [100, 101].map(|issued| signed_role(&config, issued, "shop"));
     assert_eq!(roles, [None, Some(Writer)]);
     assert_eq!(signed_role(&config, 0, "blog"), Some(Reader));
+}
+
+const SOURCE: ClusterId = ClusterId(7);
+
+/// A cluster with the key `app` and the database `shop`.
+fn with_shop() -> Configuration {
+    after(&with_key(), &create_default_database("shop", DatabaseId(1)))
+}
+
+/// What `source` asks another cluster to reserve for its database `shop`.
+fn reservation_of(source: &Configuration) -> Box<ImportReservation> {
+    let shop = &source.databases["shop"];
+    let logs = shop.shards.iter().map(|(name, shard)| (name.clone(), shard.log)).collect();
+    let (name, rules) = ("shop".to_owned(), DatabaseRules::of(shop));
+    Box::new(ImportReservation {
+        importer: NodeId(70),
+        name: "guest".to_owned(),
+        attempt: (1, 1),
+        databases: vec![ImportedDatabase { name, source_id: shop.id, id: shop.id, rules, logs }],
+        restrictions: QuorateRules.restrictions(source),
+    })
+}
+
+fn reserve_for(source: &Configuration) -> ConfigCommand {
+    ConfigCommand::Reserve { cluster: SOURCE, reservation: reservation_of(source) }
+}
+
+#[test]
+fn import_keeps_the_later_revocation_of_both_clusters_and_brings_no_key() {
+    let source = after(&after(&with_shop(), &revoke("shop", 100)), &revoke("blog", 100));
+    let reserve = reserve_for(&after(&source, &add_key("other", PublicKey([8; 32]))));
+    let target = after(&after(&with_key(), &revoke("blog", 200)), &reserve);
+    assert_eq!([100, 101].map(|it| signed_role(&target, it, "shop")), [None, Some(Writer)]);
+    assert_eq!([200, 201].map(|it| signed_role(&target, it, "blog")), [None, Some(Reader)]);
+    assert_eq!(Vec::from_iter(HostState::of(&target).signed_tokens.keys()), [("app", KEY)]);
+    assert_unchanged(&target, &reserve);
+}
+
+#[test]
+fn evicted_revocations_of_both_clusters_survive_an_import() {
+    let target = with_many_revocations(&after(&with_key(), &revoke("shop", 100)), 200);
+    let target = after(&target, &reserve_for(&with_shop()));
+    assert_eq!([100, 101].map(|it| signed_role(&target, it, "shop")), [None, Some(Writer)]);
+
+    let source = with_many_revocations(&after(&with_shop(), &revoke("blog", 100)), 200);
+    let target = after(&with_key(), &reserve_for(&source));
+    let target = after(&target, &create_default_database("blog", DatabaseId(2)));
+    assert_eq!([100, 201].map(|it| signed_role(&target, it, "blog")), [None, Some(Reader)]);
+}
+
+#[test]
+fn revocation_of_a_reserved_database_is_not_evicted() {
+    let target = after(&with_key(), &reserve_for(&after(&with_shop(), &revoke("shop", 100))));
+    assert_eq!(signed_role(&with_many_revocations(&target, 200), 100, "shop"), None);
+}
+
+#[test]
+fn dissolution_is_rejected_after_a_revocation_that_the_target_lacks() {
+    let source = after(&with_shop(), &revoke("shop", 100));
+    let ImportReservation { databases, restrictions, .. } = *reservation_of(&source);
+    let (into, addresses, archived) = (ClusterId(8), Vec::new(), BTreeSet::new());
+    let dissolve =
+        ConfigCommand::DissolveImporting { into, addresses, databases, restrictions, archived };
+    assert!(after(&source, &dissolve).dissolved_into.is_some());
+    let mut revoked = Some(after(&source, &revoke("shop", 200)));
+    assert_eq!(apply(&mut revoked, &dissolve), Err(Rejection::ImportMismatch));
 }
 
 fn restoration(source: u128, step: RestorationStep) -> ConfigCommand {

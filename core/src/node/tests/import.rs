@@ -760,6 +760,45 @@ fn token_from_before_the_import_is_stale() {
     assert_matches!(reply, Reply::Failed(RequestError::StaleToken { .. }));
 }
 
+/// Both clusters trust one key. The source revokes before the merge, or after the target has
+/// committed the reservation.
+#[test]
+fn revoked_token_does_not_open_an_imported_database() {
+    let key = PublicKey([7; 32]);
+    let commit = |world: &mut World, at, command: HostCommand| {
+        assert_matches!(change(world, at, command.into()), CommandReply::Done { .. });
+    };
+    for is_during_import in [false, true] {
+        let mut world = demo_and_solo();
+        for at in [0, SOLO] {
+            let add = UserChange::Add { grants: Grants::cluster(UserRole::Admin), password: None };
+            commit(&mut world, at, HostCommand::User { name: "ada".to_owned(), change: add });
+            let add = SigningChange::AddKey { name: "app".to_owned(), key };
+            commit(&mut world, at, HostCommand::Signing(add));
+        }
+        if is_during_import {
+            world.heal();
+            world.wait(SECOND * 30, |w| (0..SOLO).any(|at| reserved(w, at, "solo")));
+        }
+        // No database is called `gone`, as after a drop.
+        for database in ["solo", "gone"] {
+            let revoke = SigningChange::Revoke { database: database.to_owned(), issued_by: 100 };
+            commit(&mut world, SOLO, HostCommand::Signing(revoke));
+        }
+        world.heal();
+        assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
+        for (database, is_revoked) in [("solo", true), ("gone", true), ("demo", false)] {
+            let opens = |issued| {
+                let grants = Grants::from_iter([(database.to_owned(), UserRole::Reader)]);
+                let name = "jwt:test".to_owned();
+                let caller = Caller::Signed { name, key, grants, issued, expires: u64::MAX };
+                caller.rights(&world.config(0)).is_some()
+            };
+            assert_eq!([100, 101].map(opens), [!is_revoked, true], "{database}");
+        }
+    }
+}
+
 #[test]
 fn isolated_importer_never_bootstraps_a_cluster() {
     let mut world = demo_and_solo();

@@ -22,7 +22,13 @@ fn imported(name: &str, id: u128) -> ImportedDatabase {
 
 fn reservation(attempt: ImportAttempt, names: &[&str]) -> ImportReservation {
     let databases = names.iter().zip(1..).map(|(name, id)| imported(name, id)).collect();
-    ImportReservation { importer: IMPORTER, name: "guest".into(), attempt, databases }
+    ImportReservation {
+        importer: IMPORTER,
+        name: "guest".into(),
+        attempt,
+        databases,
+        restrictions: None,
+    }
 }
 
 fn reserve(request: &ImportReservation) -> ConfigCommand {
@@ -295,6 +301,7 @@ fn dissolve_with(databases: Vec<ImportedDatabase>) -> ConfigCommand {
         into: SOURCE,
         addresses: Vec::new(),
         databases,
+        restrictions: None,
         archived: [].into(),
     }
 }

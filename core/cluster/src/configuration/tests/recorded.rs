@@ -66,6 +66,7 @@ fn rare_command(config: &Configuration, kind: u8, number: u8) -> ConfigCommand {
                 name: "guest".into(),
                 attempt: (1, 1),
                 databases,
+                restrictions: None,
             };
             ConfigCommand::Reserve { cluster: other, reservation: reservation.into() }
         }
