@@ -139,11 +139,7 @@ fn set_owner_moves_the_shard_to_a_static_owner() {
     let (_, output) = nodes[1].run(&["db", "list"]);
     assert!(!output.contains("static"), "{output}");
     let cases: [(&[&str], i32, &str); 5] = [
-        (
-            &["server", "set-owner", "demo", "n9"],
-            1,
-            "the owner 'n9' of the shard 'main' of 'demo' is not in its server list",
-        ),
+        (&["server", "set-owner", "demo", "n9"], 1, "there is no server 'n9' in the cluster"),
         (&["server", "set-owner", "demo/far", "n1"], 1, "there is no shard 'far'"),
         (&["server", "set-owner", "nothing", "n1"], 1, "there is no database 'nothing'"),
         (&["server", "set-owner", "de.mo", "n1"], 2, "invalid database name"),

@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::configuration::{
-    ConfigCommand, Configuration, DatabaseRules, HostState, MAIN, Rejection, ShardQueries as _,
-    ShardRef, UserRole,
+    ConfigCommand, Configuration, DatabaseRules, HostState, MAIN, PlacementEntry, Rejection,
+    ShardQueries as _, ShardRef, UserRole,
 };
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};
@@ -213,6 +213,13 @@ pub(crate) async fn set_owner(
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let database = config.databases.get(&name).ok_or_else(|| not_found(&name))?;
     let (id, owner) = (database.id, request.server);
+    // A server list may name a server that has yet to join, and that can be made the owner.
+    if let (Some(server), Some(existing)) = (&owner, database.shards.get(&shard))
+        && config.by_name(server).is_none()
+        && !existing.placements.contains(&PlacementEntry::Named(server.clone()))
+    {
+        return Err(ApiError::from(Rejection::UnknownServer { server: server.clone() }).into());
+    }
     let command = ConfigCommand::SetOwner { name: name.clone(), id, shard, owner };
     apply(&app, &config, &name, command, request.dry_run).await
 }
