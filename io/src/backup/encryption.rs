@@ -139,7 +139,7 @@ impl Identities {
             false => Box::new(stored),
             true => match Decryptor::new(stored).and_then(|file| file.decrypt(keys)) {
                 Ok(plain) => Box::new(plain),
-                Err(DecryptError::NoMatchingKeys) => return Err(self.no_key(path)),
+                Err(DecryptError::NoMatchingKeys) => return Err(self.no_key()),
                 Err(error) => return Err(damaged(path, error)),
             },
         };
@@ -157,10 +157,10 @@ impl Identities {
         read.map(|_| plain).map_err(|error| damaged(object.0, error))
     }
 
-    fn no_key(&self, path: &Path) -> BackupError {
+    fn no_key(&self) -> BackupError {
         BackupError::Key(match self.0.is_empty() {
             true => "the backup is encrypted; pass its private key with --identity FILE".to_owned(),
-            false => format!("no key given with --identity decrypts {path}"),
+            false => "no key given with --identity can decrypt the backup".to_owned(),
         })
     }
 }

@@ -43,6 +43,13 @@ pub(super) fn select(
             all.insert(id, Candidate { newest: reader.manifest(id, *name), names });
         }
     }
+    // The group of a cluster is encrypted too, so without the key no choice would help.
+    let is_locked = |it: &Candidate| matches!(it.newest, Err(BackupError::Key(_)));
+    if all.values().all(is_locked)
+        && let Some(Candidate { newest: Err(error), .. }) = all.values().next()
+    {
+        return Err(Failure::Refused(format!("{error}; nothing was changed")));
+    }
     let groups = all.iter().map(|(id, it)| (*id, it.newest.as_ref().ok().map(|it| &*it.group)));
     let chosen = choose(&groups.collect(), choice, &status.group);
     let Some((id, candidate)) = chosen.and_then(|id| all.get_key_value(&id)) else {

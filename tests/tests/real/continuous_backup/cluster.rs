@@ -87,6 +87,8 @@ fn rebuild_by_the_runbook(store: &Store) {
     let restore = ["restore-cluster", "--yes", "--data", &data];
     store.run(&restore).assert(1, &["is encrypted"]);
     store.run(&[&restore[..], &["--identity", &wrong]].concat()).assert(1, &["no key given"]);
+    let by_group = [&restore[..], &["--identity", &wrong, "--cluster", "production"]].concat();
+    store.run(&by_group).assert(1, &["no key given with --identity can decrypt the backup"]);
     new[0].run(&["db", "list"]).assert(0, &["no databases"]);
 
     let output = follow(store, "Rebuild", &[("QUORATE_DATA", &data)]);
