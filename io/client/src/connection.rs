@@ -49,8 +49,6 @@ pub(super) enum ConnectionEvent {
 #[derive(Clone)]
 pub(super) struct ConnectSettings {
     pub(super) token: Option<Arc<str>>,
-    /// Whether the token may be sent only to servers on this host.
-    pub(super) token_is_local: bool,
     pub(super) tls: Option<TlsConnector>,
     /// PEM file with the trusted CA certificates. `None` uses the system trust store.
     pub(super) ca_file: Option<Arc<Path>>,
@@ -71,15 +69,6 @@ impl ConnectSettings {
         {
             self.tls = Some(connector);
         }
-    }
-
-    /// The token to send on `stream`, which is connected to `to`.
-    fn token_for(&self, stream: &TcpStream, to: SocketAddr) -> Option<String> {
-        let local = to.ip().is_loopback() || stream.local_addr().is_ok_and(|at| at.ip() == to.ip());
-        if self.token_is_local && !local {
-            return None;
-        }
-        self.token.as_deref().map(str::to_owned)
     }
 
     /// Returns the names for which the certificate of `to` may be issued, in the order to try them.
@@ -130,17 +119,16 @@ async fn connect(
     mut outgoing: mpsc::UnboundedReceiver<ToServer>,
     events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<(), String> {
+    let token = settings.token.as_deref().map(str::to_owned);
     let trusted_local =
         settings.trusted_local.as_ref().filter(|(at, _)| *at == to).map(|(_, tls)| tls);
     let Some(tls) = trusted_local.or(settings.tls.as_ref()) else {
         let stream = dial((id, to), &mut outgoing, events).await?;
-        let token = settings.token_for(&stream, to);
         return exchange_messages(id, stream, token, outgoing, events).await;
     };
     let mut expected = settings.acceptable_names(to).into_iter().peekable();
     while let Some(name) = expected.next() {
         let stream = dial((id, to), &mut outgoing, events).await?;
-        let token = settings.token_for(&stream, to);
         let (reader, writer) = stream.into_split();
         let stream = tokio::io::join(reader, Unvectored(writer));
         let handshake = tokio::select! {

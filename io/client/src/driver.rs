@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::connection::{self, CONNECTION_EVENTS_MAX, ConnectSettings, ConnectionEvent};
+use super::reach::Reach;
 
 /// A request from the application to the driver.
 #[derive(Debug)]
@@ -36,7 +37,8 @@ pub struct ClusterView {
     /// The copies that are not complete, by log and server, as reported by the current server.
     /// [`ClusterView::copies`] returns the same with names.
     pub incomplete_copies: Arc<Vec<(LogId, NodeId, CopyReport)>>,
-    /// The server that the client is using, or `None` if it is not connected.
+    /// The server that gets the requests which do not go straight to an owner, or `None` if the client
+    /// is not connected.
     pub current_server: Option<NodeId>,
     /// The most recent connection error for each address that failed.
     pub connection_errors: BTreeMap<SocketAddr, String>,
@@ -98,7 +100,9 @@ const PURGE_INTERVAL_REQUESTS: u64 = 64;
 
 /// A connection that the state machine has opened and not yet closed.
 struct Connection {
-    address: SocketAddr,
+    /// The address under which its errors are reported. Those of a direct connection to an owner are
+    /// not, because the current server takes its requests.
+    reported_as: Option<SocketAddr>,
     sender: mpsc::UnboundedSender<ToServer>,
     /// Whether any message was received on this connection.
     has_received: bool,
@@ -150,6 +154,7 @@ pub(super) struct Driver {
     machine: Machine,
     started_at: Instant,
     settings: ConnectSettings,
+    reach: Reach,
     resolver: SeedResolver,
     requests: mpsc::Receiver<DriverRequest>,
     events: mpsc::Receiver<ConnectionEvent>,
@@ -166,6 +171,7 @@ impl Driver {
     pub(super) fn new(
         machine: Machine,
         settings: ConnectSettings,
+        reach: Reach,
         resolver: SeedResolver,
         requests: mpsc::Receiver<DriverRequest>,
         view: watch::Sender<ClusterView>,
@@ -175,6 +181,7 @@ impl Driver {
             machine,
             started_at: Instant::now(),
             settings,
+            reach,
             resolver,
             requests,
             events,
@@ -267,33 +274,36 @@ impl Driver {
                 let Some(connection) = self.connections.get_mut(&id) else { return };
                 connection.has_received = true;
                 if let ToClient::Refused { reason, .. } = &message {
-                    let (address, reason) = (connection.address, reason.clone());
+                    let (address, reason) = (connection.reported_as, reason.clone());
                     self.record_connection_error(address, reason);
                 }
                 self.handle(Input::Received(id, message));
             }
             ConnectionEvent::Accepted(id) => {
                 // The caller may give up before the handshake does, and then needs a reason.
-                let address = self.connections.get(&id).map(|connection| connection.address);
+                let address =
+                    self.connections.get(&id).and_then(|connection| connection.reported_as);
                 let lacks_reason = |address: &SocketAddr| {
                     let view = self.view.borrow();
                     view.current_server.is_none() && !view.connection_errors.contains_key(address)
                 };
-                if let Some(address) = address.filter(lacks_reason) {
-                    self.record_connection_error(address, "no response".to_owned());
-                }
+                self.record_connection_error(
+                    address.filter(lacks_reason),
+                    "no response".to_owned(),
+                );
                 self.handle(Input::Accepted(id));
             }
             ConnectionEvent::Progress(id) => self.handle(Input::Progress(id)),
             ConnectionEvent::Closed(id, reason) => {
                 let Some(connection) = self.connections.remove(&id) else { return };
-                self.record_connection_error(connection.address, reason);
+                self.record_connection_error(connection.reported_as, reason);
                 self.handle(Input::Closed(id));
             }
         }
     }
 
-    fn record_connection_error(&self, address: SocketAddr, reason: String) {
+    fn record_connection_error(&self, address: Option<SocketAddr>, reason: String) {
+        let Some(address) = address else { return };
         self.view.send_modify(|view| {
             if view.connection_errors.len() < CONNECTION_ERRORS_MAX
                 || view.connection_errors.contains_key(&address)
@@ -307,9 +317,15 @@ impl Driver {
         while let Some(output) = self.machine.poll_output() {
             match output {
                 Output::Dial(id, address) => {
+                    let reported_as = (!self.machine.is_direct(id)).then_some(address);
+                    if let Err(reason) = self.reach.check(address, &self.settings.names) {
+                        self.record_connection_error(reported_as, reason.to_owned());
+                        self.handle(Input::Barred(id));
+                        continue;
+                    }
                     let (sender, outgoing) = mpsc::unbounded_channel();
                     self.connections
-                        .insert(id, Connection { address, sender, has_received: false });
+                        .insert(id, Connection { reported_as, sender, has_received: false });
                     let layout = self.view.borrow().layout.clone();
                     let name =
                         layout.name_at(address).or(self.resolver.known_layout.name_at(address));
@@ -327,7 +343,10 @@ impl Driver {
                 Output::Close(id) => {
                     let closed = self.connections.remove(&id);
                     if let Some(connection) = closed.filter(|connection| !connection.has_received) {
-                        self.record_connection_error(connection.address, "no response".to_owned());
+                        self.record_connection_error(
+                            connection.reported_as,
+                            "no response".to_owned(),
+                        );
                     }
                 }
                 Output::Completed(ticket, answer) => {

@@ -93,6 +93,8 @@
 //!   is still working on it. Dropping the call interrupts such a statement.
 //! * A result of more than 4 MiB is fetched in pages, and the timeout applies to each.
 //!   [`Client::query_stream`] reads such a result without holding all of it in memory.
+//! * A token travels no less safely than to the servers of the URL. A loopback URL without TLS leads only
+//!   to servers on this host, and so does an admin token.
 //! * Clones of a client share connections and read positions.
 //!
 //! The logic is in `quorate_sql::client`, a pure state machine that the simulator tests under
@@ -122,6 +124,7 @@ mod driver;
 mod params;
 #[cfg(unix)]
 pub mod pointer_file;
+mod reach;
 mod row_stream;
 mod rows;
 pub mod spool;
@@ -157,6 +160,7 @@ pub use transaction::{Transaction, transaction_key};
 
 use connection::ConnectSettings;
 use driver::{Driver, DriverRequest, SeedResolver};
+use reach::Reach;
 use url::ConnectionUrl;
 
 /// Delay before retrying when no host name resolves.
@@ -201,7 +205,8 @@ pub struct Options {
     pub servers: Vec<(String, u16)>,
     /// A user's token, or the node's admin token.
     pub token: Option<String>,
-    /// Send the token only to servers on this host. Set this for an admin token.
+    /// Use only servers on this host, even among `servers`. Set this for an admin token that the user
+    /// has not chosen to send to those.
     pub token_is_local: bool,
     /// A layout learned by another client. Its servers are tried in addition to `servers`.
     pub known_layout: Arc<Layout>,
@@ -226,7 +231,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the default options: the client stays with one server until it fails, reads have
+    /// Returns the default options: requests go to the owner of their shard, reads have
     /// session consistency, and the timeout is 10 seconds.
     #[must_use]
     pub fn new(servers: Vec<(String, u16)>) -> Self {
@@ -421,7 +426,7 @@ impl Client {
     ///
     /// The default port is 2424 and the default shard is `main`. The options are:
     /// - `token`: a user's token
-    /// - `strategy`: `sticky`, `round-robin-connect` or `round-robin-request`
+    /// - `strategy`: `owner`, `sticky` or `round-robin-request`; see [`Strategy`]
     /// - `data-center`: the data center whose servers are preferred
     /// - `reading`: the read consistency, one of `session`, `local` and `linearizable`
     /// - `timeout-ms`: the timeout for connecting and for each call
@@ -476,6 +481,7 @@ impl Client {
     ) -> Result<Self, ConnectError> {
         let names = resolve(&options.servers).await?;
         let tls = if options.tls { Some(tls::connector(options.tls_ca.as_deref())?) } else { None };
+        let reach = Reach::of(&options, &names);
         let resolver = SeedResolver::new(options.servers, options.known_layout);
         let config = ClientConfig {
             strategy: options.strategy,
@@ -489,7 +495,6 @@ impl Client {
         let trusted_local = trusted_local.map(|at| Ok((at, tls::unverified_connector()?)));
         let settings = ConnectSettings {
             token: options.token.map(Into::into),
-            token_is_local: options.token_is_local,
             tls,
             ca_file: options.tls_ca.map(Into::into),
             trusted_local: trusted_local.transpose()?,
@@ -499,7 +504,7 @@ impl Client {
         let (requests, inbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let (view_sender, view) = watch::channel(ClusterView::default());
         let machine = Machine::new(config, seed, quorate_raft::time::Time::ZERO);
-        let driver = Driver::new(machine, settings, resolver, inbox, view_sender);
+        let driver = Driver::new(machine, settings, reach, resolver, inbox, view_sender);
         let has_transaction = Arc::clone(&driver.has_transaction);
         tokio::spawn(driver.run());
         Ok(Self {

@@ -82,10 +82,10 @@ fn set_option(options: &mut Options, key: &str, value: String) -> Result<(), Str
             Err(_) => return invalid("expected a number of milliseconds"),
         },
         "strategy" => match value.as_str() {
-            "sticky" => options.strategy = Strategy::Sticky,
-            "round-robin-connect" => options.strategy = Strategy::RoundRobinConnect,
+            "owner" => options.strategy = Strategy::Owner,
+            "sticky" | "round-robin-connect" => options.strategy = Strategy::Sticky,
             "round-robin-request" => options.strategy = Strategy::RoundRobinRequest,
-            _ => return invalid("expected sticky, round-robin-connect or round-robin-request"),
+            _ => return invalid("expected owner, sticky or round-robin-request"),
         },
         "reading" => match value.as_str() {
             "session" => options.read_consistency = ReadConsistency::Session,

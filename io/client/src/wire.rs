@@ -29,6 +29,14 @@ pub const REQUEST_BYTES_MAX: usize = quorate_sql::limits::MESSAGE_BYTES_MAX;
 /// Maximum size of a message from a node in bytes. Large enough for a 4 MiB result or a layout with
 /// many servers.
 pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Number of hexadecimal digits in an admin token.
+pub const ADMIN_TOKEN_DIGITS: usize = 64;
+
+/// Whether `token` looks like a node's admin token, which no user's token does.
+#[must_use]
+pub fn has_admin_format(token: &str) -> bool {
+    token.len() == ADMIN_TOKEN_DIGITS && token.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
 
 /// A connection does not keep the memory of a larger message.
 const RETAINED_BYTES_MAX: usize = 64 * 1024;

@@ -5,15 +5,14 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use quorate_client::wire::ADMIN_TOKEN_DIGITS;
+pub(crate) use quorate_client::wire::has_admin_format;
 use quorate_core::configuration::TokenHash;
 
 use crate::random::random_bytes;
 
 /// File name in the data directory.
 pub(crate) const FILE: &str = "admin.token";
-
-/// Number of hexadecimal digits in a token.
-const DIGITS: usize = 64;
 
 /// An admin token of 64 hexadecimal digits. It is generated at the first start and kept, so that
 /// clients and copies of the file remain valid across restarts. To rotate it, delete the file and
@@ -63,14 +62,9 @@ pub(crate) fn hash(token: &str) -> TokenHash {
     TokenHash(*blake3::hash(token.as_bytes()).as_bytes())
 }
 
-/// Whether `token` has the form of an admin token.
-pub(crate) fn has_admin_format(token: &str) -> bool {
-    token.len() == DIGITS && token.bytes().all(|b| b.is_ascii_hexdigit())
-}
-
 /// Generates 256 random bits as hexadecimal digits.
 pub(crate) fn random_hex() -> io::Result<String> {
-    let random: [u8; DIGITS / 2] = random_bytes()?;
+    let random: [u8; ADMIN_TOKEN_DIGITS / 2] = random_bytes()?;
     Ok(random.iter().map(|b| format!("{b:02x}")).collect())
 }
 
@@ -114,6 +108,6 @@ mod tests {
         fs::write(path(data.path()), &second.0[1..]).unwrap();
         assert!(!AdminToken::load_or_generate(data.path()).unwrap().matches(&second.0));
         fs::write(path(data.path()), "").unwrap();
-        assert_eq!(AdminToken::load_or_generate(data.path()).unwrap().0.len(), DIGITS);
+        assert_eq!(AdminToken::load_or_generate(data.path()).unwrap().0.len(), ADMIN_TOKEN_DIGITS);
     }
 }

@@ -17,8 +17,9 @@ use crate::random::SimRng;
 /// The minimum session lifetime in runs with failover clients, chosen to allow for slow networks.
 const SESSION_TTL_MIN: Duration = Duration::from_secs(1);
 
-const STRATEGIES: [Strategy; 3] =
-    [Strategy::Sticky, Strategy::RoundRobinConnect, Strategy::RoundRobinRequest];
+/// Half of the clients have the default strategy. The others make servers forward their requests.
+const STRATEGIES: [Strategy; 4] =
+    [Strategy::Sticky, Strategy::Owner, Strategy::RoundRobinRequest, Strategy::Owner];
 
 /// The workload of a failover client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -118,7 +119,7 @@ impl FailoverPlan {
             timeouts_ms: [10_000; 2],
             concurrency: 3,
             read_levels: [Consistency::AsConfigured, Consistency::Linearizable],
-            strategy: STRATEGIES[index % 3],
+            strategy: STRATEGIES[index % STRATEGIES.len()],
             data_center: None,
             seeds: (0..hosts).collect(),
             colocated_with: None,

@@ -107,6 +107,7 @@ const KNOBS: &[Knob] = knobs! {
     shard.transfer_window_max: [1, 2],
     shard.copy_rate_max: [10_000, 100_000],
     client.dials_max: [1],
+    client.direct_connections_max: [0, 1],
     client.unacknowledged_max: [1, 2],
     client.journals_max: [1, 2],
     client.journal_bytes_factor: [1],

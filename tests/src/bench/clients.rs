@@ -41,11 +41,13 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
     let listeners = connect(hosts.iter().cycle().take(options.listeners).map(|host| url(host)));
     propagation(&cluster.nodes, listeners, options.rounds);
     let url = url(&hosts.join(","));
-    for (label, victim) in [
-        ("longest write after kill -9 of the owner", Victim::Owner),
-        ("longest write after kill -9 of the client's node", Victim::Connected),
+    // By default, writes would not pass through the client's node.
+    let sticky = format!("{url}&strategy=sticky");
+    for (label, victim, url) in [
+        ("longest write after kill -9 of the owner", Victim::Owner, &url),
+        ("longest write after kill -9 of the client's node", Victim::Connected, &sticky),
     ] {
-        let stalls = (0..options.rounds).map(|_| stall_ms(lab, &mut cluster.nodes, &url, victim));
+        let stalls = (0..options.rounds).map(|_| stall_ms(lab, &mut cluster.nodes, url, victim));
         report::row(label, stalls, "ms", "");
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) {
-    println!("Each figure is the worst of four clients: two at healthy servers, two at proxies.");
+    println!("Each figure is the worst of five clients: two at healthy servers, three at proxies.");
     print_row("", ["errors", "no write, s", "latency, x", "owner changes"].map(str::to_owned));
     print_row("target", ["0", "3", "1.5", "2"].map(str::to_owned));
     for fault in FAULTS {

@@ -64,14 +64,14 @@ pub struct Write {
     pub error: Option<String>,
 }
 
-/// Three servers on hosts 2 to 4 with the database `demo`, and two proxies on host 1.
+/// Three servers on hosts 2 to 4 with the database `demo`, and a proxy for each strategy on host 1.
 #[derive(Debug)]
 pub struct FaultyCluster {
     fault: Fault,
     /// The index of the server that gets the fault.
     victim: usize,
     token: String,
-    proxies: [Proxy; 2],
+    proxies: [Proxy; 3],
     /// Dropped before the nodes, which cannot be killed while their mount hangs.
     mounts: Vec<Mount>,
     nodes: Vec<Node>,
@@ -114,7 +114,7 @@ impl FaultyCluster {
             Role::Coordinator => coordinator,
             Role::Follower => (coordinator + 2) % 3,
         };
-        let proxies = ["sticky", "round-robin-request"].map(|strategy| {
+        let proxies = ["owner", "sticky", "round-robin-request"].map(|strategy| {
             let to = url(&nodes, &format!("strategy={strategy}")).replace("/demo", "");
             Proxy::start(&lab, strategy, &["--url", &to])
         });
@@ -139,7 +139,7 @@ impl FaultyCluster {
     }
 
     /// Writes without retries while `foreground` runs: at each healthy server, and through each
-    /// proxy. Returns the writes of each of those four clients.
+    /// proxy. Returns the writes of each of those five clients.
     pub fn write_while(&self, foreground: impl FnOnce()) -> Vec<Vec<Write>> {
         let servers = self.healthy().map(|node| node.http().expect("an HTTP port"));
         let addresses: Vec<String> =

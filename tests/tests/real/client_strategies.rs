@@ -31,12 +31,12 @@ fn requests_served(node: &Node) -> u64 {
     line.and_then(|line| line.split(' ').nth(1)?.parse().ok()).expect("a number")
 }
 
-fn request_counts(nodes: &[Node]) -> Vec<u64> {
+pub(super) fn request_counts(nodes: &[Node]) -> Vec<u64> {
     nodes.iter().map(requests_served).collect()
 }
 
 /// The number of requests that each node has served since the counts in `before`.
-fn request_counts_since(before: &[u64], nodes: &[Node]) -> Vec<u64> {
+pub(super) fn request_counts_since(before: &[u64], nodes: &[Node]) -> Vec<u64> {
     request_counts(nodes).iter().zip(before).map(|(now, before)| now - before).collect()
 }
 

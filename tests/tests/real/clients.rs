@@ -19,7 +19,7 @@ use quorate_tests::{
 fn client_fails_over_when_its_server_is_killed() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let url = url([&nodes[0]], &format!("token={token}"));
+    let url = url([&nodes[0]], &format!("token={token}&strategy=sticky"));
     let mut longest = Duration::ZERO;
     let written = lab.run_async(1, async || {
         let client = connect(&url).await;

@@ -65,6 +65,7 @@ mod openapi;
 mod origins;
 mod outdated_directories;
 mod overload;
+mod owner_routing;
 mod packaging;
 mod partitioned_writes;
 mod partitions;

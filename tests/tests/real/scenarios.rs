@@ -271,7 +271,7 @@ fn queries_survive_a_graceful_shutdown_of_their_server() {
     let (mut nodes, token) = with_user(&lab, 3);
     insert_all(&nodes[0], 0..50);
     await_exact_ids(&nodes, &(0..50).collect());
-    let url = url([&nodes[0]], &format!("token={token}&timeout-ms=60000"));
+    let url = url([&nodes[0]], &format!("token={token}&timeout-ms=60000&strategy=sticky"));
     // One client runs short queries in a loop, the other a single slow query.
     let queries = Progress::default();
     let quick = async |running: Running<'_>| {

@@ -152,7 +152,8 @@ fn errors_name_the_problem_and_set_the_exit_code() {
 fn shell_fails_over_and_reports_it() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
-    let url = url(&nodes, &format!("token={token}"));
+    // Otherwise the statements could all go to the owner before the shell has another server.
+    let url = url(&nodes, &format!("token={token}&strategy=sticky"));
     let mut shell = Piped::start(lab.command(1, &["shell", "--url", &url, "--mode", "csv"]));
     let current = shell.send_and_await(".servers", |line| line.contains("in use"));
     let current = current.split_whitespace().next().expect("a name").to_owned();

@@ -19,8 +19,8 @@ pub(super) struct Authority {
 
 /// The paths of a certificate and its private key.
 pub(super) struct CertificateFiles {
-    certificate: String,
-    key: String,
+    pub(super) certificate: String,
+    pub(super) key: String,
 }
 
 impl Authority {

@@ -26,11 +26,12 @@ pub struct TicketId(pub u64);
 /// How the client chooses the server for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Strategy {
-    /// Stay with the current server until it fails.
+    /// Send each request to the owner of its shard. The current server gets those whose owner the
+    /// client is not connected to, and the reads that ask for a nearby copy.
     #[default]
+    Owner,
+    /// Send every request to the current server. When that fails, connect to the next in turn.
     Sticky,
-    /// Stay with the current server; each new connection goes to the next server in turn.
-    RoundRobinConnect,
     /// Keep connections to all servers and send each request to the next one in turn.
     RoundRobinRequest,
 }
@@ -172,6 +173,8 @@ pub enum Input {
     Accepted(ConnectionId),
     /// A connection attempt failed or a connection closed. No further input refers to it.
     Closed(ConnectionId),
+    /// Like [`Input::Closed`], for an address to which the driver must not send the client's token.
+    Barred(ConnectionId),
     /// The seed host names now resolve to these addresses.
     Seeds(Vec<SocketAddr>),
 }
@@ -194,7 +197,7 @@ pub enum Output {
 /// A change that the application may want to observe.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
-    /// The current server changed; `None` if the client is disconnected.
+    /// The current server changed; `None` if the client has none. Connections to owners cause no event.
     ServerChanged(Option<NodeId>),
     /// The layout changed, or now describes a different cluster.
     Layout(Layout),

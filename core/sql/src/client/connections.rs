@@ -8,6 +8,7 @@ use quorate_raft::ids::{LogId, NodeId};
 use quorate_raft::time::Time;
 
 use super::api::ConnectionId;
+use crate::ServerProcess;
 use crate::copy_report::CopyReport;
 use crate::layout::Layout;
 
@@ -20,6 +21,9 @@ const TIMEOUT_FACTOR_MAX: u32 = 6;
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) address: SocketAddr,
+    /// For a [direct connection](super::direct), the server that it is meant to reach. Such a
+    /// connection never becomes the current one.
+    pub(super) direct_to: Option<NodeId>,
     /// The server's ID, once its welcome has arrived.
     pub(super) node: Option<NodeId>,
     /// The server's incarnation, from its welcome.
@@ -36,7 +40,8 @@ pub(super) struct Connection {
     pub(super) degraded: bool,
     /// The layout lists the server as impaired.
     pub(super) is_listed_impaired: bool,
-    /// With `RoundRobinRequest`, when the degraded server next gets a request as a probe.
+    /// With `RoundRobinRequest` or a direct connection, when the degraded server next gets a request
+    /// as a probe.
     pub(super) next_probe: Time,
     /// Consecutive probes since the server became degraded.
     pub(super) probes: u32,
@@ -67,6 +72,15 @@ impl Connection {
         self.node.is_some() && !self.degraded && !self.is_impaired()
     }
 
+    pub(super) fn is_healthy_or_due_for_probe(&self, now: Time) -> bool {
+        self.node.is_some() && !self.is_impaired() && (!self.degraded || now >= self.next_probe)
+    }
+
+    /// The server's process, once its welcome has arrived.
+    pub(super) fn process(&self) -> Option<ServerProcess> {
+        self.node.map(|node| ServerProcess { node, incarnation: self.incarnation })
+    }
+
     pub(super) fn is_impaired(&self) -> bool {
         self.is_listed_impaired || self.layout.is_sender_impaired
     }
@@ -84,6 +98,8 @@ pub(super) struct DialState {
     pub(super) last_dial: u64,
     /// The reason, if the server rejected this client permanently and has not admitted it since.
     pub(super) rejection: Option<String>,
+    /// The driver has declined the last dial, so the server cannot judge this client's token.
+    pub(super) is_barred: bool,
     /// The server is reachable but failed its last request.
     pub(super) degraded: bool,
     /// [`Layout::is_sender_impaired`] of its last layout.
@@ -113,6 +129,15 @@ pub(super) struct Servers {
 }
 
 impl Servers {
+    /// The connections that may become the current one, which are all but the direct ones.
+    pub(super) fn candidates(&self) -> impl Iterator<Item = (&ConnectionId, &Connection)> {
+        self.connections.iter().filter(|(_, connection)| connection.direct_to.is_none())
+    }
+
+    pub(super) fn current(&self) -> Option<&Connection> {
+        self.connections.get(&self.current?)
+    }
+
     /// The number of addresses with dial state.
     pub(super) fn addresses(&self) -> usize {
         self.targets.len()

@@ -109,7 +109,7 @@ impl Client {
         self.retry_unanswered(unanswered, suspect);
     }
 
-    fn retry_unanswered(
+    pub(super) fn retry_unanswered(
         &mut self,
         unanswered: Vec<(u64, InFlight)>,
         suspect: Option<ServerProcess>,

@@ -6,6 +6,8 @@
 pub struct ClientLimits {
     /// Maximum number of concurrent connection attempts.
     pub dials_max: usize,
+    /// Maximum number of connections to owners, beside the one to the current server.
+    pub direct_connections_max: usize,
     /// Maximum number of unacknowledged sequence numbers per session. Must be well below the
     /// servers' `session_responses_max`.
     pub unacknowledged_max: usize,
@@ -24,6 +26,7 @@ impl Default for ClientLimits {
     fn default() -> Self {
         Self {
             dials_max: 3,
+            direct_connections_max: 8,
             unacknowledged_max: 256,
             journals_max: 1024,
             journal_bytes_factor: 16,

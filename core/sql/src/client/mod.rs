@@ -18,6 +18,7 @@
 //! * A commit reports that its transaction is lost only if no other request can have committed it.
 //! * A request carries the [`Suspects`](crate::Suspects) of all its attempts and replays, so
 //!   that servers stop running one that crashes them.
+//! * No request waits for a connection to an owner while the current server is connected.
 //! * All state is bounded: requests, connections, journals and unacknowledged sequence numbers.
 //!
 //! This module also contains the server side of a client connection ([`Service`]) and the
@@ -25,6 +26,7 @@
 
 mod api;
 mod connections;
+mod direct;
 mod in_flight;
 mod journal;
 mod limits;
@@ -92,6 +94,7 @@ pub struct Client {
     /// The most recent report of copies that are not healthy.
     copies: Vec<(LogId, NodeId, CopyReport)>,
     servers: connections::Servers,
+    direct: direct::DirectConnections,
     requests: pending::Requests,
     replays: replay::Replays,
     /// The reason, if all servers rejected this client on the last attempt.
@@ -111,6 +114,7 @@ impl Client {
             layout: Layout::default(),
             copies: Vec::new(),
             servers: connections::Servers::default(),
+            direct: direct::DirectConnections::default(),
             requests: pending::Requests::default(),
             replays: replay::Replays::default(),
             refused: None,
@@ -136,6 +140,7 @@ impl Client {
             Input::Accepted(id) => self.on_accepted(id),
             Input::Progress(id) => self.on_progress(id),
             Input::Closed(id) => self.on_connection_lost(id),
+            Input::Barred(id) => self.on_barred(id),
             Input::Seeds(seeds) => self.config.seeds = seeds,
         }
         self.advance();

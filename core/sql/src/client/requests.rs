@@ -155,7 +155,8 @@ impl Client {
         else {
             return true;
         };
-        let Some(connection) = self.choose(pending.avoid) else { return false };
+        let (destination, avoid) = (self.destination(&pending.request), pending.avoid);
+        let Some(connection) = self.route(destination, avoid) else { return false };
         self.send_on(ticket, connection);
         true
     }
@@ -734,9 +735,9 @@ impl Client {
     /// Sends a rollback or a keep-alive if a server is reachable, without waiting for the response. Otherwise
     /// the transaction ends after its idle timeout.
     fn notify(&mut self, shard: &ShardKey, op: Op) {
-        let Some(connection) = self.choose(None) else { return };
-        let (id, request) =
-            (self.requests.next_wire_id(), Request::to(shard, op, NOTIFICATION_TIMEOUT));
+        let request = Request::to(shard, op, NOTIFICATION_TIMEOUT);
+        let Some(connection) = self.route(self.destination(&request), None) else { return };
+        let id = self.requests.next_wire_id();
         self.out.push_back(Output::Send(connection, ToServer::Sql { id, request }));
     }
 

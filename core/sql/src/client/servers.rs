@@ -23,9 +23,14 @@ const PROBE_BACKOFF_DOUBLINGS_MAX: u32 = 5;
 const REJECTION_BACKOFF: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// Chooses the connection for the next request, other than `avoid` if possible.
+    /// Chooses the connection for a request that takes no direct one, other than `avoid` if possible.
     pub(super) fn choose(&mut self, avoid: Option<ConnectionId>) -> Option<ConnectionId> {
         let chosen = self.next_connection(avoid)?;
+        self.record_choice(chosen);
+        Some(chosen)
+    }
+
+    pub(super) fn record_choice(&mut self, chosen: ConnectionId) {
         self.servers.choice_count += 1;
         if let Some(connection) = self.servers.connections.get_mut(&chosen) {
             connection.last_chosen = self.servers.choice_count;
@@ -37,7 +42,6 @@ impl Client {
                     self.now + self.config.backoff_max * (1 << connection.probes);
             }
         }
-        Some(chosen)
     }
 
     fn next_connection(&mut self, avoid: Option<ConnectionId>) -> Option<ConnectionId> {
@@ -50,11 +54,11 @@ impl Client {
             return Some(current);
         }
         let ready = |(id, c): (&ConnectionId, &Connection)| c.node.is_some().then_some(*id);
-        let mut open: Vec<ConnectionId> = servers.connections.iter().filter_map(ready).collect();
+        let mut open: Vec<ConnectionId> = servers.candidates().filter_map(ready).collect();
         let is_eligible = |id: &ConnectionId| {
             let connection = &servers.connections[id];
             connection.is_healthy()
-                || round_robin && !connection.is_impaired() && self.now >= connection.next_probe
+                || round_robin && connection.is_healthy_or_due_for_probe(self.now)
         };
         // A server on probation is better than one that is still slow.
         let is_recovering = |id: &ConnectionId| {
@@ -88,7 +92,7 @@ impl Client {
     }
 
     /// Whether the server is in the client's data centre. Always true if the client has none.
-    fn is_local(&self, address: SocketAddr) -> bool {
+    pub(super) fn is_local(&self, address: SocketAddr) -> bool {
         let Some(center) = &self.config.data_center else { return true };
         let known = self.layout.servers.iter().find(|server| server.address == Some(address));
         known.is_some_and(|server| server.data_centers.contains(center))
@@ -114,6 +118,7 @@ impl Client {
                 self.out.push_back(Output::Send(id, ToServer::Ping(now.as_millis())));
             }
         }
+        self.close_unused_direct_connections();
         self.dial();
         self.select_current();
     }
@@ -126,27 +131,30 @@ impl Client {
 
     /// Whether an established connection is not degraded.
     fn has_healthy_connection(&self) -> bool {
-        self.servers.connections.values().any(Connection::is_healthy)
+        self.servers.candidates().any(|(_, connection)| connection.is_healthy())
     }
 
     /// Records whether the server handled its last request. A degraded server stays current until a
     /// better one is connected.
     pub(super) fn set_healthy(&mut self, id: ConnectionId, healthy: bool) {
-        if let Some(connection) = self.servers.connections.get_mut(&id) {
+        let Some(address) = self.servers.connections.get(&id).map(|c| c.address) else { return };
+        self.servers.targets.entry(address).or_default().degraded = !healthy;
+        // The server may have a direct connection and another. If the first takes all requests, nothing
+        // else would clear the second. Test: `client_settles_on_one_server_after_all_have_failed`.
+        for connection in self.servers.connections.values_mut().filter(|c| c.address == address) {
             if !healthy && !connection.degraded {
                 (connection.probes, connection.next_probe) =
                     (0, self.now + self.config.backoff_max);
             }
             connection.degraded = !healthy;
-            self.servers.targets.entry(connection.address).or_default().degraded = !healthy;
         }
     }
 
     /// For each connection attempt that keeps others waiting, when it stops doing so. A frozen server's
     /// host still accepts connections.
     fn recent_dials(&self) -> impl Iterator<Item = Time> {
-        let attempts = self.servers.connections.values().filter(|c| c.node.is_none());
-        attempts.map(|c| c.dialed_at + self.config.idle_timeout).filter(|end| *end > self.now)
+        let attempts = self.servers.candidates().filter(|(_, c)| c.node.is_none());
+        attempts.map(|(_, c)| c.dialed_at + self.config.idle_timeout).filter(|end| *end > self.now)
     }
 
     /// Dials the next address if another connection is needed.
@@ -166,13 +174,24 @@ impl Client {
             return;
         }
         let Some(address) = self.next_address(connected) else { return };
-        self.servers.last_connection_id += 1;
         self.servers.dial_count += 1;
+        self.servers.targets.entry(address).or_default().last_dial = self.servers.dial_count;
+        self.servers.next_dial = now + self.config.dial_stagger;
+        self.open_connection(address, None);
+    }
+
+    pub(super) fn open_connection(
+        &mut self,
+        address: SocketAddr,
+        direct_to: Option<NodeId>,
+    ) -> ConnectionId {
+        let now = self.now;
+        self.servers.last_connection_id += 1;
         let id = ConnectionId(self.servers.last_connection_id);
         let target = self.servers.targets.entry(address).or_default();
-        target.last_dial = self.servers.dial_count;
         let connection = Connection {
             address,
+            direct_to,
             node: None,
             incarnation: 0,
             dialed_at: now,
@@ -182,7 +201,8 @@ impl Client {
             next_ping: now + self.config.ping_interval,
             degraded: target.degraded,
             is_listed_impaired: false,
-            next_probe: now,
+            // A client that has just left a degraded owner must not return to it at once.
+            next_probe: if direct_to.is_some() { now + self.config.backoff_max } else { now },
             probes: 0,
             last_chosen: 0,
             abandoned: None,
@@ -191,8 +211,8 @@ impl Client {
             layout: Layout { is_sender_impaired: target.is_impaired, ..Layout::default() },
         };
         self.servers.connections.insert(id, connection);
-        self.servers.next_dial = now + self.config.dial_stagger;
         self.out.push_back(Output::Dial(id, address));
+        id
     }
 
     /// Picks the next address to dial. Addresses that were skipped for many rounds come first, then
@@ -214,7 +234,7 @@ impl Client {
         // take precedence, to twice per known address, so that every address is tried eventually.
         let max_skips = 2 * addresses.len() as u64;
         let connected: Vec<SocketAddr> =
-            self.servers.connections.values().map(|c| c.address).collect();
+            self.servers.candidates().map(|(_, c)| c.address).collect();
         addresses.retain(|address| !connected.contains(address));
         let targets = &self.servers.targets;
         let target = |address: &SocketAddr| targets.get(address);
@@ -278,9 +298,16 @@ impl Client {
         connection.round_trip = self.now.since(connection.dialed_at);
         connection.is_listed_impaired =
             self.layout.server(server.node).is_some_and(|it| it.is_impaired);
+        if let Some(expected) = connection.direct_to {
+            // Another server may have taken over the address.
+            if expected != server.node {
+                self.disconnect(id);
+            }
+            return;
+        }
         (self.servers.ever_admitted, self.servers.refused_since, self.refused) = (true, None, None);
         let target = self.servers.targets.entry(connection.address).or_default();
-        (target.failures, target.rejection) = (0, None);
+        (target.failures, target.rejection, target.is_barred) = (0, None, false);
         let is_healthy = |current: ConnectionId| {
             self.servers.connections.get(&current).is_some_and(Connection::is_healthy)
         };
@@ -296,6 +323,10 @@ impl Client {
     /// rejection is final only when all known servers agree. If the client was admitted before,
     /// they must also keep rejecting it for some time.
     pub(super) fn on_refused(&mut self, id: ConnectionId, reason: String, permanent: bool) {
+        // The current server has admitted the client, so this one is merely of no use for now.
+        if self.is_direct(id) {
+            return self.disconnect(id);
+        }
         let Some(address) = self.servers.connections.get(&id).map(|c| c.address) else { return };
         let before = self.servers.targets.get(&address).and_then(|target| target.rejection.clone());
         self.disconnect(id);
@@ -315,12 +346,14 @@ impl Client {
     }
 
     /// Whether all known servers reject this client. If it was never admitted, unreachable servers
-    /// count as rejecting it.
+    /// count as rejecting it. So do those that it must not ask.
     fn all_refuse(&mut self) -> bool {
         let ever_admitted = self.servers.ever_admitted;
         let refuses = |address: &SocketAddr| {
             let target = self.servers.targets.get(address);
-            target.is_some_and(|t| t.rejection.is_some() || (!ever_admitted && t.failures > 0))
+            target.is_some_and(|t| {
+                t.rejection.is_some() || t.is_barred || (!ever_admitted && t.failures > 0)
+            })
         };
         let listed = self.layout.servers.iter().filter_map(|server| server.address.as_ref());
         if !listed.chain(&self.config.seeds).all(refuses) {
@@ -336,8 +369,8 @@ impl Client {
         let all = &self.servers.connections;
         let previous = self.servers.current.filter(|current| all.contains_key(current));
         let is_healthy = |id: &ConnectionId| all[id].is_healthy();
-        let open = || all.iter().find(|(_, c)| c.node.is_some()).map(|(id, _)| *id);
-        let better = || all.keys().copied().find(is_healthy);
+        let open = || self.servers.candidates().find(|(_, c)| c.node.is_some()).map(|(id, _)| *id);
+        let better = || self.servers.candidates().map(|(id, _)| *id).find(is_healthy);
         let current = previous.filter(is_healthy).or_else(better).or(previous).or_else(open);
         if current != self.servers.current {
             self.servers.current = current;
@@ -366,7 +399,7 @@ impl Client {
         let is_spare = |(id, connection): (&ConnectionId, &Connection)| {
             (Some(*id) != current && (connection.is_impaired() || !keeps_all)).then_some(*id)
         };
-        let others = self.servers.connections.iter().filter_map(is_spare);
+        let others = self.servers.candidates().filter_map(is_spare);
         let others: Vec<ConnectionId> = others.collect();
         for id in others {
             // Writes are deduplicated, so they can be resent on the current connection.
@@ -392,12 +425,15 @@ impl Client {
         connection.layout.clone_from(&layout);
         self.servers.targets.entry(connection.address).or_default().is_impaired =
             layout.is_sender_impaired;
-        let current =
-            self.servers.current.and_then(|current| self.servers.connections.get(&current));
-        let current_cluster = current.and_then(|current| current.layout.cluster);
-        if current_cluster.is_none_or(|cluster| layout.cluster == Some(cluster)) {
+        // A direct connection never leads the client into another cluster.
+        let cluster = match connection.direct_to {
+            Some(_) => self.layout.cluster,
+            None => self.servers.current().and_then(|current| current.layout.cluster),
+        };
+        if cluster.is_none_or(|cluster| layout.cluster == Some(cluster)) {
             self.merge_layout(layout);
         }
+        self.leave_former_owners();
     }
 
     /// Whether a response came from a server's configuration rather than from a shard, and that
@@ -422,6 +458,7 @@ impl Client {
                 self.prune_seen(&before);
             }
             self.forget_addresses();
+            self.direct.prune(&self.layout);
             self.out.push_back(Output::Event(Event::Layout(self.layout.clone())));
         }
     }
@@ -461,16 +498,28 @@ impl Client {
     /// Handles a failed or closed connection: backs off from its address and fails over.
     pub(super) fn on_connection_lost(&mut self, id: ConnectionId) {
         let Some(connection) = self.servers.connections.remove(&id) else { return };
-        let retry = (self.config.backoff_min, self.config.backoff_max);
-        let target = self.servers.targets.entry(connection.address).or_default();
-        target.failures = target.failures.saturating_add(1);
-        target.rejection = None;
-        let wait = backoff(retry, target.failures, &mut self.rng);
-        target.not_before = self.now + wait;
-        self.servers.next_dial = self.now;
-        let incarnation = connection.incarnation;
-        self.requests_lost(id, connection.node.map(|node| ServerProcess { node, incarnation }));
+        if let Some(node) = connection.direct_to {
+            let environment = (self.now, &self.config, &mut self.rng);
+            self.direct.on_lost(environment, node, connection.dialed_at);
+        } else {
+            let retry = (self.config.backoff_min, self.config.backoff_max);
+            let target = self.servers.targets.entry(connection.address).or_default();
+            target.failures = target.failures.saturating_add(1);
+            (target.rejection, target.is_barred) = (None, false);
+            let wait = backoff(retry, target.failures, &mut self.rng);
+            target.not_before = self.now + wait;
+            self.servers.next_dial = self.now;
+        }
+        self.requests_lost(id, connection.process());
         self.select_current();
+    }
+
+    /// Handles a dial that the driver has declined. It is tried again like one that has failed, because
+    /// the addresses of this host can change.
+    pub(super) fn on_barred(&mut self, id: ConnectionId) {
+        let Some(address) = self.servers.connections.get(&id).map(|c| c.address) else { return };
+        self.on_connection_lost(id);
+        self.servers.targets.entry(address).or_default().is_barred = true;
     }
 
     /// When connection maintenance is next due.
@@ -483,7 +532,7 @@ impl Client {
         let wants_dial = !backing_off
             && (!self.has_healthy_connection()
                 || self.config.strategy == Strategy::RoundRobinRequest);
-        let dialing = self.servers.connections.values().any(|c| c.node.is_none());
+        let dialing = self.servers.candidates().any(|(_, c)| c.node.is_none());
         // The next time at which an address leaves its backoff, or the stagger delay of a pending
         // dial ends.
         let retry = self.servers.targets.values().map(|target| target.not_before);

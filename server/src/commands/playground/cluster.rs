@@ -136,5 +136,7 @@ pub(super) fn provision(nodes: &[NodeProcess]) -> Result<(Options, String), Fail
     let mut options = Options::new(nodes.iter().map(address).collect());
     options.token = Some(add_user(USER, UserRole::Writer)?);
     options.timeout = CLIENT_TIMEOUT;
+    // The screen marks the one server that the writer uses, so that the user can kill it.
+    options.strategy = quorate_client::Strategy::Sticky;
     Ok((options, admin_token))
 }

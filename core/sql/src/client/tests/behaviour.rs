@@ -394,7 +394,7 @@ fn degraded_server_rejoins_the_rotation() {
 
 #[test]
 fn each_strategy_distributes_requests_as_documented() {
-    // `RoundRobinRequest` spreads requests evenly. The other strategies use one server.
+    // `RoundRobinRequest` spreads requests evenly. `Sticky` uses one server.
     let counts = |strategy| {
         let mut world = World::with_config(3, |config| config.strategy = strategy);
         let mut counts = requests_per_server(&mut world, 300);
@@ -403,15 +403,13 @@ fn each_strategy_distributes_requests_as_documented() {
     };
     let spread = counts(Strategy::RoundRobinRequest);
     assert!(spread.iter().all(|count| (99..=102).contains(count)), "{spread:?}");
-    for strategy in [Strategy::Sticky, Strategy::RoundRobinConnect] {
-        let spread = counts(strategy);
-        assert_eq!(spread[..2], [0, 0], "{strategy:?}: {spread:?}");
-    }
+    let spread = counts(Strategy::Sticky);
+    assert_eq!(spread[..2], [0, 0], "{spread:?}");
 }
 
 #[test]
-fn round_robin_connect_rotates_servers() {
-    let mut world = World::with_config(3, |config| config.strategy = Strategy::RoundRobinConnect);
+fn new_connections_go_to_the_servers_in_turn() {
+    let mut world = World::with_config(3, |config| config.strategy = Strategy::Sticky);
     world.run_until_idle();
     for _ in 0..8 {
         let server = world.server();

@@ -1,6 +1,7 @@
 //! Scripted and randomized tests of the client against simulated servers.
 
 mod behaviour;
+mod direct;
 mod hanging;
 mod layouts;
 mod regressions;

@@ -337,7 +337,8 @@ fn explore(seed: u64) -> [bool; 3] {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut random = move |n: u64| rng.next_u64() % n;
     let mut world = World::with_config(3, |config| {
-        config.strategy = [Strategy::Sticky, Strategy::RoundRobinRequest][(seed % 2) as usize];
+        config.strategy =
+            [Strategy::Owner, Strategy::Sticky, Strategy::RoundRobinRequest][(seed % 3) as usize];
     });
     // Each transaction's first key, its stage and its pending request.
     let mut txns: Vec<(i64, Stage, TicketId)> = Vec::new();

@@ -123,6 +123,8 @@ pub(super) struct World {
     welcomes: Vec<(Time, ConnectionId, NodeId)>,
     /// Servers that reject the client, with the reason and whether it is permanent.
     refusing: BTreeMap<SocketAddr, (String, bool)>,
+    /// The addresses that the driver declines to dial.
+    pub barred: BTreeSet<SocketAddr>,
 }
 
 pub(super) fn address(number: u8) -> SocketAddr {
@@ -132,6 +134,8 @@ pub(super) fn address(number: u8) -> SocketAddr {
 impl World {
     pub(super) fn with_config(servers: u8, config: impl FnOnce(&mut ClientConfig)) -> Self {
         let mut client_config = ClientConfig::new((1..=servers).map(address).collect());
+        // Most tests give the current server a fault, and expect the next request to meet it.
+        client_config.strategy = Strategy::Sticky;
         config(&mut client_config);
         let layout = Layout {
             is_sender_impaired: false,
@@ -187,6 +191,7 @@ impl World {
             slow: BTreeMap::new(),
             welcomes: Vec::new(),
             refusing: BTreeMap::new(),
+            barred: BTreeSet::new(),
         };
         world.drain();
         world
@@ -206,6 +211,7 @@ impl World {
     fn drain(&mut self) {
         while let Some(output) = self.client.poll_output() {
             match output {
+                Output::Dial(id, to) if self.barred.contains(&to) => self.handle(Input::Barred(id)),
                 Output::Dial(id, to) => {
                     self.dialed.push(to);
                     self.conns.insert(id, to);
