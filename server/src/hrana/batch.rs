@@ -1,19 +1,19 @@
 //! Hrana batches: lists of conditional steps.
 //!
 //! Drivers send an atomic batch as `BEGIN`, statements that each require the previous step to
-//! succeed, `COMMIT`, and a `ROLLBACK` in case the commit did not succeed. That pattern is
-//! recognized and run as one transaction in a single round trip. Any other batch runs step by step.
+//! succeed, `COMMIT`, and a `ROLLBACK` in case the commit did not succeed. Like any other
+//! [whole transaction](super::lookahead), it runs in a single round trip.
 
-use std::ops::Range;
+use std::borrow::Cow;
 
-use quorate_core::connection::Connection;
-use quorate_core::sql::{BeginMode, Statement, StatementKind};
+use quorate_core::sql::{Statement, StatementKind};
 
+use super::pipeline::{self, PreparedRequest};
 use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};
 use super::stream::StreamExecutor;
 
 /// Maximum number of steps in a batch.
-const STEPS_MAX: usize = crate::http::routes::sql::STATEMENTS_MAX;
+pub(super) const STEPS_MAX: usize = crate::http::routes::sql::STATEMENTS_MAX;
 
 /// The outcome of one step.
 #[derive(Debug)]
@@ -24,15 +24,23 @@ pub(super) enum StepOutcome {
     Failed(Error),
 }
 
+/// What a condition can tell about an earlier step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Status {
+    Skipped,
+    Done,
+    Failed,
+}
+
 /// A validated and classified step.
-struct PreparedStep {
+pub(super) struct PreparedStep {
     condition: Option<Condition>,
     statement: Statement,
     kind: StatementKind,
     without_rows: bool,
 }
 
-/// Runs a batch.
+/// Runs a batch that is a request of its own.
 ///
 /// # Errors
 /// The batch is malformed and was not run, or it failed in a way that cannot be attributed to one
@@ -41,13 +49,8 @@ pub(super) async fn run(
     executor: &mut StreamExecutor<'_>,
     batch: Batch,
 ) -> Result<Vec<StepOutcome>, Error> {
-    let steps = prepare_steps(executor, batch)?;
-    if executor.connection.is_autocommit()
-        && let Some(shape) = AtomicBatch::detect(&steps)
-    {
-        return run_atomic_batch(executor, steps, &shape).await;
-    }
-    Ok(run_sequentially(executor, steps).await)
+    let steps = prepare(executor, batch)?;
+    run_prepared(executor, steps, &[]).await
 }
 
 /// Converts step outcomes to the form used in a pipeline response.
@@ -65,7 +68,8 @@ pub(super) fn result(steps: Vec<StepOutcome>) -> BatchResult {
     result
 }
 
-fn prepare_steps(
+/// Validates a batch, and resolves its SQL.
+pub(super) fn prepare(
     executor: &mut StreamExecutor<'_>,
     batch: Batch,
 ) -> Result<Vec<PreparedStep>, Error> {
@@ -94,23 +98,83 @@ fn prepare_steps(
     Ok(steps)
 }
 
-async fn run_sequentially(
+/// Like [`run`], for a batch that the `later` requests of its pipeline follow.
+pub(super) async fn run_prepared(
     executor: &mut StreamExecutor<'_>,
     steps: Vec<PreparedStep>,
-) -> Vec<StepOutcome> {
-    let mut outcomes: Vec<StepOutcome> = Vec::with_capacity(steps.len());
-    for step in steps {
-        let autocommit = executor.connection.is_autocommit();
-        let holds = step.condition.as_ref().is_none_or(|cond| cond.evaluate(&outcomes, autocommit));
-        outcomes.push(match holds {
-            false => StepOutcome::Skipped,
-            true => match executor.statement(step.statement).await {
-                Ok(rows) => StepOutcome::Done(StmtResult { rows, without_rows: step.without_rows }),
-                Err(error) => StepOutcome::Failed(error),
-            },
-        });
+    later: &[PreparedRequest],
+) -> Result<Vec<StepOutcome>, Error> {
+    use StatementKind::{Begin, ForeignKeys, Rollback};
+    let mut outcomes = Vec::with_capacity(steps.len());
+    let mut statuses = Vec::with_capacity(steps.len());
+    let (mut rest, mut has_results) = (steps.into_iter(), false);
+    executor.request_failure = None;
+    while let Some(PreparedStep { condition, statement, kind, without_rows }) = rest.next() {
+        let status_of = |step: usize| statuses[step];
+        if condition.is_some_and(|it| !it.evaluate(&status_of, executor.is_autocommit())) {
+            statuses.push(Status::Skipped);
+            outcomes.push(StepOutcome::Skipped);
+            continue;
+        }
+        // Looking ahead assumes that this step succeeds.
+        statuses.push(Status::Done);
+        let (known, rest) = (&statuses[..], rest.as_slice());
+        let whole = executor
+            .look_ahead(&statement, || upcoming(known, rest).chain(pipeline::upcoming(later)));
+        let rolls_back = |place| rolls_back_after(known, rest, place);
+        match executor.statement_of(whole, statement, &rolls_back).await {
+            Ok(rows) => {
+                has_results |= !matches!(kind, Begin(_) | Rollback | ForeignKeys(_));
+                outcomes.push(StepOutcome::Done(StmtResult { rows, without_rows }));
+            }
+            Err(error) => {
+                statuses[outcomes.len()] = Status::Failed;
+                outcomes.push(StepOutcome::Failed(error));
+            }
+        }
     }
-    outcomes
+    // No step is to blame for such a failure. It is that of the batch, unless that would hide what
+    // other steps have done.
+    match executor.request_failure.take() {
+        Some(error) if !has_results && executor.is_autocommit() => Err(error),
+        _ => Ok(outcomes),
+    }
+}
+
+/// Those of `rest` that run inside a transaction, after steps with the statuses `known`. All succeed,
+/// except the one at the place `failing`, which counts from 1.
+fn path<'s>(
+    known: &'s [Status],
+    rest: &'s [PreparedStep],
+    failing: Option<usize>,
+) -> impl Iterator<Item = &'s PreparedStep> {
+    let (mut assumed, mut place) = (Vec::new(), 0);
+    rest.iter().filter(move |step| {
+        let status_of =
+            |step: usize| known.get(step).copied().unwrap_or_else(|| assumed[step - known.len()]);
+        let runs = step.condition.as_ref().is_none_or(|it| it.evaluate(&status_of, false));
+        place += usize::from(runs);
+        assumed.push(match runs {
+            false => Status::Skipped,
+            true if failing == Some(place) => Status::Failed,
+            true => Status::Done,
+        });
+        runs
+    })
+}
+
+/// The statements of `rest` that run inside a transaction if they all succeed.
+pub(super) fn upcoming<'s>(
+    known: &'s [Status],
+    rest: &'s [PreparedStep],
+) -> impl Iterator<Item = Cow<'s, Statement>> {
+    path(known, rest, None).map(|step| Cow::Borrowed(&step.statement))
+}
+
+/// Whether `ROLLBACK` is the next step to run if the one at `place` on the [`path`] fails.
+fn rolls_back_after(known: &[Status], rest: &[PreparedStep], place: usize) -> bool {
+    let next = path(known, rest, Some(place)).nth(place);
+    next.is_some_and(|step| step.kind == StatementKind::Rollback)
 }
 
 impl Condition {
@@ -126,135 +190,16 @@ impl Condition {
         }
     }
 
-    fn evaluate(&self, outcomes: &[StepOutcome], autocommit: bool) -> bool {
+    fn evaluate(&self, status_of: &impl Fn(usize) -> Status, autocommit: bool) -> bool {
         match self {
-            Self::Ok { step } => matches!(outcomes.get(*step), Some(StepOutcome::Done(_))),
-            Self::Error { step } => matches!(outcomes.get(*step), Some(StepOutcome::Failed(_))),
-            Self::Not { cond } => !cond.evaluate(outcomes, autocommit),
-            Self::And { conds } => conds.iter().all(|cond| cond.evaluate(outcomes, autocommit)),
-            Self::Or { conds } => conds.iter().any(|cond| cond.evaluate(outcomes, autocommit)),
+            Self::Ok { step } => status_of(*step) == Status::Done,
+            Self::Error { step } => status_of(*step) == Status::Failed,
+            Self::Not { cond } => !cond.evaluate(status_of, autocommit),
+            Self::And { conds } => conds.iter().all(|cond| cond.evaluate(status_of, autocommit)),
+            Self::Or { conds } => conds.iter().any(|cond| cond.evaluate(status_of, autocommit)),
             Self::IsAutocommit => autocommit,
         }
     }
-
-    /// Whether the condition requires `step` to succeed and, at most, also an open transaction.
-    /// Visits each node once, because the client controls the nesting depth.
-    fn requires_success_of(&self, step: usize) -> bool {
-        match self {
-            Self::Ok { step: named } => *named == step,
-            Self::And { conds } => {
-                let mut has_success = false;
-                conds.iter().all(|cond| {
-                    let follows = cond.requires_success_of(step);
-                    has_success |= follows;
-                    follows || cond.requires_open_transaction()
-                }) && has_success
-            }
-            _ => false,
-        }
-    }
-
-    /// Whether the condition is exactly "a transaction is open".
-    fn requires_open_transaction(&self) -> bool {
-        matches!(self, Self::Not { cond } if matches!(**cond, Self::IsAutocommit))
-    }
-
-    /// Whether the condition is "`step` did not succeed".
-    fn requires_failure_of(&self, step: usize) -> bool {
-        matches!(self, Self::Not { cond } if cond.requires_success_of(step))
-    }
-}
-
-/// Step positions of a batch that forms one transaction. The JavaScript driver's `migrate` also
-/// turns foreign keys off before it and on after it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-struct AtomicBatch {
-    begin: usize,
-    mode: BeginMode,
-    body: Range<usize>,
-    /// Index of `COMMIT`. It is followed by `ROLLBACK` and an optional `PRAGMA foreign_keys`.
-    commit: usize,
-}
-
-impl AtomicBatch {
-    fn detect(steps: &[PreparedStep]) -> Option<Self> {
-        let unconditional = |i: usize| steps.get(i).filter(|step| step.condition.is_none());
-        let fk_pragma = |i: usize| {
-            matches!(unconditional(i)?.kind, StatementKind::ForeignKeys(Some(_))).then_some(())
-        };
-        let chained = |i: usize| {
-            let condition = steps.get(i)?.condition.as_ref()?;
-            condition.requires_success_of(i.wrapping_sub(1)).then(|| &steps[i])
-        };
-        let begin = usize::from(fk_pragma(0).is_some());
-        let StatementKind::Begin(mode) = unconditional(begin)?.kind else { return None };
-        let first = begin + 1;
-        let count =
-            steps[first..].iter().take_while(|step| Connection::can_batch(step.kind)).count();
-        let body = first..first + count;
-        if !body.clone().all(|i| chained(i).is_some()) {
-            return None;
-        }
-        let commit = body.end;
-        let commits = chained(commit)?.kind == StatementKind::Commit;
-        let rollback = steps.get(commit + 1)?;
-        let rolls_back = rollback.kind == StatementKind::Rollback
-            && rollback.condition.as_ref().is_some_and(|cond| cond.requires_failure_of(commit));
-        let valid_tail = match steps.len() - (commit + 2) {
-            0 => true,
-            1 => fk_pragma(commit + 2).is_some(),
-            _ => false,
-        };
-        (commits && rolls_back && valid_tail).then_some(Self { begin, mode, body, commit })
-    }
-}
-
-async fn run_atomic_batch(
-    executor: &mut StreamExecutor<'_>,
-    steps: Vec<PreparedStep>,
-    shape: &AtomicBatch,
-) -> Result<Vec<StepOutcome>, Error> {
-    let count = steps.len();
-    if let StatementKind::ForeignKeys(Some(on)) = steps[0].kind {
-        executor.connection.set_foreign_keys(on);
-    }
-    // `ROLLBACK` is at `commit + 1`, so only a longer batch ends with a pragma of its own.
-    let final_fk = match steps.last().map(|step| step.kind) {
-        Some(StatementKind::ForeignKeys(Some(on))) if count > shape.commit + 2 => Some(on),
-        _ => None,
-    };
-    let body: Vec<PreparedStep> =
-        steps.into_iter().skip(shape.body.start).take(shape.body.len()).collect();
-    let without_rows: Vec<bool> = body.iter().map(|step| step.without_rows).collect();
-    let statements = body.into_iter().map(|step| step.statement).collect();
-    let outcome = executor.execute_batch(shape.mode, statements).await;
-    if let Some(on) = final_fk {
-        executor.connection.set_foreign_keys(on);
-    }
-    let mut outcomes: Vec<StepOutcome> = Vec::with_capacity(count);
-    outcomes.extend((0..=shape.begin).map(|_| empty_result()));
-    match outcome {
-        Err((None, error)) => return Err(error),
-        Ok(rows) => {
-            let result =
-                |(rows, without_rows)| StepOutcome::Done(StmtResult { rows, without_rows });
-            outcomes.extend(rows.into_iter().zip(without_rows).map(result));
-            outcomes.extend([empty_result(), StepOutcome::Skipped]);
-        }
-        Err((Some(index), error)) => {
-            // Steps before the failure were rolled back, so they report no changes.
-            outcomes.extend((0..index).map(|_| empty_result()));
-            outcomes.push(StepOutcome::Failed(error));
-            outcomes.extend((index..shape.body.len()).map(|_| StepOutcome::Skipped));
-            outcomes.push(empty_result());
-        }
-    }
-    outcomes.extend((outcomes.len()..count).map(|_| empty_result()));
-    Ok(outcomes)
-}
-
-fn empty_result() -> StepOutcome {
-    StepOutcome::Done(StmtResult::default())
 }
 
 #[cfg(test)]
@@ -286,96 +231,44 @@ mod tests {
     }
 
     #[test]
-    fn driver_transaction_batches_are_recognized() {
-        let python = steps(&[
-            (Value::Null, "BEGIN"),
-            (ok(0), "INSERT INTO t VALUES (1)"),
-            (ok(1), "SELECT 1"),
-            (ok(2), "COMMIT"),
-            (not(ok(3)), "ROLLBACK"),
+    fn upcoming_statements_are_those_whose_conditions_hold_without_a_failure() {
+        let rest = steps(&[
+            (ok_in_txn(1), "SELECT 1"),
+            (ok(0), "SELECT 2"),
+            (json!({ "type": "is_autocommit" }), "SELECT 3"),
+            (not(ok(3)), "COMMIT"),
+            (not(ok(5)), "ROLLBACK"),
+            (Value::Null, "SELECT 4"),
         ]);
-        let expected = AtomicBatch { begin: 0, mode: BeginMode::Deferred, body: 1..3, commit: 3 };
-        assert_eq!(AtomicBatch::detect(&python), Some(expected));
-        let migrate = steps(&[
-            (Value::Null, "PRAGMA foreign_keys=off"),
-            (Value::Null, "BEGIN IMMEDIATE"),
-            (ok_in_txn(1), "DROP TABLE t"),
-            (ok_in_txn(2), "COMMIT"),
-            (not(ok(3)), "ROLLBACK"),
-            (Value::Null, "PRAGMA foreign_keys=on"),
-        ]);
-        let expected = AtomicBatch { begin: 1, mode: BeginMode::Immediate, body: 2..3, commit: 3 };
-        assert_eq!(AtomicBatch::detect(&migrate), Some(expected));
-        let empty = steps(&[
-            (Value::Null, "BEGIN TRANSACTION READONLY"),
-            (ok(0), "COMMIT"),
-            (not(ok(1)), "ROLLBACK"),
-        ]);
-        let expected = AtomicBatch { begin: 0, mode: BeginMode::ReadOnly, body: 1..1, commit: 1 };
-        assert_eq!(AtomicBatch::detect(&empty), Some(expected));
-    }
-
-    /// Uses the deepest nesting that the JSON parser accepts, ordered so that a naive check would
-    /// visit each level twice.
-    #[test]
-    fn deeply_nested_condition_is_checked_in_linear_time() {
-        let open = not(json!({ "type": "is_autocommit" }));
-        for (innermost, is_atomic) in [(ok(0), true), (ok(1), false)] {
-            let mut condition = innermost;
-            for _ in 0..58 {
-                condition = json!({ "type": "and", "conds": [open, condition] });
-            }
-            // Parse from text, as for a real request, so that the depth limit applies.
-            let condition = condition.to_string();
-            let condition: Value = serde_json::from_str(&condition).unwrap();
-            let batch = steps(&[
-                (Value::Null, "BEGIN"),
-                (condition.clone(), "SELECT 1"),
-                (ok(1), "COMMIT"),
-                (not(ok(2)), "ROLLBACK"),
-            ]);
-            assert_eq!(AtomicBatch::detect(&batch).is_some(), is_atomic);
-        }
+        let upcoming = upcoming(&[Status::Failed, Status::Done], &rest);
+        assert_eq!(
+            Vec::from_iter(upcoming.map(|it| it.sql.clone())),
+            ["SELECT 1", "COMMIT", "SELECT 4"]
+        );
     }
 
     #[test]
-    fn other_batches_are_not_treated_as_atomic() {
-        let error = json!({ "type": "error", "step": 0 });
-        let either = json!({ "type": "or", "conds": [ok(1)] });
-        let (insert, commit) = ("INSERT INTO t VALUES (1)", "COMMIT");
-        let begin = || (Value::Null, "BEGIN");
-        let rollback = |commit| (not(ok(commit)), "ROLLBACK");
-        let savepoint = || (ok(0), "SAVEPOINT a");
-        let rollback_to = "ROLLBACK TRANSACTION TO a";
-        let cases: Vec<Vec<(Value, &str)>> = vec![
-            vec![],
-            vec![(Value::Null, "SELECT 1")],
-            vec![begin()],
-            // Without ROLLBACK the transaction stays open when a step fails.
-            vec![begin(), (ok(0), insert), (ok(1), commit)],
-            // A step that runs even if the previous one failed.
-            vec![begin(), (ok(0), insert), (ok(0), insert), (ok(2), commit), rollback(3)],
-            vec![begin(), (Value::Null, insert), (ok(1), commit), rollback(2)],
-            vec![begin(), (ok(0), insert), (either, commit), rollback(2)],
-            vec![begin(), (ok(0), insert), (ok(1), commit), rollback(1)],
-            vec![begin(), (ok(0), insert), (ok(1), commit), (error, "ROLLBACK")],
-            vec![begin(), (ok(0), commit), rollback(1), (Value::Null, insert)],
-            vec![begin(), savepoint(), (ok(1), "BEGIN"), (ok(2), commit), rollback(3)],
-            vec![(ok(0), "BEGIN"), (ok(0), commit), rollback(1)],
-            vec![begin(), savepoint(), (ok(1), rollback_to), (ok(2), commit), rollback(3)],
-        ];
-        for case in cases {
-            assert_eq!(AtomicBatch::detect(&steps(&case)), None, "{case:?}");
+    fn failure_rolls_back_only_if_no_other_step_runs_first() {
+        let (insert, rollback) = ("INSERT INTO t VALUES (1)", || (not(ok(3)), "ROLLBACK"));
+        for (rest, expected) in [
+            (vec![(ok(0), insert), (ok(1), insert), (ok(2), "COMMIT"), rollback()], [true; 3]),
+            (vec![(ok(0), insert), (ok(1), insert), (ok(2), "COMMIT")], [false; 3]),
+            (
+                vec![(ok(0), insert), (ok(0), insert), (ok(2), "END"), rollback()],
+                [false, true, true],
+            ),
+        ] {
+            let rolls_back = |place| rolls_back_after(&[Status::Done], &steps(&rest), place);
+            assert_eq!([1, 2, 3].map(rolls_back), expected, "{rest:?}");
         }
     }
 
     #[test]
     fn skipped_steps_match_neither_ok_nor_error() {
-        let outcomes =
-            [empty_result(), StepOutcome::Failed(Error::new("X", "x")), StepOutcome::Skipped];
+        let statuses = [Status::Done, Status::Failed, Status::Skipped];
         let holds = |condition: Value, autocommit: bool| {
             let condition: Condition = serde_json::from_value(condition).unwrap();
-            condition.evaluate(&outcomes, autocommit)
+            condition.evaluate(&|step| statuses[step], autocommit)
         };
         let error = |step: usize| json!({ "type": "error", "step": step });
         assert!(holds(ok(0), true) && !holds(ok(1), true) && !holds(ok(2), true));

@@ -30,7 +30,9 @@ mod baton;
 mod cursor;
 mod embedded;
 mod errors;
+mod lookahead;
 mod output;
+mod pipeline;
 mod proto;
 mod replica;
 mod route;
@@ -53,6 +55,7 @@ use serde::de::DeserializeOwned;
 pub(crate) use self::embedded::{EmbeddedStream, StreamError, StreamedRows};
 use self::errors::HranaRejection;
 use self::output::{Json as _, ROW_FORMAT};
+use self::pipeline::PreparedRequest;
 use self::proto::{
     BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamRequest, V1Response,
 };
@@ -292,7 +295,9 @@ impl RequestContext {
             matches!(requests[..], [_, StreamRequest::GetAutocommit, StreamRequest::Close]);
         let began_in_autocommit = stream.state.connection.is_autocommit();
         let mut executor = StreamExecutor::new(&self.backend, &mut stream);
-        for (index, request) in requests.into_iter().enumerate() {
+        let prepare = |request| PreparedRequest::new(&mut executor, request);
+        let mut rest = Vec::from_iter(requests.into_iter().map(prepare)).into_iter();
+        while let Some(request) = rest.next() {
             if asks_and_closes
                 && let Some(error) = &executor.commit_error
                 && !executor.connection.is_autocommit()
@@ -300,16 +305,16 @@ impl RequestContext {
                 if began_in_autocommit {
                     // The driver has never seen this transaction, and would not roll it back.
                     executor.roll_back().await;
-                } else if matches!(request, StreamRequest::Close) {
+                } else if matches!(request, PreparedRequest::Close) {
                     // It would continue the failed transaction on a new stream, where `ROLLBACK`
                     // fails and writes autocommit. It keeps a stream that it cannot close.
                     results.push(Err(error.clone()));
                     break;
                 }
             }
-            let was_autocommit = executor.connection.is_autocommit();
-            let mut result = executor.request(request).await;
-            if last_before_close == Some(index)
+            let was_autocommit = executor.is_autocommit();
+            let mut result = request.run(&mut executor, rest.as_slice()).await;
+            if last_before_close == Some(results.len())
                 && was_autocommit
                 && executor.connection.is_in_savepoint_transaction()
                 && executor.statement_count == 1

@@ -1,16 +1,19 @@
 //! A Hrana stream: a [`Connection`] to one database, and the SQL that its client has stored.
 
+use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_core::connection::{BatchError, Connection, ConnectionError, Transport};
 use quorate_core::spool::INLINE_BYTES;
 use quorate_core::sql::{
-    BeginMode, Op, Request, Response, Rows, Statement, StatementKind, Statements, TransactionKey,
-    Value, lexer,
+    Op, Request, RequestError, Response, Rows, Statement, StatementKind, Statements,
+    TransactionKey, Value, lexer,
 };
 use serde::{Deserialize, Serialize};
 
-use super::batch;
+use super::lookahead::{Beginning, EquivalentBatch, WholeTransaction};
+use super::pipeline::PreparedRequest;
 use super::proto::{
     Batch, DescribedColumn, Description, Error, Parameter, SqlText, Stmt, StmtResult,
     StreamRequest, StreamResponse,
@@ -31,6 +34,9 @@ const SPOOL_AFTER_BYTES: usize = 16 * 1024 * 1024;
 const SMALL_RESULT_BYTES: u32 = 16 * 1024;
 /// Once a response has this many bytes in memory, further statements are rejected.
 pub(super) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// After this many of its transactions have not run as a batch, a request stops looking ahead, and the
+/// others take the lock. Each could otherwise search all the rest of the request in vain.
+const LOOKAHEAD_MISSES_MAX: usize = 32;
 
 /// What a stream keeps from one request to the next.
 #[derive(Default, PartialEq, Debug, Serialize, Deserialize)]
@@ -164,10 +170,16 @@ pub(super) struct StreamExecutor<'r> {
     transport: StreamTransport<'r>,
     /// Total size of the SQL referenced by the request so far, in bytes.
     sql_bytes: usize,
-    /// The number of statements that the request has run one by one so far.
+    /// The number of statements that the request has run so far.
     pub(super) statement_count: usize,
     /// The error of the last statement that was run, if that was a commit.
     pub(super) commit_error: Option<Error>,
+    /// The results of the next statements, which have run already as part of a whole transaction.
+    ahead: VecDeque<Result<Rows, Error>>,
+    /// The number of transactions that the request has begun and not run as a batch.
+    lookahead_misses: usize,
+    /// The last failure of a whole transaction that none of its statements has caused.
+    pub(super) request_failure: Option<Error>,
 }
 
 impl<'r> StreamExecutor<'r> {
@@ -186,6 +198,9 @@ impl<'r> StreamExecutor<'r> {
             sql_bytes,
             statement_count,
             commit_error,
+            ahead: VecDeque::new(),
+            lookahead_misses: 0,
+            request_failure: None,
         }
     }
 
@@ -199,7 +214,7 @@ impl<'r> StreamExecutor<'r> {
     ///
     /// # Errors
     /// The text does not exist or exceeds the limit. This is checked before the text is processed.
-    pub(super) fn sql<'s>(&'s mut self, source: &'s SqlText) -> Result<&'s str, Error> {
+    fn sql<'s>(&'s mut self, source: &'s SqlText) -> Result<&'s str, Error> {
         let sql = self.stored.resolve(source)?;
         if source.sql.is_some() {
             return Ok(sql);
@@ -215,12 +230,25 @@ impl<'r> StreamExecutor<'r> {
         Ok(sql)
     }
 
+    /// Like [`Self::sql`], without copying a text that is not stored.
+    pub(super) fn owned_sql(&mut self, source: SqlText) -> Result<String, Error> {
+        match source {
+            SqlText { sql: Some(sql), sql_id: None } => Ok(sql),
+            source => self.sql(&source).map(str::to_owned),
+        }
+    }
+
+    pub(super) fn store_sql(&mut self, id: i32, sql: String) -> Result<(), Error> {
+        self.stored.store(id, sql, STORED_BYTES_MAX)
+    }
+
+    pub(super) fn close_sql(&mut self, id: i32) {
+        self.stored.close(id);
+    }
+
     /// Builds a statement with its arguments, checking that it is a single statement.
     pub(super) fn prepare(&mut self, stmt: Stmt) -> Result<Statement, Error> {
-        let sql = match stmt.text {
-            SqlText { sql: Some(sql), sql_id: None } => sql,
-            text => self.sql(&text)?.to_owned(),
-        };
+        let sql = self.owned_sql(stmt.text)?;
         match lexer::statements(&sql).len() {
             1 => {}
             0 => return Err(no_statement()),
@@ -235,45 +263,32 @@ impl<'r> StreamExecutor<'r> {
         Ok(Statement { sql, args, named, ..Statement::default() })
     }
 
-    /// Executes one request of a pipeline.
+    /// Executes a request that is not part of a pipeline.
     pub(super) async fn request(
         &mut self,
         request: StreamRequest,
     ) -> Result<StreamResponse, Error> {
+        PreparedRequest::new(self, request).run(self, &[]).await
+    }
+
+    /// Fails if the stream has been closed.
+    pub(super) fn check_open(&self) -> Result<(), Error> {
         if *self.is_closed {
             let message = "the stream was closed by an earlier request of this pipeline";
             return Err(Error::new("STREAM_CLOSED", message));
         }
-        Ok(match request {
-            StreamRequest::Close => {
-                *self.is_closed = true;
-                self.roll_back().await;
-                StreamResponse::Close
-            }
-            StreamRequest::Execute { stmt } => {
-                StreamResponse::Execute { result: self.execute(stmt).await? }
-            }
-            StreamRequest::Batch { batch } => StreamResponse::Batch {
-                result: batch::result(Box::pin(batch::run(self, batch)).await?),
-            },
-            StreamRequest::Sequence(source) => {
-                Box::pin(self.sequence(&source)).await.map(|()| StreamResponse::Sequence)?
-            }
-            StreamRequest::Describe(source) => {
-                StreamResponse::Describe { result: Box::pin(self.describe(&source)).await? }
-            }
-            StreamRequest::StoreSql { sql_id, sql } => self
-                .stored
-                .store(sql_id, sql, STORED_BYTES_MAX)
-                .map(|()| StreamResponse::StoreSql)?,
-            StreamRequest::CloseSql { sql_id } => {
-                self.stored.close(sql_id);
-                StreamResponse::CloseSql
-            }
-            StreamRequest::GetAutocommit => {
-                StreamResponse::GetAutocommit { is_autocommit: self.connection.is_autocommit() }
-            }
-        })
+        Ok(())
+    }
+
+    /// Closes the stream, and rolls back its transaction.
+    pub(super) async fn close(&mut self) {
+        *self.is_closed = true;
+        self.roll_back().await;
+    }
+
+    /// Whether no transaction is open after the statements whose results have been taken.
+    pub(super) fn is_autocommit(&self) -> bool {
+        self.ahead.is_empty() && self.connection.is_autocommit()
     }
 
     /// Executes one statement on the stream's connection, and notes whether the client wants its
@@ -285,21 +300,11 @@ impl<'r> StreamExecutor<'r> {
         Ok(StmtResult { rows, without_rows })
     }
 
-    /// Executes a script statement by statement, stopping at the first error. As in sqld, earlier
-    /// statements stay committed unless the script began a transaction.
-    async fn sequence(&mut self, source: &SqlText) -> Result<(), Error> {
-        let script = self.sql(source)?.to_owned();
-        for statement in lexer::statements(&script) {
-            self.statement(Statement::new(statement)).await?;
-        }
-        Ok(())
-    }
-
     /// Returns a statement's parameters, columns and kind without running it.
-    async fn describe(&mut self, source: &SqlText) -> Result<Description, Error> {
+    pub(super) async fn describe(&mut self, sql: &str) -> Result<Description, Error> {
         self.check_response_size()?;
         // A driver may prepare text with several statements. It runs only the first.
-        let sql = lexer::statements(self.sql(source)?).first().map(|first| (*first).to_owned());
+        let sql = lexer::statements(sql).first().map(|first| (*first).to_owned());
         let described = self
             .connection
             .describe(&mut self.transport, Statement::new(sql.ok_or_else(no_statement)?))
@@ -316,9 +321,102 @@ impl<'r> StreamExecutor<'r> {
         })
     }
 
+    /// The whole transaction that `next` begins, if it begins one. `upcoming` returns the statements that
+    /// follow it in the request if all succeed.
+    pub(super) fn look_ahead<'s, I: Iterator<Item = Cow<'s, Statement>>>(
+        &mut self,
+        next: &Statement,
+        upcoming: impl FnOnce() -> I,
+    ) -> Option<WholeTransaction> {
+        if !self.ahead.is_empty() || self.check_response_size().is_err() {
+            return None;
+        }
+        let beginning = Beginning::of(next, self.connection)?;
+        self.lookahead_misses += 1;
+        if self.lookahead_misses > LOOKAHEAD_MISSES_MAX {
+            return Some(beginning.unknown_transaction());
+        }
+        beginning.whole_transaction(upcoming())
+    }
+
+    /// Runs the statement for which [`Self::look_ahead`] has returned `whole`. `rolls_back` says whether
+    /// the request goes on with `ROLLBACK` if the statement at a place in that transaction fails.
+    pub(super) async fn statement_of(
+        &mut self,
+        whole: Option<WholeTransaction>,
+        statement: Statement,
+        rolls_back: &(dyn Fn(usize) -> bool + Sync),
+    ) -> Result<Rows, Error> {
+        if let Some(whole) = whole {
+            Box::pin(self.run_ahead(whole, &statement, rolls_back)).await;
+        }
+        self.statement(statement).await
+    }
+
+    /// Runs a whole transaction as a batch, or else begins it with the lock if it needs that. Leaves the
+    /// results of the statements that it has run in [`Self::ahead`].
+    async fn run_ahead(
+        &mut self,
+        WholeTransaction { needs_lock, batch }: WholeTransaction,
+        begin: &Statement,
+        rolls_back: &(dyn Fn(usize) -> bool + Sync),
+    ) {
+        let before = self.connection.clone();
+        if let Some(EquivalentBatch { mode, statements, places }) = batch {
+            // `BEGIN` ends a transaction that has failed.
+            self.roll_back().await;
+            match self.connection.execute_batch(&mut self.transport, mode, statements).await {
+                Ok(results) => {
+                    self.lookahead_misses -= 1;
+                    let results = results.into_iter().chain([Rows::default()]);
+                    let placed = places.into_iter().zip(results);
+                    return placed.for_each(|(place, rows)| self.put_ahead(place, Ok(rows)));
+                }
+                Err(BatchError { statement: None, error }) => return self.fail_ahead(&error),
+                // The earlier statements are rolled back, so they report no changes.
+                Err(BatchError { statement: Some(index), error })
+                    if let Some(&place) = places.get(index)
+                        && rolls_back(place) =>
+                {
+                    return self.put_ahead(place, Err(self.error(&error)));
+                }
+                // As in SQLite, the earlier statements must keep their effects in an open transaction.
+                // The batch has applied nothing, so they can run again.
+                Err(_) => self.connection.clone_from(&before),
+            }
+        }
+        if needs_lock {
+            match self.connection.begin_with_lock(&mut self.transport, begin.clone()).await {
+                Ok(()) => self.put_ahead(0, Ok(Rows::default())),
+                // The client's own `BEGIN` may be allowed, and then only its writes fail.
+                Err(ConnectionError::Request(RequestError::Denied(_))) => *self.connection = before,
+                Err(error) => self.fail_ahead(&error),
+            }
+        }
+    }
+
+    /// Sets the result of the statement at `place` in a whole transaction. Earlier ones that have none
+    /// get an empty one.
+    fn put_ahead(&mut self, place: usize, result: Result<Rows, Error>) {
+        self.ahead.resize_with(place, || Ok(Rows::default()));
+        self.ahead.push_back(result);
+    }
+
+    /// Reports the failure of a whole transaction at its first statement. After an error at `BEGIN`,
+    /// the client would not expect that it has to send `ROLLBACK`.
+    fn fail_ahead(&mut self, error: &ConnectionError) {
+        let error = self.error(error);
+        self.request_failure = Some(error.clone());
+        self.put_ahead(1, Err(error));
+    }
+
     /// Runs any one statement.
     pub(super) async fn statement(&mut self, statement: Statement) -> Result<Rows, Error> {
         self.statement_count += 1;
+        if let Some(result) = self.ahead.pop_front() {
+            (self.commit_error, *self.has_failed_commit) = (None, false);
+            return result;
+        }
         if let Err(error) = self.check_response_size()
             && !matches!(statement.kind(), StatementKind::Commit | StatementKind::Rollback)
         {
@@ -346,17 +444,6 @@ impl<'r> StreamExecutor<'r> {
     ) -> Result<Vec<Rows>, Error> {
         let result = self.connection.execute_all(&mut self.transport, statements).await;
         result.map_err(|error| self.error(&error))
-    }
-
-    /// See [`Connection::execute_batch`]. An error comes with the index of its statement, if any.
-    pub(super) async fn execute_batch(
-        &mut self,
-        mode: BeginMode,
-        statements: Vec<Statement>,
-    ) -> Result<Vec<Rows>, (Option<usize>, Error)> {
-        self.check_response_size().map_err(|error| (None, error))?;
-        let result = self.connection.execute_batch(&mut self.transport, mode, statements).await;
-        result.map_err(|BatchError { statement, error }| (statement, self.error(&error)))
     }
 
     /// Rolls back the current transaction, if any.
@@ -391,6 +478,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::hrana::batch;
     use crate::test_support;
 
     fn backend() -> Backend {

@@ -93,9 +93,9 @@ impl<'c> Stream<'c> {
         Self { lab, token, address: address.to_owned(), baton: Value::Null, version: 3 }
     }
 
-    /// Sends one request. Errors have the form `CODE: message`.
-    fn send(&mut self, request: &Value) -> Result<Value, String> {
-        let body = json!({ "baton": self.baton, "requests": [request] }).to_string();
+    /// Sends a pipeline, and returns the list of its results.
+    pub(super) fn pipeline(&mut self, requests: &[Value]) -> Result<Value, String> {
+        let body = json!({ "baton": self.baton, "requests": requests }).to_string();
         let (address, bearer) = (&self.address, format!("Bearer {}", self.token));
         let path = format!("/db/demo/v{}/pipeline", self.version);
         let post = || exchange(address, "POST", &path, &bearer, &body);
@@ -105,7 +105,12 @@ impl<'c> Stream<'c> {
         }
         let mut reply: Value = serde_json::from_str(&body).expect("JSON");
         self.baton = reply["baton"].take();
-        let result = &reply["results"][0];
+        Ok(reply["results"].take())
+    }
+
+    /// Sends one request. Errors have the form `CODE: message`.
+    fn send(&mut self, request: &Value) -> Result<Value, String> {
+        let result = &self.pipeline(std::slice::from_ref(request))?[0];
         match ["code", "extended_code", "message"].map(|field| result["error"][field].as_str()) {
             [Some(code), Some(extended), Some(message)] => {
                 Err(format!("{code} ({extended}): {message}"))

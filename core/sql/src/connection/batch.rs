@@ -1,9 +1,13 @@
 //! A whole transaction in one request.
 
+use super::transaction::TransactionState;
 use super::{Connection, ConnectionError, Transport};
 use crate::{
-    BeginMode, Op, RequestError, Rows, SqlErrorKind, Statement, StatementKind, Statements,
+    Applied, BeginMode, Loss, Op, RequestError, Rows, SqlErrorKind, Statement, StatementKind,
+    Statements,
 };
+
+const EARLIER_FAILURE: &str = "an earlier statement has failed";
 
 /// Why [`Connection::execute_batch`] failed, and at which statement.
 #[derive(Clone, PartialEq, Debug)]
@@ -28,8 +32,49 @@ impl Connection {
     /// [`Self::is_autocommit`] and [`Self::can_batch`].
     ///
     /// # Errors
-    /// A statement, the commit or the request failed.
+    /// A statement, the commit or the request failed. The connection is then in a failed transaction,
+    /// so that statements that were meant to be part of it do not autocommit.
     pub async fn execute_batch(
+        &mut self,
+        transport: &mut impl Transport,
+        mode: BeginMode,
+        statements: Vec<Statement>,
+    ) -> Result<Vec<Rows>, BatchError> {
+        let result = self.send_batch(transport, mode, statements).await;
+        if let Err(BatchError { error, .. }) = &result {
+            self.transaction = match error {
+                ConnectionError::Request(error) if error.applied() != Applied::No => {
+                    TransactionState::InDoubt
+                }
+                _ => TransactionState::Lost(Loss::aborted(EARLIER_FAILURE), None),
+            };
+        }
+        result
+    }
+
+    /// Runs `begin`, which is a `BEGIN` or a `SAVEPOINT` outside a transaction, and takes the write lock
+    /// at once, as `BEGIN EXCLUSIVE` does.
+    ///
+    /// # Errors
+    /// As for [`Self::execute_batch`].
+    pub async fn begin_with_lock(
+        &mut self,
+        transport: &mut impl Transport,
+        begin: Statement,
+    ) -> Result<(), ConnectionError> {
+        let mut result = self.begin(transport, BeginMode::Exclusive).await;
+        if result.is_ok() && begin.kind() == StatementKind::Savepoint {
+            self.savepoints.began_transaction = true;
+            result = self.execute(transport, begin).await.map(drop);
+        }
+        if result.is_err() {
+            self.roll_back(transport).await;
+            self.transaction = TransactionState::Lost(Loss::aborted(EARLIER_FAILURE), None);
+        }
+        result
+    }
+
+    async fn send_batch(
         &mut self,
         transport: &mut impl Transport,
         mode: BeginMode,

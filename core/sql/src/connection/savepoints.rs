@@ -15,7 +15,7 @@ pub(super) struct Savepoints {
     /// The names of the savepoints, outermost first.
     names: Vec<String>,
     /// Whether the outermost one began the transaction.
-    began_transaction: bool,
+    pub(super) began_transaction: bool,
 }
 
 impl Savepoints {

@@ -420,6 +420,36 @@ fn batch_is_one_request() {
 }
 
 #[test]
+fn statements_do_not_autocommit_after_a_failed_batch_or_a_refused_lock() {
+    let lost = ConnectionError::Lost(Loss::aborted("an earlier statement has failed"));
+    for (error, later) in [
+        (RequestError::Busy, lost.clone()),
+        (RequestError::OutcomeUnknown, ConnectionError::InDoubt),
+    ] {
+        let (mut it, batch) = (Fixture::default(), vec![Statement::new(INSERT)]);
+        it.respond(error);
+        let result = poll(it.connection.execute_batch(&mut it.script, BeginMode::Deferred, batch));
+        result.unwrap().unwrap_err();
+        it.fails(INSERT, later, &[]);
+        it.ok("ROLLBACK", &[]);
+    }
+    let mut it = Fixture::default();
+    it.respond(RequestError::Busy);
+    let result = poll(it.connection.begin_with_lock(&mut it.script, Statement::new("BEGIN")));
+    result.unwrap().unwrap_err();
+    it.fails(INSERT, lost, &[]);
+}
+
+#[test]
+fn savepoint_that_begins_with_the_lock_commits_when_it_is_released() {
+    let mut it = Fixture::default();
+    let result = poll(it.connection.begin_with_lock(&mut it.script, Statement::new("SAVEPOINT a")));
+    result.unwrap().unwrap();
+    assert_eq!(it.ops(), [begin(1, TransactionMode::Exclusive), Op::Step(ID, 0)]);
+    it.ok("RELEASE a", &[Op::Commit(ID, 1, None, false)]);
+}
+
+#[test]
 fn serialized_connection_continues_its_transaction() {
     let mut it = Fixture::after(&["PRAGMA foreign_keys=ON", INSERT, "SAVEPOINT a"]);
     let temp = Some(vec![1, 2].into());

@@ -5,6 +5,9 @@ mod bounds;
 mod ids;
 mod serial;
 mod turns;
+mod whole;
+
+use std::thread;
 
 use quorate_tests::{
     CheckOutput as _, Lab, Node, Piped, Proxy, SETTLE_TIMEOUT, await_rows, connect, eventually,
@@ -20,6 +23,16 @@ pub(super) const COMMITS: &str = "quorate_concurrent_commits_total";
 /// Starts a node on which no wait for another transaction is cut short, however busy the machine is.
 fn patient_node(lab: &Lab) -> Vec<Node> {
     with_database_on(lab, lab.nodes_with(1, ["--idle-lock-timeout=300", "--request-timeout=120"]))
+}
+
+/// Runs `work` on four copies of `stream` at once, each with its number.
+fn side_by_side(stream: &Stream<'_>, work: impl Fn(usize, &mut Stream<'_>) + Sync) {
+    thread::scope(|scope| {
+        for client in 0..4 {
+            let work = &work;
+            scope.spawn(move || work(client, &mut stream.clone()));
+        }
+    });
 }
 
 /// The sum of all samples of the metric `name` at `nodes`. A node that is down adds nothing.

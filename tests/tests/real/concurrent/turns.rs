@@ -1,20 +1,9 @@
 //! Common workloads take turns instead of conflicting.
 
-use std::thread;
-
 use quorate_tests::Lab;
 
-use super::patient_node;
+use super::{patient_node, side_by_side};
 use crate::streams::Stream;
-
-/// Runs `work` on four copies of `stream` at once.
-fn side_by_side(stream: &Stream<'_>, work: impl Fn(&mut Stream<'_>) + Sync) {
-    thread::scope(|scope| {
-        for _ in 0..4 {
-            scope.spawn(|| work(&mut stream.clone()));
-        }
-    });
-}
 
 #[test]
 fn workers_of_a_mostly_empty_queue_do_not_collide() {
@@ -34,7 +23,7 @@ fn workers_of_a_mostly_empty_queue_do_not_collide() {
         for _ in 0..5 {
             (0..8).for_each(|_| poll(&mut stream.clone()));
             stream.clone().run("INSERT INTO t VALUES (NULL, 0, 0)").unwrap();
-            side_by_side(&stream, poll);
+            side_by_side(&stream, |_, stream| poll(stream));
         }
     }
     assert_eq!(stream.clone().run("SELECT count(*) FROM t WHERE number = 1").as_deref(), Ok("10"));
@@ -52,7 +41,7 @@ fn upserts_of_a_new_key_do_not_collide() {
         ("clustered", "(bucket TEXT PRIMARY KEY, n) WITHOUT ROWID"),
     ] {
         stream.clone().run(&format!("CREATE TABLE {table} {definition}")).unwrap();
-        side_by_side(&stream, |stream| {
+        side_by_side(&stream, |_, stream| {
             for bucket in 0..10 {
                 let upsert = format!(
                     "INSERT INTO {table} VALUES ({bucket}, 1)
