@@ -1376,7 +1376,7 @@ impl Shard {
         } else if self.next_expiry_check.is_none_or(|at| now >= at) {
             self.next_expiry_check = Some(now + EXPIRY_INTERVAL);
             let is_locked = self.progress.is_write_locked(&self.env, &self.transactions);
-            self.with_writer(|writer, cx| writer.expire(cx.env, is_locked));
+            self.with_writer(|writer, cx| writer.expire(cx, is_locked));
             self.with_writer(Writer::expire_stalled);
             self.with_reads(|reads, cx| reads.expire_reads(cx.env));
             self.with_copy(LocalCopy::expire_marks);

@@ -247,3 +247,8 @@ pub(super) fn reader_patience() -> Duration {
 pub(super) fn writer_patience() -> Duration {
     ShardLimits::default().writer_patience()
 }
+
+/// How long a transaction that has written may idle while others wait for it.
+pub(super) fn idle_max() -> Duration {
+    ShardLimits::default().interactive_idle_timeout
+}

@@ -176,14 +176,20 @@ fn deadlock_is_resolved_at_once_and_one_transaction_conflicts() {
 }
 
 #[test]
-fn claims_of_an_idle_transaction_lapse() {
-    let mut db = Clients::new();
-    let (idle, waiter) = (db.begin_with(Concurrent, &[bump(1)]), db.begin(Concurrent));
-    let step = db.send_step(waiter, bump(1));
-    assert_eq!(db.answer_after(step, reader_patience()), Ok(Some(2)));
-    db.commit(waiter);
-    assert_conflict(&db.world.commit(db.at, idle, None), "statement 1 (UPDATE");
-    assert_eq!(db.rows()[0], (1, 2));
+fn claims_of_an_idle_transaction_lapse_sooner_if_it_has_not_written() {
+    for (step, expected, patience) in [(select(1), 1, reader_patience()), (bump(1), 2, idle_max())]
+    {
+        let mut db = Clients::new();
+        let idle = db.begin_with(Concurrent, std::slice::from_ref(&step));
+        let waiter = db.begin_with(Concurrent, &[add(2, 1)]);
+        let request = db.send_step(waiter, step);
+        assert_eq!(db.answer_after(request, patience), Ok(Some(expected)));
+        db.step(waiter, set(1, 7)).unwrap();
+        db.commit(waiter);
+        db.world.run_step(db.at, idle, set(1, 9));
+        assert_conflict(&db.world.commit(db.at, idle, None), "statement 1");
+        assert_eq!(db.rows()[0], (1, 7));
+    }
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn id_never_commits_below_a_later_one() {
     let mut db = Clients::new();
     let (idle, other) = (db.begin_with(Concurrent, &[append(1)]), db.begin(Concurrent));
     let step = db.send_step(other, append(2));
-    assert_eq!(db.answer_after(step, reader_patience()), Ok(Some(3)));
+    assert_eq!(db.answer_after(step, idle_max()), Ok(Some(3)));
     db.commit(other);
     // The id is free again, but not the next one.
     assert_eq!(db.write(append(3)), Some(4));
@@ -82,7 +82,7 @@ fn whatever_may_move_the_end_waits_for_its_holder_and_other_writes_pass() {
         // Its own turn at another table does not come after those that wait for it.
         assert_eq!(db.step(holder, append_to_other()), Ok(Some(2)));
         if is_idle {
-            assert!(db.waits(request, reader_patience() - MOMENT));
+            assert!(db.waits(request, idle_max() - MOMENT));
             assert!(!db.waits(request, MOMENT * 3));
         } else {
             db.commit(holder);
@@ -92,16 +92,41 @@ fn whatever_may_move_the_end_waits_for_its_holder_and_other_writes_pass() {
 }
 
 #[test]
-fn write_stops_waiting_for_a_busy_holder_before_it_would_time_out() {
+fn waiter_whose_time_is_up_is_busy_and_the_holder_commits() {
+    let impatient = || {
+        let mut work = append(2);
+        work.busy_timeout = Some(SECOND);
+        work
+    };
+    let limits = || [(append(2), SECOND * 3, SECOND * 3), (impatient(), SECOND * 9, SECOND)];
+    for is_step in [false, true] {
+        for (work, timeout, waited) in limits() {
+            let mut db = Clients::new();
+            let (holder, waiter) = (db.begin_with(Concurrent, &[append(1)]), db.begin(Concurrent));
+            let op = if is_step { Op::Step(waiter, 0) } else { Op::Write };
+            let start = db.world.now;
+            let request = db.world.submit(db.owner, ("demo", None), op, work, timeout);
+            let reply = await_reply(&mut db.world, db.owner, request);
+            assert_eq!(reply, Reply::Failed(RequestError::Busy));
+            assert!(db.world.now.since(start).abs_diff(waited) <= MOMENT * 2);
+            db.commit(holder);
+            assert_eq!(db.step(waiter, append(2)), Ok(Some(4)));
+            db.commit(waiter);
+        }
+    }
+}
+
+#[test]
+fn holder_that_is_kept_alive_keeps_the_end() {
     let mut db = Clients::new();
     let holder = db.begin_with(Concurrent, &[append(1)]);
-    let write = db.world.submit(db.at, ("demo", None), Op::Write, append(2), SECOND * 2);
-    while db.waits(write, reader_patience() / 4) {
-        db.step(holder, add(1, 1)).unwrap();
+    let write = db.world.submit(db.at, ("demo", None), Op::Write, append(2), idle_max() * 4);
+    for _ in 0..6 {
+        assert!(db.waits(write, idle_max() / 2));
+        db.send(Op::KeepAlive(holder), Work::default());
     }
-    assert_eq!(db.answer(write), Ok(Some(3)));
-    let commit = db.send_commit(holder);
-    assert_eq!(db.answer(commit), CONFLICT);
+    db.commit(holder);
+    assert_eq!(db.answer(write), Ok(Some(4)));
 }
 
 #[test]
@@ -114,16 +139,16 @@ fn id_follows_those_of_writers_that_came_first() {
     db.commit(txn);
     let (locked, txn) = (db.begin_with(Exclusive, &[append(0)]), db.begin(Concurrent));
     let step = db.send_step(txn, append(0));
-    assert!(db.waits(step, MOMENT));
+    assert!(db.waits(step, idle_max() - SECOND));
     db.commit(locked);
     assert_eq!(db.answer(step), Ok(Some(6)));
     db.commit(txn);
 
-    // It does not wait for the lock for long.
+    // Like any writer, it ends a transaction that idles with the lock for too long.
     let (locked, txn) = (db.begin(Exclusive), db.begin(Concurrent));
     let step = db.send_step(txn, append(0));
-    assert_eq!(db.answer_after(step, writer_patience()), Ok(Some(7)));
-    db.commit(locked);
+    assert_eq!(db.answer_after(step, idle_max()), Ok(Some(7)));
+    assert_lost(&db.world.commit(db.at, locked, None), "idle limit");
     db.commit(txn);
 }
 

@@ -7,7 +7,7 @@
 //!
 //! An insert claims its row, or the [end](super::ends) of its table if the key is generated.
 //!
-//! Other writers respect only ends, and any wait may be cut short. That can only cause a conflict.
+//! Other writers respect only ends, and a wait may be cut short. That can only cause a conflict.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -13,6 +13,7 @@ use super::table::{Action, Open, Stage, State, TransactionContext, Transactions}
 use crate::engine::WriteRights;
 use crate::ids::Term;
 use crate::marks::sometimes;
+use crate::shard::api::ShardLimits;
 use crate::sql::{Failover, Loss, RequestError, TransactionId};
 use crate::time::Time;
 
@@ -92,6 +93,7 @@ impl Transactions {
         let open = self.open.get(&id)?;
         let wait = match open.stage() {
             Some(Stage::Claiming(until)) => {
+                let until = self.busy_at(id).unwrap_or(until);
                 // A holder that is running a request cannot lapse any sooner than this.
                 let holder = self.claims.awaited_by(id);
                 let lapse = holder.map(|holder| self.claims_lapse_at(cx.limits, holder));
@@ -146,18 +148,14 @@ impl Transactions {
         cx.queued > self.tentative_waiters + leaving || cx.has_other_waiters
     }
 
-    /// How long the holder of the lock may idle while it is needed.
+    /// How long a writer may idle with the lock or with claims, while another writer needs them.
     ///
     /// On a file, a process keeps its lock until it dies, and the waiters' own timeouts run. Here the short
-    /// limit stands in for noticing that death, so it starts again with each sign of life. A handover or a
-    /// restore does not wait any longer for that.
-    fn idle_max_with_lock(cx: &TransactionContext, open: &Open) -> Duration {
-        let silent_max = cx.limits.interactive_idle_timeout;
-        if cx.has_other_waiters || open.kept_alive <= open.idle_since {
-            return silent_max;
-        }
+    /// limit stands in for noticing that death, so it starts again with each sign of life.
+    pub(super) fn writer_idle_max(limits: &ShardLimits, open: &Open) -> Duration {
+        let silent_max = limits.interactive_idle_timeout;
         (open.kept_alive.since(open.idle_since) + silent_max)
-            .min(cx.limits.live_idle_timeout)
+            .min(limits.live_idle_timeout)
             .max(silent_max)
     }
 
@@ -166,9 +164,12 @@ impl Transactions {
         let (limits, is_locked) = (cx.limits, self.in_writer() == Some(id));
         let age = (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout));
         let idle_max = match is_locked && self.is_lock_needed(cx) {
-            true => Self::idle_max_with_lock(cx, open).min(limits.abandoned_timeout),
+            // A handover or a restore does not wait any longer for signs of life.
+            true if cx.has_other_waiters => limits.interactive_idle_timeout,
+            true => Self::writer_idle_max(limits, open),
             false => limits.abandoned_timeout,
         };
+        let idle_max = idle_max.min(limits.abandoned_timeout);
         let idle = open.is_idle().then_some((open.idle_since + idle_max, Limit::Idle(idle_max)));
         // Wherever else a request runs or waits, its deadline is enforced there.
         let running = if is_locked { open.running.as_ref() } else { None };
@@ -190,9 +191,9 @@ impl Transactions {
         } else if self.lock.take_if(|lock| lock.id == id).is_some() {
             sometimes!(TentativeLockReleased);
             self.changed.push_back(id);
-        } else if let Some((request, attempt)) = self.take_with_attempt(id) {
+        } else if let Some(request) = self.take_running(id) {
             sometimes!(TentativeWaitEnded);
-            self.leave_queue(cx, id, request, attempt);
+            self.run_in_workspace(cx, id, request, None);
         }
     }
 

@@ -10,7 +10,6 @@
 //! queue to find one. Writers of all kinds thus take turns in order of arrival.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use super::table::{TransactionContext, Transactions};
 use crate::engine::Fingerprint;
@@ -18,9 +17,6 @@ use crate::marks::sometimes;
 use crate::shard::api::ShardRequest;
 use crate::shard::environment::Environment;
 use crate::sql::{Op, Position, TransactionId, resized_table};
-
-/// A request stops waiting this long before its deadline, so that the holder fails instead.
-const TIME_TO_RUN: Duration = Duration::from_millis(500);
 
 /// The holder of each end.
 #[derive(Debug, Default)]
@@ -64,8 +60,8 @@ pub(in crate::shard) struct EndGate {
 }
 
 impl EndGate {
-    /// Whether `request`, the next in the queue, must stay there. It stops waiting once the holder's
-    /// claims lapse, and shortly before its own deadline.
+    /// Whether `request`, the next in the queue, must stay there. It waits as for the write lock,
+    /// until the holder has ended or its claims lapse.
     pub(in crate::shard) fn holds(
         &mut self,
         table: &Transactions,
@@ -73,7 +69,7 @@ impl EndGate {
         request: &ShardRequest,
     ) -> bool {
         let holders = &table.ends.0;
-        if holders.is_empty() || request.deadline.since(env.now) <= TIME_TO_RUN {
+        if holders.is_empty() {
             return false;
         }
         let is_active = |holder: &TransactionId| {

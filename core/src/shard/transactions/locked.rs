@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::history::End;
 use super::table::{Action, Lock, Running, Stage, State, TransactionContext, Transactions};
-use super::waits::Attempt;
 use crate::engine::{StepResult, Work};
 use crate::marks::sometimes;
 use crate::shard::api::{RequestId, ShardRequest};
@@ -26,19 +25,6 @@ impl Transactions {
         self.set_running(id, running);
     }
 
-    /// Runs a step that was [`Stage::QueuedTentatively`] in its workspace.
-    pub(super) fn leave_queue(
-        &mut self,
-        cx: &TransactionContext,
-        id: TransactionId,
-        request: ShardRequest,
-        attempt: Option<Box<Attempt>>,
-    ) {
-        let Some(attempt) = attempt else { return self.run_in_workspace(cx, id, request, None) };
-        self.ends.hold(id, &attempt.step.touched.taken_ends);
-        self.repeat_step(cx, id, request, attempt);
-    }
-
     /// Whether `id` is that of a request for which [`Self::on_refused`] must be called.
     pub(in crate::shard) fn awaits_writer(&self, id: RequestId) -> bool {
         self.enqueued.contains_key(&id)
@@ -56,11 +42,9 @@ impl Transactions {
             return self.on_commit_refused(cx, id, request, error);
         }
         let stage = self.open.get(&id).and_then(|open| open.stage());
-        match self.take_with_attempt(id) {
-            Some((request, attempt))
-                if stage != Some(Stage::Queued) && cx.now < request.deadline =>
-            {
-                self.leave_queue(cx, id, request, attempt);
+        match self.take_running(id) {
+            Some(request) if stage != Some(Stage::Queued) && cx.now < request.deadline => {
+                self.run_in_workspace(cx, id, request, None);
             }
             _ => {
                 self.open.entry(id).and_modify(|open| open.idle_since = cx.now);
@@ -85,13 +69,15 @@ impl Transactions {
         };
         let stage = self.open.get(&id).and_then(|open| open.stage());
         let attempt = self.take_with_attempt(id).and_then(|(_, attempt)| attempt);
-        if stage == Some(Stage::Queued) {
-            return self.enter_writer(id, request);
-        }
-        if attempt.is_none() {
+        if let Some(attempt) = attempt {
+            self.ends.hold(id, &attempt.step.touched.taken_ends);
+            self.repeat_step(cx, id, request, attempt);
+        } else if stage == Some(Stage::Queued) {
+            self.enter_writer(id, request);
+        } else {
             self.lock = Some(Lock { id, tentative_since: Some(cx.now) });
+            self.run_in_workspace(cx, id, request, None);
         }
-        self.leave_queue(cx, id, request, attempt);
     }
 
     /// Moves a private transaction to the engine's writer, where `request` then runs.

@@ -111,12 +111,13 @@ impl Running {
 /// How far a running request has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
-    /// It waits for the write lock, which it needs.
+    /// It waits for the write lock, which it needs. A step with an [`Attempt`] only waits for the
+    /// lock to be free; see [`super::ends`].
     Queued,
-    /// It has waited for the write lock since this time, and can do without. A step with an
-    /// [`Attempt`] only waits for the lock to be free; see [`super::ends`].
+    /// It has waited for the write lock since this time, and can do without.
     QueuedTentatively(Time),
-    /// It waits for other transactions' claims, until this time at most.
+    /// It waits for other transactions' claims. It goes ahead at this time, unless it
+    /// [waits as for the lock](Transactions::busy_at).
     Claiming(Time),
     /// The engine is beginning the transaction.
     Locking,
@@ -195,6 +196,13 @@ impl Open {
     /// Whether its step has run before, and the result was withheld.
     pub(super) fn has_attempt(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.attempt.is_some())
+    }
+
+    /// Whether it has written or taken the lock, or has a step that is waiting to write.
+    pub(super) fn has_written(&self) -> bool {
+        let attempt = self.running.as_ref().and_then(|running| running.attempt.as_ref());
+        self.private().is_none_or(|private| private.has_written)
+            || attempt.is_some_and(|attempt| attempt.step.result.changed)
     }
 
     pub(super) fn private(&self) -> Option<&Private> {
@@ -411,9 +419,8 @@ impl Transactions {
     ) {
         self.journal_bytes -= open.private().map_or(0, |private| private.journal.bytes());
         self.ends.release(id);
-        let has_written = open.private().is_none_or(|private| private.has_written);
         let changed = match end {
-            End::Appended(at) if has_written => Some(at.index),
+            End::Appended(at) if open.has_written() => Some(at.index),
             _ => None,
         };
         self.claims.release(id, changed, limits.claims_remembered_max);

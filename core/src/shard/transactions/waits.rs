@@ -3,6 +3,10 @@
 //! The rows that a step changes are known only once it has run. If it needs claims that are taken,
 //! or that another transaction has committed under since the snapshot, its result is withheld. Once
 //! it has the claims, the journal and the step are repeated on a new snapshot.
+//!
+//! Between two transactions that have written, a claim acts as the write lock does: its holder may idle
+//! as long, and the waiter fails with `Busy` when its time is up, instead of causing a conflict. A
+//! transaction that has not written may never do so, and neither waits nor delays others for long.
 
 use std::hash::Hash as _;
 
@@ -13,7 +17,7 @@ use crate::engine::{Fingerprint, PrivateStep, SnapshotKey};
 use crate::ids::Index;
 use crate::marks::sometimes;
 use crate::shard::api::{ShardLimits, ShardRequest};
-use crate::sql::{Op, Position, Statements, TransactionId, Value};
+use crate::sql::{Op, Position, RequestError, Statements, TransactionId, Value};
 use crate::time::Time;
 
 /// A step is repeated at most this often. Each repetition may change other rows.
@@ -133,7 +137,23 @@ impl Transactions {
         holder: TransactionId,
     ) -> Option<Time> {
         let open = self.open.get(&holder).filter(|open| open.is_idle())?;
-        Some(open.idle_since + limits.reader_patience())
+        Some(match open.has_written() {
+            true => open.idle_since + Self::writer_idle_max(limits, open),
+            false => open.idle_since + limits.reader_patience(),
+        })
+    }
+
+    /// When the request with which `id` waits for claims fails, if it waits as for the lock.
+    pub(super) fn busy_at(&self, id: TransactionId) -> Option<Time> {
+        let waiter = self.open.get(&id)?;
+        // Any other obstacle is a commit.
+        let holder = self.claims.awaited_by(id).and_then(|holder| self.open.get(&holder));
+        if !waiter.has_written() || holder.is_some_and(|holder| !holder.has_written()) {
+            return None;
+        }
+        let ShardRequest { transaction, arrived, deadline, .. } = &waiter.running.as_ref()?.request;
+        let time_max = deadline.since(*arrived);
+        Some(*arrived + transaction.busy_timeout.map_or(time_max, |busy| busy.min(time_max)))
     }
 
     pub(super) fn acquire(
@@ -191,8 +211,11 @@ impl Transactions {
                 sometimes!(ClaimDeadlock);
                 self.counters.deadlocks += 1;
             }
-            Err(Blocked::Waiting) if cx.now >= until => {}
-            Err(Blocked::Waiting) => return self.changed.push_back(id),
+            Err(Blocked::Waiting) => match self.busy_at(id) {
+                at if cx.now < at.unwrap_or(until) => return self.changed.push_back(id),
+                Some(_) => return self.refuse_waiter(cx, id),
+                None => {}
+            },
         }
         let Some((request, attempt)) = self.take_with_attempt(id) else { return };
         let Some(mut attempt) = attempt else {
@@ -206,8 +229,14 @@ impl Transactions {
             return self.repeat_step(cx, id, request, attempt);
         }
         sometimes!(StepQueuedForTableEnd);
-        let (stage, attempt) = (Stage::QueuedTentatively(cx.now), Some(attempt));
-        self.queue_for_lock(id, Running { request, stage, attempt });
+        self.queue_for_lock(id, Running { request, stage: Stage::Queued, attempt: Some(attempt) });
+    }
+
+    /// Fails the request with which `id` waits for claims. The transaction stays open.
+    fn refuse_waiter(&mut self, cx: &TransactionContext, id: TransactionId) {
+        let Some(request) = self.take_running(id) else { return };
+        self.open.entry(id).and_modify(|open| open.idle_since = cx.now);
+        self.respond(request.id, RequestError::Busy);
     }
 
     /// Runs a step whose result was withheld again, on a new snapshot.

@@ -5,12 +5,12 @@ use crate::configuration::QuorumRule;
 use crate::ids::Index;
 use crate::marks::sometimes;
 use crate::raft::{Membership, Raft};
-use crate::shard::api::{ShardRequest, WriteOutcome};
+use crate::shard::api::WriteOutcome;
 use crate::shard::batch::{ExecutedWrite, WriteBatch};
 use crate::shard::copy::{DISPUTED_MESSAGE, LocalCopy};
 use crate::shard::environment::{Environment, not_owner, write_quorum_error};
+use crate::shard::transactions::EndGate;
 use crate::sql::{Outcome, Position, RequestError};
-use crate::time::Time;
 
 impl Writer {
     /// Acknowledges a committed batch, or holds it until the write quorum is met.
@@ -190,13 +190,10 @@ impl Writer {
 
     /// Fails writes whose deadline has passed, with an error that reflects how far they got.
     /// `is_locked` says whether a transaction that is open or making progress holds the write lock.
-    pub(in crate::shard) fn expire(&mut self, env: &Environment, is_locked: bool) {
-        let now = env.now;
+    pub(in crate::shard) fn expire(&mut self, cx: &WriterContext, is_locked: bool) {
+        let (env, now) = (cx.env, cx.env.now);
         let late = |deadline| now >= deadline;
-        let expired = self.take_expired(now, is_locked);
-        // A client waits for a live lock holder, but fails over after other timeouts.
-        let error = if is_locked { RequestError::Busy } else { RequestError::TimedOut };
-        expired.iter().for_each(|write| self.fail(write.id, error.clone()));
+        self.expire_queued(cx, is_locked);
         let mut timed_out = Vec::new();
         let mut expire =
             |batch: &mut WriteBatch, error: fn(&ExecutedWrite, Position) -> RequestError| {
@@ -233,18 +230,20 @@ impl Writer {
         }
     }
 
-    /// Removes the queued writes that may wait no longer.
-    fn take_expired(&mut self, now: Time, is_locked: bool) -> Vec<ShardRequest> {
-        let queue = std::mem::take(&mut self.queue);
-        let (expired, kept): (Vec<ShardRequest>, Vec<ShardRequest>) =
-            queue.into_iter().partition(|write| {
-                now >= write.deadline || is_locked && write.has_exceeded_busy_timeout(now)
-            });
-        self.queue = kept.into();
-        if !expired.is_empty() {
-            self.last_expiry = Some(now);
+    /// Fails the queued writes that may wait no longer.
+    fn expire_queued(&mut self, cx: &WriterContext, is_locked: bool) {
+        let (now, mut gate) = (cx.env.now, EndGate::default());
+        for write in std::mem::take(&mut self.queue) {
+            let is_blocked = is_locked || gate.holds(cx.transactions, cx.env, &write);
+            if now >= write.deadline || is_blocked && write.has_exceeded_busy_timeout(now) {
+                self.last_expiry = Some(now);
+                // A client waits for a live transaction, but fails over after other timeouts.
+                let error = if is_blocked { RequestError::Busy } else { RequestError::TimedOut };
+                self.fail(write.id, error);
+            } else {
+                self.queue.push_back(write);
+            }
         }
-        expired
     }
 }
 

@@ -1,15 +1,21 @@
 //! Generated ids are those of a serial execution.
 
 use std::thread;
+use std::time::Duration;
 
-use quorate_tests::{Lab, with_database};
+use quorate_tests::{Lab, Node, with_database_on};
 
 use crate::streams::Stream;
+
+/// Starts a node on which an idle transaction soon loses its turn.
+fn impatient_node(lab: &Lab) -> Vec<Node> {
+    with_database_on(lab, lab.nodes_with(1, ["--idle-lock-timeout=1"]))
+}
 
 #[test]
 fn transactions_that_commit_in_the_opposite_order_equal_a_serial_execution() {
     let lab = Lab::loopback();
-    let nodes = with_database(&lab, 1);
+    let nodes = impatient_node(&lab);
     let token = nodes[0].admin_token();
     let stream = || Stream::at(&lab, &nodes[0], &token);
     let run = |sql: &str| stream().run(sql).unwrap();
@@ -65,7 +71,7 @@ fn transactions_that_commit_in_the_opposite_order_equal_a_serial_execution() {
 #[test]
 fn id_that_was_rolled_back_does_not_move_later_ones() {
     let lab = Lab::loopback();
-    let nodes = with_database(&lab, 1);
+    let nodes = impatient_node(&lab);
     let token = nodes[0].admin_token();
     let [mut open, mut other] = [(); 2].map(|()| Stream::at(&lab, &nodes[0], &token));
     let insert = "INSERT INTO t VALUES (NULL, 0, 0) RETURNING id";
@@ -105,4 +111,35 @@ fn inserts_of_all_kinds_take_turns_and_each_statement_gets_consecutive_ids() {
     let spans = "SELECT max(id) - min(id) + 1 AS span FROM t GROUP BY writer, number";
     let consecutive = stream().run(&format!("SELECT count(*) FROM ({spans}) WHERE span = 1500"));
     assert_eq!(consecutive.as_deref(), Ok("30"));
+}
+
+#[test]
+fn insert_with_its_own_key_commits_after_a_pause_while_others_wait() {
+    let lab = Lab::loopback();
+    let flags = ["--idle-lock-timeout=30", "--request-timeout=120"];
+    let nodes = with_database_on(&lab, lab.nodes_with(1, flags));
+    let token = nodes[0].admin_token();
+    let stream = || Stream::at(&lab, &nodes[0], &token);
+    stream().run("CREATE TABLE u (id TEXT PRIMARY KEY, x)").unwrap();
+    let mut holder = stream();
+    for sql in ["BEGIN CONCURRENT", "INSERT INTO u VALUES ('a', 0)"] {
+        holder.run(sql).unwrap();
+    }
+    let others: [&[&str]; 2] = [
+        &["INSERT INTO u VALUES ('b', 0)"],
+        &["BEGIN CONCURRENT", "INSERT INTO u VALUES ('c', 0)", "COMMIT"],
+    ];
+    thread::scope(|scope| {
+        for statements in others {
+            let mut stream = stream();
+            scope.spawn(move || statements.iter().for_each(|sql| _ = stream.run(sql).unwrap()));
+        }
+        super::await_total(&nodes, "quorate_transaction_waits_total", 1);
+        // The application's pause. The claims of a reader would lapse after a tenth of the idle limit.
+        thread::sleep(Duration::from_secs(4));
+        holder.run("COMMIT").unwrap();
+    });
+    let rows =
+        stream().run("SELECT count(*), max(rowid), (SELECT id FROM u WHERE rowid = 1) FROM u");
+    assert_eq!(rows.as_deref(), Ok("3 3 a"));
 }
