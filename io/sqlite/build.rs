@@ -185,7 +185,7 @@ const PATCHES: &[(&str, &str)] = &[
     (
         "SQLITE_PRIVATE int sqlite3OsRead(sqlite3_file *id, void *pBuf, int amt, i64 offset){",
         "enum { QUORATE_SEAL = 0x51550001, QUORATE_VERIFY, QUORATE_CHECKPOINT, QUORATE_READ_PAGE,
-                QUORATE_NEW_ROWID, QUORATE_MAKE_PRIVATE, QUORATE_RANDOM_ROWID };
+                QUORATE_NEW_ROWID, QUORATE_MAKE_PRIVATE, QUORATE_RANDOM_ROWID, QUORATE_ROW_READ };
          static int quorateEvent(
            sqlite3_file *pDb, int op, const char *zFile, void *pData, u32 szPage, u32 iPage,
            u32 iFrame
@@ -359,6 +359,33 @@ const PATCHES: &[(&str, &str)] = &[
         "if( pC->iDb==0 && !pC->isEphemeral && !pC->useRandomRowid ){
            sqlite3OsFileControlHint(
              sqlite3PagerFile(sqlite3BtreePager(db->aDb[0].pBt)), QUORATE_NEW_ROWID, 0);
+         }
+        ",
+    ),
+    // A private connection reports the rows that it reads. `EXPLAIN` must give the same result there as
+    // in the writer. The branches of an OR are loops of their own, which have the cursors.
+    // Test: `rows_that_are_read_are_reported_like_those_that_are_changed`.
+    ("static SQLITE_NOINLINE int vdbeColumnFromOverflow(", include_str!("src/reads.h")),
+    (
+        "VdbeModuleComment((v, \"Begin WHERE-core\"));",
+        "for(ii=0; ii<pWInfo->nLevel && !pParse->explain; ii++){
+           Wal *pWal = sqlite3BtreePager(db->aDb[0].pBt)->pWal;
+           WhereLevel *pRead = &pWInfo->a[ii];
+           Table *pTab = pTabList->a[pRead->iFrom].pSTab;
+           u32 wsFlags = pRead->pWLoop->wsFlags;
+           if( pWal && pWal->isPrivate && IsOrdinaryTable(pTab) && !(pTab->tabFlags & TF_Ephemeral)
+            && pTab->pSchema==db->aDb[0].pSchema && !(wsFlags & WHERE_MULTI_OR) ){
+             int iCursor = (wsFlags & WHERE_INDEXED) ? pRead->iIdxCur : pRead->iTabCur;
+             sqlite3VdbeAddOp4(v, OP_Noop, iCursor, 0, 0, (const char*)pTab, P4_TABLE);
+           }
+         }
+        ",
+    ),
+    (
+        "assert( pOp->opcode==OP_Noop || pOp->opcode==OP_Explain );",
+        "if( pOp->opcode==OP_Noop && pOp->p4type==P4_TABLE ){
+           rc = quorateReportRow(db, p->apCsr[pOp->p1], pOp->p4.pTab);
+           if( rc ) goto abort_due_to_error;
          }
         ",
     ),

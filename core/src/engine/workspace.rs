@@ -44,13 +44,16 @@ pub struct PrivateStep {
     pub result: StepResult,
     /// The digest of its outcome.
     pub digest: Digest,
-    /// The rows and tables that it has written.
+    /// The rows and tables that it has read and written.
     pub touched: Box<Touched>,
 }
 
-/// The writes of a step for which other transactions may have to wait.
+/// The reads and writes of a step for which other transactions may have to wait.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Touched {
+    /// The rows that have satisfied its `WHERE` clauses, possibly with repetitions; at most
+    /// [`Fingerprint::ROWS_MAX`].
+    pub read: Vec<Fingerprint>,
     /// The rows that it has updated or deleted; at most [`Fingerprint::ROWS_MAX`].
     pub rows: Vec<Fingerprint>,
     /// The rows that its own statements, not triggers, have inserted without generating their key;
@@ -95,7 +98,7 @@ fn add_once(ends: &mut Vec<Fingerprint>, end: Fingerprint) {
 pub struct Fingerprint(u64);
 
 impl Fingerprint {
-    /// The number of changed rows that are tracked per transaction.
+    /// The number of changed rows that are tracked per transaction, and of rows that are read per step.
     pub const ROWS_MAX: usize = 128;
 
     /// The fingerprint of `value`.

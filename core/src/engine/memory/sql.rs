@@ -56,6 +56,19 @@ pub(super) fn generates_key(sql: &str) -> bool {
     words(sql).get(3..6).is_some_and(|columns| columns == ["(", "v", ")"])
 }
 
+/// The table and key of each row that this statement returns, if it is a query.
+pub(super) fn selected_rows<'t>(tables: &'t Tables, statement: &Statement) -> Vec<(&'t str, i64)> {
+    let words = words(&statement.sql);
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    let (name, keys) = match (words.as_slice(), statement.args.as_slice()) {
+        (["select", "v", "from", name, ..], [Value::Integer(key)]) => (name, *key..=*key),
+        (["select", "k", ",", "v", "from", name, ..], _) => (name, i64::MIN..=i64::MAX),
+        _ => return Vec::new(),
+    };
+    let Some((name, rows)) = tables.get_key_value(*name) else { return Vec::new() };
+    rows.range(keys).map(|(key, _)| (name.as_str(), *key)).collect()
+}
+
 type Failure = (SqlErrorKind, i32, String);
 
 fn execute_statement(

@@ -48,7 +48,8 @@ impl MemoryEngine {
         if error.is_some_and(|error| error.kind == SqlErrorKind::TooLarge) && step.writes() {
             return (at, PrivateResult::NeedsLock);
         }
-        let touched = touched(step, workspace.open.changes.get(before..).unwrap_or_default());
+        let changes = workspace.open.changes.get(before..).unwrap_or_default();
+        let touched = touched(step, &workspace.tables, changes);
         if !result.lost {
             self.workspaces.insert(key, workspace);
         }
@@ -57,10 +58,12 @@ impl MemoryEngine {
     }
 }
 
-fn touched(step: &Work, changes: &[Change]) -> Box<Touched> {
+fn touched(step: &Work, tables: &Tables, changes: &[Change]) -> Box<Touched> {
     let generating = step.statements().iter().filter(|it| sql::generates_key(&it.sql));
     let generating = Vec::from_iter(generating.filter_map(|it| resized_table(&it.sql)));
-    let mut touched = Box::<Touched>::default();
+    let read = step.statements().iter().flat_map(|it| sql::selected_rows(tables, it));
+    let read = read.take(Fingerprint::ROWS_MAX).map(Fingerprint::of).collect();
+    let mut touched = Box::new(Touched { read, ..Touched::default() });
     for change in changes {
         let Change::Row { table, key, before, after } = change else { continue };
         let row = Fingerprint::of((table, key));

@@ -163,6 +163,65 @@ fn clients_that_observe_one_row_queue_instead_of_conflicting() {
 }
 
 #[test]
+fn different_queries_that_read_the_same_row_take_turns() {
+    let mut db = Clients::new();
+    let (holder, waiter) = (db.begin_with(Concurrent, &[select_all()]), db.begin(Concurrent));
+    let step = db.send_step(waiter, select(2));
+    assert!(db.waits(step, MOMENT));
+    db.step(holder, set(2, 7)).unwrap();
+    db.commit(holder);
+    assert_eq!(db.answer(step), Ok(Some(7)));
+    db.step(waiter, set(2, 8)).unwrap();
+    db.commit(waiter);
+}
+
+#[test]
+fn commit_of_an_increment_waits_for_a_transaction_that_has_only_read_the_row_so_far() {
+    let mut db = Clients::new();
+    let [reader, blind] = [select(1), add(1, 10)].map(|step| db.begin_with(Concurrent, &[step]));
+    let commit = db.send_commit(blind);
+    assert!(db.waits(commit, MOMENT));
+    db.step(reader, set(1, 2)).unwrap();
+    db.commit(reader);
+    assert_eq!(db.answer(commit), Ok(None));
+    assert_eq!(db.rows()[0], (1, 12));
+}
+
+#[test]
+fn transactions_that_mostly_read_claim_no_rows() {
+    let mut db = Clients::new();
+    for query in [select_all(), select(1)] {
+        for writes in [false, false, false, false, true] {
+            let steps = [query.clone(), add(2, 1)];
+            let txn = db.begin_with(Concurrent, &steps[..=usize::from(writes)]);
+            db.commit(txn);
+        }
+    }
+    let readers = [select_all(), select(1)].map(|query| db.begin_with(Concurrent, &[query]));
+    readers.into_iter().for_each(|txn| db.commit(txn));
+    assert_eq!(db.counters().waits, 0);
+}
+
+#[test]
+fn a_few_vain_waits_do_not_end_the_claims_of_a_query() {
+    let mut db = Clients::new();
+    let (mut holder, mut waits) = (db.begin_with(Concurrent, &[select(1)]), 0);
+    loop {
+        db.step(holder, add(2, 1)).unwrap();
+        let next = db.begin(Concurrent);
+        let step = db.send_step(next, select(1));
+        if !db.waits(step, MOMENT) {
+            break;
+        }
+        db.commit(holder);
+        assert_eq!(db.answer(step), Ok(Some(1)));
+        (holder, waits) = (next, waits + 1);
+        assert!(waits < 100, "a row that never changes is claimed for ever");
+    }
+    assert!(waits > 16, "{waits}");
+}
+
+#[test]
 fn deadlock_is_resolved_at_once_and_one_transaction_conflicts() {
     reaches!(ClaimDeadlock);
     let mut db = Clients::new();

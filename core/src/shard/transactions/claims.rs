@@ -1,9 +1,10 @@
 //! Advisory locks with which concurrent transactions queue instead of conflicting.
 //!
 //! A transaction that has seen rows *claims* what its result depends on, as far as that is known: the
-//! rows that it has changed, and the query itself. Another transaction that wants to observe the same,
-//! or to commit a change to those rows, waits until the first has ended. Transactions that change a
-//! row without looking at it never wait for each other, so increments commit in one batch.
+//! rows that it has read or changed, and the query itself, which stands for the rows that it has not
+//! found. Another transaction that wants to observe the same, or to commit a change to those rows, waits
+//! until the first has ended. Transactions that change a row without looking at it never wait for each
+//! other, so increments commit in one batch.
 //!
 //! An insert claims its row, or the [end](super::ends) of its table if the key is generated.
 //!
@@ -109,6 +110,11 @@ impl Claims {
     pub(super) fn depends_on(&self, id: TransactionId, other: TransactionId) -> bool {
         let awaited = std::iter::successors(Some(id), |id| self.awaited_by(*id));
         awaited.take(self.waiters.len() + 1).any(|id| id == other)
+    }
+
+    /// The number of keys that `id` holds.
+    pub(super) fn count(&self, id: TransactionId) -> usize {
+        self.held.get(&id).map_or(0, Vec::len)
     }
 
     /// The holder that `id` waits for.

@@ -31,7 +31,7 @@ impl Transactions {
             return self.actions.push_back(Action::Confirm(request));
         };
         self.close_workspace(id);
-        let until = self.wait_limit(cx, &request, true);
+        let until = self.wait_limit(cx, id, &request, true);
         self.set_running(id, Running::new(request, Stage::Claiming(until)));
         let acquired = self.acquire(cx, id, &keys, Purpose::Commit);
         self.counters.waits += u64::from(acquired.is_err());

@@ -22,8 +22,11 @@ const CONFLICTS_MAX: u32 = 4;
 /// They do so for this long at first, and twice as long each time that the conflicts return.
 const LOCKED_PERIOD_MIN: Duration = Duration::from_secs(1);
 const LOCKED_PERIOD_MAX: Duration = Duration::from_secs(32);
-/// A statement takes no claims after this many waits in a row have not changed its result.
-const VAIN_WAITS_MAX: u8 = 3;
+/// A statement takes no claims after this many waits in a row have not changed its result. Where
+/// queries overlap in rows that only some of them change, many waits are in vain although the others
+/// prevent conflicts, so a short run must not count.
+/// Test: `a_few_vain_waits_do_not_end_the_claims_of_a_query`.
+const VAIN_WAITS_MAX: u8 = 32;
 
 /// The shape of a step.
 pub(super) fn shape_of(step: &Statements) -> Fingerprint {
@@ -122,10 +125,20 @@ impl Profiles {
         self.by_shape.entry(shape).or_default()
     }
 
+    fn outcomes(&self, first: Fingerprint, has_rows: Option<bool>) -> Outcomes {
+        let Some(profile) = self.by_shape.get(&first) else { return Outcomes::default() };
+        has_rows.map_or(profile.all, |has_rows| profile.by_result[usize::from(has_rows)])
+    }
+
     /// `has_rows` says whether the first statement has returned rows, once it has run.
     pub(super) fn predict(&self, first: Fingerprint, has_rows: Option<bool>) -> Prediction {
-        let Some(profile) = self.by_shape.get(&first) else { return Prediction::Unknown };
-        has_rows.map_or(profile.all, |has_rows| profile.by_result[usize::from(has_rows)]).predict()
+        self.outcomes(first, has_rows).predict()
+    }
+
+    /// Whether at least a quarter of the last such transactions wrote. Also true if there were none.
+    pub(super) fn often_writes(&self, first: Fingerprint, has_rows: Option<bool>) -> bool {
+        let Outcomes { writers, readers } = self.outcomes(first, has_rows);
+        4 * writers.count_ones() >= writers.count_ones() + readers.count_ones()
     }
 
     /// When a transaction that began with this shape last started to write.

@@ -1,6 +1,6 @@
 //! Makes concurrent transactions wait for each other's [claims](super::claims).
 //!
-//! The rows that a step changes are known only once it has run. If it needs claims that are taken,
+//! The rows that a step reads and changes are known only once it has run. If it needs claims that are taken,
 //! or that another transaction has committed under since the snapshot, its result is withheld. Once
 //! it has the claims, the journal and the step are repeated on a new snapshot.
 //!
@@ -24,6 +24,8 @@ use crate::time::Time;
 const REPETITIONS_MAX: u8 = 3;
 /// A larger query gets no claim, because hashing it would delay the node.
 const QUERY_BYTES_MAX: usize = 16 * 1024;
+/// A transaction that holds this many claims takes none for further rows that it reads.
+const CLAIMS_MAX: usize = 8 * Fingerprint::ROWS_MAX;
 
 /// An execution of a step whose result has been withheld.
 #[derive(Debug)]
@@ -85,7 +87,7 @@ impl Transactions {
             return self.accept(cx, id, request, (at, step));
         }
         let is_writer = self.private_mut(id).is_some_and(|private| private.is_writer());
-        let until = self.wait_limit(cx, &request, is_writer || step.result.changed);
+        let until = self.wait_limit(cx, id, &request, is_writer || step.result.changed);
         if step.result.changed {
             self.close_workspace(id);
         }
@@ -114,20 +116,39 @@ impl Transactions {
             let is_small_query = step.is_query() && step.bytes() <= QUERY_BYTES_MAX;
             keys.extend(private.rows.iter().chain(&ran.touched.rows));
             keys.extend(is_small_query.then(|| query_key(step)));
+            // Claims are exclusive, so transactions that mostly read would wait for each other whenever
+            // their queries overlap. Test: `transactions_that_mostly_read_claim_no_rows`.
+            if (ran.result.changed || self.often_writes(id)) && self.claims.count(id) < CLAIMS_MAX {
+                keys.extend(&ran.touched.read);
+            }
         }
         keys
+    }
+
+    /// Whether transactions like `id` often write, judging by its first statement.
+    fn often_writes(&self, id: TransactionId) -> bool {
+        let Some(private) = self.open.get(&id).and_then(|open| open.private()) else {
+            return false;
+        };
+        private.first.is_some_and(|first| self.profiles.often_writes(first, private.has_rows))
     }
 
     /// When a request that begins to wait for claims now goes ahead without them.
     pub(super) fn wait_limit(
         &self,
         cx: &TransactionContext,
+        id: TransactionId,
         request: &ShardRequest,
         is_writer: bool,
     ) -> Time {
         // The other half of the remaining time is left for running the request.
         let half = request.deadline.since(cx.now) / 2;
-        cx.now + if is_writer { half } else { half.min(cx.limits.reader_patience()) }
+        let patience = match is_writer {
+            true => half,
+            false if self.often_writes(id) => cx.limits.writer_patience(),
+            false => cx.limits.reader_patience(),
+        };
+        cx.now + half.min(patience)
     }
 
     /// When the claims of `holder` lapse unless it sends a request. `None` while it runs one.

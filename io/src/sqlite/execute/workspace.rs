@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, PrivateStep, SqlLimits, Work};
+use quorate_core::engine::{
+    Fault, PrivateOptions, PrivateResult, PrivateStep, SqlLimits, Touched, Work,
+};
 use quorate_core::sql::{Digest, Position, SqlError, SqlErrorKind, StatementKind};
 use rusqlite::{InterruptHandle, Statement};
 
@@ -24,6 +26,7 @@ use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::ffi::reads::with_rows_read;
 use crate::sqlite::files::open::{BEGIN_IMMEDIATE, ConnectionRole, READ_SCHEMA_VERSION, read_meta};
 
 /// A workspace whose steps have taken longer than this is worth keeping.
@@ -205,8 +208,10 @@ impl Workspace {
         }
         self.executor.private = Some(PrivateMode { may_write: options.may_write });
         self.executor.capture().take_touched();
-        let result = self.executor.own_step(&mut open.txn, step, options.inputs.clone())?;
-        let (at, touched) = (open.at, Box::new(self.executor.capture().take_touched()));
+        let (result, read) =
+            with_rows_read(|| self.executor.own_step(&mut open.txn, step, options.inputs.clone()));
+        let (result, written) = (result?, self.executor.capture().take_touched());
+        let (at, touched) = (open.at, Box::new(Touched { read, ..written }));
         let needs_lock = result.outcome.error().is_some_and(|error| {
             // `WITH` counts as a query, but can start a write.
             let has_with = step.statements().iter().any(|it| it.kind() == StatementKind::With);

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use rusqlite::{Connection, ffi};
 
-use super::{cached_reads, check, inputs, memory};
+use super::{cached_reads, check, inputs, memory, reads};
 use crate::sqlite::checksum::{self, damage, table::ChecksumTable, wal_mark::WalMark};
 use crate::sqlite::files::read_ahead::ReadAhead;
 
@@ -32,6 +32,7 @@ const READ_PAGE: c_int = 0x5155_0004;
 const NEW_ROWID: c_int = 0x5155_0005;
 const MAKE_PRIVATE: c_int = 0x5155_0006;
 const RANDOM_ROWID: c_int = 0x5155_0007;
+const ROW_READ: c_int = 0x5155_0008;
 
 // Those for the checksum table.
 const VERIFY_VERSION: c_int = 0x5155_0101;
@@ -299,6 +300,16 @@ unsafe extern "C" fn file_control(
     if op == RANDOM_ROWID {
         // SAFETY: the patch passes an initialized 64-bit integer with this opcode.
         inputs::fill_random(unsafe { &mut *argument.cast::<[u8; 8]>() });
+        return ffi::SQLITE_OK;
+    }
+    if op == ROW_READ {
+        if !reads::wants_row() {
+            return ffi::SQLITE_DONE;
+        }
+        if !argument.is_null() {
+            // SAFETY: the patch passes a row with its table and key, or else null.
+            unsafe { reads::note_row(&*argument.cast()) };
+        }
         return ffi::SQLITE_OK;
     }
     if !matches!(op, SEAL | VERIFY | CHECKPOINT | VERIFY_VERSION..=RESTART) {

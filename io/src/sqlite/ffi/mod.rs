@@ -16,6 +16,7 @@ pub(super) mod like;
 pub(super) mod memory;
 pub(super) mod preupdate;
 pub(super) mod query_table;
+pub(super) mod reads;
 pub(super) mod shared_words;
 pub(super) mod temp;
 pub(super) mod view_vfs;

@@ -1,5 +1,6 @@
 //! Transactions that run without the write lock: what they see, and when they need the lock.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_core::engine::{Fingerprint, PrivateOptions, PrivateResult, PrivateStep};
@@ -321,4 +322,53 @@ fn inserts_are_reported_by_their_key_or_by_the_end_of_their_table() {
         changed.extend(touched.rows);
     }
     assert_eq!((inserted.len(), &inserted), (2, &changed));
+}
+
+#[test]
+fn rows_that_are_read_are_reported_like_those_that_are_changed() {
+    let mut copies = Copies::with(&["CREATE TABLE one(x)", "INSERT INTO one VALUES(2)"]);
+    for definition in [
+        "(k INTEGER PRIMARY KEY, a, b, c)",
+        "(k TEXT PRIMARY KEY, a, b, c)",
+        "(a, b, c, k TEXT PRIMARY KEY) WITHOUT ROWID",
+        "(a, b, k REAL, c, PRIMARY KEY(k DESC, a)) WITHOUT ROWID",
+    ] {
+        copies.run(&[
+            "DROP TABLE IF EXISTS t",
+            &format!("CREATE TABLE t{definition}"),
+            "CREATE UNIQUE INDEX by_a ON t(a)",
+            "INSERT INTO t(k, a, b) VALUES(1, 1, 1), (2, 2, 2), (3, 3, 3), (4, 4, 4)",
+        ]);
+        let mut txn = Concurrent::new(&copies);
+        let mut touched = |sql: &str| match txn.try_step(&[sql]) {
+            PrivateResult::Ran(step) if step.result.outcome.result.is_ok() => step.touched,
+            other => panic!("{sql}: {other:?}"),
+        };
+        let one = touched("UPDATE one SET x = 2").rows[0];
+        let rows =
+            [1, 2, 3, 4].map(|b| touched(&format!("UPDATE t SET c = 0 WHERE b = {b}")).rows[0]);
+        let [first, second, third, fourth] = rows;
+        for (sql, expected) in [
+            ("SELECT b FROM t WHERE k IN (1, 3, 9) ORDER BY b", vec![first, third]),
+            ("SELECT sum(b) FROM t WHERE k BETWEEN 2 AND 3", vec![second, third]),
+            ("SELECT a FROM t WHERE a > 3", vec![fourth]),
+            ("SELECT b FROM t WHERE a = 2", vec![second]),
+            ("SELECT k FROM t WHERE b = 3", vec![third]),
+            ("SELECT b FROM t WHERE k = 1 OR a = 4", vec![first, fourth]),
+            ("SELECT max(a) FROM t", vec![fourth]),
+            ("SELECT b FROM one JOIN t ON a = x", vec![one, second]),
+            ("SELECT b FROM one LEFT JOIN t ON a = x + 7", vec![one]),
+            ("SELECT (SELECT b FROM t WHERE a = x) FROM one", vec![one, second]),
+            ("WITH v AS MATERIALIZED (SELECT b FROM t WHERE a < 2) SELECT * FROM v", vec![first]),
+            ("SELECT name FROM sqlite_schema", vec![]),
+        ] {
+            let read = BTreeSet::from_iter(touched(sql).read);
+            assert_eq!(read, BTreeSet::from_iter(expected), "{definition}: {sql}");
+        }
+        let many = touched("SELECT sum(t.b) FROM t, t AS u, t AS v, t AS w");
+        assert_eq!(many.read.len(), Fingerprint::ROWS_MAX);
+        touched("SELECT * FROM one FULL JOIN t ON b = x");
+        touched("EXPLAIN SELECT b FROM t WHERE a = 2");
+        txn.commit(&mut copies).unwrap();
+    }
 }

@@ -56,3 +56,42 @@ fn upserts_of_a_new_key_do_not_collide() {
         assert_eq!(full.as_deref(), Ok("10"));
     }
 }
+
+#[test]
+fn transfers_whose_queries_overlap_do_not_collide() {
+    let lab = Lab::loopback();
+    let nodes = patient_node(&lab);
+    let token = nodes[0].admin_token();
+    let stream = Stream::at(&lab, &nodes[0], &token);
+    for (table, options) in [("by_rowid", ""), ("clustered", "WITHOUT ROWID")] {
+        for sql in [
+            format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY, code UNIQUE, n) {options}"),
+            format!("INSERT INTO {table} SELECT value, -value, 0 FROM json_each('[1,2,3,4,5]')"),
+        ] {
+            stream.clone().run(&sql).unwrap();
+        }
+        side_by_side(&stream, |client, stream| {
+            for round in 0..12 {
+                let from = 1 + (client * 3 + round) % 4;
+                let to = from + 1;
+                let source = [
+                    format!("{table} WHERE id IN ({from}, {to})"),
+                    format!("{table} WHERE id BETWEEN {from} AND {to}"),
+                    format!("{table} WHERE code = -{from} OR code = -{to}"),
+                    format!("json_each('[{from},{to}]') JOIN {table} ON code = -value"),
+                ];
+                stream.run("BEGIN CONCURRENT").unwrap();
+                let query = format!("SELECT n FROM {} ORDER BY code DESC", source[client]);
+                let balances = stream.run(&query).unwrap();
+                for (balance, (id, amount)) in balances.split(' ').zip([(from, -1), (to, 1)]) {
+                    let update =
+                        format!("UPDATE {table} SET n = {balance} + {amount} WHERE id = {id}");
+                    stream.run(&update).unwrap();
+                }
+                stream.run("COMMIT").unwrap();
+            }
+        });
+        let balances = stream.clone().run(&format!("SELECT n FROM {table} ORDER BY id"));
+        assert_eq!(balances.as_deref(), Ok("-12 0 0 0 12"));
+    }
+}

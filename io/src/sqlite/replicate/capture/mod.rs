@@ -23,6 +23,7 @@ use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
 
+pub(crate) use self::touched::row_fingerprint;
 use super::effects::{self, RowKey};
 use super::spool::{CapturedEffects, Spool};
 use super::tables::{TableError, TableInfo, quoted};

@@ -1,9 +1,11 @@
 //! Notes what a step in a workspace writes, so that other transactions can wait for it.
 
+use std::hash::Hash as _;
+
 use quorate_core::engine::{Fingerprint, Touched};
+use rusqlite::types::ValueRef;
 
 use super::Capture;
-use super::row::encoded;
 use crate::sqlite::ffi::inputs::take_new_rowid;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange};
 use crate::sqlite::replicate::tables::TableInfo;
@@ -53,11 +55,38 @@ fn fingerprint(row: &RowChange<'_>, table: &TableInfo) -> Option<Fingerprint> {
     let is_new = row.change == ChangeKind::Insert;
     if table.rowid.is_some() {
         let rowid = if is_new { row.new_rowid } else { row.old_rowid };
-        return Some(Fingerprint::of((row.table, rowid)));
+        return row_fingerprint(row.table, [Some(ValueRef::Integer(rowid))]);
     }
     let values = table.key.iter().map(|key| {
         let column = table.columns[key.index].number;
-        if is_new { row.new_value(column) } else { row.old_value(column) }.ok().map(encoded)
+        if is_new { row.new_value(column) } else { row.old_value(column) }.ok()
     });
-    Some(Fingerprint::of((row.table, values.collect::<Option<Vec<_>>>()?)))
+    row_fingerprint(row.table, values)
+}
+
+/// Identifies the row of `table` with this rowid or primary key. `None` if a value is missing.
+pub(crate) fn row_fingerprint<'v>(
+    table: &str,
+    key: impl IntoIterator<Item = Option<ValueRef<'v>>>,
+) -> Option<Fingerprint> {
+    let mut is_complete = true;
+    let fingerprint = Fingerprint::build(|hasher| {
+        table.hash(hasher);
+        for value in key {
+            match value {
+                None => is_complete = false,
+                Some(ValueRef::Null) => {}
+                Some(ValueRef::Integer(integer)) => integer.hash(hasher),
+                // A record stores a whole number as an integer, even in a REAL column.
+                #[expect(
+                    clippy::cast_possible_truncation,
+                    reason = "a collision only causes a wait"
+                )]
+                Some(ValueRef::Real(real)) if real.fract() == 0.0 => (real as i64).hash(hasher),
+                Some(ValueRef::Real(real)) => real.to_bits().hash(hasher),
+                Some(ValueRef::Text(bytes) | ValueRef::Blob(bytes)) => bytes.hash(hasher),
+            }
+        }
+    });
+    is_complete.then_some(fingerprint)
 }
