@@ -44,7 +44,7 @@ enum Command {
     ///
     /// Needs the Debian package postgresql. See docs/performance.md for the method.
     Postgres(postgres::Options),
-    /// Python's reads and a Django page through the client library, compared with PostgreSQL
+    /// Python's reads, transactions and a Django page through the client library, compared with PostgreSQL
     ///
     /// Needs the Debian package postgresql.
     Library(postgres::library::Options),

@@ -39,6 +39,9 @@ pub(crate) struct Options {
     /// Send the requests to a node that is not the owner
     #[arg(long)]
     non_owner: bool,
+    /// Begin transactions with the write lock, instead of concurrently
+    #[arg(long, conflicts_with = "non_owner")]
+    lock: bool,
     /// Turn the change feed on in the cluster of this build
     #[arg(long)]
     change_feed: bool,
@@ -52,7 +55,16 @@ impl Options {
     pub(super) fn feed_on_and_off(rounds: u32, workloads: Vec<Workload>) -> Self {
         let others = vec![quorate_tests::quorate().to_owned()];
         let flags = Vec::new();
-        Self { others, rounds, turns: 12, workloads, non_owner: false, change_feed: true, flags }
+        Self {
+            others,
+            rounds,
+            turns: 12,
+            workloads,
+            non_owner: false,
+            lock: false,
+            change_feed: true,
+            flags,
+        }
     }
 }
 
@@ -156,7 +168,11 @@ fn measure_round(
         super::feed::turn_on(&contenders[0].cluster.nodes()[0]);
     }
     rustix::fs::sync();
-    let variant = if options.non_owner { Variant::NonOwner } else { Variant::Owner };
+    let variant = match options {
+        Options { non_owner: true, .. } => Variant::NonOwner,
+        Options { lock: true, .. } => Variant::Locked,
+        _ => Variant::Owner,
+    };
     let measure = |&workload: &Workload| {
         let mut turns = [Vec::new(), Vec::new()];
         for _ in 0..options.turns {

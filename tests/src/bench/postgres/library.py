@@ -24,14 +24,18 @@ FILES = {
 }
 
 
-def statement(variant, sql):
-    """Returns a function that runs a prepared statement for a random account."""
+def connect(variant):
+    """Returns a cursor in autocommit mode."""
     if variant == POSTGRES:
-        db = psycopg.connect(host="127.0.0.1", user="postgres", autocommit=True, prepare_threshold=0)
+        return psycopg.connect(host="127.0.0.1", user="postgres", autocommit=True, prepare_threshold=0).cursor()
+    return sqlite3.connect(FILES[variant], isolation_level=None, timeout=60).cursor()
+
+
+def statement(variant, sql, cursor=None):
+    """Returns a function that runs a prepared statement for a random account."""
+    cursor = cursor or connect(variant)
+    if variant == POSTGRES:
         sql = sql.replace("?", "%s")
-    else:
-        db = sqlite3.connect(FILES[variant], isolation_level=None)
-    cursor = db.cursor()
     return lambda: cursor.execute(sql, (random.randint(1, ACCOUNTS),))
 
 
@@ -62,6 +66,48 @@ def page(variant):
     return render
 
 
+def transaction(variant):
+    cursor = connect(variant)
+    read = statement(variant, "SELECT abalance FROM pgbench_accounts WHERE aid = ?", cursor)
+    update = statement(variant, "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = ?", cursor)
+    insert = statement(variant, "INSERT INTO events (aid) VALUES (?) RETURNING id", cursor)
+
+    def run():
+        cursor.execute("BEGIN" if variant == POSTGRES else "BEGIN IMMEDIATE")
+        for _ in range(3):
+            read().fetchall()[0]
+        update()
+        insert().fetchall()[0]
+        cursor.execute("COMMIT")
+
+    return run
+
+
+def turn_of_processes(variant, workload):
+    """Returns the operations per second of eight processes, each with a connection of its own."""
+    context = multiprocessing.get_context("fork")
+    ready, total = context.Barrier(8, timeout=120), context.Value("i")
+
+    def work():
+        operation = workload(variant)
+        for _ in range(5):
+            operation()
+        ready.wait()
+        end, count = time.monotonic() + 1, 0
+        while operation() or time.monotonic() < end:
+            count += 1
+        with total.get_lock():
+            total.value += count
+
+    processes = [context.Process(target=work) for _ in range(8)]
+    for process in processes:
+        process.start()
+    for process in processes:
+        process.join()
+        assert process.exitcode == 0
+    return total.value, 0
+
+
 def turn(variant, operation, has_writer):
     """Returns the operations and the background writes per second."""
     writes = multiprocessing.RawValue("i")
@@ -83,11 +129,16 @@ def turn(variant, operation, has_writer):
 
 def compare(title, workload, has_writer=False):
     operations = {variant: workload(variant) for variant in [POSTGRES, *FILES]}
-    run_round = lambda: {name: turn(name, it, has_writer) for name, it in operations.items()}
+    report(title, lambda name: turn(name, operations[name], has_writer), has_writer)
+
+
+def report(title, take_turn, has_writer=False):
+    variants = [POSTGRES, *FILES]
+    run_round = lambda: {name: take_turn(name) for name in variants}
     run_round()
     rounds = [run_round() for _ in range(int(sys.argv[1]))]
     print(f"\n{title:<44} per second  ratio (min, max)")
-    for name in operations:
+    for name in variants:
         rate, writes = (statistics.median(it[name][at] for it in rounds) for at in (0, 1))
         ratios = [it[name][0] / it[POSTGRES][0] for it in rounds]
         spread = f"{statistics.median(ratios):5.2f} ({min(ratios):.2f}, {max(ratios):.2f})"
@@ -97,6 +148,7 @@ def compare(title, workload, has_writer=False):
 plain = sqlite3.connect("plain.db")
 plain.executescript(Path("setup.sql").read_text() + "; PRAGMA journal_mode = WAL")
 [(ACCOUNTS,)] = plain.execute("SELECT max(aid) FROM pgbench_accounts")
+plain.close()
 databases = {name: {"ENGINE": "django.db.backends.sqlite3", "NAME": it} for name, it in FILES.items()}
 databases[POSTGRES] = {
     "ENGINE": "django.db.backends.postgresql",
@@ -118,6 +170,8 @@ class Account(models.Model):
 
 
 print(f"Django {django.__version__}, psycopg {psycopg.__version__} ({psycopg.pq.__impl__}), {ACCOUNTS} rows")
+# First, because a process must not fork while it has a connection to a plain file.
+report("Transactions of 8 processes", lambda name: turn_of_processes(name, transaction))
 compare("Point reads", point_read)
 compare("Point reads beside 200 writes a second", point_read, has_writer=True)
 compare("Django: 20 queries and one write", page)

@@ -14,7 +14,7 @@ pub(crate) struct Options {
     /// A Python interpreter that has the packages django and psycopg
     #[arg(long, default_value = "python3")]
     python: PathBuf,
-    /// Number of turns of half a second that each variant gets
+    /// Number of turns that each variant gets
     #[arg(long, default_value = "9")]
     rounds: u32,
 }
@@ -31,6 +31,8 @@ pub(crate) fn run(options: &Options) {
         }
         let cluster = super::quorate::Cluster::start(lab, nodes, false);
         let (owner, follower) = (cluster.owner(), cluster.follower());
+        // Programs that were written for a file do not retry, so they keep the default.
+        owner.run_ok(&["db", "config", "bench", "--concurrent-transactions", "off", "--yes"]);
         let local = format!("local-reads = {}", directory(&follower.name));
         for (name, node, extra) in
             [("owner", owner, ""), ("follower", follower, ""), ("local", follower, &local)]
