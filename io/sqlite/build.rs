@@ -33,6 +33,9 @@ const OPTIONS: &[&str] = &[
     "HAVE_USLEEP=1",
 ];
 
+/// Precedes an assignment to `rc` that an attempt must not reach.
+const UNLESS_CUT_SHORT: &str = "if( quorateDbCutsShort(db) ) rc = SQLITE_INTERRUPT; else ";
+
 /// Changes to the source: a text that occurs exactly once, and the code to insert before it. Each
 /// adds something that SQLite has no option for. None affects the file format. The tests are in
 /// `io/src/sqlite/tests`.
@@ -351,6 +354,31 @@ const PATCHES: &[(&str, &str)] = &[
         "assert( pList );\n  assert( pWal->writeLock );",
         "if( pWal->isPrivate ) return SQLITE_READONLY; ",
     ),
+    // Attempts on a client's thread: see `ffi/brief.rs` in `quorate-io`. The VFS of the database file says
+    // whether the thread is in one. If so, whatever makes a statement fail leaves its transaction open.
+    // Test: `statement_that_is_cut_short_anywhere_takes_effect_once`.
+    (
+        "SQLITE_PRIVATE int sqlite3OsWrite(sqlite3_file *id, const void *pBuf, int amt, i64 offset){",
+        "enum { QUORATE_CUT_SHORT = 0x51550201 };
+         #define quorateCutsShort(pPager) \\
+           (sqlite3OsFileControl(sqlite3PagerFile(pPager), QUORATE_CUT_SHORT, 0)==SQLITE_INTERRUPT)
+         #define quorateDbCutsShort(db) quorateCutsShort(sqlite3BtreePager((db)->aDb[0].pBt))
+        ",
+    ),
+    (
+        "if( isSpecialError ){",
+        "if( p->rc && quorateDbCutsShort(db) ){ isSpecialError = 0; p->errorAction = OE_Abort; }",
+    ),
+    // An attempt does not spill its changes to the WAL, load the schema, or enter a virtual table.
+    // Test: `attempt_neither_spills_nor_enters_a_virtual_table_nor_loads_the_schema`.
+    ("pPager->aStat[PAGER_STAT_SPILL]++;", "if( quorateCutsShort(pPager) ) return SQLITE_IOERR; "),
+    (
+        "rc = sqlite3InitOne(db, 0, pzErrMsg, 0);",
+        "if( quorateDbCutsShort(db) ) return SQLITE_INTERRUPT; ",
+    ),
+    ("rc = xConstruct(db, pMod->pAux, nArg,", UNLESS_CUT_SHORT),
+    ("rc = sqlite3VtabBegin(db, pVTab);", UNLESS_CUT_SHORT),
+    ("rc = pModule->xOpen(pVtab, &pVCur);", UNLESS_CUT_SHORT),
     // The preupdate hook cannot tell a generated rowid from an explicit one. This only reports it:
     // see `inputs.rs` in `quorate-io`.
     // Test: `inserts_are_reported_by_their_key_or_by_the_end_of_their_table`.

@@ -17,6 +17,8 @@ pub static FEED_LAG_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
 pub static OWNER_ELECTIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
 /// Reads that ran on the thread of their client, without passing through the node.
 pub static DIRECT_READS: LazyLock<Counter> = LazyLock::new(Counter::default);
+/// Engine calls of interactive transactions that ran on the thread that made them, instead of the pool.
+pub static DIRECT_CALLS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// An empty histogram with buckets from 100 µs to one minute.
 #[must_use]

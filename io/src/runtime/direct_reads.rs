@@ -33,6 +33,11 @@ impl DirectReads {
         Self { is_supported: crate::sqlite::supports_cached_reads(file), table: RwLock::default() }
     }
 
+    /// Whether the file system lets SQLite run on a thread that must not wait for the disk.
+    pub(super) fn is_supported(&self) -> bool {
+        self.is_supported
+    }
+
     /// Applies an update. `engine` finds the engine of a copy that gets a permit.
     pub(super) fn apply(
         &self,

@@ -27,12 +27,12 @@ use tracing::{info, warn};
 
 use super::direct_reads::DirectReads;
 use super::disk::{self, DiskGauge, DiskMonitor};
-use super::engines::{Engines, TaggedResponse};
+use super::engines::{EngineJob, Engines, TaggedResponse};
 use super::event_logger::EventLogger;
 use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError, Stopped};
 use super::local_reads::LocalReads;
 use super::log_reader::EntryReader;
-use super::pool::{Job, WorkerPool};
+use super::pool::WorkerPool;
 use super::transfers::{Transfers, begin_upload};
 use super::usage::{CommitTimer, UsageProbe};
 use crate::backup::BackupWorker;
@@ -40,6 +40,7 @@ use crate::log_store::{Completion, Store, StoreWaker};
 use crate::net::{NetEvent, NetNotice, Outbox, Transport};
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
+use crate::sqlite::BRIEF_TIME;
 
 /// The delay that stands in for a deadline too distant for an `Instant`: one day.
 const FAR_FUTURE: Duration = Duration::from_secs(86_400);
@@ -69,7 +70,7 @@ impl std::fmt::Debug for SharedDriver {
 struct Wakeups {
     outboxes: Vec<Outbox>,
     store: bool,
-    jobs: Vec<Job>,
+    jobs: Vec<EngineJob>,
     replies: Vec<(PendingSql, Response)>,
 }
 
@@ -172,9 +173,28 @@ impl SharedDriver {
         if store {
             store_waker.wake();
         }
-        jobs.into_iter().for_each(|job| pool.submit(job));
+        jobs.into_iter().for_each(|job| job.submit(pool));
         for (pending, response) in replies {
             _ = pending.reply_tx.send(response);
+        }
+    }
+
+    /// Like [`Self::wake`], for a thread that may run SQL. It runs the brief calls of transactions itself,
+    /// and those that follow from their responses, until it has used the time of one.
+    fn wake_or_run(&self, mut wakeups: Wakeups) {
+        let runs_calls = !wakeups.jobs.is_empty() && self.direct_reads.is_supported();
+        let Some((pool, _)) = self.threads.get().filter(|_| runs_calls) else {
+            return self.wake(wakeups);
+        };
+        let mut jobs = VecDeque::from(std::mem::take(&mut wakeups.jobs));
+        self.wake(wakeups);
+        let deadline = std::time::Instant::now() + BRIEF_TIME;
+        while let Some(job) = jobs.pop_front() {
+            job.run_directly(pool, deadline, &mut |response| {
+                let mut wakeups = self.deliver_engine_response(response);
+                jobs.extend(std::mem::take(&mut wakeups.jobs));
+                self.wake(wakeups);
+            });
         }
     }
 
@@ -188,11 +208,16 @@ impl SharedDriver {
         };
         let ((), mut wakeups) = self.run_locked(start, std::iter::empty()).unwrap_or_default();
         let links = UnflushedLinks(std::mem::take(&mut wakeups.outboxes));
-        self.wake(wakeups);
+        self.wake_or_run(wakeups);
         StartedSql { links, response }
     }
 
-    pub(super) fn on_engine_response(&self, (log, epoch, answer): TaggedResponse) {
+    /// Delivers the response to a call that has run on the pool.
+    pub(super) fn on_engine_response(&self, response: TaggedResponse) {
+        self.wake_or_run(self.deliver_engine_response(response));
+    }
+
+    fn deliver_engine_response(&self, (log, epoch, answer): TaggedResponse) -> Wakeups {
         let ran_out = |outcome: &Outcome| outcome.error().is_some_and(SqlError::is_disk_full);
         let concerns_space = matches!(&answer, EngineResponse::Executed(executed)
             if executed.footprint.is_some() || executed.outcomes.iter().any(ran_out));
@@ -202,11 +227,12 @@ impl SharedDriver {
             EngineResponse::Applied => self.disk.measure_change(),
             _ => None,
         };
-        self.with(|driver| {
+        let deliver = |driver: &mut Driver| {
             driver.inputs.extend(space);
             driver.commit_timer.on_response(log, &answer);
             driver.deliver(Input::Engine { log, epoch, answer });
-        });
+        };
+        self.run_locked(deliver, std::iter::empty()).unwrap_or_default().1
     }
 
     pub(super) fn on_persisted(&self, Completion { id, result }: Completion) {

@@ -3,6 +3,8 @@
 //! A copy's writer calls run one at a time and in order, and its queries run concurrently. A copy
 //! has no thread of its own, and an idle one has no open files.
 
+mod job;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -17,6 +19,7 @@ use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, Supervisio
 use quorate_core::sql::Response;
 use quorate_core::{Generation, LogId};
 
+pub(super) use self::job::EngineJob;
 use super::activity::Worker;
 use super::direct_reads::Backoff;
 use super::file_budget::{ENGINE_FILES, FileBudget, FileUser};
@@ -97,7 +100,7 @@ pub(super) struct CopyEngine {
 #[derive(Default)]
 struct WriterQueue {
     jobs: VecDeque<WriterJob>,
-    /// Whether a pool job is draining the queue, or is about to.
+    /// Whether a job is draining the queue, or is about to.
     is_scheduled: bool,
 }
 
@@ -146,9 +149,8 @@ impl Engines {
         self.shared.pool.clone()
     }
 
-    /// Passes a call to a copy's engine. Never blocks. The caller must submit the job, if any, to
-    /// [`Engines::pool`].
-    pub(super) fn call(&mut self, log: LogId, call: EngineCall) -> Option<Job> {
+    /// Passes a call to a copy's engine. Never blocks.
+    pub(super) fn call(&mut self, log: LogId, call: EngineCall) -> Option<EngineJob> {
         let (shared, files, spooler) = (&self.shared, &self.files, &self.spooler);
         let copy =
             self.copies.entry(log).or_insert_with(|| CopyEntry::new(log, shared, files, spooler));
@@ -162,34 +164,38 @@ impl Engines {
         let EngineCall { epoch, kind } = call;
         let query = |id, (transaction, time_ms), snapshot, private| {
             let path = Arc::clone(&copy.path);
-            let query =
-                Query { epoch, path, id, transaction, time_ms, snapshot, private, queued_at };
-            engine.serve_queries(engine.readers.enqueue(query))
+            Query { epoch, path, id, transaction, time_ms, snapshot, private, queued_at }
         };
+        let step = |query| Some(EngineJob::Step(Arc::clone(engine), Box::new(query)));
         match kind {
             EngineCallKind::Query(id, transaction, time_ms) => {
-                query(id, (transaction, time_ms), None, None)
+                let query = query(id, (transaction, time_ms), None, None);
+                engine.serve_queries(engine.readers.enqueue(query)).map(EngineJob::Blocking)
             }
-            EngineCallKind::QuerySnapshot(id, snapshot, transaction, time_ms) => {
-                query(id, (transaction, time_ms), Some(engine.readers.snapshot(snapshot)), None)
-            }
-            EngineCallKind::PrivateStep(id, key, step, options) => {
-                query(id, (step, options.limits.time_ms), None, Some((key, options)))
+            EngineCallKind::QuerySnapshot(id, snapshot, transaction, time_ms) => step(query(
+                id,
+                (transaction, time_ms),
+                Some(engine.readers.snapshot(snapshot)),
+                None,
+            )),
+            EngineCallKind::PrivateStep(id, key, work, options) => {
+                step(query(id, (work, options.limits.time_ms), None, Some((key, options))))
             }
             EngineCallKind::CloseSnapshot(snapshot) => {
                 // The engine is kept too, so that `EngineClosed` waits for this connection.
                 let engine = Arc::clone(engine);
-                let workspace = engine.readers.remove_workspace(snapshot);
-                let snapshot = engine.readers.remove_snapshot(snapshot);
-                Some(Box::new(move || {
-                    drop(snapshot);
-                    workspace.into_iter().for_each(|it| engine.readers.recycle(it));
-                }) as Job)
+                match engine.readers.remove_workspace(snapshot) {
+                    Some(workspace) => Some(EngineJob::CloseWorkspace(engine, workspace)),
+                    None => {
+                        let held = (engine.readers.remove_snapshot(snapshot)?, engine);
+                        Some(EngineJob::Blocking(Box::new(move || drop(held))))
+                    }
+                }
             }
             EngineCallKind::Supervise(Supervision::Probe) => {
                 // A job, because it reads procfs.
                 let engine = Arc::clone(engine);
-                Some(Box::new(move || {
+                Some(EngineJob::Blocking(Box::new(move || {
                     let writer = lock(&engine.worker).as_mut().is_some_and(Worker::is_active);
                     let queries = engine.readers.active_queries();
                     (engine.shared.respond)((
@@ -197,7 +203,7 @@ impl Engines {
                         epoch,
                         EngineResponse::Active { writer, queries },
                     ));
-                }) as Job)
+                })))
             }
             EngineCallKind::Supervise(Supervision::InterruptWriter) => {
                 lock(&engine.worker).iter().for_each(Worker::interrupt);
@@ -232,7 +238,7 @@ impl Engines {
     }
 
     /// Returns the jobs that close the files of idle copies. Call about once a second.
-    pub(super) fn suspend_idle(&mut self, now: Instant) -> Vec<Job> {
+    pub(super) fn suspend_idle(&mut self, now: Instant) -> Vec<EngineJob> {
         let copies = &mut self.copies;
         self.open.retain(|log| {
             copies.get(log).is_some_and(|copy| {
@@ -283,7 +289,7 @@ impl Drop for Engines {
 
 impl CopyEntry {
     /// Has the files closed after the calls that are queued.
-    fn suspend(&mut self) -> Option<Job> {
+    fn suspend(&mut self) -> Option<EngineJob> {
         self.suspend_requested = true;
         self.engine.is_suspended.store(false, Ordering::SeqCst);
         self.engine.submit_write(WriterJob::Suspend)
@@ -340,15 +346,18 @@ impl CopyEngine {
         }
         *lock(&self.last_used) = Instant::now();
         crate::tenant::note_work(transaction.caller.as_deref());
-        let close = |connection| {
-            // The engine is kept too, so that `EngineClosed` waits for this connection.
-            let held = (connection, Arc::clone(self));
-            self.shared.pool.submit(Box::new(move || drop(held)));
-        };
+        let close = |connection| self.drop_on_pool(connection);
         self.direct_reads.run(|| {
             let (at, outcome) = self.readers.run_briefly(read, transaction, close)?;
             read.finish(at, outcome)
         })
+    }
+
+    /// Closes a connection for a thread that must not block.
+    fn drop_on_pool(self: &Arc<Self>, connection: Box<dyn Send>) {
+        // The engine is kept too, so that `EngineClosed` waits for this connection.
+        let held = (connection, Arc::clone(self));
+        self.shared.pool.submit(Box::new(move || drop(held)));
     }
 
     /// Drops a reference on a thread that must not block, as closing the connections may.
@@ -374,46 +383,49 @@ impl CopyEngine {
 
     fn drain_queries(self: &Arc<Self>) {
         while let Some(query) = self.readers.dequeue() {
-            let (at, response) = match &query.private {
-                Some((key, options)) => {
-                    let result = self.readers.step(&query, (*key, options));
-                    let at = result.as_ref().ok().map(|(at, _)| *at);
-                    (at, EngineResponse::PrivateStepped(query.id, result))
-                }
-                None => {
-                    let result = self.readers.run(&query);
-                    let at = result.as_ref().ok().map(|(at, _)| *at);
-                    (at, EngineResponse::Queried(query.id, result))
-                }
+            let response = match &query.private {
+                Some((key, options)) => EngineResponse::PrivateStepped(
+                    query.id,
+                    self.readers.step(&query, (*key, options)),
+                ),
+                None => EngineResponse::Queried(query.id, self.readers.run(&query)),
             };
-            let (epoch, closed_at) = (query.epoch, self.suspended_index.load(Ordering::SeqCst));
-            drop(query);
-            if at.is_none_or(|at| at.index.0 < closed_at)
-                && let Some(job) = self.submit_write(WriterJob::CheckFiles(epoch))
-            {
-                self.shared.pool.submit(job);
-            }
-            (self.shared.respond)((self.log, epoch, response));
+            (self.shared.respond)(self.conclude_query(query, response));
         }
     }
 
+    /// Tags the response to a query, and has the files checked if it gives reason to doubt them.
+    fn conclude_query(self: &Arc<Self>, query: Query, response: EngineResponse) -> TaggedResponse {
+        let closed_at = self.suspended_index.load(Ordering::SeqCst);
+        let is_doubtful = match &response {
+            EngineResponse::Queried(_, Ok((at, _)))
+            | EngineResponse::PrivateStepped(_, Ok((at, _))) => at.index.0 < closed_at,
+            _ => true,
+        };
+        if is_doubtful && let Some(job) = self.submit_write(WriterJob::CheckFiles(query.epoch)) {
+            job.submit(&self.shared.pool);
+        }
+        (self.log, query.epoch, response)
+    }
+
     /// Queues work for the writer. Returns the job that drains the queue, unless one exists.
-    fn submit_write(self: &Arc<Self>, job: WriterJob) -> Option<Job> {
+    fn submit_write(self: &Arc<Self>, job: WriterJob) -> Option<EngineJob> {
         let mut queue = lock(&self.queue);
         queue.jobs.push_back(job);
         let was_scheduled = std::mem::replace(&mut queue.is_scheduled, true);
-        let engine = (!was_scheduled).then(|| Arc::clone(self))?;
-        Some(Box::new(move || engine.drain_writes()))
+        (!was_scheduled).then(|| EngineJob::Writes(Arc::clone(self)))
+    }
+
+    /// Takes the writer's next job. If there is none, the caller no longer drains the queue.
+    fn next_write(&self) -> Option<WriterJob> {
+        let mut queue = lock(&self.queue);
+        let job = queue.jobs.pop_front();
+        queue.is_scheduled = job.is_some();
+        job
     }
 
     fn drain_writes(&self) {
-        let next = || {
-            let mut queue = lock(&self.queue);
-            let job = queue.jobs.pop_front();
-            queue.is_scheduled = job.is_some();
-            job
-        };
-        while let Some(job) = next() {
+        while let Some(job) = self.next_write() {
             if let Some((epoch, response)) = self.run_write(job) {
                 (self.shared.respond)((self.log, epoch, response));
                 // This follows the response, because reads may be waiting for that.

@@ -7,7 +7,8 @@
 //! The node is behind a lock. On the paths that SQL requests take, the thread that has an input
 //! delivers it, because waking another thread would cost more than the node's work. All other
 //! events reach the event loop through channels. Most short reads do not reach the node at all: see
-//! `direct_reads`.
+//! `direct_reads`. The short statements of a transaction do, but run on their client's thread too: see
+//! `engines::job`.
 //!
 //! ```text
 //! Handle::sql (client threads) ───────┐            ┌── Engine ──> worker pool

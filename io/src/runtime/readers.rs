@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, Reader as _, SqlLimits};
 use quorate_core::engine::{SnapshotKey, Work};
 use quorate_core::node::DirectRead;
-use quorate_core::shard::RequestId;
+use quorate_core::shard::{EngineResponse, RequestId};
 use quorate_core::sql::{Outcome, Position, SqlError, SqlErrorKind};
 
 use super::activity::Worker;
@@ -21,7 +21,7 @@ use super::pool::MONITOR_INTERVAL;
 use super::workspaces::{Connection, Workspaces};
 use crate::spool::Spooler;
 use crate::sqlite::{
-    DamageWatch, ReadPurpose, SqlSummary, SqliteReader, WalPin, check_copy_integrity,
+    DamageWatch, ReadPurpose, SqlSummary, SqliteReader, WalPin, Workspace, check_copy_integrity,
     panic_to_fault,
 };
 use crate::{lock, tenant};
@@ -63,6 +63,19 @@ struct OpenReader {
     /// `None` if it held an idle snapshot when `pin` was ended.
     reader: Option<Box<SqliteReader>>,
     pin: WalPin,
+}
+
+impl OpenReader {
+    /// Attempts a query on the snapshot that it holds.
+    fn query_briefly(&mut self, query: &Query) -> Result<Option<(Position, Outcome)>, Fault> {
+        let Some(reader) = self.reader.as_mut().filter(|_| self.epoch == query.epoch) else {
+            return Ok(None);
+        };
+        self.pin.begin(ReadPurpose::Snapshot(SqlSummary::of(&query.transaction)));
+        let limits = SqlLimits { time_ms: query.time_ms, ..SqlLimits::default() };
+        let result = panic_to_fault(|| reader.query_snapshot_briefly(&query.transaction, &limits));
+        self.pin.check().and(result)
+    }
 }
 
 /// A query that SQLite is executing.
@@ -281,7 +294,8 @@ impl Readers {
         let worker = Worker::current(Some(Arc::clone(&watch)));
         lock(&self.workers).push(RunningQuery { id, started: Instant::now(), worker });
         let damage = DamageWatch::start();
-        let step = || connection.step(&query.transaction, options);
+        let step =
+            || connection.step(&query.transaction, |it| it.step(&query.transaction, options));
         let result = tenant::run_for(query.transaction.caller.clone(), Some(watch), step);
         lock(&self.workers).retain(|query| query.id != id);
         match result {
@@ -295,6 +309,40 @@ impl Readers {
         result
     }
 
+    /// Attempts a statement of an open transaction on a connection that is already open. Returns `None` if
+    /// it has to run on a worker. Never blocks: a connection that must be closed is passed to `discard`.
+    pub(super) fn step_briefly(
+        &self,
+        query: &Query,
+        discard: &dyn Fn(Box<dyn Send>),
+    ) -> Option<EngineResponse> {
+        let Query { id, transaction: step, .. } = query;
+        // Without a watch it never waits for a turn, which only long queries need.
+        tenant::run_for(step.caller.clone(), None, || match (&query.private, &query.snapshot) {
+            (Some((key, options)), _) => {
+                let connection = self.workspaces.take_or_reuse(*key)?;
+                let result = match connection.is_usable(query.epoch) {
+                    true => connection.step(step, |it| it.step_briefly(step, options)),
+                    false => Ok(None),
+                };
+                match connection.is_usable(query.epoch) {
+                    true => self.workspaces.assign(*key, connection),
+                    false => discard(Box::new(connection)),
+                }
+                Some(EngineResponse::PrivateStepped(*id, result.transpose()?))
+            }
+            (None, Some(slot)) => {
+                let mut slot = slot.0.try_lock().ok()?;
+                let result = slot.as_mut()?.query_briefly(query).transpose()?;
+                if result.is_err() {
+                    discard(Box::new(slot.take()));
+                }
+                Some(EngineResponse::Queried(*id, result))
+            }
+            (None, None) => None,
+        })
+    }
+
     /// Takes the connection of a workspace that has been closed, for [`Self::recycle`].
     pub(super) fn remove_workspace(&self, key: SnapshotKey) -> Option<Connection> {
         self.workspaces.take(key)
@@ -302,8 +350,14 @@ impl Readers {
 
     /// Ends a connection's transaction and keeps it for another.
     pub(super) fn recycle(&self, connection: Connection) {
-        connection.close();
+        connection.close(Workspace::close);
         drop(self.workspaces.recycle(connection, || self.epoch()));
+    }
+
+    /// Like [`Self::recycle`], but never blocks. Returns a connection for a worker to drop.
+    pub(super) fn recycle_briefly(&self, connection: Connection) -> Option<Connection> {
+        connection.close(Workspace::close_briefly);
+        self.workspaces.recycle(connection, || self.epoch())
     }
 
     /// Opens a connection for `query`.

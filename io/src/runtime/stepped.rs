@@ -16,7 +16,7 @@ use super::engines::{Engines, TaggedResponse};
 use super::transfers::{ExportSource, Receiver, ShardTransfers, open_export};
 use crate::snapshot::{CopyFiles, SnapshotSource};
 use crate::spool::{RESULT_BYTES_DEFAULT, Spooler};
-use crate::sqlite::ensure_temp_dir;
+use crate::sqlite::{BRIEF_TIME, ensure_temp_dir};
 
 /// Performs the calls of a node on its copies with the code of [`Runtime`](super::Runtime), but on
 /// the calling thread and one at a time. Background work becomes [steps](crate::task::take_steps).
@@ -26,6 +26,7 @@ pub struct SteppedCopies {
     receiver: Receiver,
     incoming: BTreeMap<LogId, ShardTransfers>,
     engines: Engines,
+    sender: mpsc::Sender<TaggedResponse>,
     responses: mpsc::Receiver<TaggedResponse>,
 }
 
@@ -41,13 +42,15 @@ impl SteppedCopies {
         let _ = files.remove_temporary_files();
         files.reserve_log_space();
         let spooler = Spooler::new(node, dir, RESULT_BYTES_DEFAULT);
-        let engines = Engines::new(dir, spooler, move |response| _ = sender.send(response));
+        let for_pool = sender.clone();
+        let engines = Engines::new(dir, spooler, move |response| _ = for_pool.send(response));
         Self {
             exports: BTreeMap::new(),
             receiver: Receiver::new(files.clone()),
             incoming: BTreeMap::new(),
             engines: engines.unwrap_or_else(|error| unreachable!("no thread is spawned: {error}")),
             files,
+            sender,
             responses,
         }
     }
@@ -58,7 +61,8 @@ impl SteppedCopies {
         if !matches!(call.kind, EngineCallKind::Supervise(_))
             && let Some(job) = self.engines.call(log, call)
         {
-            job();
+            let deadline = Instant::now() + BRIEF_TIME;
+            job.run_directly(&self.engines.pool(), deadline, &mut |it| _ = self.sender.send(it));
         }
     }
 
@@ -81,7 +85,8 @@ impl SteppedCopies {
 
     /// Closes the files of the copies that have been idle for long enough.
     pub fn suspend_idle(&mut self) {
-        self.engines.suspend_idle(Instant::now()).into_iter().for_each(|job| job());
+        let pool = self.engines.pool();
+        self.engines.suspend_idle(Instant::now()).into_iter().for_each(|job| job.submit(&pool));
     }
 
     /// Carries out [`quorate_core::Output::Copy`], and returns the result, if the call has one.

@@ -9,8 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, SnapshotKey, Work};
-use quorate_core::sql::Position;
+use quorate_core::engine::{Fault, SnapshotKey, Work};
 
 use crate::lock;
 use crate::spool::Spooler;
@@ -66,17 +65,17 @@ impl Connection {
         self.epoch == epoch && self.pin.check().is_ok() && !self.workspace().has_failed()
     }
 
-    /// Runs [a step](Workspace::step), and holds the pin while its transaction is open.
-    pub(super) fn step(
+    /// Calls `run`, which runs `step` in the workspace, and holds the pin while its transaction is open.
+    pub(super) fn step<T>(
         &self,
         step: &Work,
-        options: &PrivateOptions,
-    ) -> Result<(Position, PrivateResult), Fault> {
+        run: impl FnOnce(&mut Workspace) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
         let mut workspace = self.workspace();
         if !workspace.is_open() || !workspace.is_dispensable() {
             self.pin.begin(ReadPurpose::Snapshot(SqlSummary::of(step)));
         }
-        let result = panic_to_fault(|| workspace.step(step, options));
+        let result = panic_to_fault(|| run(&mut workspace));
         if !workspace.is_open() {
             self.pin.finish();
         }
@@ -84,11 +83,11 @@ impl Connection {
         self.pin.check().and(result)
     }
 
-    /// Rolls back its transaction.
-    pub(super) fn close(&self) {
+    /// Rolls back its transaction by calling `close`.
+    pub(super) fn close(&self, close: fn(&mut Workspace) -> Result<(), Fault>) {
         let mut workspace = self.workspace();
         // A workspace that has failed is not used again.
-        _ = workspace.close();
+        _ = close(&mut workspace);
         self.pin.finish();
     }
 }

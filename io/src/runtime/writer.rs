@@ -96,6 +96,28 @@ impl Writer {
         response.unwrap_or_else(|fault| self.fail(epoch, fault))
     }
 
+    /// Like [`Self::call`], on a thread that must not be held up. Returns `None` if the call has to run on
+    /// a worker, and has then changed nothing.
+    pub(super) fn call_briefly(
+        &mut self,
+        epoch: u64,
+        kind: &EngineCallKind,
+    ) -> Option<EngineResponse> {
+        // A worker opens a suspended engine, and collects the result of a check. A failed engine is gone.
+        let engine = self.engine.as_mut().filter(|_| self.integrity_check.is_none())?;
+        let caller = match kind {
+            EngineCallKind::Step(step) => step.caller.clone(),
+            EngineCallKind::Execute(batch, _) => batch.first().and_then(|it| it.caller.clone()),
+            _ => None,
+        };
+        let mut perform = || panic_to_fault(|| engine.perform_briefly(kind));
+        let response = DamageWatch::start().check(match kind {
+            EngineCallKind::Step(_) | EngineCallKind::Execute(..) => run_for(caller, None, perform),
+            _ => perform(),
+        });
+        response.unwrap_or_else(|fault| Some(self.fail(epoch, fault)))
+    }
+
     /// Reopens a suspended engine. Returns a response only if that fails.
     pub(super) fn check_files(&mut self, epoch: u64) -> Option<EngineResponse> {
         panic_to_fault(|| self.resume()).err().map(|fault| self.fail(epoch, fault))

@@ -65,6 +65,7 @@
 //! was exceeded.
 
 mod auto_vacuum;
+mod brief;
 mod checksum;
 mod errors;
 mod execute;
@@ -103,6 +104,7 @@ use replicate::apply::{Applier, ApplyStream, ApplySummary, entry_fault};
 use replicate::chunks::SpoolReader;
 use vacuum::PendingVacuum;
 
+pub(crate) use brief::belongs_to_transaction;
 pub(crate) use checksum::damage::DamageWatch;
 pub(crate) use checksum::{PageSize, verify_file};
 pub(crate) use errors::fault_path;
@@ -115,6 +117,7 @@ pub(crate) use execute::statement::PANIC_SQL;
 pub(crate) use execute::watch::StatementWatch;
 pub(crate) use execute::watchdog::start as prepare_watchdog;
 pub use execute::workspace::Workspace;
+pub(crate) use ffi::brief::TIME as BRIEF_TIME;
 pub(crate) use ffi::cached_reads::is_supported as supports_cached_reads;
 pub use ffi::is_keyword;
 pub use files::adopt::{AdoptError, adopt};

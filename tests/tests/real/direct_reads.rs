@@ -1,14 +1,21 @@
-//! Short reads run on the thread of their client, and still see every acknowledged write.
+//! Short reads run on the thread of their client, and still see every acknowledged write. So do the
+//! short statements of a transaction.
 
 use std::thread;
 
 use quorate_tests::{Lab, Node, SETTLE_TIMEOUT, eventually, with_database};
 use serde_json::json;
 
+use super::streams::Stream;
+
 fn direct_reads(node: &Node) -> u64 {
+    counter(node, "quorate_direct_reads_total ")
+}
+
+fn counter(node: &Node, prefix: &str) -> u64 {
     let (_, text) = node.get("/metrics").expect("the node serves metrics");
     let mut lines = text.as_str().expect("text").lines();
-    let value = lines.find_map(|line| line.strip_prefix("quorate_direct_reads_total "));
+    let value = lines.find_map(|line| line.strip_prefix(prefix));
     value.and_then(|value| value.parse().ok()).expect("the metric is a number")
 }
 
@@ -45,6 +52,36 @@ fn direct_reads_see_each_write_and_leave_long_queries_to_the_pool() {
         eventually("a short read runs directly", SETTLE_TIMEOUT, || {
             assert_eq!(read(node, "SELECT count(*) FROM t"), 400);
             if direct_reads(node) > before { Ok(()) } else { Err("none has".to_owned()) }
+        });
+    }
+}
+
+#[test]
+fn statements_of_a_transaction_take_effect_once_on_whichever_thread_they_run() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let (node, token) = (&nodes[0], nodes[0].admin_token());
+    node.execute("demo", "INSERT INTO t (writer, number) VALUES (1, 0), (2, 0)").expect("two rows");
+    // It has changed the first row when its time is up.
+    let slow = "UPDATE t SET number = number + (WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL \
+                SELECT i + 1 FROM s WHERE i < (writer - 1) * 100000) SELECT min(i) FROM s)";
+    let mut expected = 0;
+    for begin in ["BEGIN", "BEGIN IMMEDIATE", "BEGIN CONCURRENT"] {
+        eventually("a transaction runs directly", SETTLE_TIMEOUT, || {
+            let before = counter(node, "quorate_direct_calls_total ");
+            let mut stream = Stream::at(&lab, node, &token);
+            let short = "UPDATE t SET number = number + 1";
+            for sql in [begin, short, slow, short, short, short, "COMMIT"] {
+                stream.run(sql).expect("the statement succeeds");
+            }
+            expected += 10;
+            assert_eq!(read(node, "SELECT sum(number) FROM t"), expected, "{begin}");
+            let direct = counter(node, "quorate_direct_calls_total ") - before;
+            if direct >= 4 || !supports_cached_reads(node) {
+                Ok(())
+            } else {
+                Err(format!("{direct} calls"))
+            }
         });
     }
 }

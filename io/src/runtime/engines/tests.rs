@@ -50,7 +50,8 @@ impl Fixture {
         while lock(&engine.queue).is_scheduled {
             std::thread::yield_now();
         }
-        self.engines.suspend_idle(Instant::now() + IDLE_TIMEOUT).into_iter().for_each(|job| job());
+        let jobs = self.engines.suspend_idle(Instant::now() + IDLE_TIMEOUT);
+        jobs.iter().for_each(|_| engine.drain_writes());
         engine.is_suspended.load(Ordering::SeqCst)
     }
 
@@ -87,7 +88,7 @@ fn start(dir: &TempDir) -> (Engines, UnboundedReceiver<TaggedResponse>) {
 
 fn send(engines: &mut Engines, call: EngineCall) {
     if let Some(job) = engines.call(LOG, call) {
-        engines.pool().submit(job);
+        job.submit(&engines.pool());
     }
 }
 

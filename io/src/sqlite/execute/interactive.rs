@@ -14,6 +14,7 @@ use quorate_core::sql::{
     Statement, Statements,
 };
 
+use super::brief::cut_short_error;
 use super::executor::Executor;
 use super::savepoints::Savepoint;
 use super::statement::ResultBudget;
@@ -21,7 +22,7 @@ use super::temp_schema::TempLifetime;
 use super::transaction::{BatchOutput, TransactionFlags};
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::memory::MemoryBudget;
-use crate::sqlite::ffi::{has_deferred_violations, inputs};
+use crate::sqlite::ffi::{brief, has_deferred_violations, inputs};
 use crate::sqlite::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
 use crate::sqlite::replicate::capture::{CaptureMark, CaptureMode};
 use crate::sqlite::replicate::fts_merge::{SavedMergeSettings, with_fts_advice};
@@ -204,6 +205,7 @@ impl Executor {
             return self.savepoint(txn, command);
         }
         let before = self.rollback_point();
+        let counters = brief::is_active().then(|| self.counters.current());
         txn.memory.unlimited(|| self.run_internal(SAVEPOINT)).map_err(fault)?;
         self.watch.begin_at(txn.started, txn.limits.time_ms);
         self.statements.authorizer.set_enforcing(true);
@@ -213,6 +215,13 @@ impl Executor {
         self.statements.authorizer.set_enforcing(false);
         self.set_capture_mode(CaptureMode::Off);
         self.watch.end();
+        // An error may be due to the restrictions of an attempt, so only a worker reports one. Unlike a
+        // statement that fails there, this one must not even count.
+        if brief::is_cut_short() || !matches!(result, Ok(Ok(_))) && brief::cut_short() {
+            self.counters.load(counters);
+            self.rollback_statement(&mut txn.memory, before)?;
+            return Ok(Err(cut_short_error()));
+        }
         match result {
             Ok(outcome) => {
                 // Releasing frees the statement journal, which was charged to the transaction.
@@ -330,26 +339,8 @@ impl Executor {
         mut txn: InteractiveState,
         foreign_keys: bool,
     ) -> Result<BatchOutput, Fault> {
-        self.watch.begin(txn.limits.time_ms);
-        let InteractiveState { limits, memory, flags, merge_settings, .. } = &mut txn;
-        let result = memory.limited(|| {
-            self.finish_transaction(flags, limits)?;
-            self.restore_auto_merge(merge_settings)?;
-            self.append_to_feed(limits)
-        });
-        self.set_capture_mode(CaptureMode::Off);
-        self.watch.end();
-        match result {
-            Ok(()) => {
-                let effects = self.take_effects()?;
-                let report =
-                    |image| StateChange { temp: Some(image), ..self.counters.current().report() };
-                let state = self.temp.new_image.take().map(report);
-                Ok(BatchOutput {
-                    outcomes: vec![Outcome { result: Ok(Vec::new()), state }],
-                    effects,
-                })
-            }
+        match self.complete_changes(&mut txn) {
+            Ok(()) => self.take_output(),
             Err(ExecError::Fault(fault)) => Err(fault),
             Err(ExecError::Sql(error)) => {
                 self.rollback()?;
@@ -361,5 +352,52 @@ impl Executor {
                 })
             }
         }
+    }
+
+    /// Attempts [`Self::finish`] for a transaction that has changed only rows. Returns `None` if that has
+    /// to run on a worker, and leaves the transaction as it was.
+    pub(crate) fn finish_briefly(
+        &mut self,
+        txn: &mut InteractiveState,
+    ) -> Result<Option<BatchOutput>, Fault> {
+        // In these cases finishing writes to the database or changes the connection. In all others it only
+        // reads, and adds to the effects.
+        let does_more = txn.flags.defers
+            || txn.flags.dropped_parent
+            || txn.limits.measures_footprint
+            || !txn.merge_settings.is_empty()
+            || !self.capture().feed.recorder.is_empty()
+            || self.capture().needs_normalizing()
+            || self.capture().exceeds_limit();
+        if does_more {
+            return Ok(None);
+        }
+        let before = self.rollback_point();
+        match brief::attempt(|| self.complete_changes(txn)) {
+            (Ok(()), false) => brief::attempt(|| self.take_output()).0.map(Some),
+            _ => self.rollback_to(&mut txn.memory, before, |_| Ok(())).map(|()| None),
+        }
+    }
+
+    /// Runs the final checks, and captures what is derived from the transaction's changes.
+    fn complete_changes(&mut self, txn: &mut InteractiveState) -> Result<(), ExecError> {
+        self.watch.begin(txn.limits.time_ms);
+        let InteractiveState { limits, memory, flags, merge_settings, .. } = txn;
+        let result = memory.limited(|| {
+            self.finish_transaction(flags, limits)?;
+            self.restore_auto_merge(merge_settings)?;
+            self.append_to_feed(limits)
+        });
+        self.set_capture_mode(CaptureMode::Off);
+        self.watch.end();
+        result
+    }
+
+    /// The result of a transaction that has passed [`Self::complete_changes`].
+    fn take_output(&mut self) -> Result<BatchOutput, Fault> {
+        let effects = self.take_effects()?;
+        let report = |image| StateChange { temp: Some(image), ..self.counters.current().report() };
+        let state = self.temp.new_image.take().map(report);
+        Ok(BatchOutput { outcomes: vec![Outcome { result: Ok(Vec::new()), state }], effects })
     }
 }

@@ -5,9 +5,11 @@ use std::time::Instant;
 use quorate_core::engine::{Fault, SqlLimits};
 use quorate_core::sql::{Journal, SqlError, SqlErrorKind};
 
+use super::brief::cut_short_error;
 use super::executor::Executor;
 use super::interactive::InteractiveState;
 use crate::sqlite::errors::ExecError;
+use crate::sqlite::ffi::brief;
 
 impl Executor {
     /// Repeats `journal` in `txn`. The time limit applies from `started`, or else to each step. After
@@ -22,6 +24,7 @@ impl Executor {
             txn.started = started.unwrap_or_else(Instant::now);
             let (outcome, _) = self.run_step(txn, &step.transaction, step.inputs.clone(), false)?;
             let checked = match (journal.check(index, &outcome), outcome.error()) {
+                _ if brief::is_cut_short() => Err(cut_short_error()),
                 // A workspace has refused the statement.
                 (Err(_), Some(error))
                     if self.private.is_some() && error.kind == SqlErrorKind::ReadOnly =>

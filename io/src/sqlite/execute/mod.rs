@@ -2,6 +2,7 @@
 
 pub(crate) mod application;
 pub(crate) mod authorizer;
+pub(crate) mod brief;
 mod conflict;
 pub(crate) mod counters;
 pub(crate) mod describe;

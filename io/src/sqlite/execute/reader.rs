@@ -13,6 +13,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
 
 use super::authorizer::{Authorizer, StatementInfo};
+use super::brief::is_brief_step;
 use super::counters::Counters;
 use super::describe::writes;
 use super::settings::Settings;
@@ -25,7 +26,7 @@ use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::feed;
 use crate::sqlite::ffi::file::data_version;
-use crate::sqlite::ffi::{cached_reads, memory};
+use crate::sqlite::ffi::{brief, cached_reads, memory};
 use crate::sqlite::files::integrity::check_integrity;
 use crate::sqlite::files::open::{
     self, BEGIN, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT, read_meta, run,
@@ -36,14 +37,8 @@ use crate::sqlite::replicate::catalog::RELOAD;
 use crate::sqlite::vacuum::VacuumCommand;
 use quorate_core::sql::lexer::{Tokens, first_word};
 
-// The budget of a brief query. SQLite checks the time only between instructions. The limits on pages
-// and memory bound a single one, such as `count(*)`, as long as it calls no costly function.
-const BRIEF_TIME: Duration = Duration::from_micros(500);
-const BRIEF_PAGES: u32 = 128;
-const BRIEF_REQUEST_BYTES: usize = 16 * 1024;
+/// The largest result of a brief query. The rest of its budget is that of an [attempt](brief).
 const BRIEF_RESULT_BYTES: usize = 64 * 1024;
-/// Less than the size at which SQLite moves a sort to a file.
-const BRIEF_MEMORY_BYTES: u64 = 1024 * 1024;
 
 // The budget of a query in an application's process. It holds up no one else, but it cannot be
 // cancelled, and its work is wasted if it has to run again at a node.
@@ -168,7 +163,7 @@ impl SqliteReader {
     /// Whether [`Self::query_briefly`] may run `transaction`.
     pub(crate) fn may_be_brief(transaction: &Work) -> bool {
         transaction.bytes() + transaction.feed_query().map_or(0, FeedQuery::bytes)
-            <= BRIEF_REQUEST_BYTES
+            <= brief::REQUEST_BYTES
             && transaction.state.as_ref().is_none_or(|state| state.temp.is_empty())
             && !transaction.statements().iter().any(|statement| checks_integrity(&statement.sql))
     }
@@ -185,7 +180,7 @@ impl SqliteReader {
         at_least: Index,
     ) -> Result<(Position, Outcome), Fault> {
         let limits = SqlLimits {
-            memory_bytes: BRIEF_MEMORY_BYTES,
+            memory_bytes: brief::MEMORY_BYTES,
             result_bytes: BRIEF_RESULT_BYTES,
             ..SqlLimits::default()
         };
@@ -193,11 +188,11 @@ impl SqliteReader {
         memory::take_refusal();
         self.is_brief = true;
         let spooler = self.statements.spooler.take();
-        let (result, was_refused) = cached_reads::only_cached(BRIEF_PAGES, || {
+        let (result, was_refused) = cached_reads::only_cached(brief::PAGES, || {
             self.checked(|reader| {
-                match reader.read_if_unchanged(transaction, (&limits, BRIEF_TIME), at_least)? {
+                match reader.read_if_unchanged(transaction, (&limits, brief::TIME), at_least)? {
                     Some(result) => Ok(result),
-                    None => reader.read(transaction, &limits, BRIEF_TIME),
+                    None => reader.read(transaction, &limits, brief::TIME),
                 }
             })
         });
@@ -206,6 +201,33 @@ impl SqliteReader {
         // A virtual table may have kept a wrong conclusion from the failed read.
         self.failed |= was_refused;
         if was_refused { Err(Fault::Io("a page is not cached".to_owned())) } else { result }
+    }
+
+    /// [Attempts](brief) a query on the snapshot that this reader holds. Returns `None` if it has to run on
+    /// a worker. Unlike after [`Self::query_briefly`], the reader and its snapshot then remain usable.
+    ///
+    /// # Errors
+    /// As for [`Reader::query`].
+    pub(crate) fn query_snapshot_briefly(
+        &mut self,
+        transaction: &Work,
+        limits: &SqlLimits,
+    ) -> Result<Option<(Position, Outcome)>, Fault> {
+        if self.conn.is_autocommit() || !is_brief_step(transaction) {
+            return Ok(None);
+        }
+        set_length_limit(&self.conn, limits).map_err(fault)?;
+        memory::take_refusal();
+        self.is_brief = true;
+        let time = Duration::from_millis(limits.time_ms);
+        let result = self.checked(|reader| {
+            match brief::attempt(|| reader.read(transaction, limits, time)) {
+                (Ok((at, outcome)), false) if outcome.result.is_ok() => Ok(Some((at, outcome))),
+                _ => Ok(None),
+            }
+        });
+        self.is_brief = false;
+        result
     }
 
     /// Runs a query of a [`LocalReader`](crate::sqlite::LocalReader), which knows whether the copy

@@ -7,6 +7,7 @@ use rusqlite::types::ValueRef;
 
 use crate::spool::{SpoolWriter, Spooler};
 use crate::sqlite::errors::{ExecError, refusal};
+use crate::sqlite::ffi::brief;
 
 /// The overhead charged for each result value and column name.
 const VALUE_BYTES: usize = 16;
@@ -99,7 +100,7 @@ impl<'a> RowCollector<'a> {
     }
 
     fn move_to_spool(&mut self) -> Result<(), ExecError> {
-        if self.budget.names_remaining.is_none() {
+        if brief::cut_short() || self.budget.names_remaining.is_none() {
             return Err(self.budget.exceeded());
         }
         let spooler = self.spooler.ok_or_else(|| self.budget.exceeded())?;

@@ -11,6 +11,8 @@ use quorate_core::sql::{
 };
 use rusqlite::config::DbConfig;
 
+use super::authorizer::StatementInfo;
+use super::brief::cut_short_error;
 use super::conflict::kept_changes;
 use super::executor::Executor;
 use super::last_change::needs_own_entry;
@@ -19,7 +21,7 @@ use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::feed::{self, SchemaStatement};
-use crate::sqlite::ffi::memory;
+use crate::sqlite::ffi::{brief, memory};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
 };
@@ -424,6 +426,7 @@ impl Executor {
             ));
         }
         self.check_private((&prepared, &statement.sql), &info)?;
+        self.check_brief(&info)?;
         bind(&mut prepared, statement, limits)?;
         if let Some(reply) = &info.pragma_reply {
             return Ok(reply.to_rows());
@@ -472,7 +475,7 @@ impl Executor {
             // The statement did not reach its update of `sqlite_sequence`, but followers will.
             flags.sequences |= self.failed_with_changes;
         }
-        let mut rows = result?;
+        let mut rows = self.check_brief(&info).and(result)?;
         self.check_capture()?;
         if self.conn.is_autocommit() {
             // Only a failing statement may end the SQLite transaction, and then the batch is rerun.
@@ -486,6 +489,20 @@ impl Executor {
             }
         }
         Ok(rows)
+    }
+
+    /// Cuts an attempt short if its statement could hold up the thread, or changes more than rows. Call
+    /// before and after every statement, so that a costly function is noted whenever SQLite compiles it.
+    fn check_brief(&self, info: &StatementInfo) -> Result<(), ExecError> {
+        let needs_worker = self.statements.authorizer.is_costly(info)
+            || info.nested_changes_call
+            || info.writes_statistics
+            || info.changes_schema;
+        if needs_worker && brief::cut_short() {
+            Err(ExecError::Sql(cut_short_error()))
+        } else {
+            Ok(())
+        }
     }
 
     /// Prepares the connection for a trigger that calls `changes()`.

@@ -11,7 +11,7 @@ use rusqlite::{Connection, InterruptHandle};
 use super::watchdog;
 use crate::lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
-use crate::sqlite::ffi::memory;
+use crate::sqlite::ffi::{brief, memory};
 
 /// The number of SQLite VM instructions between deadline checks, about 20 µs.
 pub(crate) const STEPS: i32 = 2_000;
@@ -177,6 +177,7 @@ impl StatementWatch {
         let closing = self.closing.get().is_some_and(|closing| closing.load(Ordering::Relaxed));
         let timed_out = closing
             || self.timed_out.load(Ordering::Relaxed)
+            || brief::is_overdue()
             || self.start.elapsed().as_nanos() >= u128::from(deadline);
         if timed_out {
             self.timed_out.store(true, Ordering::Relaxed);

@@ -17,6 +17,7 @@ use quorate_core::sql::{Digest, Position, SqlError, SqlErrorKind, StatementKind}
 use rusqlite::{InterruptHandle, Statement};
 
 use super::authorizer::StatementInfo;
+use super::brief::{has_brief_journal, is_brief_step};
 use super::describe::writes;
 use super::executor::Executor;
 use super::interactive::InteractiveState;
@@ -26,6 +27,7 @@ use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::ffi::brief;
 use crate::sqlite::ffi::reads::with_rows_read;
 use crate::sqlite::files::open::{BEGIN_IMMEDIATE, ConnectionRole, READ_SCHEMA_VERSION, read_meta};
 
@@ -135,6 +137,40 @@ impl Workspace {
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
         self.checked(|workspace| workspace.run(step, options))
+    }
+
+    /// [Attempts](brief) a step. Returns `None` if it has to run on a worker. A transaction that was open
+    /// is then as before, but the workspace [may have failed](Self::has_failed) while it began one.
+    ///
+    /// # Errors
+    /// As for [`Self::step`].
+    pub(crate) fn step_briefly(
+        &mut self,
+        step: &Work,
+        options: &PrivateOptions,
+    ) -> Result<Option<(Position, PrivateResult)>, Fault> {
+        let has_plain_connection =
+            !self.executor.temp.in_use && self.executor.counters.settings().is_default();
+        let may_be_brief = match self.is_open() {
+            true => has_plain_connection,
+            false => has_brief_journal(step),
+        };
+        if !may_be_brief || !is_brief_step(step) {
+            return Ok(None);
+        }
+        let damage = DamageWatch::start();
+        let (result, is_cut_short) = brief::attempt(|| self.step(step, options));
+        let has_succeeded = matches!(&result, Ok((_, PrivateResult::Ran(ran))) if ran.result.outcome.result.is_ok());
+        if is_cut_short && !has_succeeded && damage.is_clean() {
+            Ok(None)
+        } else {
+            result.map(Some)
+        }
+    }
+
+    /// Like [`Self::close`], without waiting for the disk. A refused read makes SQLite drop its page cache.
+    pub(crate) fn close_briefly(&mut self) -> Result<(), Fault> {
+        brief::attempt(|| self.close()).0
     }
 
     /// Rolls back the transaction, if any.

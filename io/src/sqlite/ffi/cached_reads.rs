@@ -2,7 +2,7 @@
 //!
 //! SQLite's `pread` is replaced through `xSetSystemCall`. Within [`only_cached`], it passes
 //! `RWF_NOWAIT` to preadv2(2), and so fails unless the data is in the operating system's page cache.
-//! Other reads, and all writes, are [metered](crate::storage_meter).
+//! `pwrite` always fails there. Other reads and writes are [metered](crate::storage_meter).
 
 use std::cell::Cell;
 use std::fs::File;
@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 thread_local! {
     /// How many more reads this thread may make; `None` outside [`only_cached`].
     static READS_LEFT: Cell<Option<u32>> = const { Cell::new(None) };
-    /// Whether a read has been refused.
+    /// Whether anything has been refused.
     static REFUSED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -49,8 +49,13 @@ pub(super) fn is_restricted() -> bool {
     READS_LEFT.get().is_some()
 }
 
-/// Refuses a read of another file if this thread is within [`only_cached`]. Returns whether it did.
-pub(super) fn refuse_read() -> bool {
+/// Whether the current or last call of [`only_cached`] on this thread has been refused anything.
+pub(super) fn was_refused() -> bool {
+    REFUSED.get()
+}
+
+/// Refuses some other access to a file if this thread is within [`only_cached`]. Returns whether it did.
+pub(super) fn refuse() -> bool {
     let is_restricted = is_restricted();
     REFUSED.set(REFUSED.get() || is_restricted);
     is_restricted
@@ -106,6 +111,11 @@ mod system {
         length: usize,
         offset: i64,
     ) -> isize {
+        if super::refuse() {
+            // SAFETY: `errno` belongs to this thread.
+            unsafe { *libc::__errno_location() = libc::EAGAIN };
+            return -1;
+        }
         storage_meter::count_write(length);
         // SAFETY: SQLite passes a buffer of this length.
         unsafe { libc::pwrite(fd, buffer, length, offset) }

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use rusqlite::{Connection, ffi};
 
-use super::{cached_reads, check, inputs, memory, reads};
+use super::{brief, cached_reads, check, inputs, memory, reads};
 use crate::sqlite::checksum::{self, damage, table::ChecksumTable, wal_mark::WalMark};
 use crate::sqlite::files::read_ahead::ReadAhead;
 
@@ -33,6 +33,7 @@ const NEW_ROWID: c_int = 0x5155_0005;
 const MAKE_PRIVATE: c_int = 0x5155_0006;
 const RANDOM_ROWID: c_int = 0x5155_0007;
 const ROW_READ: c_int = 0x5155_0008;
+const CUT_SHORT: c_int = 0x5155_0201;
 
 // Those for the checksum table.
 const VERIFY_VERSION: c_int = 0x5155_0101;
@@ -169,6 +170,9 @@ unsafe extern "C" fn open(
     // The method table of an open file lives for the whole process too. A main database has a name.
     unsafe {
         (*file).pMethods = std::ptr::null();
+        if brief::cut_short() {
+            return ffi::SQLITE_IOERR;
+        }
         let default = ffi::sqlite3_vfs_find(std::ptr::null());
         let Some(open) = default.as_ref().and_then(|vfs| vfs.xOpen) else {
             return ffi::SQLITE_CANTOPEN;
@@ -293,6 +297,9 @@ unsafe extern "C" fn file_control(
     op: c_int,
     argument: *mut c_void,
 ) -> c_int {
+    if op == CUT_SHORT {
+        return if brief::cut_short() { ffi::SQLITE_INTERRUPT } else { ffi::SQLITE_OK };
+    }
     if op == NEW_ROWID {
         inputs::note_new_rowid();
         return ffi::SQLITE_OK;
@@ -340,7 +347,7 @@ unsafe fn handle_event(table: &ChecksumTable, op: c_int, event: Event) -> c_int 
         SEAL => is_valid = checksum::seal(number, page()),
         VERIFY => is_valid = checksum::is_intact(number, page()),
         VERIFY_VERSION if frame > 0 => is_valid = table.matches_frame(frame, number, page()),
-        VERIFY_VERSION if !table.is_in_memory(number) && cached_reads::refuse_read() => {
+        VERIFY_VERSION if !table.is_in_memory(number) && cached_reads::refuse() => {
             return ffi::SQLITE_IOERR_READ;
         }
         VERIFY_VERSION => is_valid = table.matches_page(number, page()),

@@ -18,6 +18,7 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
+use super::brief;
 use crate::tenant::account_memory;
 
 /// A budget so large that it never reaches zero, with headroom against overflow.
@@ -148,10 +149,14 @@ impl MemoryBudget {
         Self { remaining: i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED) }
     }
 
-    /// Runs `work` with the remaining budget.
+    /// Runs `work` with the remaining budget, or with the part of it that an attempt may use.
     pub(crate) fn limited<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        let (result, remaining) = limited_to(self.remaining, work);
-        self.remaining = remaining;
+        let granted = match brief::is_active() {
+            true => self.remaining.min(brief::MEMORY_BYTES.cast_signed()),
+            false => self.remaining,
+        };
+        let (result, left) = limited_to(granted, work);
+        self.remaining = left.saturating_add(self.remaining - granted);
         result
     }
 
@@ -228,6 +233,7 @@ fn overdraw() -> bool {
 fn thread_admits(bytes: i64) -> bool {
     bytes <= REMAINING.get() || {
         REFUSED.set(true);
+        brief::cut_short();
         overdraw()
     }
 }

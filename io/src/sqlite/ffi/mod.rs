@@ -5,6 +5,7 @@
 #![allow(unsafe_code)]
 
 pub(super) mod application;
+pub(super) mod brief;
 pub(super) mod cached_reads;
 pub(super) mod checksum_vfs;
 pub(super) mod collation;
@@ -88,19 +89,25 @@ pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
 /// The number of pages that the connection has written to its WAL before committing them, since the
 /// last call.
 pub(super) fn take_spilled_pages(conn: &Connection) -> u64 {
-    take_counter(conn, ffi::SQLITE_DBSTATUS_CACHE_SPILL)
+    read_counter(conn, ffi::SQLITE_DBSTATUS_CACHE_SPILL, true)
+}
+
+/// Whether [`take_spilled_pages`] would return any.
+pub(super) fn has_spilled_pages(conn: &Connection) -> bool {
+    read_counter(conn, ffi::SQLITE_DBSTATUS_CACHE_SPILL, false) > 0
 }
 
 /// The number of pages that the connection has written to its WAL since the last call.
 pub(super) fn take_written_pages(conn: &Connection) -> u64 {
-    take_counter(conn, ffi::SQLITE_DBSTATUS_CACHE_WRITE)
+    read_counter(conn, ffi::SQLITE_DBSTATUS_CACHE_WRITE, true)
 }
 
-fn take_counter(conn: &Connection, op: c_int) -> u64 {
+fn read_counter(conn: &Connection, op: c_int, resets: bool) -> u64 {
     let (mut current, mut highest): (c_int, c_int) = (0, 0);
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
-    let rc =
-        unsafe { ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, 1) };
+    let rc = unsafe {
+        ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, resets.into())
+    };
     crate::dev_assert!(rc == ffi::SQLITE_OK);
     u64::from(current.cast_unsigned())
 }

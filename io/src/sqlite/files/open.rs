@@ -40,7 +40,7 @@ const LIKE_BYTES_MAX: i32 = 2048;
 /// The capacity of a connection's statement cache.
 pub(crate) const CACHED_MAX: usize = 256;
 /// How long a connection waits for a lock held by another connection in this process.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Spells out [`POSITION_KEY`]. With STAT4, SQLite compiles a join again after every binding.
 const READ_META: &str = "SELECT value, foreign_keys FROM _quorate_notes, _quorate_meta \

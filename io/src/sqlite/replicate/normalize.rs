@@ -18,6 +18,7 @@ use crate::sqlite::SqliteEngine;
 use crate::sqlite::errors::{ExecError, is_missing_index_entry, refusal};
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::transaction::BatchOutput;
+use crate::sqlite::ffi::brief;
 
 impl SqliteEngine {
     /// Normalizes the batch that the executor has just finished, if necessary.
@@ -68,7 +69,8 @@ impl Executor {
     pub(crate) fn abort_on_index_mismatch(&mut self, failure: ExecError) -> ExecError {
         let ExecError::Fault(Fault::Corrupt(cause)) = &failure else { return failure };
         let before_normalization = self.capture().needs_normalizing();
-        if !before_normalization && !is_missing_index_entry(cause) {
+        // An attempt must keep its transaction. The worker gets the same error.
+        if !before_normalization && !is_missing_index_entry(cause) || brief::cut_short() {
             return failure;
         }
         self.statements.authorizer.set_enforcing(false);

@@ -3,6 +3,7 @@
 mod alter_column;
 mod application;
 mod apply;
+mod brief;
 mod caretaker;
 mod checksums;
 mod conformance;

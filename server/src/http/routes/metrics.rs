@@ -21,7 +21,7 @@ use prometheus_client::encoding::{
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use quorate_io::metrics::{
-    COMMIT_SECONDS, DIRECT_READS, FEED_LAG_SECONDS, FSYNC_SECONDS, OWNER_ELECTIONS,
+    COMMIT_SECONDS, DIRECT_CALLS, DIRECT_READS, FEED_LAG_SECONDS, FSYNC_SECONDS, OWNER_ELECTIONS,
 };
 use quorate_io::tenant;
 
@@ -73,6 +73,8 @@ fn register_io_metrics(registry: &mut Registry) {
         "Reads that ran on their client's thread",
         DIRECT_READS.clone(),
     );
+    let help = "Statements, starts and ends of transactions that ran without a change of thread";
+    registry.register("direct_calls", help, DIRECT_CALLS.clone());
 }
 
 /// The samples of one metric family, as labels and value.

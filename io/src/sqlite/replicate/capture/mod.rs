@@ -27,9 +27,10 @@ pub(crate) use self::touched::row_fingerprint;
 use super::effects::{self, RowKey};
 use super::spool::{CapturedEffects, Spool};
 use super::tables::{TableError, TableInfo, quoted};
+use crate::sqlite::execute::brief::cut_short_error;
 use crate::sqlite::execute::watch::StatementWatch;
-use crate::sqlite::ffi::memory;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
+use crate::sqlite::ffi::{brief, memory};
 use crate::sqlite::files::temp::data_space_shortage;
 use feed::FeedCapture;
 use row::{encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value};
@@ -147,6 +148,11 @@ impl Capture {
     /// Whether nothing was captured in this batch.
     pub(crate) fn is_empty(&self) -> bool {
         self.effects.len() <= 1
+    }
+
+    /// Whether neither the effects nor the feed's events have a spool file.
+    pub(crate) fn is_in_memory(&mut self) -> bool {
+        !self.effects.has_file() && !self.feed.recorder.buffer().has_file()
     }
 
     /// Drops the effects and their spool file.
@@ -488,6 +494,9 @@ impl Capture {
 
 /// Moves the bytes in memory to a file in `dir`. Returns the error for the client if that fails.
 fn spill(spool: &mut Spool, dir: &Path) -> Option<SqlError> {
+    if brief::cut_short() {
+        return Some(cut_short_error());
+    }
     data_space_shortage(spool.tail.len() as u64).map(SqlError::disk_full).or_else(|| {
         let reason = spool.spill(dir).err()?;
         let message = format!("cannot spool the transaction's changes to disk: {reason}");
