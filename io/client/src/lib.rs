@@ -208,6 +208,9 @@ pub struct Options {
     /// Use only servers on this host, even among `servers`. Set this for an admin token that the user
     /// has not chosen to send to those.
     pub token_is_local: bool,
+    /// Whether `servers` were looked up at a loopback address, instead of being named by the user. Without
+    /// TLS, only those on this host are then used.
+    pub is_from_loopback: bool,
     /// A layout learned by another client. Its servers are tried in addition to `servers`.
     pub known_layout: Arc<Layout>,
     /// How the client chooses a server.
@@ -239,6 +242,7 @@ impl Options {
             servers,
             token: None,
             token_is_local: false,
+            is_from_loopback: false,
             known_layout: Arc::default(),
             strategy: Strategy::default(),
             data_center: None,

@@ -24,15 +24,16 @@ impl Reach {
     pub(super) fn of(options: &Options, named: &BTreeMap<SocketAddr, String>) -> Self {
         let admin =
             "not tried, because an admin token does not leave this host; use a user's token";
+        let loopback = "not tried, because a loopback URL without TLS stays on this host; use TLS, or \
+                        name a server by its network address";
         if options.token_is_local {
             Self::ThisHost(admin)
+        } else if !options.tls && options.is_from_loopback {
+            Self::ThisHost(loopback)
         } else if options.token.as_deref().is_some_and(has_admin_format) {
             Self::Named(admin)
         } else if !options.tls && named.keys().all(|address| is_loopback(address.ip())) {
-            Self::Named(
-                "not tried, because a loopback URL without TLS stays on this host; use TLS, or \
-                 name a server by its network address",
-            )
+            Self::Named(loopback)
         } else {
             Self::All
         }
@@ -80,12 +81,15 @@ mod tests {
 
     /// Whether the client of `url` may use a server on this host, and two on other hosts.
     fn allowed(url: &str, token_is_local: bool) -> [bool; 3] {
-        let options = Options { token_is_local, ..Options::parse_cluster(url).unwrap().0 };
+        allowed_with(&Options { token_is_local, ..Options::parse_cluster(url).unwrap().0 })
+    }
+
+    fn allowed_with(options: &Options) -> [bool; 3] {
         let resolve = |(host, port): &(String, u16)| {
             (SocketAddr::new(host.parse().unwrap(), *port), host.clone())
         };
         let named = options.servers.iter().map(resolve).collect();
-        let reach = Reach::of(&options, &named);
+        let reach = Reach::of(options, &named);
         ["127.0.0.2:7", "192.0.2.1:2424", "192.0.2.2:2424"]
             .map(|address| reach.check(address.parse().unwrap(), &named).is_ok())
     }
@@ -97,6 +101,14 @@ mod tests {
             assert_eq!(allowed(&format!("quorate://{host}?token=t&tls"), false), [true; 3]);
         }
         assert_eq!(allowed("quorate://127.0.0.1,192.0.2.1?token=t", false), [true; 3]);
+    }
+
+    #[test]
+    fn servers_that_a_loopback_address_has_listed_do_not_count_as_named() {
+        let listed = Options::parse_cluster("quorate://192.0.2.1?token=t").unwrap().0;
+        let options = Options { is_from_loopback: true, ..listed };
+        assert_eq!(allowed_with(&options), [true, false, false]);
+        assert_eq!(allowed_with(&Options { tls: true, ..options }), [true; 3]);
     }
 
     #[test]

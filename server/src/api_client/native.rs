@@ -11,7 +11,7 @@ use ureq::http::Uri;
 
 use super::Client;
 use super::credentials::resolve_token;
-use super::endpoint::{Endpoint, connect_address, running_node};
+use super::endpoint::{Endpoint, connect_address, is_loopback_host, running_node};
 use crate::cli::Target;
 use crate::commands::shell::connect_failure;
 use crate::exit::Failure;
@@ -80,6 +80,7 @@ fn published_options(url: &str, target: &Target) -> Result<Options, Failure> {
         return Err(closed_port("client", "--client 0.0.0.0:2424"));
     }
     (options.tls, options.token_is_local) = (tls, endpoint.local);
+    options.is_from_loopback = uri.host().is_some_and(is_loopback_host);
     Ok(options)
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod programs;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{ErrorKind, Read as _};
+use std::net::IpAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -130,6 +131,20 @@ fn prepare_mapped(path: &Path) {
 /// The servers and credentials of `target` as one URL.
 fn cluster_url(target: &Target) -> Result<String, Failure> {
     let options = NativeTarget::find(target)?.options;
+    // The program would take the servers of its URL as named by the user, and send them the token.
+    let is_remote =
+        |(host, _): &(String, u16)| !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    let has_user_token = options.token.is_some() && !options.token_is_local;
+    if options.is_from_loopback
+        && !options.tls
+        && has_user_token
+        && options.servers.iter().any(is_remote)
+    {
+        return Err(Failure::usage(
+            "--url: a loopback URL without TLS would send the token over the network; name the client \
+             port instead, as in quorate://127.0.0.1",
+        ));
+    }
     let mut url = target.cluster_url().unwrap_or_else(|| {
         let servers = options.servers.iter().map(|(host, port)| match host.contains(':') {
             true => format!("[{host}]:{port}"),
