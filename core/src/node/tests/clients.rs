@@ -65,6 +65,8 @@ pub(super) struct Clients {
     pub owner: usize,
     /// The server that the clients use. It is not the owner.
     pub at: usize,
+    /// The timeout of their requests, unless it is the usual one.
+    timeout: Option<Duration>,
 }
 
 /// One of the clients of [`Clients::run_scripts`].
@@ -89,7 +91,12 @@ impl Clients {
         world.run(SECOND * 3);
         let log = log(&world, 0, "demo");
         let owner = owner(&world, log);
-        Self { world, log, owner, at: (owner + 1) % 3 }
+        Self { world, log, owner, at: (owner + 1) % 3, timeout: None }
+    }
+
+    /// Lets the requests outlast a transaction that idles for as long as it may.
+    pub(super) fn patient(self) -> Self {
+        Self { timeout: Some(idle_max() * 4), ..self }
     }
 
     #[track_caller]
@@ -108,7 +115,10 @@ impl Clients {
     }
 
     pub(super) fn send(&mut self, op: Op, sql: Work) -> CommandId {
-        self.world.sql(self.at, "demo", op, sql)
+        match self.timeout {
+            Some(timeout) => self.world.submit(self.at, ("demo", None), op, sql, timeout),
+            None => self.world.sql(self.at, "demo", op, sql),
+        }
     }
 
     pub(super) fn send_step(&mut self, txn: TransactionId, sql: Work) -> CommandId {

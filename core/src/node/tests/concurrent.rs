@@ -58,9 +58,10 @@ fn conflict_names_the_statement_and_leaves_nothing() {
     let endings = [None, Some((writer_patience(), select(2))), Some((STEP, create_table()))];
     for (second, rival) in cases {
         for ending in endings.clone() {
-            let mut db = Clients::new();
+            let mut db = Clients::new().patient();
             let txn = db.begin_with(Concurrent, &[set(2, 5), second.clone()]);
-            assert_done(&write(&mut db.world, db.at, rival.clone()));
+            let write = db.send(Op::Write, rival.clone());
+            assert_done(&db.reply(write));
             let (before, named) =
                 (db.rows(), format!("statement 2 ({})", second.statements()[0].sql));
             if let Some((pause, step)) = ending {
@@ -76,15 +77,27 @@ fn conflict_names_the_statement_and_leaves_nothing() {
 }
 
 #[test]
-fn write_skew_is_refused_without_affecting_the_rest_of_the_batch() {
+fn write_skew_is_refused() {
     let mut db = Clients::new();
-    let steps = [vec![select(1), set(2, 0)], vec![select(2), set(1, 0)], vec![insert(3)]];
+    let steps = [[select(1), set(2, 0)], [select(2), set(1, 0)]];
+    let txns = steps.map(|steps| db.begin_with(Concurrent, &steps));
+    // The first commit waits for the claim of the second, which cannot wait in turn.
+    let commits = txns.map(|txn| db.send_commit(txn));
+    assert_eq!(commits.map(|commit| db.answer(commit)), [CONFLICT, Ok(None)]);
+    assert_eq!(db.rows(), [(1, 0), (2, 1)]);
+}
+
+#[test]
+fn conflict_does_not_affect_the_rest_of_the_batch() {
+    let mut db = Clients::new();
+    let delete = sql("DELETE FROM t WHERE k = ?", &[2]);
+    let steps = [vec![delete], vec![set(1, 0), set(2, 0)], vec![insert(3)]];
     let txns = steps.map(|steps| db.begin_with(Concurrent, &steps));
     let blocker = db.begin(Exclusive);
     let commits = txns.map(|txn| db.send_commit(txn));
     db.roll_back(blocker);
     assert_eq!(commits.map(|commit| db.answer(commit)), [Ok(None), CONFLICT, Ok(None)]);
-    assert_eq!(db.rows(), [(1, 1), (2, 0), (3, 1)]);
+    assert_eq!(db.rows(), [(1, 1), (3, 1)]);
 }
 
 #[test]
@@ -238,7 +251,7 @@ fn deadlock_is_resolved_at_once_and_one_transaction_conflicts() {
 fn claims_of_an_idle_transaction_lapse_sooner_if_it_has_not_written() {
     for (step, expected, patience) in [(select(1), 1, reader_patience()), (bump(1), 2, idle_max())]
     {
-        let mut db = Clients::new();
+        let mut db = Clients::new().patient();
         let idle = db.begin_with(Concurrent, std::slice::from_ref(&step));
         let waiter = db.begin_with(Concurrent, &[add(2, 1)]);
         let request = db.send_step(waiter, step);
@@ -512,6 +525,8 @@ fn workspaces_are_limited_and_readers_keep_theirs_longest() {
     let reader = db.begin_with(Concurrent, &[select(1)]);
     let writers = [3, 4, 5].map(|id| (db.begin_with(Concurrent, &[insert(id), add(1, 1)]), id));
     assert_eq!(db.workspaces(), 2);
+    // The reader's claim lapses.
+    db.world.run(reader_patience());
     for (txn, id) in writers {
         assert_eq!(db.step(txn, select(id)), Ok(Some(1)));
         db.commit(txn);

@@ -39,7 +39,7 @@ fn inserts_take_turns_and_leave_no_gaps() {
 
 #[test]
 fn id_never_commits_below_a_later_one() {
-    let mut db = Clients::new();
+    let mut db = Clients::new().patient();
     let (idle, other) = (db.begin_with(Concurrent, &[append(1)]), db.begin(Concurrent));
     let step = db.send_step(other, append(2));
     assert_eq!(db.answer_after(step, idle_max()), Ok(Some(3)));
@@ -73,7 +73,7 @@ fn whatever_may_move_the_end_waits_for_its_holder_and_other_writes_pass() {
         },
     ];
     for (rival, is_idle) in rivals.into_iter().flat_map(|it| [(it, false), (it, true)]) {
-        let mut db = with_other_table();
+        let mut db = with_other_table().patient();
         let holder = db.begin_with(Concurrent, &[append(7)]);
         let request = rival(&mut db);
         assert!(db.waits(request, MOMENT));
@@ -118,9 +118,9 @@ fn waiter_whose_time_is_up_is_busy_and_the_holder_commits() {
 
 #[test]
 fn holder_that_is_kept_alive_keeps_the_end() {
-    let mut db = Clients::new();
+    let mut db = Clients::new().patient();
     let holder = db.begin_with(Concurrent, &[append(1)]);
-    let write = db.world.submit(db.at, ("demo", None), Op::Write, append(2), idle_max() * 4);
+    let write = db.send(Op::Write, append(2));
     for _ in 0..6 {
         assert!(db.waits(write, idle_max() / 2));
         db.send(Op::KeepAlive(holder), Work::default());
@@ -131,7 +131,7 @@ fn holder_that_is_kept_alive_keeps_the_end() {
 
 #[test]
 fn id_follows_those_of_writers_that_came_first() {
-    let mut db = Clients::new();
+    let mut db = Clients::new().patient();
     // One has committed since the snapshot, and one holds the lock.
     let txn = db.begin_with(Concurrent, &[add(1, 1)]);
     db.write(append(0));
