@@ -792,7 +792,7 @@ fn revoked_token_does_not_open_an_imported_database() {
                 let grants = Grants::from_iter([(database.to_owned(), UserRole::Reader)]);
                 let name = "jwt:test".to_owned();
                 let caller = Caller::Signed { name, key, grants, issued, expires: u64::MAX };
-                caller.rights(&world.config(0)).is_some()
+                caller.rights(world.config(0)).is_some()
             };
             assert_eq!([100, 101].map(opens), [!is_revoked, true], "{database}");
         }
