@@ -90,7 +90,7 @@ mod tests {
         };
         let named = options.servers.iter().map(resolve).collect();
         let reach = Reach::of(options, &named);
-        ["127.0.0.2:7", "192.0.2.1:2424", "192.0.2.2:2424"]
+        ["127.0.0.2:7", "203.0.113.1:2424", "203.0.113.2:2424"]
             .map(|address| reach.check(address.parse().unwrap(), &named).is_ok())
     }
 
@@ -100,12 +100,12 @@ mod tests {
             assert_eq!(allowed(&format!("quorate://{host}?token=t"), false), [true, false, false]);
             assert_eq!(allowed(&format!("quorate://{host}?token=t&tls"), false), [true; 3]);
         }
-        assert_eq!(allowed("quorate://127.0.0.1,192.0.2.1?token=t", false), [true; 3]);
+        assert_eq!(allowed("quorate://127.0.0.1,203.0.113.1?token=t", false), [true; 3]);
     }
 
     #[test]
     fn servers_that_a_loopback_address_has_listed_do_not_count_as_named() {
-        let listed = Options::parse_cluster("quorate://192.0.2.1?token=t").unwrap().0;
+        let listed = Options::parse_cluster("quorate://203.0.113.1?token=t").unwrap().0;
         let options = Options { is_from_loopback: true, ..listed };
         assert_eq!(allowed_with(&options), [true, false, false]);
         assert_eq!(allowed_with(&Options { tls: true, ..options }), [true; 3]);
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn admin_token_goes_to_no_other_host_than_the_user_has_named() {
-        let url = format!("quorate://192.0.2.1?tls&token={}", "a".repeat(ADMIN_TOKEN_DIGITS));
+        let url = format!("quorate://203.0.113.1?tls&token={}", "a".repeat(ADMIN_TOKEN_DIGITS));
         assert_eq!(allowed(&url, false), [true, true, false]);
         assert_eq!(allowed(&url, true), [true, false, false]);
     }
