@@ -182,10 +182,10 @@ impl SharedDriver {
     /// Like [`Self::wake`], for a thread that may run SQL. It runs the brief calls of transactions itself,
     /// and those that follow from their responses, until it has used the time of one.
     fn wake_or_run(&self, mut wakeups: Wakeups) {
-        let runs_calls = !wakeups.jobs.is_empty() && self.direct_reads.is_supported();
-        let Some((pool, _)) = self.threads.get().filter(|_| runs_calls) else {
+        if wakeups.jobs.is_empty() || !self.direct_reads.is_supported() {
             return self.wake(wakeups);
-        };
+        }
+        let Some((pool, _)) = self.threads.get() else { return };
         let mut jobs = VecDeque::from(std::mem::take(&mut wakeups.jobs));
         self.wake(wakeups);
         let deadline = std::time::Instant::now() + BRIEF_TIME;

@@ -68,9 +68,10 @@ struct OpenReader {
 impl OpenReader {
     /// Attempts a query on the snapshot that it holds.
     fn query_briefly(&mut self, query: &Query) -> Result<Option<(Position, Outcome)>, Fault> {
-        let Some(reader) = self.reader.as_mut().filter(|_| self.epoch == query.epoch) else {
+        if self.epoch != query.epoch {
             return Ok(None);
-        };
+        }
+        let Some(reader) = &mut self.reader else { return Ok(None) };
         self.pin.begin(ReadPurpose::Snapshot(SqlSummary::of(&query.transaction)));
         let limits = SqlLimits { time_ms: query.time_ms, ..SqlLimits::default() };
         let result = panic_to_fault(|| reader.query_snapshot_briefly(&query.transaction, &limits));

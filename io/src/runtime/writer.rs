@@ -104,7 +104,7 @@ impl Writer {
         kind: &EngineCallKind,
     ) -> Option<EngineResponse> {
         // A worker opens a suspended engine, and collects the result of a check. A failed engine is gone.
-        let engine = self.engine.as_mut().filter(|_| self.integrity_check.is_none())?;
+        let (Some(engine), None) = (&mut self.engine, &self.integrity_check) else { return None };
         let caller = match kind {
             EngineCallKind::Step(step) => step.caller.clone(),
             EngineCallKind::Execute(batch, _) => batch.first().and_then(|it| it.caller.clone()),

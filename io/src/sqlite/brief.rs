@@ -89,8 +89,10 @@ impl SqliteEngine {
     }
 
     fn finish_briefly(&mut self) -> Result<Option<ExecuteResult>, Fault> {
-        let may_be_brief = self.has_transaction_in_memory();
-        let Some(txn) = self.interactive.as_mut().filter(|_| may_be_brief) else { return Ok(None) };
+        if !self.has_transaction_in_memory() {
+            return Ok(None);
+        }
+        let Some(txn) = &mut self.interactive else { return Ok(None) };
         let limits = txn.limits;
         let finished = self.executor.finish_briefly(txn);
         let Some(output) = finished.transpose() else { return Ok(None) };
