@@ -169,6 +169,26 @@ const PATCHES: &[(&str, &str)] = &[
     // transaction would be in the log by then.
     // Test: `negative_count_of_violations_fails_the_transaction_and_not_the_copy`.
     ("db->nDeferredImmCons>0 || db->nDeferredCons>0;", "db->nDeferredImmCons<0 || db->nDeferredCons<0 || "),
+    // A statement that fails with the conflict resolution FAIL keeps its earlier changes, and their
+    // captured effects must be kept with them. A further status says whether the last failure was one.
+    // Test: `failed_statement_keeps_exactly_the_changes_that_sqlite_keeps`.
+    ("u8 suppressErr;", "u8 quorateKeptChanges; "),
+    (
+        "/* If this was an INSERT, UPDATE or DELETE and no statement transaction",
+        "if( p->rc ){
+           db->quorateKeptChanges = (p->rc&0xff)==SQLITE_CONSTRAINT
+             && eStatementOp==SAVEPOINT_RELEASE && !db->autoCommit;
+         }",
+    ),
+    (
+        "case SQLITE_DBSTATUS_DEFERRED_FKS: {",
+        "case 0x51550301: {
+           *pHighwtr = 0;
+           *pCurrent = db->quorateKeptChanges;
+           if( resetFlag ) db->quorateKeptChanges = 0;
+           break;
+         }",
+    ),
     // In a full cache, a scan reuses the page that it has just left instead of the oldest one. That is
     // still in the processor's cache, and the other pages stay. Measured by `bench vectors`.
     ("unsigned int nRecyclable;", "unsigned int iLastMiss, nScanned; "),

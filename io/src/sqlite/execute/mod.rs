@@ -3,7 +3,6 @@
 pub(crate) mod application;
 pub(crate) mod authorizer;
 pub(crate) mod brief;
-mod conflict;
 pub(crate) mod counters;
 pub(crate) mod describe;
 pub(crate) mod executor;

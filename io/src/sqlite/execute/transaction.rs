@@ -13,7 +13,6 @@ use rusqlite::config::DbConfig;
 
 use super::authorizer::StatementInfo;
 use super::brief::cut_short_error;
-use super::conflict::kept_changes;
 use super::executor::Executor;
 use super::last_change::needs_own_entry;
 use super::statement::{ResultBudget, bind, set_length_limit};
@@ -21,7 +20,7 @@ use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::feed::{self, SchemaStatement};
-use crate::sqlite::ffi::{brief, memory};
+use crate::sqlite::ffi::{brief, memory, take_kept_changes};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
 };
@@ -466,12 +465,10 @@ impl Executor {
         let (result, created_table) = self.capturing_stat_tables(run);
         drop(prepared);
         self.schema_changed |= created_table;
-        if let Err(ExecError::Sql(error)) = &result
-            && (self.temp.in_use || self.capture().size() != captured)
-        {
-            self.statements.authorizer.set_enforcing(false);
-            let is_kept = || Ok(kept_changes(&self.conn, &statement.sql, error));
-            self.failed_with_changes = self.statements.as_client(&self.conn, is_kept)?;
+        if let Err(ExecError::Sql(error)) = &result {
+            self.failed_with_changes = take_kept_changes(&self.conn)
+                && error.kind == SqlErrorKind::Constraint
+                && (self.temp.in_use || self.capture().size() != captured);
             // The statement did not reach its update of `sqlite_sequence`, but followers will.
             flags.sequences |= self.failed_with_changes;
         }

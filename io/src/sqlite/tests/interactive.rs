@@ -329,6 +329,7 @@ fn failed_statement_keeps_exactly_the_changes_that_sqlite_keeps() {
             INSERT INTO log VALUES(new.x);
             SELECT RAISE(FAIL, 'fail') WHERE new.x = -1;
             SELECT RAISE(ABORT, 'abort') WHERE new.x = -2;
+            SELECT RAISE(FAIL, 'abort') WHERE new.x = -4;
         END",
         "CREATE TRIGGER after AFTER INSERT ON t WHEN new.x = -3 BEGIN SELECT RAISE(FAIL, 'late'); END",
         "INSERT INTO t(x) VALUES(1)",
@@ -345,6 +346,10 @@ fn failed_statement_keeps_exactly_the_changes_that_sqlite_keeps() {
         "INSERT INTO t(x, y) VALUES(4, 0), (5, NULL)",
         "INSERT INTO t(x, y) VALUES(6, NULL)",
         "INSERT INTO t(x) VALUES(-1)",
+        "INSERT INTO t(x) VALUES(-4)",
+        "INSERT INTO t(x) SELECT value FROM json_each('[-1, 11]')",
+        "WITH n(x) AS (VALUES(-1), (12)) INSERT INTO t(x) SELECT x FROM n",
+        "INSERT INTO t(x) SELECT value FROM json_each('[-2, 13]')",
         "INSERT INTO t(x) VALUES(7), (-2)",
         "INSERT INTO t(x) VALUES(8), (-3), (9)",
         "INSERT OR FAIL INTO t(x) VALUES(10), (1) ON CONFLICT(x) DO UPDATE SET x = 2",
