@@ -345,6 +345,14 @@ impl Raft {
         }
     }
 
+    /// Holds such a commit index back `until` then, because the caller expects to propose another
+    /// entry.
+    pub fn postpone_commit_announcement(&mut self, until: Time) {
+        if let RoleState::Leader(leading) = &mut self.role_state {
+            leading.notify_commit_at = leading.notify_commit_at.map(|at| at.max(until));
+        }
+    }
+
     /// Commits the highest index stored on a quorum, if that entry is from the current term (Raft
     /// paper, section 5.4.2).
     pub(super) fn advance_commit(&mut self, now: Time) {

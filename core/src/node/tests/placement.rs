@@ -154,7 +154,7 @@ fn recovered_shard_has_every_write_that_reached_the_survivor() {
     lost.into_iter().for_each(|at| world.start(at));
     world.wait(SECOND * 15, |w| (0..5).all(|at| !w[at].disk.logs.contains_key(&old)));
     assert!(lost.iter().all(|at| world[*at].files[&old].backups.len() == 1));
-    assert_eq!(keys(&world, survivor, log(&world, survivor, "demo")), rows(0..12));
+    world.wait(SECOND, |w| keys(w, survivor, log(w, survivor, "demo")) == rows(0..12));
 }
 
 #[test]

@@ -19,8 +19,9 @@ use crate::sql::Position;
 use crate::time::Time;
 
 /// How long a follower may delay committed entries in order to apply several in one SQLite
-/// transaction. Writers do not wait for this, and a waiting read ends the delay.
-const APPLY_DELAY_MAX: Duration = Duration::from_millis(5);
+/// transaction, whose commit costs more than the changes of a small entry do. Writers do not wait
+/// for this, a waiting read ends the delay, and an entry that follows a pause is applied at once.
+const APPLY_DELAY_MAX: Duration = Duration::from_millis(25);
 
 /// The copy's progress through the log.
 #[derive(Debug, Default)]

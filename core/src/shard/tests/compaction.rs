@@ -421,7 +421,7 @@ fn copy_that_lost_its_log_is_not_replaced_by_an_older_one() {
     let (mut world, owner) = with_eager_compaction(|limits| limits.sync_after = 10);
     let other = world.other_than(owner);
     write(&mut world, owner, 0..35);
-    world.run(100);
+    world.run(500);
     let applied = world.shard(other).position().index;
     world.kill(other, usize::MAX, false);
     let disk = &mut world.host(other).disk;

@@ -13,7 +13,7 @@ fn copies_are_hashed_at_one_position_during_writes() {
     let later: Vec<RequestId> = (10..20).map(|key| world.write(owner, insert(key))).collect();
     // One copy lags far behind the mark, while later entries are committed everywhere.
     world.settle_but(&[late]);
-    world.run_but(10, &[late]);
+    world.run_but(50, &[late]);
     assert_eq!(world.hashes[&mark].len(), 2);
     assert!(later.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
     world.settle();
@@ -24,7 +24,7 @@ fn copies_are_hashed_at_one_position_during_writes() {
     assert!(results.values().all(|hashed| hashed.as_ref().is_ok_and(|hash| hash.at == at)));
     let next = world.mark(owner);
     world.settle();
-    world.run(20);
+    world.run(50);
     assert!(world.hashes[&next][&late].clone().unwrap().at > at);
 }
 
@@ -35,7 +35,7 @@ fn mark_before_the_entry_of_a_running_batch_does_not_abort_it() {
     // The batch is executing, so the mark gets the earlier index.
     let mark = world.mark(owner);
     world.settle();
-    world.run(10);
+    world.run(50);
     let at = world.done_at(id);
     let hashed = world.hashes[&mark][&owner].clone().unwrap();
     assert!(hashed.at < at);
@@ -47,13 +47,13 @@ fn mark_before_the_entry_of_a_running_batch_does_not_abort_it() {
 fn diverged_copy_is_detected_and_a_broken_copy_reports_why() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write_and_settle(owner, insert(1));
-    world.run(10);
+    world.run(50);
     let bad = world.other_than(owner);
     world.allow_divergence = true;
     world.host(bad).engine.corrupt_row("t", 1);
     let mark = world.mark(owner);
     world.settle();
-    world.run(10);
+    world.run(50);
     let results = world.hashes[&mark].clone();
     let hash = |node: NodeId| results[&node].clone().unwrap().hash;
     let third = [A, B, C].into_iter().find(|n| ![owner, bad].contains(n)).unwrap();

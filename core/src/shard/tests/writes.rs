@@ -81,7 +81,7 @@ fn follower_batches_applies_unless_a_read_waits() {
     let read = world.read(other, Consistency::AtLeast(at));
     world.settle();
     assert!(world.rows(read)[0].rows.len() >= 4);
-    world.run(20);
+    world.run(50);
     assert_eq!(world.keys(other), (0..6).collect());
 }
 
@@ -170,8 +170,11 @@ fn copy_syncs_periodically_and_replays_the_rest_after_power_loss() {
     world.kill(other, usize::MAX, false);
     world.start(other);
     world.run(1000);
-    write(&mut world, owner, 0..30);
-    world.run(200);
+    // The last entries are applied in a call of their own, and are too few for a sync.
+    for keys in [0..27, 27..30] {
+        write(&mut world, owner, keys);
+        world.run(200);
+    }
     let shard = world.shard(other);
     let (held, durable) = (shard.position().index.0, shard.copy().synced().index.0);
     assert!(durable > 0 && held - durable < 8, "{durable} of {held}");
