@@ -79,16 +79,33 @@ pub(super) struct StartedSql {
     /// The link on which it is forwarded, if any.
     links: UnflushedLinks,
     response: oneshot::Receiver<Response>,
+    begin: AwaitedBegin,
+}
+
+/// Cancels a request that begins a transaction when this is dropped, because its client is gone. It
+/// would otherwise keep its place in the queue for the write lock, and then hold that until its
+/// idle limit. Other requests are cancelled only once they report progress.
+struct AwaitedBegin(Option<(Arc<SharedDriver>, CommandId)>);
+
+impl Drop for AwaitedBegin {
+    fn drop(&mut self) {
+        if let Some((shared, id)) = self.0.take() {
+            shared.with(|driver| driver.deliver(Input::CancelSql { id }));
+        }
+    }
 }
 
 impl StartedSql {
     pub(super) async fn wait(self) -> Result<Response, Stopped> {
-        if !self.links.0.is_empty() {
+        let Self { links, response, mut begin } = self;
+        if !links.0.is_empty() {
             // The other ready tasks queue their requests meanwhile, and one write carries them all.
             tokio::task::yield_now().await;
         }
-        drop(self.links);
-        self.response.await.map_err(|_| Stopped)
+        drop(links);
+        let response = response.await.map_err(|_| Stopped);
+        begin.0 = None;
+        response
     }
 }
 
@@ -199,17 +216,23 @@ impl SharedDriver {
     }
 
     /// Starts an SQL request.
-    pub(super) fn sql(&self, request: Request<Work>, on_progress: ProgressListener) -> StartedSql {
+    pub(super) fn sql(
+        self: &Arc<Self>,
+        request: Request<Work>,
+        on_progress: ProgressListener,
+    ) -> StartedSql {
         let (reply_tx, response) = oneshot::channel();
+        let begins = request.op.begins().is_some();
         let start = |driver: &mut Driver| {
             let id = driver.next_command_id();
             driver.sql_replies.insert(id, PendingSql { reply_tx, on_progress });
             driver.deliver(Input::Sql { id, request });
+            begins.then(|| (Arc::clone(self), id))
         };
-        let ((), mut wakeups) = self.run_locked(start, std::iter::empty()).unwrap_or_default();
+        let (begin, mut wakeups) = self.run_locked(start, std::iter::empty()).unwrap_or_default();
         let links = UnflushedLinks(std::mem::take(&mut wakeups.outboxes));
         self.wake_or_run(wakeups);
-        StartedSql { links, response }
+        StartedSql { links, response, begin: AwaitedBegin(begin) }
     }
 
     /// Delivers the response to a call that has run on the pool.

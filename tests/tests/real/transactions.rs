@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use quorate_client::{Client, Error, ReadConsistency};
 use quorate_core::sql::RequestError;
 use quorate_tests::{
@@ -130,4 +131,26 @@ fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
     });
     assert_eq!(count, committed, "each committed transaction must count exactly once");
     assert!(committed > 100, "only {committed} transactions committed");
+}
+
+#[test]
+fn clients_that_vanish_while_they_wait_for_the_lock_never_get_it() {
+    let lab = Lab::loopback();
+    let (nodes, token) = with_user(&lab, 3);
+    let url = url(&nodes, &format!("token={token}"));
+    lab.run_async(1, async || {
+        let client = connect(&url).await.timeout(Duration::from_secs(30));
+        let holder = client.begin().await.unwrap();
+        // Its runtime ends with it, so it closes the connection without a word. Each of these
+        // transactions would hold the lock for 5 s.
+        let vanish = async || {
+            let client = connect(&url).await.timeout(Duration::from_secs(600));
+            let mut begins = Box::pin(join_all((0..20).map(|_| client.begin())));
+            tokio::time::timeout(Duration::from_millis(500), &mut begins).await.unwrap_err();
+            std::mem::forget(begins);
+        };
+        std::thread::scope(|scope| scope.spawn(|| lab.run_async(1, vanish)).join().unwrap());
+        _ = holder.rollback().await;
+        client.begin().await.unwrap().commit().await.unwrap();
+    });
 }

@@ -110,3 +110,26 @@ fn slow_upkeep_of_the_feed_is_not_cancelled_for_lack_of_a_client() {
     assert!(world[0].supervision.contains(&Supervision::Probe));
     assert!(!world[0].supervision.contains(&Supervision::InterruptWriter));
 }
+
+#[test]
+fn cancelled_begin_never_takes_the_lock() {
+    use crate::sql::TransactionMode::Immediate;
+    for (is_forwarded, loses_owner) in [(false, false), (true, false), (true, true)] {
+        let (mut world, log, owner, other) = owner_and_follower();
+        let at = if is_forwarded { other } else { owner };
+        let holder = world.begin(owner, Immediate);
+        let op = world.begin_op(Immediate);
+        let id = world.sql(at, "demo", op, Work::default());
+        world.run(SECOND / 10);
+        if loses_owner {
+            world.kill(owner);
+            world.run(STEP * 2);
+        }
+        world.input(at, Input::CancelSql { id });
+        world.run(SECOND / 10);
+        world.sql(other, "demo", Op::Rollback(holder), Work::default());
+        assert_eq!(await_reply(&mut world, at, id), Reply::Failed(RequestError::TimedOut));
+        world.run(SECOND * 2);
+        assert_eq!(world.shard(other, log).lock_holder(), None);
+    }
+}

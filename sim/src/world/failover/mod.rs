@@ -255,7 +255,7 @@ impl World {
                 self.on_message_at_client(connection, (app, id), (*message, trace_id))?;
             }
             FailoverEvent::ClosedAtClient(connection) => self.on_closed_at_client(connection)?,
-            FailoverEvent::ClosedAtHost(connection) => self.on_closed_at_host(connection),
+            FailoverEvent::ClosedAtHost(connection) => self.on_closed_at_host(connection)?,
             FailoverEvent::Retransmit(connection, to_host) => {
                 self.retransmit_connection(connection, to_host)
             }

@@ -345,10 +345,11 @@ impl World {
         }
     }
 
-    /// Handles a host noticing that a connection has closed.
-    pub(super) fn on_closed_at_host(&mut self, conn: u64) {
-        let Some(failover) = &mut self.failover else { return };
-        let Some(connection) = failover.connections.get_mut(&conn) else { return };
+    /// Handles a host noticing that a connection has closed. It cancels the requests that begin
+    /// transactions.
+    pub(super) fn on_closed_at_host(&mut self, conn: u64) -> CheckResult {
+        let Some(failover) = &mut self.failover else { return Ok(()) };
+        let Some(connection) = failover.connections.get_mut(&conn) else { return Ok(()) };
         connection.host_open = false;
         let (host, app, id) = (connection.host, connection.app, connection.id);
         failover.servers[host].services.remove(&conn);
@@ -356,6 +357,17 @@ impl World {
         if !failover.apps[app].connections.contains_key(&id) {
             failover.connections.remove(&conn);
         }
+        let process = ProcessId { host, boot: self.hosts[host].boot };
+        let begins = failover.pending.iter().filter(|(_, request)| {
+            (request.process, request.connection) == (process, conn)
+                && request.op.begins().is_some()
+        });
+        for id in Vec::from_iter(begins.map(|(command, _)| CommandId(*command))) {
+            if self.hosts[host].is_up() && !self.hosts[host].paused {
+                self.deliver(host, Input::CancelSql { id }, false)?;
+            }
+        }
+        Ok(())
     }
 
     /// Delivers a server's message to a client's state machine.

@@ -19,6 +19,7 @@ use crate::ids::{CommandId, LinkId, LogId};
 use crate::node::Output;
 use crate::node::context::Context;
 use crate::shard::{PROGRESS_GRACE, RequestId};
+use crate::sql::RequestError;
 use crate::wire::Packet;
 
 /// The router waits this much longer than the shard, whose reply states the outcome.
@@ -40,7 +41,7 @@ impl SqlRouter {
     }
 
     /// Cancels the request of a local client.
-    pub(crate) fn on_cancel(&self, cx: &mut Context, command: CommandId) {
+    pub(crate) fn on_cancel(&mut self, cx: &mut Context, command: CommandId) {
         self.cancel(
             cx,
             |requester| matches!(requester, SqlRequester::Local { id, .. } if id == command),
@@ -48,7 +49,7 @@ impl SqlRouter {
     }
 
     /// Cancels a request that arrived on `link`.
-    pub(crate) fn on_peer_cancel(&self, cx: &mut Context, link: LinkId, id: u64) {
+    pub(crate) fn on_peer_cancel(&mut self, cx: &mut Context, link: LinkId, id: u64) {
         self.cancel(cx, |requester| match requester {
             SqlRequester::Peer { link: theirs, id: number, .. } => (theirs, number) == (link, id),
             _ => false,
@@ -78,15 +79,24 @@ impl SqlRouter {
         pending.termination.is_none()
     }
 
-    /// Passes a cancellation on to the place where the request is running. It has no effect between
-    /// two attempts.
-    fn cancel(&self, cx: &mut Context, is_requester: impl Fn(SqlRequester) -> bool) {
-        let Some((id, pending)) = self.pending.iter().find(|(_, p)| is_requester(p.requester))
+    /// Passes a cancellation on to the place where the request is running. Between two attempts, it
+    /// affects only one that begins a transaction.
+    fn cancel(&mut self, cx: &mut Context, is_requester: impl Fn(SqlRequester) -> bool) {
+        let Some((&id, pending)) = self.pending.iter_mut().find(|(_, p)| is_requester(p.requester))
         else {
             return;
         };
+        // Another attempt would take the write lock for no one, and block all writers until its
+        // idle limit.
+        // Test: `cancelled_begin_never_takes_the_lock`.
+        if pending.op.begins().is_some() {
+            if pending.location.is_none() {
+                return self.fail(cx, id, RequestError::TimedOut);
+            }
+            pending.termination = Some(Box::new(RequestError::TimedOut));
+        }
         match pending.location {
-            Some(SqlLocation::Local) => cancel_locally(cx, pending.log, *id),
+            Some(SqlLocation::Local) => cancel_locally(cx, pending.log, id),
             Some(SqlLocation::Remote(link)) if cx.links.all.contains_key(&link) => {
                 cx.send_packet(link, &Packet::SqlCancel { id: id.0 });
             }
