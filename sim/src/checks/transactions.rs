@@ -4,7 +4,7 @@
 //! depends neither on the owner's journal nor on its engine.
 
 use quorate_core::engine::memory::RowChange;
-use quorate_core::sql::{Position, Rows, Statement, Value};
+use quorate_core::sql::{Position, Predecessors, Response, Rows, Statement, Value};
 use quorate_core::{Index, Term};
 
 use super::content::ShardContent;
@@ -21,6 +21,11 @@ pub(crate) struct Transcript {
     /// The owner's term, and the shard's progress, when the client learned that it had begun.
     begun: Option<(Term, ShardProgress)>,
     statements: Vec<(Statement, Rows)>,
+    /// Whether the owner has handed it the lock while earlier commits were pending.
+    is_successor: bool,
+    /// The first statement whose result may contain their changes, until the owner says that they
+    /// have committed.
+    first_pending: Option<usize>,
 }
 
 /// How a transaction has ended.
@@ -42,6 +47,32 @@ impl Transcript {
 
     pub(crate) fn record_begin(&mut self, term: Option<Term>, progress: ShardProgress) {
         self.begun = term.map(|term| (term, progress));
+    }
+
+    /// Notes what a response says about the transaction's predecessors. Call before
+    /// [`Self::record`].
+    pub(crate) fn record_predecessors(&mut self, response: &Response) {
+        match response.predecessors {
+            Some(Predecessors::Pending) if !response.reply.completes_step() => {}
+            Some(Predecessors::Pending) => {
+                self.is_successor = true;
+                self.first_pending.get_or_insert(self.statements.len());
+            }
+            None if !response.reply.completes_step() => {}
+            Some(Predecessors::Committed) | None => self.first_pending = None,
+        }
+    }
+
+    /// Whether it has results that may never commit, and its client has not been told otherwise.
+    pub(crate) fn has_pending_results(&self) -> bool {
+        self.first_pending.is_some()
+    }
+
+    /// The part whose results the owner has not marked as pending, or has confirmed since.
+    fn confirmed(&self) -> Self {
+        let mut confirmed = self.clone();
+        confirmed.statements.truncate(self.first_pending.unwrap_or(usize::MAX));
+        confirmed
     }
 
     /// Appends statements that have succeeded.
@@ -121,9 +152,14 @@ impl Transcript {
         Some(changes)
     }
 
-    /// Whether the entry at `index`, or a later one, leaves a state on which the results hold.
+    /// Whether the entry at `index`, or a later one, leaves a state on which the results hold. A
+    /// successor sees the state after its last predecessor, whose entry may go on with other
+    /// transactions.
     fn holds_since(&self, history: &RowHistory, index: Index) -> bool {
-        history.states_since(index).any(|state| self.replay(history, state).is_some())
+        let holds = |state| self.replay(history, state).is_some();
+        let mut within_entries = history.changes_from(history.state_at(index));
+        history.states_since(index).any(holds)
+            || self.is_successor && within_entries.any(|(state, _)| holds(state))
     }
 
     fn check_commit(&self, content: &ShardContent, at: Position) -> CheckResult {
@@ -151,7 +187,8 @@ impl Checks {
     ///   generated id must follow the largest one at that point.
     /// - `stale-transaction`: no state that includes the writes acknowledged before its `BEGIN` gives
     ///   its results, although it committed or its owner was current.
-    /// - `inconsistent-snapshot`: it did not commit, and no committed state gives its results.
+    /// - `inconsistent-snapshot`: it did not commit, and no committed state gives its results. Only
+    ///   those are exempt that were marked as [pending](Predecessors::Pending) and never confirmed.
     /// - `needless-conflict`: it had a conflict although no commit could have caused one.
     /// - `transaction-outlives-restore`.
     pub(crate) fn check_transcript(
@@ -174,6 +211,7 @@ impl Checks {
             }
             Ending::Other => {}
         }
+        let transcript = transcript.confirmed();
         let is_consistent = transcript.holds_since(&content.rows, Index::ZERO);
         ensure(is_consistent, "inconsistent-snapshot", describe)?;
         // Only an owner that has been deposed may not know of an acknowledged write.

@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_core::connection::{Connection, ConnectionError};
 use quorate_core::shard::ShardLimits;
 use quorate_core::sql::{
-    Consistency, Loss, Op, Reply, Request, RequestError, Response, Rows, Statement, Statements,
-    StepCount, TransactionId, TransactionKey, TransactionMode,
+    Consistency, Loss, Op, Predecessors, Reply, Request, RequestError, Response, Rows, Statement,
+    Statements, StepCount, TransactionId, TransactionKey, TransactionMode,
 };
 
 use super::World;
@@ -186,6 +186,16 @@ impl Transfer {
         Some((op, Statements::default()))
     }
 
+    /// Reports `uncommitted-read` if a response depends on pending commits although it is an error,
+    /// or the transaction has no reason to hold the lock.
+    fn check_pending_results(&self, response: &Response) -> CheckResult {
+        let may_hold_lock =
+            self.mode != TransactionMode::Concurrent || self.generates_ids || !self.is_blind;
+        let is_allowed = response.predecessors != Some(Predecessors::Pending)
+            || may_hold_lock && response.reply.error().is_none();
+        ensure(is_allowed, "uncommitted-read", || format!("{self:?} gets {response:?}"))
+    }
+
     /// Checks the rows of a read. Returns false if the account does not exist.
     fn on_read(&mut self, rows: &[Rows]) -> Result<bool, Violation> {
         if let Some(table) = rows.get(1) {
@@ -267,7 +277,12 @@ impl World {
             let plain =
                 client.plan.workload == ClientWorkload::Bank && client.plan.sessions.is_none();
             let is_contended = self.plan.databases.as_ref().is_some_and(|it| it.has_long_readers);
-            if !plain || client.lacks_table || self.rng.client.one_in(3) == is_contended {
+            let is_queued = self.plan.databases.as_ref().is_some_and(|it| it.has_lock_queue);
+            let mut abstains = || match is_queued {
+                true => self.rng.client.one_in(20),
+                false => self.rng.client.one_in(3) == is_contended,
+            };
+            if !plain || client.lacks_table || abstains() {
                 return Ok(None);
             }
             self.begin_transfer(client_index, id);
@@ -341,7 +356,12 @@ impl World {
             false => (Vec::new(), false),
         };
         let is_long = has_long_readers && script.is_empty() && !self.rng.client.one_in(8);
+        let has_lock_queue = self.plan.databases.as_ref().is_some_and(|plan| plan.has_lock_queue);
+        let generates_ids = script.contains(&workload::generate(amount));
         let mode = match !script.is_empty() && self.rng.client.one_in(2) {
+            _ if has_lock_queue && !generates_ids && !self.rng.client.one_in(3) => {
+                TransactionMode::Immediate
+            }
             true => TransactionMode::Concurrent,
             false => call::draw_mode(&mut self.rng.client),
         };
@@ -358,7 +378,7 @@ impl World {
             amount,
             balances: Vec::new(),
             mode: if is_long { TransactionMode::Deferred } else { mode },
-            generates_ids: script.contains(&workload::generate(amount)),
+            generates_ids,
             script,
             is_blind,
             transcript: Transcript::new(self.checks.shard_progress(shard.0, shard.1)),
@@ -432,6 +452,10 @@ impl World {
     ) -> CheckResult {
         let transfers = &mut self.clients.transactions;
         let Some(transfer) = transfers.open.get_mut(&client_index) else { return Ok(()) };
+        if let Some(response) = response {
+            transfer.transcript.record_predecessors(response);
+            transfer.check_pending_results(response)?;
+        }
         match response.map(|response| &response.reply) {
             Some(&Reply::Began { transaction, .. }) => {
                 transfer.transaction = Some(transaction);
@@ -520,6 +544,13 @@ impl World {
             if speaks_for_all && call::denies_commit(error) {
                 self.checks.record_uncommitted_key(transfer.shard, transfer.key);
             }
+        }
+        let is_rolled_back = transfer.stage == Stage::Rollback && result.is_ok();
+        // After a failed statement, the application knows that the transaction's results are void.
+        if is_rolled_back && transfer.connection.is_some() && !transfer.has_failed_step {
+            ensure(!transfer.transcript.has_pending_results(), "unconfirmed-rollback", || {
+                format!("{transfer:?}")
+            })?;
         }
         let is_open = transfer.connection.as_ref().is_none_or(Connection::in_transaction);
         match (transfer.stage, &result) {

@@ -196,6 +196,7 @@ impl World {
             }
             _ => {}
         }
+        transfer.transcript.record_predecessors(response);
         transfer.call.responses.push(response.clone());
         self.continue_app_transfer(app_index, *transfer)
     }
