@@ -170,7 +170,8 @@ const PATCHES: &[(&str, &str)] = &[
     // Test: `negative_count_of_violations_fails_the_transaction_and_not_the_copy`.
     ("db->nDeferredImmCons>0 || db->nDeferredCons>0;", "db->nDeferredImmCons<0 || db->nDeferredCons<0 || "),
     // A statement that fails with the conflict resolution FAIL keeps its earlier changes, and their
-    // captured effects must be kept with them. A further status says whether the last failure was one.
+    // captured effects must be kept with them. A further status says whether the last failure was
+    // one.
     // Test: `failed_statement_keeps_exactly_the_changes_that_sqlite_keeps`.
     ("u8 suppressErr;", "u8 quorateKeptChanges; "),
     (

@@ -168,6 +168,12 @@ marks! {
     WriterAwaitsTableEnd = "writer-awaits-table-end",
     /// A step goes through the writer's queue before it holds the end of a table.
     StepQueuedForTableEnd = "step-queued-for-table-end",
+    /// A transaction takes the write lock and the workspace of one whose commit is pending.
+    LockHandedOn = "lock-handed-on",
+    /// Such a transaction has to wait until that commit is durable.
+    SuccessorWaited = "successor-waited",
+    /// That commit fails, or its owner is replaced.
+    PredecessorFailed = "predecessor-failed",
     /// A step runs again after it has acquired claims.
     StepRepeatedUnderClaims = "step-repeated-under-claims",
     /// A transaction without changes cannot move to a newer snapshot, and keeps its own.

@@ -40,7 +40,7 @@ pub use inputs::{Inputs, random_stream};
 pub use journal::{Digest, Journal, JournalStep};
 pub use observation::Observation;
 pub use request::{Consistency, IsShared, Op, Origin, Request, Resume, StepCount, TransactionMode};
-pub use response::{Outcome, Reply, Response};
+pub use response::{Outcome, PendingReads, Predecessors, Reply, Response};
 pub use spool::handle::{SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
 pub use state::{ConnectionState, StateChange};
 pub use suspects::{ServerProcess, Suspects};

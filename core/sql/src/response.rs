@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::{RequestError, SqlError};
+use super::error::{Loss, RequestError, SqlError};
 use super::ids::{Position, SessionId, ShardId, TransactionId};
 use super::inputs::Inputs;
 use super::state::StateChange;
@@ -35,7 +35,7 @@ impl Outcome {
     /// The response that reports this outcome. `success` builds its reply from the rows.
     pub fn respond(self, success: impl FnOnce(Vec<Rows>) -> Reply) -> Response {
         let reply = self.result.map_or_else(|error| Reply::Failed(error.into()), success);
-        Response { reply, state: self.state, shard: None, inputs: None }
+        Response { reply, state: self.state, shard: None, inputs: None, predecessors: None }
     }
 }
 
@@ -52,11 +52,51 @@ pub struct Response {
     pub shard: Option<ShardId>,
     /// The inputs of a step at the owner, for its [`JournalStep`](super::JournalStep).
     pub inputs: Option<Arc<Inputs>>,
+    /// For the beginning, a step or the rollback of a transaction that runs on the changes of
+    /// others.
+    pub predecessors: Option<Predecessors>,
+}
+
+/// The state of the transactions that have handed the write lock on to a transaction, before their
+/// own commits were durable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Predecessors {
+    /// Their commits are pending. The result of a step may contain changes that never commit.
+    Pending,
+    /// They have committed. Answers a rollback; the success of a commit implies the same.
+    Committed,
+}
+
+/// Tracks whether a transaction has seen changes that may never commit, so that its rollback can
+/// say so.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PendingReads(bool);
+
+impl PendingReads {
+    /// Notes the response to a step. One that has run without pending predecessors confirms the
+    /// earlier ones.
+    pub fn on_step(&mut self, response: &Response) {
+        if response.reply.completes_step() {
+            self.0 = response.predecessors == Some(Predecessors::Pending);
+        }
+    }
+
+    /// Checks the response to the transaction's rollback.
+    ///
+    /// # Errors
+    /// The transaction has seen changes that are not known to have committed. It is rolled back all
+    /// the same.
+    pub fn check_rollback(self, response: &Response) -> Result<(), Loss> {
+        if !self.0 || response.predecessors == Some(Predecessors::Committed) {
+            return Ok(());
+        }
+        Err(Loss::aborted("it may have read the changes of a transaction that did not commit"))
+    }
 }
 
 impl From<Reply> for Response {
     fn from(reply: Reply) -> Self {
-        Self { reply, state: None, shard: None, inputs: None }
+        Self { reply, state: None, shard: None, inputs: None, predecessors: None }
     }
 }
 

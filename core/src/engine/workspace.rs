@@ -4,6 +4,9 @@
 //! and which are never committed. It is only a cache of the transaction's
 //! [`Journal`](crate::sql::Journal): an engine that does not have the workspace opens one on the
 //! current state and repeats the journal there, before it runs the step.
+//!
+//! A transaction can *take over* the workspace of one that is being committed. It then begins on
+//! the changes of that predecessor, which no new workspace would have.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
@@ -14,6 +17,9 @@ use crate::sql::{Digest, Inputs, SqlError};
 /// How a step runs in a workspace.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PrivateOptions {
+    /// Tells the step's transaction from others. If the workspace holds another, this one takes it
+    /// over, and repeats its journal there.
+    pub transaction: u64,
     /// The limits. Changes beyond [`SqlLimits::effect_bytes`] need the lock.
     pub limits: SqlLimits,
     /// Whether the step may change rows.
@@ -22,6 +28,12 @@ pub struct PrivateOptions {
     /// helps, because a journal that no longer repeats could not commit either. This is also true
     /// of any workspace with changes.
     pub is_writer: bool,
+    /// Whether the step must give the same result in the writer. One that reads how the data is
+    /// stored, such as the number of pages, then needs the lock.
+    pub must_repeat: bool,
+    /// Whether the workspace contains changes that the copy may lack, so that it cannot be opened
+    /// again.
+    pub has_predecessors: bool,
     /// The inputs of an earlier execution of the step, whose result was discarded.
     pub inputs: Option<Arc<Inputs>>,
 }
@@ -35,6 +47,18 @@ pub enum PrivateResult {
     Diverged(SqlError),
     /// Only the writer can run it. The workspace has none of its changes.
     NeedsLock,
+    /// The step has not run, because it [has predecessors](PrivateOptions::has_predecessors) and
+    /// the engine no longer has their workspace. The position that comes with this result means
+    /// nothing.
+    Missing,
+}
+
+impl PrivateResult {
+    /// Whether the step has run without an error.
+    #[must_use]
+    pub fn is_success(&self) -> bool {
+        matches!(self, Self::Ran(step) if step.result.outcome.result.is_ok())
+    }
 }
 
 /// A step that has run in a workspace.
@@ -46,6 +70,9 @@ pub struct PrivateStep {
     pub digest: Digest,
     /// The rows and tables that it has read and written.
     pub touched: Box<Touched>,
+    /// Whether another transaction could take over the workspace now: a commit would pass its final
+    /// checks, and store exactly what the workspace holds.
+    pub can_hand_on: bool,
 }
 
 /// The reads and writes of a step for which other transactions may have to wait.

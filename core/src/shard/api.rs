@@ -138,6 +138,11 @@ impl ShardRequest {
     pub(super) fn is_concurrent_commit(&self) -> bool {
         self.transaction.journal().is_some()
     }
+
+    /// Whether this request in the writer's queue wants the lock for an interactive transaction.
+    pub(super) fn asks_for_lock(&self) -> bool {
+        matches!(self.op, Op::Begin(..) | Op::Resume(_) | Op::Step(..))
+    }
 }
 
 /// The content hash of one copy at a verification mark.
@@ -387,6 +392,13 @@ pub struct ShardLimits {
     pub journal_bytes_max: usize,
     /// The same for all of a shard's journals together.
     pub all_journals_bytes_max: usize,
+    /// How many holders of the lock in a row may take over a workspace. The next one waits for
+    /// their commits, so that the workspace's snapshot and memory are released, and the copy can be
+    /// synced.
+    pub lock_handovers_max: usize,
+    /// How long the holder of the lock stays in a workspace, and how long one of its statements may
+    /// run there. Its commit repeats its statements, which pays off only for short ones.
+    pub lock_in_workspace_time: Duration,
     /// How many recently changed rows are remembered, so that a stale result is noticed at once.
     pub claims_remembered_max: usize,
     /// How many statements have a profile; at least 1.
@@ -495,6 +507,8 @@ impl Default for ShardLimits {
             workspace_bytes_max: 512 * 1024,
             journal_bytes_max: 512 * 1024,
             all_journals_bytes_max: 64 * 1024 * 1024,
+            lock_handovers_max: 64,
+            lock_in_workspace_time: Duration::from_millis(100),
             claims_remembered_max: 4096,
             profiles_max: 4096,
             statement_timeout: Duration::from_secs(3600),

@@ -5,7 +5,9 @@ use super::types::SessionRecords;
 use crate::sql::{Position, Reply, Response, SessionId};
 use crate::time::Time;
 
-/// The holder of the write lock. The engine has one writer, so these exclude each other.
+/// The work that blocks the next write. The engine has one writer, so these exclude each other. The
+/// exception is a transaction that holds the lock in a workspace: it counts only between the
+/// batches of its predecessors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WriteLock {
     Free,

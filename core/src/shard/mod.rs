@@ -117,7 +117,9 @@ fn transaction_context<'a>(
     copy: &'a LocalCopy,
     writer: &'a Writer,
     handover: &Handover,
+    transactions: &Transactions,
 ) -> TransactionContext<'a> {
+    let mut queued = writer.lock_waiters(transactions);
     TransactionContext {
         now: env.now,
         raft,
@@ -126,7 +128,8 @@ fn transaction_context<'a>(
         copy,
         is_sealed: env.sealed,
         can_call_engine: copy.accepts_call(env),
-        queued: writer.queued(),
+        queued: queued.len(),
+        has_queued_transaction: queued.next().is_some_and(|it| it.asks_for_lock()),
         has_writes: writer.has_pending(),
         has_other_waiters: handover.is_transfer_pending() || writer.is_restore_waiting(),
     }
@@ -292,7 +295,7 @@ impl Shard {
         let deadlines = [
             self.next_expiry_check,
             self.copy.delay_deadline(),
-            self.writer.delay_deadline(&self.env),
+            self.writer.delay_deadline(&self.env, &self.transactions),
             self.transaction_deadline(),
             self.progress.next_probe(),
         ];
@@ -1397,7 +1400,8 @@ impl Shard {
         let is_busy = match self.writer.lock(&self.transactions) {
             WriteLock::Transaction | WriteLock::Run => true,
             WriteLock::Free | WriteLock::Batch => {
-                self.writer.is_space_unsettled(&self.raft, &self.env)
+                self.transactions.is_locked()
+                    || self.writer.is_space_unsettled(&self.raft, &self.env)
                     || self.writer.blocks_transfer()
                     || self.transactions.has_active(&self.transaction_context())
             }
@@ -1442,8 +1446,7 @@ impl Shard {
             return self.respond(request.id, Reply::EMPTY.into());
         }
         if !commits && !matches!(request.op, Op::Step(..)) {
-            self.with_transactions(|table, cx| table.roll_back(cx, id));
-            return self.respond(request.id, Reply::EMPTY.into());
+            return self.with_transactions(|table, cx| table.roll_back(cx, id, &request));
         }
         let Some(request) = self.with_transactions(|table, cx| table.offer(cx, id, request)) else {
             return;
@@ -1484,10 +1487,24 @@ impl Shard {
     fn drive_transactions(&mut self) {
         while !self.transactions.is_empty() {
             self.lend_transactions(Transactions::drive);
-            if !self.run_transaction_actions() {
+            if !self.run_transaction_actions() && !self.hand_on_lock() {
                 break;
             }
         }
+    }
+
+    /// Gives the lock to the next transaction if its last holder has just left a workspace for
+    /// that. Returns whether the table has changed.
+    fn hand_on_lock(&mut self) -> bool {
+        if self.transactions.can_hand_on(&self.env.limits)
+            && let Some(shard) = self.env.policy.shard
+            && let Some(request) = self.with_writer(Writer::next_successor)
+        {
+            self.with_transactions(|table, cx| table.lock(cx, shard, request));
+            return true;
+        }
+        self.transactions.end_handover();
+        self.run_transaction_actions()
     }
 
     fn transaction_deadline(&self) -> Option<Time> {
@@ -1575,7 +1592,8 @@ impl Shard {
     }
 
     fn transaction_context(&self) -> TransactionContext<'_> {
-        transaction_context(&self.env, &self.raft, &self.copy, &self.writer, &self.handover)
+        let Self { env, raft, copy, writer, handover, transactions, .. } = self;
+        transaction_context(env, raft, copy, writer, handover, transactions)
     }
 
     /// Calls the transactions, and leaves their actions queued.
@@ -1584,7 +1602,8 @@ impl Shard {
         call: impl FnOnce(&mut Transactions, &TransactionContext) -> T,
     ) -> T {
         let Self { env, raft, copy, writer, handover, transactions, .. } = self;
-        call(transactions, &transaction_context(env, raft, copy, writer, handover))
+        let cx = transaction_context(env, raft, copy, writer, handover, transactions);
+        call(transactions, &cx)
     }
 
     /// Calls the table, and then carries out its actions.

@@ -636,7 +636,7 @@ impl Client {
         op: Op,
     ) -> Result<(Position, Vec<RawRows>), Error> {
         let may_commit = op.may_commit();
-        let reply = self.send_spooling(statements, op).await;
+        let reply = self.send_spooling(statements, op).await.reply;
         let at = reply.applied_at().unwrap_or_default();
         match self.fetch_spooled(reply.into_rows()?).await {
             // The error must not suggest that the write can be retried.

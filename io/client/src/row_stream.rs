@@ -7,7 +7,7 @@ use quorate_sql::spool::INLINE_BYTES;
 use quorate_sql::{Column, Rows as RawRows, SpoolId, SpooledRows, Statements};
 
 use super::spool::{IncompleteResult, SpoolLease, SpoolReader};
-use super::{Client, Error, Op, Params, Reply, RequestError, Row, Statement, Value};
+use super::{Client, Error, Op, Params, RequestError, Response, Row, Statement, Value};
 
 /// The rows of one statement, which are fetched as they are read. Memory use does not depend on
 /// their number.
@@ -108,14 +108,15 @@ impl Client {
     /// See [`enum@Error`].
     pub async fn query_stream(&self, sql: &str, params: impl Params) -> Result<RowStream, Error> {
         let op = Op::Read(self.read_consistency.into());
-        Ok(self.row_stream(self.send_spooling(vec![params.statement(sql)], op).await.into_rows()?))
+        let response = self.send_spooling(vec![params.statement(sql)], op).await;
+        Ok(self.row_stream(response.reply.into_rows()?))
     }
 
     /// Sends a request whose results may be spooled.
-    pub(super) async fn send_spooling(&self, statements: Vec<Statement>, op: Op) -> Reply {
+    pub(super) async fn send_spooling(&self, statements: Vec<Statement>, op: Op) -> Response {
         let mut transaction = Statements::new(statements);
         transaction.inline_bytes = Some(INLINE_BYTES);
-        self.send(op, transaction).await.reply
+        self.send(op, transaction).await
     }
 
     /// Streams the first of `results`.

@@ -4,8 +4,8 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_sql::{
-    Loss, Op, Reply, RequestError, Rows as RawRows, Statement, StepCount, TransactionId,
-    TransactionKey, TransactionMode,
+    Loss, Op, PendingReads, Reply, RequestError, Rows as RawRows, Statement, StepCount,
+    TransactionId, TransactionKey, TransactionMode,
 };
 
 use super::{Client, Error, FromRow, Params, RowStream, Rows, WriteResult, first_result};
@@ -39,6 +39,7 @@ pub struct Transaction {
     client: Client,
     id: TransactionId,
     steps: StepCount,
+    pending_reads: PendingReads,
     /// False while a call is in flight, and after one has failed with an unknown outcome or was
     /// canceled.
     is_usable: bool,
@@ -49,13 +50,14 @@ impl Transaction {
     pub(super) async fn begin(client: Client, mode: TransactionMode) -> Result<Self, Error> {
         let key = transaction_key();
         let mut rollback = Cleanup(client.clone(), Some(Op::Abandon(key)));
-        let reply = client.send_spooling(Vec::new(), Op::Begin(key, mode)).await;
+        let reply = client.send_spooling(Vec::new(), Op::Begin(key, mode)).await.reply;
         let Reply::Began { transaction: id, .. } = reply else {
             rollback.1 = None;
             return Err(reply.into_rows().err().unwrap_or(RequestError::OutcomeUnknown).into());
         };
         rollback.1 = Some(Op::Rollback(id));
-        Ok(Self { client, id, steps: 0, is_usable: true, rollback })
+        let pending_reads = PendingReads::default();
+        Ok(Self { client, id, steps: 0, pending_reads, is_usable: true, rollback })
     }
 
     /// Runs a statement in the transaction. It sees the transaction's earlier changes.
@@ -84,7 +86,10 @@ impl Transaction {
 
     async fn step(&mut self, statement: Statement) -> Result<Vec<RawRows>, Error> {
         self.start_call()?;
-        let reply = self.client.send_spooling(vec![statement], Op::Step(self.id, self.steps)).await;
+        let response =
+            self.client.send_spooling(vec![statement], Op::Step(self.id, self.steps)).await;
+        self.pending_reads.on_step(&response);
+        let reply = response.reply;
         self.steps += u64::from(reply.completes_step());
         self.is_usable = reply.completes_step()
             || matches!(
@@ -157,10 +162,14 @@ impl Transaction {
     ///
     /// # Errors
     /// [`enum@Error`] if no server was reached in time. The owner then aborts the transaction after
-    /// its own timeout.
+    /// its own timeout. [`RequestError::TransactionLost`] if the transaction may have read the
+    /// changes of an earlier holder of the write lock that did not commit. It has then been rolled
+    /// back too.
     pub async fn rollback(mut self) -> Result<(), Error> {
         self.rollback.1 = None;
-        self.client.run(Vec::new(), Op::Rollback(self.id)).await.map(|_| ())
+        let response = self.client.send_spooling(Vec::new(), Op::Rollback(self.id)).await;
+        let checked = self.pending_reads.check_rollback(&response).map_err(RequestError::lost);
+        Ok(response.reply.into_rows().and(checked)?)
     }
 
     fn start_call(&mut self) -> Result<(), Error> {

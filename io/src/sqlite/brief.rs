@@ -19,12 +19,12 @@ use super::{EngineState, SqliteEngine};
 
 /// Whether `call` is of a kind that [`SqliteEngine::perform_briefly`] attempts.
 ///
-/// The only batches among them are commits of concurrent transactions. Others stay on a worker, where
-/// they run while their clients' thread collects the next batch.
+/// The only batch among them is the commit of one journal. Others stay on a worker, where they run
+/// while their clients' thread collects the next batch, or serves the next holder of the lock.
 pub(crate) fn belongs_to_transaction(call: &EngineCallKind) -> bool {
     use EngineCallKind::{Begin, Execute, Finish, Rollback, Step};
     match call {
-        Execute(batch, _) => batch.iter().all(|work| work.journal().is_some()),
+        Execute(batch, _) => matches!(&batch[..], [only] if only.journal().is_some()),
         _ => matches!(call, Begin(_) | Step(_) | Finish | Rollback),
     }
 }

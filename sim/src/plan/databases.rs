@@ -108,6 +108,8 @@ pub struct DatabasePlan {
     pub slow_commits_ppm: u32,
     /// Whether most interactive transfers are deferred and read for a long time before they write.
     pub has_long_readers: bool,
+    /// Whether nearly all writes are short transactions, which queue for the lock and hand it on.
+    pub has_lock_queue: bool,
     /// The probability that a call fails, in parts per million.
     pub fail_ppm: u32,
     /// The mean interval between scheduled engine faults in milliseconds, or 0 for none.
@@ -191,6 +193,24 @@ impl DatabasePlan {
         if rng.one_in(3) {
             small_limits.extend(knobs::draw_one(rng, "shard.journal_bytes_max"));
         }
+        // Simulated clients are much slower than those for which the lock is handed on.
+        self.limits.lock_in_workspace_time = Duration::from_millis(rng.pick(&[100, 5_000, 5_000]));
+    }
+
+    /// Turns the contention into a queue of short transactions. Any other write ends a series of
+    /// handovers, and so does a transaction that exceeds a limit, so both become rare.
+    pub(super) fn add_lock_queue(&mut self, rng: &mut SimRng, small_limits: &mut SmallLimits) {
+        for client in &mut self.clients {
+            let has_transactions =
+                client.workload == ClientWorkload::Bank && client.sessions.is_none();
+            client.every_ms = if has_transactions { 2 } else { client.every_ms.max(300) };
+        }
+        small_limits.retain(|_, _| rng.one_in(6));
+        self.limits.queue_max = ShardLimits::default().queue_max;
+        self.limits.interactive_timeout = Duration::from_secs(5);
+        self.limits.interactive_idle_timeout = Duration::from_millis(150);
+        self.slow_commits_ppm = rng.pick(&[0, 300_000]);
+        (self.has_long_readers, self.has_lock_queue) = (false, true);
     }
 
     /// Adds hosts that start isolated, each with its own database and clients.

@@ -102,6 +102,7 @@ const KNOBS: &[Knob] = knobs! {
     shard.workspace_bytes_max: [0, 30],
     shard.journal_bytes_max: [0, 400, 800],
     shard.all_journals_bytes_max: [0, 1_000],
+    shard.lock_handovers_max: [0, 1, 2],
     shard.claims_remembered_max: [0, 2],
     shard.profiles_max: [1, 2],
     shard.transfer_window_max: [1, 2],

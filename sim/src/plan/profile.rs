@@ -199,6 +199,10 @@ fn focus_on_transactions(plan: &mut Plan) {
     for app in failover.apps.iter_mut().filter(|app| app.database == 0 && app.shard == MAIN) {
         app.workload = AppWorkload::Bank;
     }
+    if rng.one_in(3) {
+        databases.add_lock_queue(&mut rng, &mut plan.small_limits);
+        failover.apps.iter_mut().for_each(|app| app.every_ms = app.every_ms.max(200));
+    }
 }
 
 impl fmt::Display for Profile {

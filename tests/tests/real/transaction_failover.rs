@@ -75,13 +75,20 @@ fn rolling_restart_causes_no_errors_in_contended_transactions() {
     });
 }
 
+fn kill_the_owner(nodes: &mut [Node], _round: usize) {
+    let killed = owner(nodes);
+    killed.kill();
+    let name = killed.name.clone();
+    await_progress(nodes.iter().find(|node| node.name != name).expect("a survivor"));
+    nodes.iter_mut().filter(|node| node.name == name).for_each(Node::start);
+}
+
 #[test]
 fn killing_the_owner_causes_no_errors_in_transactions_on_disjoint_rows() {
-    run_transactions_during("disjoint", |nodes, _| {
-        let killed = owner(nodes);
-        killed.kill();
-        let name = killed.name.clone();
-        await_progress(nodes.iter().find(|node| node.name != name).expect("a survivor"));
-        nodes.iter_mut().filter(|node| node.name == name).for_each(Node::start);
-    });
+    run_transactions_during("disjoint", kill_the_owner);
+}
+
+#[test]
+fn killing_the_owner_causes_no_errors_in_transactions_that_hand_the_lock_on() {
+    run_transactions_during("rapid", kill_the_owner);
 }

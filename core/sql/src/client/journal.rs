@@ -25,6 +25,8 @@ pub(super) struct Tracked {
     /// The application's request that is pending in this transaction.
     pub(super) pending: Option<TicketId>,
     pub(super) last_used: Time,
+    /// Whether the commits of earlier holders of the write lock were pending at that time.
+    pub(super) has_predecessors: bool,
     /// Whether the application has requested a commit, or also uses another client for it.
     pub(super) may_have_committed: bool,
 }
@@ -91,6 +93,7 @@ impl Journals {
             journal: Ok(Journal::default()),
             pending: None,
             last_used: now,
+            has_predecessors: false,
             may_have_committed: false,
         };
         self.open.insert(id, tracked);

@@ -213,7 +213,24 @@ impl Replays {
         done: PendingRequest,
         response: Response,
     ) -> (Continuation, Release) {
-        let (id, deadline, config) = (call.id, done.deadline, environment.1);
+        let (id, deadline, (now, config, _)) = (call.id, done.deadline, &environment);
+        let (now, config) = (*now, *config);
+        // As for a new transaction, the second half of the timeout is left for the request itself.
+        if let Op::Resume(resume) = &done.request.op
+            && now + done.request.timeout / 2 < deadline
+            && self.may_follow_other_replay(id)
+        {
+            let release = match response.reply {
+                Reply::Began { transaction, .. } => Some((done.request.shard_key(), transaction)),
+                _ => None,
+            };
+            let key = TransactionKey(environment.2.next_u64());
+            let op = Op::Resume(Arc::new(Resume { key, ..Resume::clone(resume) }));
+            let mut retry = PendingRequest::new(Request { op, ..done.request }, deadline);
+            retry.retry_at = Some(now + config.backoff_min);
+            self.calls.insert(ticket, call);
+            return (Continuation::Send(retry), release);
+        }
         let failover = match response.reply.error() {
             Some(RequestError::TransactionLost { reason: Loss::Failover(cause) }) => Some(*cause),
             // No session records a commit without changes, so the owner may have forgotten it.
@@ -274,6 +291,9 @@ impl Replays {
                     request.shard_key(),
                     (mode, Origin::Session(session)),
                 );
+                if let Some(open) = self.journals.get_mut(id) {
+                    open.has_predecessors = response.predecessors.is_some();
+                }
             } else if let Some(digest) = Digest::of_response(&response) {
                 self.journals.open(
                     (now, config),
@@ -310,6 +330,21 @@ impl Replays {
         })
     }
 
+    /// Whether the lost transaction `id` may have taken over the lock from another of this client,
+    /// whose commit is still pending. Its results repeat only after that commit, and its own could
+    /// spoil the other's replay.
+    fn may_follow_other_replay(&self, id: TransactionId) -> bool {
+        let Some(successor) = self.journals.get(id).filter(|it| it.has_predecessors) else {
+            return false;
+        };
+        self.journals.iter().any(|other| {
+            let is_committing = other.may_have_committed
+                && other.pending.is_some_and(|ticket| self.calls.contains_key(&ticket));
+            let is_earlier = other.last_used < successor.last_used;
+            other.current.shard == successor.current.shard && is_committing && is_earlier
+        })
+    }
+
     /// Updates the journal with a response that the application receives.
     fn record(
         &mut self,
@@ -326,6 +361,9 @@ impl Replays {
             _ => {
                 let open = self.journals.get_mut(id)?;
                 (open.pending, open.last_used) = (None, now);
+                if response.reply.completes_step() {
+                    open.has_predecessors = response.predecessors.is_some();
+                }
                 // Without a digest, the step did not run.
                 let digest = open.journal().ok().and_then(|_| Digest::of_response(response))?;
                 self.journals.append(

@@ -277,7 +277,11 @@ impl Connection {
         if !request.statements().is_empty() {
             request.state = Some(self.state.clone());
         }
-        let Response { reply, state, shard, .. } = transport.send(op, request).await;
+        let response = transport.send(op, request).await;
+        if let TransactionState::Open(open) = &mut self.transaction {
+            open.pending_reads.on_step(&response);
+        }
+        let Response { reply, state, shard, .. } = response;
         self.failed_with_changes = state.as_ref().is_some_and(|state| state.failed_with_changes);
         // The counters of a pass that was undone must not reach the next one.
         let is_void =

@@ -463,3 +463,27 @@ fn serialized_connection_continues_its_transaction() {
     assert_eq!((it.sent_state().last_insert_rowid, &it.sent_state().temp[..]), (9, &[1, 2][..]));
     it.ok("RELEASE a", &[Op::Commit(ID, 3, None, false)]);
 }
+
+#[test]
+fn rollback_fails_unless_the_pending_commits_that_were_read_are_confirmed() {
+    use crate::Predecessors::{Committed, Pending};
+    let with = |reply: Reply, predecessors| Response { predecessors, ..reply.into() };
+    for (steps, confirmation, succeeds) in [
+        ([Some(Pending); 2], Some(Committed), true),
+        ([Some(Pending), None], None, true),
+        ([None, Some(Pending)], None, false),
+    ] {
+        let mut fixture = Fixture::after(&["BEGIN IMMEDIATE"]);
+        for predecessors in steps {
+            let stepped = with(Reply::Stepped { rows: Vec::new() }, predecessors);
+            fixture.respond(stepped).run(SELECT).0.unwrap();
+        }
+        // A step that has not run confirms nothing.
+        fixture.respond(RequestError::Busy).run(SELECT).0.unwrap_err();
+        let (result, ops) = fixture.respond(with(Reply::EMPTY, confirmation)).run("ROLLBACK");
+        assert_eq!((result.is_ok(), ops), (succeeds, vec![Op::Rollback(ID)]), "{steps:?}");
+        assert!(fixture.connection.is_autocommit());
+        // Drivers answer an error with another.
+        assert_eq!(fixture.run("ROLLBACK").0.is_ok(), !succeeds);
+    }
+}

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::savepoints::Savepoints;
 use super::{Connection, ConnectionError, Transport};
 use crate::{
-    Applied, BeginMode, Loss, Op, Reply, RequestError, Rows, SqlError, SqlErrorKind, Statement,
-    StatementKind, Statements, StepCount, TransactionId, TransactionKey, TransactionMode,
+    Applied, BeginMode, Loss, Op, PendingReads, Reply, RequestError, Rows, SqlError, SqlErrorKind,
+    Statement, StatementKind, Statements, StepCount, TransactionId, TransactionKey,
+    TransactionMode,
 };
 
 /// The transaction state of a connection.
@@ -20,8 +21,9 @@ pub(super) enum TransactionState {
     /// No transaction is open.
     #[default]
     Autocommit,
-    /// Outside of any transaction, after a `COMMIT` that returned an error and left nothing to
-    /// commit. Drivers respond with `ROLLBACK`, which must succeed or its error would hide that one.
+    /// Outside of any transaction, after a `COMMIT` or `ROLLBACK` that returned an error and left
+    /// nothing to commit. Drivers respond with `ROLLBACK`, which must succeed or its error would
+    /// hide that one.
     CommitFailed,
     /// A statement rolled the transaction back (`OR ROLLBACK`), and the client has no way to ask.
     /// Writes fail until it ends the transaction, because they would otherwise autocommit.
@@ -50,6 +52,7 @@ pub(super) struct OpenTransaction {
     steps: StepCount,
     /// Whether `COMMIT` would fail because of a deferred foreign key.
     pub(super) violates_foreign_key: bool,
+    pub(super) pending_reads: PendingReads,
 }
 
 /// Whether running a statement that rolled back its transaction again would not help: it failed
@@ -185,6 +188,7 @@ impl Connection {
                 id,
                 steps: 0,
                 violates_foreign_key: false,
+                pending_reads: PendingReads::default(),
             }),
             // A reader needs only a snapshot.
             Reply::Failed(RequestError::Denied(_)) if mode == TransactionMode::Deferred => {
@@ -394,7 +398,7 @@ impl Connection {
         ConnectionError::Outdated
     }
 
-    /// Handles a `ROLLBACK` statement on this connection.
+    /// Handles a `ROLLBACK` statement on this connection. It ends the transaction even if it fails.
     pub(super) async fn rollback(
         &mut self,
         transport: &mut impl Transport,
@@ -402,7 +406,16 @@ impl Connection {
         if self.transaction == TransactionState::Autocommit {
             return Err(ConnectionError::NothingToRollBack);
         }
-        self.roll_back(transport).await;
-        Ok(())
+        let TransactionState::Open(OpenTransaction { id, pending_reads, .. }) = self.transaction
+        else {
+            self.roll_back(transport).await;
+            return Ok(());
+        };
+        self.transaction = TransactionState::Autocommit;
+        let response = Box::pin(transport.send(Op::Rollback(id), Statements::default())).await;
+        pending_reads.check_rollback(&response).map_err(|loss| {
+            self.transaction = TransactionState::CommitFailed;
+            RequestError::lost(loss).into()
+        })
     }
 }

@@ -11,6 +11,7 @@ use crate::sql::{Digest, Position, SqlErrorKind, StatementKind, resized_table};
 pub(super) struct Workspace {
     at: Position,
     tables: Tables,
+    transaction: u64,
     open: Interactive,
 }
 
@@ -23,16 +24,18 @@ impl MemoryEngine {
         options: &PrivateOptions,
     ) -> (Position, PrivateResult) {
         let mut workspace = match self.workspaces.remove(&key) {
-            Some(workspace) => workspace,
-            None => {
-                let (mut tables, mut open) =
-                    (self.committed_tables(), Interactive::new(&options.limits));
+            Some(workspace) if workspace.transaction == options.transaction => workspace,
+            None if options.has_predecessors => return (self.at, PrivateResult::Missing),
+            earlier => {
+                let (at, mut tables) = earlier
+                    .map_or_else(|| (self.at, self.committed_tables()), |it| (it.at, it.tables));
+                let mut open = Interactive::new(&options.limits);
                 if let Some(journal) = step.journal()
                     && let Err(error) = open.repeat((&mut tables, &mut self.sources), journal)
                 {
-                    return (self.at, PrivateResult::Diverged(error));
+                    return (at, PrivateResult::Diverged(error));
                 }
-                Workspace { at: self.at, tables, open }
+                Workspace { at, tables, transaction: options.transaction, open }
             }
         };
         let at = workspace.at;
@@ -54,7 +57,7 @@ impl MemoryEngine {
             self.workspaces.insert(key, workspace);
         }
         let digest = Digest::of_outcome(&result.outcome);
-        (at, PrivateResult::Ran(PrivateStep { result, digest, touched }))
+        (at, PrivateResult::Ran(PrivateStep { result, digest, touched, can_hand_on: true }))
     }
 }
 

@@ -94,7 +94,7 @@ impl DirectRead {
         }
         let rows = outcome.result.ok()?;
         let (reply, shard) = (Reply::Done { at, rows }, Some(self.shard));
-        Some(Response { reply, state: outcome.state, shard, inputs: None })
+        Some(Response { reply, state: outcome.state, shard, inputs: None, predecessors: None })
     }
 }
 

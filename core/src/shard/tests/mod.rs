@@ -10,6 +10,7 @@ mod reads;
 mod runs;
 mod sessions;
 mod stall_detector;
+mod successors;
 mod verify;
 mod world;
 mod write_waits;

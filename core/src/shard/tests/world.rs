@@ -61,6 +61,8 @@ pub(super) struct World {
     pub wires: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
     pub cut: BTreeSet<(NodeId, NodeId)>,
     pub replies: BTreeMap<RequestId, Reply>,
+    /// The state of the predecessors in each response that has one.
+    pub predecessors: BTreeMap<RequestId, crate::sql::Predecessors>,
     pub policy: ShardPolicy,
     pub limits: ShardLimits,
     pub sql: SqlLimits,
@@ -273,7 +275,8 @@ impl World {
             let agree = self.allow_divergence || hashes.all(|other| Some(other) == first);
             assert!(agree, "{results:?}");
         }
-        while let Some((id, Response { reply, .. })) = shard.next_response() {
+        while let Some((id, Response { reply, predecessors, .. })) = shard.next_response() {
+            self.predecessors.extend(predecessors.map(|predecessors| (id, predecessors)));
             let before = self.replies.insert(id, reply.clone());
             assert_eq!(before, None, "{id:?} is answered twice, now with {reply:?}");
         }
@@ -488,6 +491,14 @@ impl World {
         let answer = match kind {
             EngineCallKind::Query(id, transaction, _) => {
                 Some(EngineResponse::Queried(id, host.engine.query(&transaction, &sql)))
+            }
+            EngineCallKind::PrivateStep(id, key, step, options) => {
+                let result = host.engine.step_privately(key, &step, &options);
+                Some(EngineResponse::PrivateStepped(id, Ok(result)))
+            }
+            EngineCallKind::CloseSnapshot(key) => {
+                host.engine.close_snapshot(key);
+                None
             }
             _ if host.failed_epoch == epoch => None,
             EngineCallKind::Hash(mark, _) => {
@@ -737,14 +748,12 @@ fn run_engine_call(
         EngineCallKind::Sync if host.sync_fails => return Err(Fault::Io("injected".to_owned())),
         EngineCallKind::Trim => EngineResponse::Trimmed(engine.trim()?),
         EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?, engine.file_bytes()),
-        EngineCallKind::QuerySnapshot(..)
+        EngineCallKind::QuerySnapshot(..) => unreachable!("snapshots are tested with whole nodes"),
+        EngineCallKind::Query(..)
         | EngineCallKind::PrivateStep(..)
-        | EngineCallKind::CloseSnapshot(_) => {
-            unreachable!("snapshots and workspaces are tested with whole nodes")
-        }
-        EngineCallKind::Query(..) | EngineCallKind::Hash(..) | EngineCallKind::Supervise(_) => {
-            unreachable!("answered elsewhere")
-        }
+        | EngineCallKind::CloseSnapshot(_)
+        | EngineCallKind::Hash(..)
+        | EngineCallKind::Supervise(_) => unreachable!("answered elsewhere"),
     })
 }
 

@@ -2,11 +2,11 @@
 
 use super::history::End;
 use super::private::Private;
-use super::table::{Lock, Open, State, TransactionContext, Transactions};
+use super::table::{Hold, Open, State, TransactionContext, Transactions};
 use crate::shard::api::ShardRequest;
 use crate::sql::{
-    Home, Journal, Loss, Op, Position, Reply, RequestError, ShardId, TransactionId, TransactionKey,
-    TransactionMode,
+    Home, Journal, Loss, Op, Position, Reply, RequestError, Response, ShardId, TransactionId,
+    TransactionKey, TransactionMode,
 };
 
 /// The mode in which a transaction runs in this database. Never [`TransactionMode::Immediate`].
@@ -118,11 +118,14 @@ impl Transactions {
         let open = Open::new(cx, &request, State::Private(Box::new(private)));
         self.open.insert(id, Open { steps, ..open });
         self.changed.push_back(id);
-        if needs_lock {
+        if needs_lock && matches!(request.op, Op::Begin(..)) && self.is_contended(cx) {
+            self.take_lock(id, Hold::Workspace(cx.now));
+            self.respond_began(cx, id, &request);
+        } else if needs_lock {
             self.enter_writer(id, request);
         } else if steps > 0 {
             // It may be about to write what it has read.
-            self.lock = Some(Lock { id, tentative_since: Some(cx.now) });
+            self.take_lock(id, Hold::Tentative(cx.now));
             self.run_in_workspace(cx, id, request, None);
         } else {
             self.respond_began(cx, id, &request);
@@ -138,7 +141,8 @@ impl Transactions {
         if let Some(open) = self.open.get_mut(&id) {
             open.idle_since = cx.now;
         }
-        self.respond(request.id, began(id));
+        let predecessors = self.pending_predecessors(id);
+        self.respond(request.id, Response { predecessors, ..began(id).into() });
     }
 
     /// Records that the client knows the transaction's id.

@@ -122,6 +122,27 @@ impl Claims {
         self.waiters.iter().find(|(waiter, _)| *waiter == id)?.1
     }
 
+    /// Whether `id` holds the keys that it has asked for, and waits for the commits that change
+    /// them.
+    pub(super) fn awaits_only_commits(&self, id: TransactionId) -> bool {
+        self.waiters.contains(&(id, None))
+    }
+
+    /// Lets the next waiter have the keys that `id` observes, whose commit is now certain to come
+    /// first. They count as changes of that commit from here on.
+    pub(super) fn pass_on(&mut self, id: TransactionId) {
+        for (key, purpose) in self.held.get_mut(&id).into_iter().flatten() {
+            if std::mem::replace(purpose, Purpose::Commit) == Purpose::Observe {
+                let entry = self.entries.entry(*key).or_default();
+                entry.holder.take_if(|holder| *holder == id);
+                entry.committers += 1;
+            }
+        }
+        for (_, awaited) in &mut self.waiters {
+            self.has_changed |= awaited.take_if(|holder| *holder == id).is_some();
+        }
+    }
+
     pub(super) fn stop_waiting(&mut self, id: TransactionId) {
         self.waiters.retain(|(waiter, _)| *waiter != id);
     }
@@ -159,6 +180,10 @@ impl Claims {
                 self.entries.remove(&key);
             }
         }
+    }
+
+    pub(super) fn waiters(&self) -> usize {
+        self.waiters.len()
     }
 
     /// Whether a waiter may be able to continue.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use super::claims::Purpose;
 use super::history::End;
-use super::table::{Action, Running, Stage, TransactionContext, Transactions};
+use super::successors::predecessor_failed;
+use super::table::{Action, Hold, Running, Stage, TransactionContext, Transactions};
 use crate::engine::Work;
 use crate::marks::sometimes;
 use crate::raft::Raft;
@@ -27,9 +28,24 @@ impl Transactions {
         let written = self.private_mut(id).filter(|private| private.has_written);
         let Some(keys) = written.map(|private| private.written()) else {
             self.learn_outcome(cx, id, false);
+            if self.pipeline.has_predecessors(id) {
+                self.hand_on(id);
+                return self.restart(id, request);
+            }
             self.end(cx, id, End::Unchanged(cx.copy.position()));
             return self.actions.push_back(Action::Confirm(request));
         };
+        let hold = self.hold(id);
+        if matches!(hold, Some(Hold::Workspace(_)))
+            || hold.is_some() && self.acquire(cx, id, &keys, Purpose::Commit).is_ok()
+        {
+            self.hand_on(id);
+            self.claims.pass_on(id);
+            self.ends.release(id);
+            self.pipeline.add_commit(id);
+            return self.submit_commit(cx, id, request);
+        }
+        self.lock.take_if(|lock| lock.id == id);
         self.close_workspace(id);
         let until = self.wait_limit(cx, id, &request, true);
         self.set_running(id, Running::new(request, Stage::Claiming(until)));
@@ -94,7 +110,8 @@ impl Transactions {
             unreachable!("a transaction is committing for as long as the writer has its commit");
         };
         let is_over = id.term() != Some(raft.term());
-        refusal.clone().or(is_over.then_some(Failover::OwnerChangedAtCommit.into()))
+        let refusal = refusal.clone().or(is_over.then_some(Failover::OwnerChangedAtCommit.into()));
+        refusal.or_else(|| self.pipeline.has_failed_predecessor(id).then(predecessor_failed))
     }
 
     /// Opens a transaction again, because the writer has answered `commit` without running it.
@@ -105,8 +122,12 @@ impl Transactions {
         commit: RequestId,
     ) {
         self.enqueued.remove(&commit);
+        self.on_commit_failed(id);
         match self.committing.remove(&id) {
-            Some((open, None)) => {
+            Some((mut open, None)) => {
+                // If it held the lock, it has given that up. Its next commit is checked like any
+                // other.
+                open.private_mut().into_iter().for_each(|private| private.is_concurrent = true);
                 self.claims.release(id, None, limits.claims_remembered_max);
                 self.open.insert(id, open);
                 self.next_scan = None;
@@ -146,12 +167,13 @@ impl Transactions {
     ) {
         let Op::Commit(id, ..) = commit.op else { return };
         let conflict = outcome.error().filter(|error| error.is_conflict());
-        if let Some(private) = self.committing.get(&id).and_then(|(open, _)| open.private()) {
+        let private = self.committing.get(&id).and_then(|(open, _)| open.private());
+        self.counters.conflicts += u64::from(private.is_some() && conflict.is_some());
+        if let Some(private) = private.filter(|private| private.is_concurrent) {
             sometimes!(outcome.result.is_ok(), ConcurrentCommitted);
             sometimes!(conflict.is_some(), ConflictAtCommit);
             self.profiles.record_validation(private, conflict, (env.now, &env.limits));
             self.counters.concurrent_commits += u64::from(outcome.result.is_ok());
-            self.counters.conflicts += u64::from(conflict.is_some());
         }
         let end = match outcome.error() {
             None => End::Appended(at),
@@ -174,6 +196,10 @@ impl Transactions {
     fn finish_commit(&mut self, limits: &ShardLimits, commit: &ShardRequest, end: End) {
         let Op::Commit(id, ..) = commit.op else { return };
         self.enqueued.remove(&commit.id);
+        match end {
+            End::Appended(at) => self.pipeline.on_appended(id, at.index),
+            _ => self.on_commit_failed(id),
+        }
         if let Some((open, _)) = self.committing.remove(&id) {
             self.retire(limits, id, &open, end);
         }

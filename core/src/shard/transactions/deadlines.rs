@@ -9,7 +9,8 @@ use super::history::End;
 use super::private::Private;
 use super::profiles::Prediction;
 use super::snapshots::snapshot_expired;
-use super::table::{Action, Open, Stage, State, TransactionContext, Transactions};
+use super::successors::predecessor_failed;
+use super::table::{Action, Hold, Open, Stage, State, TransactionContext, Transactions};
 use crate::engine::WriteRights;
 use crate::ids::Term;
 use crate::marks::sometimes;
@@ -55,7 +56,8 @@ impl Transactions {
             return Some(cx.now);
         }
         let holder = self.lock_holder().and_then(|id| self.deadline(cx, id));
-        holder.into_iter().chain(self.next_scan.map(|(at, _)| at)).min()
+        let scan = self.next_scan.map(|(at, _)| at);
+        [holder, scan, self.pipeline.next_deadline(cx.now)].into_iter().flatten().min()
     }
 
     /// Whether a transaction of the owner is about to commit, judging by its activity.
@@ -102,11 +104,12 @@ impl Transactions {
             }
             _ => self.tentative_until(cx, id, open),
         };
-        let deadlines = [Some(self.expiry(cx, id, open).0), wait, Self::workspace_expiry(cx, open)];
+        let deadlines =
+            [Some(self.expiry(cx, id, open).0), wait, self.workspace_expiry(cx, id, open)];
         deadlines.into_iter().flatten().min()
     }
 
-    /// When the transaction gives up a lock that it holds or waits for tentatively.
+    /// When the transaction gives up a lock that it holds or waits for, and can do without.
     ///
     /// A waiter's time restarts whenever a transaction like it writes, since it is then queued
     /// behind its own kind and is likely to write too.
@@ -117,13 +120,14 @@ impl Transactions {
         open: &Open,
     ) -> Option<Time> {
         let has_waiters = cx.queued > 0 || cx.has_other_waiters;
-        let held_since = self.lock.filter(|lock| lock.id == id && has_waiters);
         let &Private { first, has_rows, .. } = open.private()?;
-        let since = match open.stage() {
-            Some(Stage::QueuedTentatively(since)) => {
+        let since = match (open.stage(), self.hold(id)) {
+            (Some(Stage::QueuedTentatively(since)), _) => {
                 first.and_then(|first| self.profiles.last_write(first)).unwrap_or(since).max(since)
             }
-            _ => held_since?.tentative_since?,
+            (_, Some(Hold::Tentative(since))) if has_waiters => since,
+            (_, Some(Hold::Yielding)) if has_waiters => return Some(cx.now),
+            _ => return None,
         };
         Some(
             since
@@ -135,9 +139,15 @@ impl Transactions {
     }
 
     /// When an unused workspace with changes is closed, so that it takes no memory and pins no WAL.
-    fn workspace_expiry(cx: &TransactionContext, open: &Open) -> Option<Time> {
+    fn workspace_expiry(
+        &self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        open: &Open,
+    ) -> Option<Time> {
         let private = open.private()?;
-        let is_unused = private.has_written && private.workspace.is_some() && open.is_idle();
+        let may_have_changes = private.has_written || self.holds_lock_in_workspace(id);
+        let is_unused = may_have_changes && private.workspace.is_some() && open.is_idle();
         is_unused.then(|| open.idle_since + cx.limits.writer_patience())
     }
 
@@ -161,7 +171,8 @@ impl Transactions {
 
     /// The first limit that the transaction reaches, and when.
     fn expiry(&self, cx: &TransactionContext, id: TransactionId, open: &Open) -> (Time, Limit) {
-        let (limits, is_locked) = (cx.limits, self.in_writer() == Some(id));
+        let (limits, is_in_writer) = (cx.limits, self.in_writer() == Some(id));
+        let is_locked = is_in_writer || self.holds_lock_in_workspace(id);
         let age = (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout));
         let idle_max = match is_locked && self.is_lock_needed(cx) {
             // A handover or a restore does not wait any longer for signs of life.
@@ -172,7 +183,7 @@ impl Transactions {
         let idle_max = idle_max.min(limits.abandoned_timeout);
         let idle = open.is_idle().then_some((open.idle_since + idle_max, Limit::Idle(idle_max)));
         // Wherever else a request runs or waits, its deadline is enforced there.
-        let running = if is_locked { open.running.as_ref() } else { None };
+        let running = if is_in_writer { open.running.as_ref() } else { None };
         let running = running.into_iter().map(|running| &running.request);
         let requests =
             running.chain(&open.waiting).map(|request| (request.deadline, Limit::Request));
@@ -184,7 +195,7 @@ impl Transactions {
         self.end_if_lost(cx, id);
         let Some(open) = self.open.get(&id) else { return };
         let is_due = |at: Option<Time>| at.is_some_and(|at| cx.now >= at);
-        if is_due(Self::workspace_expiry(cx, open)) {
+        if is_due(self.workspace_expiry(cx, id, open)) {
             self.close_workspace(id);
         } else if !is_due(self.tentative_until(cx, id, open)) {
             self.retry_claim(cx, id);
@@ -244,6 +255,9 @@ impl Transactions {
         }
         if rights != conditions.rights {
             return Some(Loss::aborted("the shard's static owner changed"));
+        }
+        if self.pipeline.has_failed_predecessor(id) {
+            return Some(predecessor_failed());
         }
         Some(Loss::Aborted(match reached? {
             Limit::Age(limit) => format!("it reached the time limit of {} ms", limit.as_millis()),

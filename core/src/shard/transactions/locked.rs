@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::history::End;
-use super::table::{Action, Lock, Running, Stage, State, TransactionContext, Transactions};
+use super::table::{Action, Hold, Lock, Running, Stage, State, TransactionContext, Transactions};
 use crate::engine::{StepResult, Work};
 use crate::marks::sometimes;
 use crate::shard::api::{RequestId, ShardRequest};
@@ -53,7 +53,8 @@ impl Transactions {
         }
     }
 
-    /// Offers the free write lock to the request at the head of the writer's queue.
+    /// Offers the free write lock to the request at the head of the writer's queue. If commits are
+    /// pending, that must [be able to take over](Self::can_take_over) their workspace.
     pub(in crate::shard) fn lock(
         &mut self,
         cx: &TransactionContext,
@@ -69,14 +70,23 @@ impl Transactions {
         };
         let stage = self.open.get(&id).and_then(|open| open.stage());
         let attempt = self.take_with_attempt(id).and_then(|(_, attempt)| attempt);
-        if let Some(attempt) = attempt {
+        if let Some(mut attempt) = attempt {
             self.ends.hold(id, &attempt.step.touched.taken_ends);
-            self.repeat_step(cx, id, request, attempt);
-        } else if stage == Some(Stage::Queued) {
-            self.enter_writer(id, request);
-        } else {
-            self.lock = Some(Lock { id, tentative_since: Some(cx.now) });
+            attempt.workspace = self.private_mut(id).and_then(|private| private.workspace.take());
+            if self.can_hand_on(cx.limits) || cx.queued == 0 && self.claims.waiters() > 0 {
+                self.take_lock(id, Hold::Yielding);
+            }
+            self.run_in_workspace(cx, id, request, Some(attempt));
+        } else if stage != Some(Stage::Queued) {
+            self.take_lock(id, Hold::Tentative(cx.now));
             self.run_in_workspace(cx, id, request, None);
+        } else if self.is_contended(cx)
+            && self.private_mut(id).is_some_and(|private| private.needs_no_snapshot())
+        {
+            self.take_lock(id, Hold::Workspace(cx.now));
+            self.step_private(cx, id, request);
+        } else {
+            self.enter_writer(id, request);
         }
     }
 
@@ -88,6 +98,10 @@ impl Transactions {
         request: ShardRequest,
     ) {
         self.learn_outcome(cx, id, true);
+        if self.pipeline.has_predecessors(id) {
+            return self.restart(id, request);
+        }
+        self.lock.take_if(|lock| lock.id == id && lock.hold == Hold::Yielding);
         if self.holds_lock(id) {
             // The writer's queue checked this when it granted the lock, which may be long ago.
             return match write_quorum_error(cx.raft, cx.policy, cx.now) {
@@ -110,7 +124,7 @@ impl Transactions {
     /// Begins the transaction in the engine's writer. It is private until its journal has been
     /// repeated there.
     pub(super) fn enter_writer(&mut self, id: TransactionId, request: ShardRequest) {
-        self.lock = Some(Lock { id, tentative_since: None });
+        self.lock = Some(Lock { id, hold: Hold::Writer });
         self.set_running(id, Running::new(request, Stage::Locking));
         self.actions.push_back(Action::Begin(id));
     }
@@ -211,7 +225,8 @@ impl Transactions {
             (open.idle_since, open.steps) = (cx.now, open.steps + 1);
         }
         let response = outcome.respond(|rows| Reply::Stepped { rows });
-        self.respond(request.id, Response { inputs, ..response });
+        let predecessors = self.pending_predecessors(id);
+        self.respond(request.id, Response { inputs, predecessors, ..response });
     }
 
     /// Releases the lock, whose engine transaction is over, because the journal did not repeat. As in
@@ -220,7 +235,8 @@ impl Transactions {
         self.lock = None;
         let Some(request) = self.take_running(id) else { return };
         let Some(open) = self.open.get_mut(&id) else { return };
-        if request.op.begins().is_some() || open.private().is_none_or(|it| it.is_concurrent) {
+        let is_reader = open.private().is_some_and(|it| !it.is_concurrent && !it.has_written);
+        if request.op.begins().is_some() || !is_reader {
             return self.end_in_conflict(cx, id, request, error);
         }
         sometimes!(DeferredWriteConflicted);

@@ -10,14 +10,17 @@
 //! Begin --> ReadOnly --------------------------> Ended
 //! ```
 //!
-//! A *locked* transaction is a batch of its own. It stays open in the owner's engine, and its changes
-//! become one log entry when it commits. A *private* one runs in a workspace and keeps a journal. If
-//! it is concurrent it may write there, and its commit repeats the journal in an ordinary batch.
-//! Otherwise its first write *escalates* it: it takes the lock, repeats the journal and continues as
-//! a locked transaction. Invariants:
+//! A *locked* transaction is a batch of its own. It stays open in the owner's engine, and its
+//! changes become one log entry when it commits. A *private* one runs in a workspace and keeps a
+//! journal. If it is concurrent it may write there, and its commit repeats the journal in an
+//! ordinary batch. Otherwise its first write *escalates* it: it takes the lock, repeats the journal
+//! and continues as a locked transaction. While transactions wait for the lock, its holder stays
+//! private if it can, so that the [next one](successors) need not wait until the commit is durable.
+//! Invariants:
 //!
-//! * No other write runs while a transaction holds the lock. Other writers wait in order of arrival,
-//!   and while one waits the transaction may be idle only briefly.
+//! * No other write runs while a transaction holds the lock, apart from the commits of earlier
+//!   holders. Other writers wait in order of arrival, and while one waits the transaction may be
+//!   idle only briefly.
 //! * A transaction of the owner never outlives its Raft term or a reopening of the copy. An abort
 //!   rolls it back entirely, and its next request receives the reason.
 //! * A transaction runs one request at a time, and only the step that follows those that its client
@@ -42,10 +45,12 @@ mod deadlines;
 mod ends;
 mod history;
 mod locked;
+mod pipeline;
 mod private;
 mod profiles;
 mod shares;
 mod snapshots;
+mod successors;
 mod table;
 mod waits;
 

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use super::locked::different_results;
 use super::profiles::{Prediction, shape_of};
-use super::table::{Action, Running, Stage, TransactionContext, Transactions};
+use super::successors::suits_workspace;
+use super::table::{Action, Hold, Running, Stage, TransactionContext, Transactions};
 use super::waits::Attempt;
 use crate::engine::{
     Fingerprint, PrivateOptions, PrivateResult, PrivateStep, SnapshotKey, SqlLimits, Work,
@@ -34,6 +35,8 @@ pub(super) struct Private {
     /// The state of the copy on which the last step ran.
     pub at: Option<Position>,
     pub workspace: Option<SnapshotKey>,
+    /// Whether another transaction can [continue](super::successors) in that workspace.
+    pub can_hand_on: bool,
     pub has_written: bool,
     /// The shape of the first step that used data.
     pub first: Option<Fingerprint>,
@@ -60,6 +63,7 @@ impl Private {
             is_incomplete: false,
             at: None,
             workspace: None,
+            can_hand_on: false,
             has_written: false,
             has_rows: None,
             is_at_first: false,
@@ -73,6 +77,12 @@ impl Private {
     /// The changes of its commit that others can claim.
     pub(super) fn written(&self) -> Vec<Fingerprint> {
         self.rows.iter().chain(&self.moved_ends).copied().collect()
+    }
+
+    /// Whether it waits for the lock with its first step that uses data, so that any state will do
+    /// for it.
+    pub(super) fn needs_no_snapshot(&self) -> bool {
+        self.is_at_first && !self.is_concurrent
     }
 
     /// Whether the transaction has written or is expected to.
@@ -98,6 +108,13 @@ impl Transactions {
         cx.limits.journal_bytes_max.min(private.journal.bytes() + spare)
     }
 
+    /// Whether the journal of `id` must have even its queries. Their results cannot be checked by
+    /// the position of their snapshot if the workspace has more than that, or if the journal is all
+    /// that commits.
+    fn needs_journal(&self, id: TransactionId) -> bool {
+        self.holds_lock_in_workspace(id) || self.pipeline.is_successor(id)
+    }
+
     /// Runs a step in the transaction's workspace, or takes the lock for it.
     pub(super) fn step_private(
         &mut self,
@@ -110,13 +127,25 @@ impl Transactions {
         let step = &request.transaction;
         let bytes = private.journal.bytes() + JournalStep::bytes_of(step);
         let fits = !private.is_incomplete && bytes <= self.journal_limit(cx, private);
-        let holds_lock = self.holds_lock(id);
-        let may_write = private.is_concurrent && !holds_lock;
         let wants_lock = !private.is_concurrent && private.prediction != Prediction::Reader;
-        let may_be_unrecorded = step.is_query() && !private.has_written;
-        if step.writes() && !may_write || !fits && !may_be_unrecorded {
+        let may_be_unrecorded = step.is_query() && !private.has_written && !self.needs_journal(id);
+        let is_contended = self.is_contended(cx) || self.pipeline.has_predecessors(id);
+        let stays_private = match self.hold(id) {
+            Some(Hold::Tentative(_)) if step.writes() => {
+                let stays = is_contended && fits && !private.is_concurrent && suits_workspace(step);
+                if stays {
+                    self.lock.iter_mut().for_each(|lock| lock.hold = Hold::Workspace(cx.now));
+                }
+                stays
+            }
+            Some(Hold::Workspace(since)) => {
+                cx.now.since(since) < cx.limits.lock_in_workspace_time && suits_workspace(step)
+            }
+            _ => private.is_concurrent || !step.writes(),
+        };
+        if !stays_private || !fits && !may_be_unrecorded {
             self.escalate(cx, id, request);
-        } else if is_first && wants_lock && !holds_lock {
+        } else if is_first && wants_lock && !self.holds_lock(id) {
             self.queue_for_lock(id, Running::new(request, Stage::QueuedTentatively(cx.now)));
         } else {
             self.run_in_workspace(cx, id, request, None);
@@ -139,8 +168,9 @@ impl Transactions {
             self.counters.conflict_escalations += 1;
         }
         // As in SQLite, the snapshot dates from the first read.
-        let earlier = private.workspace.take();
-        self.close_snapshot(earlier);
+        if !self.holds_lock(id) {
+            self.close_workspace(id);
+        }
         true
     }
 
@@ -185,7 +215,9 @@ impl Transactions {
         request: ShardRequest,
         attempt: Option<Box<Attempt>>,
     ) {
-        let holds_lock = self.holds_lock(id);
+        assert!(self.may_run(id), "only the holder of the lock sees pending commits");
+        let is_tentative = matches!(self.hold(id), Some(Hold::Tentative(_)));
+        let is_locked = self.holds_lock_in_workspace(id);
         let Some(private) = self.open.get_mut(&id).and_then(|open| open.private_mut()) else {
             unreachable!("{id} is private");
         };
@@ -197,10 +229,18 @@ impl Transactions {
         });
         let limits = cx.limits.sql_limits(cx.policy, cx.raft.term());
         let effect_bytes = limits.effect_bytes.min(cx.limits.workspace_bytes_max);
+        let time_ms = match u64::try_from(cx.limits.lock_in_workspace_time.as_millis()) {
+            Ok(time_ms) if is_locked => limits.time_ms.min(time_ms),
+            _ => limits.time_ms,
+        };
         let options = PrivateOptions {
-            limits: SqlLimits { effect_bytes, spool_bytes: 0, ..limits },
-            may_write: private.is_concurrent && !holds_lock && !private.is_incomplete,
-            is_writer: private.is_concurrent && private.is_writer(),
+            transaction: id.number,
+            limits: SqlLimits { effect_bytes, spool_bytes: 0, time_ms, ..limits },
+            may_write: is_locked
+                || private.is_concurrent && !is_tentative && !private.is_incomplete,
+            is_writer: is_locked || private.is_concurrent && private.is_writer(),
+            must_repeat: is_locked || self.pipeline.is_successor(id),
+            has_predecessors: self.pipeline.has_predecessors(id),
             inputs: attempt.as_ref().and_then(|attempt| attempt.step.result.inputs.clone()),
         };
         let step = match request.op.begins() {
@@ -246,6 +286,15 @@ impl Transactions {
         let Some((id, key)) = self.finish_query(request) else { return };
         let Some((request, mut attempt)) = self.take_answered(id, key) else { return };
         self.workspaces.insert(key);
+        if self.must_discard(id, &result) {
+            self.close_snapshot(attempt.and_then(|attempt| attempt.workspace));
+            return self.restart(id, request);
+        }
+        // The writer has higher limits, and its errors do not have to repeat.
+        if self.holds_lock_in_workspace(id) && !result.is_success() {
+            self.close_workspace(id);
+            return self.escalate(cx, id, request);
+        }
         let Some(private) = self.private_mut(id) else { return };
         let error = match result {
             _ if private.is_incomplete && private.at != Some(at) => SqlError::unrecorded_conflict(),
@@ -261,6 +310,7 @@ impl Transactions {
                 }
                 return self.accept_or_wait(cx, id, (request, attempt), (at, step));
             }
+            PrivateResult::Missing => unreachable!("this result is discarded"),
             PrivateResult::NeedsLock => {
                 self.close_snapshot(attempt.and_then(|attempt| attempt.workspace));
                 return self.escalate(cx, id, request);
@@ -318,12 +368,13 @@ impl Transactions {
         cx: &TransactionContext,
         id: TransactionId,
         request: ShardRequest,
-        (at, PrivateStep { result, digest, touched }): (Position, PrivateStep),
+        (at, PrivateStep { result, digest, touched, can_hand_on }): (Position, PrivateStep),
     ) {
         let Some(private) = self.open.get(&id).and_then(|open| open.private()) else { return };
         let is_query = request.transaction.is_query() && !result.changed;
         // Any other step was admitted by its size, and only its inputs can exceed the limit.
-        let limit = if is_query { self.journal_limit(cx, private) } else { usize::MAX };
+        let may_be_unrecorded = is_query && !self.needs_journal(id);
+        let limit = if may_be_unrecorded { self.journal_limit(cx, private) } else { usize::MAX };
         // Such a query has revealed nothing, and would not fail in the same way again.
         let is_void = request.transaction.is_query()
             && result.outcome.error().is_some_and(SqlError::is_transient);
@@ -334,7 +385,7 @@ impl Transactions {
             return;
         };
         (private.at, private.has_written) = (Some(at), private.has_written || result.changed);
-        private.is_at_first = false;
+        (private.is_at_first, private.can_hand_on) = (false, can_hand_on);
         let room = Fingerprint::ROWS_MAX - private.rows.len();
         private.rows.extend(touched.rows.into_iter().take(room));
         private.moved_ends.extend(touched.moved_ends);

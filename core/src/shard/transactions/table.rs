@@ -8,6 +8,7 @@ use super::claims::Claims;
 use super::deadlines::Conditions;
 use super::ends::TableEnds;
 use super::history::{End, History};
+use super::pipeline::Pipeline;
 use super::private::Private;
 use super::profiles::Profiles;
 use super::waits::Attempt;
@@ -20,7 +21,7 @@ use crate::shard::api::{RequestId, ShardLimits, ShardPolicy, ShardRequest};
 use crate::shard::copy::LocalCopy;
 use crate::shard::reads::Read;
 use crate::sql::{
-    Loss, Op, Position, RequestError, Response, StepCount, TransactionId, TransactionKey,
+    Loss, Op, Position, Reply, RequestError, Response, StepCount, TransactionId, TransactionKey,
 };
 use crate::time::Time;
 
@@ -37,6 +38,8 @@ pub(in crate::shard) struct TransactionContext<'a> {
     pub can_call_engine: bool,
     /// The number of requests that wait for the write lock.
     pub queued: usize,
+    /// Whether the first of them belongs to a transaction.
+    pub has_queued_transaction: bool,
     /// Whether a leadership transfer or a restore waits for it too.
     pub has_other_waiters: bool,
     /// Whether the writer has any request, queued or started.
@@ -91,6 +94,9 @@ pub struct TransactionCounters {
     pub waits: u64,
     /// Waits that were skipped because they would have deadlocked.
     pub deadlocks: u64,
+    /// Transactions that have taken the write lock before the commit of its last holder was
+    /// durable.
+    pub lock_handovers: u64,
 }
 
 /// The request that a transaction is running.
@@ -218,9 +224,22 @@ impl Open {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lock {
     pub id: TransactionId,
-    /// Since when the holder has had it *tentatively*: it still reads in its workspace, and the
-    /// engine's writer has no transaction. `None` once that has one.
-    pub tentative_since: Option<Time>,
+    pub hold: Hold,
+}
+
+/// How a transaction holds the write lock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Hold {
+    /// Since this time, to read in its workspace. It may never write, so it does not keep others
+    /// waiting for long.
+    Tentative(Time),
+    /// A concurrent transaction holds it only until something else needs it. See
+    /// [`super::successors`].
+    Yielding,
+    /// Since this time, to write in its workspace.
+    Workspace(Time),
+    /// The transaction is open in the engine's writer.
+    Writer,
 }
 
 /// The interactive transactions of one copy. See the [module documentation](super).
@@ -234,6 +253,7 @@ pub(in crate::shard) struct Transactions {
     pub(super) claims: Claims,
     pub(super) ends: TableEnds,
     pub(super) profiles: Profiles,
+    pub(super) pipeline: Pipeline,
     /// The requests that [`Action::Enqueue`] has given to the writer.
     pub(super) enqueued: BTreeMap<RequestId, TransactionId>,
     /// How many of them are [`Stage::QueuedTentatively`].
@@ -263,9 +283,9 @@ impl Transactions {
         self.actions.pop_front()
     }
 
-    /// Whether no transaction is open, although some may be committing.
+    /// Whether [`Self::drive`] has nothing to watch. Transactions may still be committing.
     pub(in crate::shard) fn is_empty(&self) -> bool {
-        self.open.is_empty()
+        self.open.is_empty() && self.pipeline.is_idle()
     }
 
     pub(in crate::shard) fn counters(&self) -> TransactionCounters {
@@ -294,7 +314,7 @@ impl Transactions {
 
     /// The transaction that is open in the engine's writer.
     pub(super) fn in_writer(&self) -> Option<TransactionId> {
-        self.lock.filter(|lock| lock.tentative_since.is_none()).map(|lock| lock.id)
+        self.lock.filter(|lock| lock.hold == Hold::Writer).map(|lock| lock.id)
     }
 
     /// Whether the engine's writer has a transaction open for the table.
@@ -315,6 +335,16 @@ impl Transactions {
 
     pub(super) fn holds_lock(&self, id: TransactionId) -> bool {
         self.lock_holder() == Some(id)
+    }
+
+    /// How `id` holds the write lock, if it does.
+    pub(super) fn hold(&self, id: TransactionId) -> Option<Hold> {
+        self.lock.filter(|lock| lock.id == id).map(|lock| lock.hold)
+    }
+
+    /// Whether `id` holds the write lock until it ends, and runs in a workspace.
+    pub(super) fn holds_lock_in_workspace(&self, id: TransactionId) -> bool {
+        matches!(self.hold(id), Some(Hold::Workspace(_)))
     }
 
     /// The error for `op` in a transaction that is not open.
@@ -361,11 +391,21 @@ impl Transactions {
         self.open.entry(id).and_modify(|open| open.kept_alive = now);
     }
 
-    /// Rolls back a transaction at its client's request, if it is open.
-    pub(in crate::shard) fn roll_back(&mut self, cx: &TransactionContext, id: TransactionId) {
+    /// Rolls back a transaction at its client's `request`, if it is open, and answers that.
+    pub(in crate::shard) fn roll_back(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        request: &ShardRequest,
+    ) {
         self.claim_key(cx, id);
         self.learn_outcome(cx, id, false);
+        let is_deferred = self.open.contains_key(&id)
+            && self.pipeline.defer_rollback(id, request.id, request.deadline);
         self.end(cx, id, End::RolledBack);
+        if !is_deferred {
+            self.respond(request.id, Reply::EMPTY);
+        }
     }
 
     /// Rolls back the transaction that holds the write lock, if any.
@@ -396,7 +436,7 @@ impl Transactions {
     pub(super) fn end(&mut self, cx: &TransactionContext, id: TransactionId, end: End) {
         let running = self.take_running(id);
         let Some(mut open) = self.open.remove(&id) else { return };
-        if self.lock.take_if(|lock| lock.id == id).is_some_and(|it| it.tentative_since.is_none()) {
+        if self.lock.take_if(|lock| lock.id == id).is_some_and(|it| it.hold == Hold::Writer) {
             self.actions.push_back(Action::Rollback);
         }
         match &mut open.state {
@@ -419,6 +459,7 @@ impl Transactions {
     ) {
         self.journal_bytes -= open.private().map_or(0, |private| private.journal.bytes());
         self.ends.release(id);
+        self.pipeline.forget(id);
         let changed = match end {
             End::Appended(at) if open.has_written() => Some(at.index),
             _ => None,
@@ -515,6 +556,7 @@ impl Transactions {
     /// Ends what has expired, and starts the requests that can run. Takes constant time if no
     /// transaction has changed or reached a deadline.
     pub(in crate::shard) fn drive(&mut self, cx: &TransactionContext) {
+        self.settle_predecessors(cx);
         self.scan_if_due(cx);
         if let Some(id) = self.lock_holder() {
             self.expire(cx, id);
@@ -532,7 +574,8 @@ impl Transactions {
     fn start_next_request(&mut self, cx: &TransactionContext, id: TransactionId) {
         // The lock holder's next request waits until the shard has taken or refused its commit.
         let is_committing = || self.actions.iter().any(|it| matches!(it, Action::Commit(_)));
-        let can_start = !self.holds_lock(id) || cx.can_call_engine && !is_committing();
+        let can_start =
+            (!self.holds_lock(id) || cx.can_call_engine && !is_committing()) && self.may_run(id);
         let Some(open) = self.open.get_mut(&id) else { return };
         let is_ready = open.running.is_none() && can_start;
         let Some(request) = open.waiting.pop_front_if(|_| is_ready) else { return };

@@ -12,7 +12,7 @@ use std::hash::Hash as _;
 
 use super::claims::{Blocked, Purpose};
 use super::profiles::{Prediction, shape_of};
-use super::table::{Running, Stage, TransactionContext, Transactions};
+use super::table::{Hold, Running, Stage, TransactionContext, Transactions};
 use crate::engine::{Fingerprint, PrivateStep, SnapshotKey};
 use crate::ids::Index;
 use crate::marks::sometimes;
@@ -81,6 +81,18 @@ impl Transactions {
             return self.accept(cx, id, request, (at, step));
         }
         let acquired = self.acquire(cx, id, &keys, Purpose::Observe);
+        if self.hold(id) == Some(Hold::Yielding) {
+            // Its workspace has every change so far, including those of the pending commits.
+            let has_claims = acquired.is_ok() || self.claims.awaits_only_commits(id);
+            self.claims.stop_waiting(id);
+            if has_claims {
+                self.ends.hold(id, &step.touched.taken_ends);
+                return self.accept(cx, id, request, (at, step));
+            }
+            // The holder of those claims may need the lock to commit.
+            self.lock = None;
+            return self.restart(id, request);
+        }
         if acquired.is_ok_and(|changed| changed <= at.index)
             && self.try_to_hold_ends(cx, id, (&step.touched.taken_ends, at))
         {
@@ -99,6 +111,11 @@ impl Transactions {
         self.on_claims(cx, id, acquired);
     }
 
+    /// The number of transactions that wait for claims.
+    pub(in crate::shard) fn claim_waiters(&self) -> usize {
+        self.claims.waiters()
+    }
+
     /// The claims that protect the result of a step.
     fn keys_of(&self, id: TransactionId, step: &Statements, ran: &PrivateStep) -> Vec<Fingerprint> {
         let Some(private) = self.open.get(&id).and_then(|open| open.private()) else {
@@ -107,7 +124,9 @@ impl Transactions {
         let mut results = ran.result.outcome.result.iter().flatten();
         let observes = results.any(|rows| !rows.columns.is_empty() && rows.description.is_none());
         let may_write = ran.result.changed || private.prediction != Prediction::Reader;
-        let may_wait = private.is_concurrent && !private.is_incomplete && !self.holds_lock(id);
+        let may_wait = private.is_concurrent
+            && !private.is_incomplete
+            && self.hold(id).is_none_or(|hold| hold == Hold::Yielding);
         if !may_wait {
             return Vec::new();
         }
@@ -224,6 +243,16 @@ impl Transactions {
     ) {
         let Some(open) = self.open.get(&id) else { return };
         let Some(Stage::Claiming(until)) = open.stage() else { return };
+        // A step that needs the end of a table goes through the writer's queue, and so follows
+        // those commits anyway. If it gets there now, it can take over their workspace.
+        let attempt = open.running.as_ref().and_then(|running| running.attempt.as_ref());
+        let follows_commits = self.can_hand_on(cx.limits)
+            && self.claims.awaits_only_commits(id)
+            && attempt.is_some_and(|it| !self.ends.are_held_by(id, &it.step.touched.taken_ends));
+        let acquired = match acquired {
+            Err(Blocked::Waiting) if follows_commits => Ok(Index::ZERO),
+            other => other,
+        };
         match acquired {
             Ok(_) => {}
             // Claims are advisory, so one of the transactions can simply go ahead. If they really
@@ -261,7 +290,7 @@ impl Transactions {
     }
 
     /// Runs a step whose result was withheld again, on a new snapshot.
-    pub(super) fn repeat_step(
+    fn repeat_step(
         &mut self,
         cx: &TransactionContext,
         id: TransactionId,

@@ -13,7 +13,7 @@ use crate::ids::Index;
 use crate::marks::sometimes;
 use crate::raft::ProposeError;
 use crate::shard::api::{EngineCallKind, ShardRequest, WriteOutcome};
-use crate::shard::batch::{ExecutedWrite, WriteBatch, WriteLock};
+use crate::shard::batch::{ExecutedWrite, WriteBatch};
 use crate::shard::copy::PendingEngineCall;
 use crate::shard::entry;
 use crate::shard::environment::{not_owner, write_quorum_error};
@@ -25,6 +25,11 @@ use crate::sql::{Op, Outcome, Position, RequestError, SqlErrorKind};
 /// A transaction that runs for longer than this in a batch with others is interrupted and run again
 /// alone, so that it does not keep them waiting past their deadlines.
 const SHARED_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the followers may have to wait for news of a commit, if the entry of another write will
+/// bring it. Transactions that take turns commit a few milliseconds apart, and a round of messages
+/// for each commit would take a tenth of their throughput.
+const NEXT_ENTRY_WAIT: Duration = Duration::from_millis(20);
 
 impl Writer {
     /// Executes queued writes, provided that the engine has been given every entry in the log,
@@ -79,26 +84,19 @@ impl Writer {
             self.fail_queued(&error);
             return false;
         }
-        if self.lock(cx.transactions) != WriteLock::Free {
+        let has_passing = self.queue.front().is_some_and(|it| cx.transactions.passes_lock(it));
+        if !self.is_engine_free(cx.transactions) || cx.transactions.is_locked() && !has_passing {
             return false;
         }
         self.clock.lock_released(cx.env.now);
         if self.queue.is_empty() {
             return false;
         }
-        let idle = cx.copy.is_open()
-            && !cx.env.policy.awaits_start
-            && !cx.handover.are_writes_paused(cx.env.now)
-            && !cx.copy.holds_writes(cx.raft)
-            && !self.is_restore_waiting()
-            && !self.defers_writes_for_space(cx)
-            && !self.is_running_abandoned_call(cx.copy, cx.transactions)
+        let idle = !self.is_running_abandoned_call(cx.copy, cx.transactions)
             && !self.has_run(cx.copy)
             && !cx.raft.is_backlogged()
             && cx.copy.accepts_call(cx.env);
-        let complete =
-            cx.raft.is_established_leader() && cx.copy.has_submitted(cx.raft.last_index());
-        if !idle || !complete || cx.raft.is_transferring() {
+        if !idle || !self.may_start_writes(cx) || !cx.copy.has_submitted(cx.raft.last_index()) {
             return false;
         }
         if let Some(error) = write_quorum_error(cx.raft, &cx.env.policy, cx.env.now) {
@@ -109,6 +107,9 @@ impl Writer {
             return false;
         }
         self.refuse_unrecordable_writes(cx);
+        if has_passing {
+            return self.gathers_until(cx.transactions).is_none_or(|until| cx.env.now >= until);
+        }
         // Only writes that can share a batch gain from waiting.
         let shares = |write: &ShardRequest| {
             matches!(write.op, Op::Write | Op::IdempotentWrite(_)) || write.is_concurrent_commit()
@@ -116,6 +117,19 @@ impl Writer {
         self.queue.front().is_some_and(|first| {
             !shares(first) || self.commit_delay.is_over(cx.env.now, self.queue.len())
         })
+    }
+
+    /// Whether this replica owns the shard, and nothing but earlier writes keeps it from starting
+    /// another.
+    pub(super) fn may_start_writes(&self, cx: &WriterContext) -> bool {
+        cx.raft.is_established_leader()
+            && !cx.raft.is_transferring()
+            && cx.copy.is_open()
+            && !cx.env.policy.awaits_start
+            && !cx.handover.are_writes_paused(cx.env.now)
+            && !cx.copy.holds_writes(cx.raft)
+            && !self.is_restore_waiting()
+            && !self.defers_writes_for_space(cx)
     }
 
     /// The limits for a batch.
@@ -159,6 +173,7 @@ impl Writer {
         let mut gate = EndGate::default();
         while picked.len() < batch_max
             && !picked.last().is_some_and(alone)
+            && (!cx.transactions.is_locked() || self.passing(cx.transactions) > 0)
             && let Some(write) = self.queue.pop_front_if(|write| picked.is_empty() || !alone(write))
         {
             match write.op {
@@ -273,11 +288,7 @@ impl Writer {
         batch: ExecutedBatch,
         encode: impl FnOnce(Option<Stamp>, &SessionRecords) -> Bytes,
     ) {
-        assert_eq!(
-            self.lock(cx.transactions),
-            WriteLock::Free,
-            "nothing runs between a batch and its entry"
-        );
+        assert!(self.is_engine_free(cx.transactions), "nothing runs between a batch and its entry");
         let bytes = batch.bytes;
         let ran: Vec<(&ShardRequest, &Outcome)> =
             batch.writes.iter().zip(&batch.outcomes).collect();
@@ -330,6 +341,9 @@ impl Writer {
         assert!(batch.at.index <= cx.raft.commit(), "the log commits before the copy does");
         self.served = cx.env.now;
         cx.copy.commit_own(&batch);
+        if !self.queue.is_empty() || cx.transactions.claim_waiters() > 0 {
+            cx.raft.postpone_commit_announcement(cx.env.now + NEXT_ENTRY_WAIT);
+        }
         let expected = (batch.results.len() + self.queue.len()).min(cx.env.limits.batch_max);
         self.commit_delay.on_committed(cx.env.now, expected);
         self.on_batch_committed(cx, batch);

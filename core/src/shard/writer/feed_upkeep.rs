@@ -62,7 +62,7 @@ impl Writer {
         match is_repeated {
             true => self.queue.push_back(write),
             // So that a client's write which follows the change of configuration is captured.
-            false => self.queue.push_front(write),
+            false => self.enqueue_first(cx.transactions, write),
         }
     }
 

@@ -1,6 +1,8 @@
 //! The writer's part in interactive transactions: their place in the queue, and their engine calls.
 //! The [transaction table](crate::shard::transactions) holds their state.
 
+use std::time::Duration;
+
 use super::{Writer, WriterAction, WriterContext};
 use crate::engine::{StepResult, Work};
 use crate::marks::sometimes;
@@ -13,7 +15,10 @@ use crate::shard::transactions::{EndGate, Transactions};
 use crate::sql::{
     Failover, Loss, Op, Origin, RequestError, StatementKind, TransactionId, TransactionKey,
 };
+use crate::time::Time;
 
+/// How long a commit waits for those of later holders of the lock, which may be idle.
+const GATHERING_MAX: Duration = Duration::from_millis(5);
 const COMMITTED_ELSEWHERE: &str = "another request may have committed the transaction";
 
 /// Whether a queued request would begin a transaction that a leadership transfer has to wait for.
@@ -71,7 +76,7 @@ impl Writer {
     /// Returns a request of a transaction that has ended to the head of the queue.
     pub(in crate::shard) fn retry_first(&mut self, cx: &mut WriterContext, request: ShardRequest) {
         if cx.raft.is_leader() {
-            self.queue.push_front(request);
+            self.enqueue_first(cx.transactions, request);
         } else {
             self.fail(request.id, not_owner(cx.raft));
         }
@@ -85,7 +90,7 @@ impl Writer {
     ) -> Option<ShardRequest> {
         while self.lock(cx.transactions) == WriteLock::Free
             && let Some(next) = self.next_in_turn(cx)
-            && matches!(self.queue[next].op, Op::Begin(..) | Op::Resume(_) | Op::Step(..))
+            && self.queue[next].asks_for_lock()
             && let Some(request) = self.queue.remove(next)
         {
             match resume_refusal(cx, &request.op, time) {
@@ -96,12 +101,39 @@ impl Writer {
         None
     }
 
-    /// The place in the queue of the first request that others may not pass.
+    /// Takes the next request for the lock, if it may have that before the pending commits are
+    /// durable.
+    pub(in crate::shard) fn next_successor(
+        &mut self,
+        cx: &mut WriterContext,
+    ) -> Option<ShardRequest> {
+        let may_write = self.may_start_writes(cx)
+            && !cx.env.sealed
+            && !cx.copy.is_disputed()
+            && write_quorum_error(cx.raft, &cx.env.policy, cx.env.now).is_none();
+        let next = self.next_in_turn(cx)?;
+        let is_alone = self.lock_waiters(cx.transactions).len() == 1;
+        let follows = may_write && cx.transactions.can_take_over(&self.queue[next], is_alone);
+        if follows { self.queue.remove(next) } else { None }
+    }
+
+    /// Until when the queued commits of earlier holders of the lock wait for that of the current
+    /// one, if they do. A round of replication costs more than a short transaction, so they should
+    /// share one. They wait only while more transactions wait for their turn: those keep the lock
+    /// busy during the round, and wait longer themselves.
+    pub(super) fn gathers_until(&self, transactions: &Transactions) -> Option<Time> {
+        let waiting = self.lock_waiters(transactions).len() + transactions.claim_waiters();
+        let gathers = transactions.has_running_successor() && self.passing(transactions) < waiting;
+        gathers.then_some(self.queue.front()?.arrived + GATHERING_MAX)
+    }
+
+    /// The place in the queue of the first request for the lock that others may not pass.
     fn next_in_turn(&self, cx: &WriterContext) -> Option<usize> {
         let mut gate = EndGate::default();
-        self.queue.iter().position(|request| {
+        let place = self.lock_waiters(cx.transactions).position(|request| {
             !gate.holds(cx.transactions, cx.env, request) && !is_held_back(cx.handover, request)
-        })
+        });
+        Some(self.passing(cx.transactions) + place?)
     }
 
     /// Begins the locked transaction in the engine.
@@ -191,7 +223,7 @@ impl Writer {
         id: TransactionId,
         request: ShardRequest,
     ) {
-        if cx.transactions.is_locked() {
+        if self.lock(cx.transactions) == WriteLock::Transaction {
             // The session table is up to date, or no transaction could have begun.
             let time = self.log_time(cx);
             self.commit_ended(cx, &request, id, time);

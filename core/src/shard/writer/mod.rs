@@ -13,6 +13,7 @@ mod runs;
 mod schema_gate;
 mod write_wait;
 
+use std::collections::vec_deque::Iter;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -133,18 +134,34 @@ impl Writer {
     /// The holder of the write lock.
     pub(super) fn lock(&self, transactions: &Transactions) -> WriteLock {
         let has_batch = self.is_executing() || self.open.is_some();
-        match (has_batch, transactions.is_locked(), self.is_sending()) {
+        match (has_batch, transactions.uses_writer(), self.is_sending()) {
+            (false, _, false) if transactions.is_locked() => WriteLock::Transaction,
             (false, false, false) => WriteLock::Free,
             (true, false, false) => WriteLock::Batch,
-            (false, true, false) => WriteLock::Transaction,
             (false, false, true) => WriteLock::Run,
             _ => unreachable!("the write lock has one holder"),
         }
     }
 
-    /// The number of requests that wait for the write lock.
-    pub(super) fn queued(&self) -> usize {
-        self.queue.len()
+    /// Whether the engine's writer has neither a batch nor a transaction.
+    fn is_engine_free(&self, transactions: &Transactions) -> bool {
+        !(self.is_executing() || self.is_replicating() || transactions.uses_writer())
+    }
+
+    /// The number of commits at the head of the queue that [pass the
+    /// lock](Transactions::passes_lock).
+    fn passing(&self, transactions: &Transactions) -> usize {
+        self.queue.iter().take_while(|request| transactions.passes_lock(request)).count()
+    }
+
+    /// The requests that wait for the write lock.
+    pub(super) fn lock_waiters(&self, transactions: &Transactions) -> Iter<'_, ShardRequest> {
+        self.queue.range(self.passing(transactions)..)
+    }
+
+    /// Queues a request ahead of all that wait for the write lock.
+    fn enqueue_first(&mut self, transactions: &Transactions, request: ShardRequest) {
+        self.queue.insert(self.passing(transactions), request);
     }
 
     /// Removes a request from the queue without answering it.
@@ -189,8 +206,15 @@ impl Writer {
     }
 
     /// When the queued writes stop waiting for others to join their batch.
-    pub(super) fn delay_deadline(&self, env: &Environment) -> Option<Time> {
-        if self.queue.is_empty() { None } else { self.commit_delay.deadline(env.now) }
+    pub(super) fn delay_deadline(
+        &self,
+        env: &Environment,
+        transactions: &Transactions,
+    ) -> Option<Time> {
+        match transactions.passes_lock(self.queue.front()?) {
+            true => self.gathers_until(transactions).filter(|until| *until > env.now),
+            false => self.commit_delay.deadline(env.now),
+        }
     }
 
     /// The writes that the engine is executing as a batch.
@@ -276,6 +300,8 @@ impl Writer {
             self.fail(write.id, not_owner(cx.raft));
         } else if self.queue.len() >= cx.env.limits.queue_max {
             self.fail(write.id, RequestError::Busy);
+        } else if cx.transactions.passes_lock(&write) {
+            self.enqueue_first(cx.transactions, write);
         } else {
             let is_idle =
                 self.queue.is_empty() && self.open.is_none() && !cx.transactions.is_locked();
@@ -287,7 +313,7 @@ impl Writer {
             let is_junior = |it: &&ShardRequest| {
                 write.transaction.waited_ms > 0 && it.waited(cx.env.now) < write.waited(cx.env.now)
             };
-            let juniors = self.queue.iter().rev().take_while(is_junior).count();
+            let juniors = self.lock_waiters(cx.transactions).rev().take_while(is_junior).count();
             self.queue.insert(self.queue.len() - juniors, write);
         }
     }

@@ -40,7 +40,16 @@ fn respond(message: ToServer) -> ToClient {
         _ => Reply::Done { at, rows: Vec::new() },
     };
     let of = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(7) };
-    ToClient::Reply { id, response: Response { reply, state: None, inputs: None, shard: Some(of) } }
+    ToClient::Reply {
+        id,
+        response: Response {
+            reply,
+            state: None,
+            inputs: None,
+            predecessors: None,
+            shard: Some(of),
+        },
+    }
 }
 
 async fn serve(stream: TcpStream) {

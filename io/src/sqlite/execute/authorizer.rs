@@ -53,6 +53,8 @@ pub(crate) struct StatementInfo {
     pub(crate) nested_changes_call: bool,
     /// It contains a SELECT.
     pub(crate) selects: bool,
+    /// It reads `dbstat` or the table of a pragma, which can tell how the data is stored.
+    pub(crate) reads_storage: bool,
     /// It writes to `sqlite_sequence` directly.
     pub(crate) writes_sequences: bool,
     /// It writes to a statistics table directly.
@@ -247,6 +249,9 @@ fn authorize(
     match action {
         AuthAction::Read { table_name, .. } if visible_schema::is_filtered_listing(table_name) => {}
         AuthAction::Read { table_name, .. } => {
+            let is_pragma =
+                table_name.get(..7).is_some_and(|it| it.eq_ignore_ascii_case("pragma_"));
+            info.reads_storage |= is_pragma || table_name.eq_ignore_ascii_case("dbstat");
             if table_name.eq_ignore_ascii_case("pragma_optimize") {
                 // SQLite considers this query read-only.
                 return Err(

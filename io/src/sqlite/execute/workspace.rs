@@ -4,15 +4,15 @@
 //! `io/sqlite/build.rs`). Its write transactions take no lock and never reach the WAL. Their changes
 //! stay in the page cache, over an ordinary read snapshot, until they are rolled back. Statements
 //! therefore run through the same code as when the writer repeats them.
+//!
+//! A transaction that takes a workspace over continues in the same SQLite transaction.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{
-    Fault, PrivateOptions, PrivateResult, PrivateStep, SqlLimits, Touched, Work,
-};
+use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, PrivateStep, Touched, Work};
 use quorate_core::sql::{Digest, Position, SqlError, SqlErrorKind, StatementKind};
 use rusqlite::{InterruptHandle, Statement};
 
@@ -27,8 +27,8 @@ use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
-use crate::sqlite::ffi::brief;
 use crate::sqlite::ffi::reads::with_rows_read;
+use crate::sqlite::ffi::{brief, has_deferred_violations};
 use crate::sqlite::files::open::{BEGIN_IMMEDIATE, ConnectionRole, READ_SCHEMA_VERSION, read_meta};
 
 /// A workspace whose steps have taken longer than this is worth keeping.
@@ -38,6 +38,8 @@ const REBUILD_TIME_MAX: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrivateMode {
     may_write: bool,
+    /// See [`PrivateOptions::must_repeat`].
+    must_repeat: bool,
 }
 
 /// The error for a statement that only the writer can run. SQLite reports the same kind when the
@@ -62,7 +64,8 @@ impl Executor {
         let is_allowed = mode.may_write && info.writes && !changes_more;
         // The check does not refresh what FTS5 has cached; see `SqliteReader`.
         let is_misled = self.has_virtual_tables && checks_integrity(sql);
-        if writes(statement, info) && !is_allowed || is_misled {
+        let may_differ = mode.must_repeat && info.reads_storage;
+        if writes(statement, info) && !is_allowed || is_misled || may_differ {
             return Err(needs_lock());
         }
         Ok(())
@@ -71,6 +74,8 @@ impl Executor {
 
 /// The transaction in a workspace.
 struct OpenTransaction {
+    /// See [`PrivateOptions::transaction`].
+    number: u64,
     txn: InteractiveState,
     /// The position of its snapshot.
     at: Position,
@@ -139,8 +144,9 @@ impl Workspace {
         self.checked(|workspace| workspace.run(step, options))
     }
 
-    /// [Attempts](brief) a step. Returns `None` if it has to run on a worker. A transaction that was open
-    /// is then as before, but the workspace [may have failed](Self::has_failed) while it began one.
+    /// [Attempts](brief) a step. Returns `None` if it has to run on a worker. A transaction that
+    /// was open is then as before, but the workspace [may have failed](Self::has_failed) or been
+    /// closed while it began another.
     ///
     /// # Errors
     /// As for [`Self::step`].
@@ -151,16 +157,17 @@ impl Workspace {
     ) -> Result<Option<(Position, PrivateResult)>, Fault> {
         let has_plain_connection =
             !self.executor.temp.in_use && self.executor.counters.settings().is_default();
-        let may_be_brief = match self.is_open() {
-            true => has_plain_connection,
-            false => has_brief_journal(step),
+        let may_be_brief = match &self.open {
+            Some(open) if open.number == options.transaction => has_plain_connection,
+            Some(_) => has_plain_connection && has_brief_journal(step),
+            None => has_brief_journal(step),
         };
         if !may_be_brief || !is_brief_step(step) {
             return Ok(None);
         }
         let damage = DamageWatch::start();
         let (result, is_cut_short) = brief::attempt(|| self.step(step, options));
-        let has_succeeded = matches!(&result, Ok((_, PrivateResult::Ran(ran))) if ran.result.outcome.result.is_ok());
+        let has_succeeded = result.as_ref().is_ok_and(|(_, result)| result.is_success());
         if is_cut_short && !has_succeeded && damage.is_clean() {
             Ok(None)
         } else {
@@ -197,13 +204,31 @@ impl Workspace {
         self.executor.reset_after_rollback(self.executor.foreign_keys)
     }
 
-    fn begin(&mut self, limits: &SqlLimits) -> Result<OpenTransaction, Fault> {
+    /// Begins a transaction on the changes of its `predecessor`, or else on a new snapshot.
+    fn begin(
+        &mut self,
+        options: &PrivateOptions,
+        predecessor: Option<OpenTransaction>,
+    ) -> Result<OpenTransaction, Fault> {
         let executor = &mut self.executor;
-        executor.update_length_limit(limits)?;
-        executor.capture().start(limits);
-        executor.run_internal(BEGIN_IMMEDIATE).map_err(fault)?;
+        executor.update_length_limit(&options.limits)?;
+        executor.capture().start(&options.limits);
         executor.temp = TempSchema::default();
         executor.counters.load(Some(Default::default()));
+        let at = match predecessor {
+            Some(mut earlier) => {
+                executor.release_savepoints(&mut earlier.txn).map(|()| earlier.at)?
+            }
+            None => self.take_snapshot()?,
+        };
+        let (number, txn) = (options.transaction, InteractiveState::new(&options.limits));
+        Ok(OpenTransaction { number, txn, at, is_writer: false, cost: Duration::ZERO })
+    }
+
+    /// Begins an SQLite transaction, and returns the position of its snapshot.
+    fn take_snapshot(&mut self) -> Result<Position, Fault> {
+        let executor = &mut self.executor;
+        executor.run_internal(BEGIN_IMMEDIATE).map_err(fault)?;
         let meta = read_meta(&executor.conn).map_err(fault)?;
         let version = executor.conn.prepare_cached(READ_SCHEMA_VERSION);
         let version =
@@ -215,8 +240,7 @@ impl Workspace {
         if executor.foreign_keys != meta.foreign_keys {
             executor.set_foreign_keys(meta.foreign_keys).map_err(fault)?;
         }
-        let txn = InteractiveState::new(limits);
-        Ok(OpenTransaction { txn, at: meta.at, is_writer: false, cost: Duration::ZERO })
+        Ok(meta.at)
     }
 
     fn run(
@@ -224,13 +248,19 @@ impl Workspace {
         step: &Work,
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
-        let (started, is_new) = (Instant::now(), self.open.is_none());
-        let mut open = self.open.take().map_or_else(|| self.begin(&options.limits), Ok)?;
+        let (started, must_repeat) = (Instant::now(), options.must_repeat);
+        let (mut open, is_new) = match self.open.take() {
+            Some(open) if open.number == options.transaction => (open, false),
+            None if options.has_predecessors => {
+                return Ok((Position::ZERO, PrivateResult::Missing));
+            }
+            predecessor => (self.begin(options, predecessor)?, true),
+        };
         open.txn.set_limits(&options.limits);
         if is_new && let Some(journal) = step.journal() {
             // The journal of a transaction that may not write any more still has to be repeated.
             let may_write = options.may_write || options.is_writer;
-            self.executor.private = Some(PrivateMode { may_write });
+            self.executor.private = Some(PrivateMode { may_write, must_repeat });
             if let Err(error) = self.executor.repeat(&mut open.txn, journal, None)? {
                 self.roll_back()?;
                 let diverged = !is_for_writer(&error, true);
@@ -242,7 +272,7 @@ impl Workspace {
                 return Ok((open.at, result));
             }
         }
-        self.executor.private = Some(PrivateMode { may_write: options.may_write });
+        self.executor.private = Some(PrivateMode { may_write: options.may_write, must_repeat });
         self.executor.capture().take_touched();
         let (result, read) =
             with_rows_read(|| self.executor.own_step(&mut open.txn, step, options.inputs.clone()));
@@ -265,7 +295,17 @@ impl Workspace {
             return Ok((at, PrivateResult::NeedsLock));
         }
         let digest = Digest::of_outcome(&result.outcome);
-        Ok((at, PrivateResult::Ran(PrivateStep { result, digest, touched })))
+        let can_hand_on = self.can_hand_on();
+        Ok((at, PrivateResult::Ran(PrivateStep { result, digest, touched, can_hand_on })))
+    }
+
+    /// See [`PrivateStep::can_hand_on`]. Temporary objects would also be visible to the next
+    /// transaction.
+    fn can_hand_on(&self) -> bool {
+        self.is_open()
+            && !self.executor.temp.in_use
+            && !has_deferred_violations(&self.executor.conn)
+            && !self.executor.capture().needs_normalizing()
     }
 }
 

@@ -86,8 +86,8 @@ pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
     rc != ffi::SQLITE_OK || current != 0
 }
 
-/// Whether the last statement that has failed since the last call has kept its earlier changes, as it does
-/// when the conflict resolution is `FAIL`.
+/// Whether the last statement that has failed since the last call has kept its earlier changes, as
+/// it does when the conflict resolution is `FAIL`.
 pub(super) fn take_kept_changes(conn: &Connection) -> bool {
     /// Added by a patch in `io/sqlite/build.rs`.
     const STATUS_KEPT_CHANGES: c_int = 0x5155_0301;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::engine::{PrivateOptions, PrivateResult, StepResult};
+use quorate_core::engine::{PrivateResult, StepResult};
 use quorate_core::shard::{EngineCallKind, EngineResponse};
 use quorate_core::sql::{ConnectionState, Journal, JournalStep};
 
@@ -197,8 +197,7 @@ fn start_and_end_of_a_transaction_are_repeated_if_they_are_cut_short() {
 #[test]
 fn concurrent_transaction_that_is_cut_short_anywhere_commits_once() {
     let Some(mut copies) = supported_copies() else { return };
-    let options =
-        PrivateOptions { limits: copies.limits, may_write: true, is_writer: true, inputs: None };
+    let options = super::workspaces::writer_options(copies.limits);
     let mut expected = Copies::with(&SCHEMA);
     let mut cut_short = [0; 3];
     for reads in (0..60).step_by(3) {

@@ -287,7 +287,7 @@ fn random_transactions_conflict_only_if_they_overlap_and_replicate() {
             false => match txn.try_step(&[&random_statement(&mut rng)]) {
                 PrivateResult::Ran(_) => continue,
                 PrivateResult::Diverged(error) => Err(error),
-                PrivateResult::NeedsLock => panic!("no statement needs the lock"),
+                other => panic!("no statement needs the lock: {other:?}"),
             },
         };
         match result {
@@ -304,5 +304,29 @@ fn random_transactions_conflict_only_if_they_overlap_and_replicate() {
     assert!(query(&copies.follower, "PRAGMA foreign_key_check").is_empty());
     let unindexed = "SELECT name FROM p WHERE (SELECT count(*) FROM ft(p.name)) <> 1";
     assert!(query(&copies.follower, unindexed).is_empty());
+    copies.finish();
+}
+
+#[test]
+fn random_transactions_that_take_over_a_workspace_never_conflict() {
+    let (mut copies, mut rng) = (Copies::with(&INDEXED), TestRng(2));
+    let (mut txn, mut pending) = (Concurrent::new(&copies), Vec::new());
+    for _ in 0..300 {
+        for _ in 0..=rng.below(4) {
+            // A failed statement is recorded too, and must fail again.
+            _ = txn.outcome(&[&random_statement(&mut rng)]);
+        }
+        pending.push(txn.hand_on());
+        let is_last = rng.one_in(12);
+        while !pending.is_empty() && (is_last || rng.one_in(3)) {
+            let outcomes = copies.batch(&pending);
+            assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+            pending.drain(..outcomes.len());
+        }
+        if is_last {
+            txn = Concurrent::new(&copies);
+        }
+    }
+    txn.finish();
     copies.finish();
 }

@@ -18,14 +18,22 @@ pub(super) struct Concurrent {
     steps: Vec<JournalStep>,
 }
 
+/// The options of a concurrent transaction that is expected to write.
+pub(super) fn writer_options(limits: SqlLimits) -> PrivateOptions {
+    PrivateOptions {
+        transaction: 1,
+        limits,
+        may_write: true,
+        is_writer: true,
+        must_repeat: false,
+        has_predecessors: false,
+        inputs: None,
+    }
+}
+
 impl Concurrent {
     pub(super) fn new(copies: &Copies) -> Self {
-        let options = PrivateOptions {
-            limits: copies.limits,
-            may_write: true,
-            is_writer: true,
-            inputs: None,
-        };
+        let options = writer_options(copies.limits);
         Self { workspace: copies.owner.workspace().unwrap(), options, state: None, steps: vec![] }
     }
 
@@ -68,6 +76,15 @@ impl Concurrent {
         let commit = self.continued(&[]);
         self.workspace.close().unwrap();
         self.steps.clear();
+        commit
+    }
+
+    /// Like [`Self::finish`], but the next transaction takes the workspace over.
+    pub(super) fn hand_on(&mut self) -> Work {
+        let commit = self.continued(&[]);
+        self.steps.clear();
+        self.options.transaction += 1;
+        (self.options.has_predecessors, self.options.must_repeat) = (true, true);
         commit
     }
 
@@ -370,5 +387,62 @@ fn rows_that_are_read_are_reported_like_those_that_are_changed() {
         touched("SELECT * FROM one FULL JOIN t ON b = x");
         touched("EXPLAIN SELECT b FROM t WHERE a = 2");
         txn.commit(&mut copies).unwrap();
+    }
+}
+
+#[test]
+fn successor_sees_the_changes_of_its_predecessor_and_nothing_of_its_connection() {
+    let mut copies = Copies::with(&["CREATE TABLE t(k INTEGER PRIMARY KEY, a)"]);
+    let mut txn = Concurrent::new(&copies);
+    txn.run("SAVEPOINT s");
+    txn.run("INSERT INTO t(a) VALUES('first')");
+    let first = txn.hand_on();
+    let counters = "SELECT changes(), total_changes(), last_insert_rowid()";
+    assert_eq!(txn.run(counters), [[int(0), int(0), int(0)]]);
+    assert!(txn.outcome(&["ROLLBACK TO s"]).is_err());
+    assert_eq!(txn.run("INSERT INTO t(a) VALUES('second') RETURNING k"), [[int(2)]]);
+    assert_eq!(query(&copies.owner, "SELECT count(*) FROM t"), [[int(0)]]);
+    let second = txn.hand_on();
+
+    // The changes of the predecessors cannot be had from the copy.
+    txn.workspace.close().unwrap();
+    assert_eq!(txn.try_step(&["SELECT count(*) FROM t"]), PrivateResult::Missing);
+    assert!(copies.batch(&[first, second]).iter().all(Result::is_ok));
+    txn.options.has_predecessors = false;
+    assert_eq!(txn.run("SELECT count(*) FROM t"), [[int(2)]]);
+    copies.finish();
+}
+
+#[test]
+fn workspace_is_not_handed_on_if_its_commit_would_fail_or_store_something_else() {
+    let copies = Copies::with(&[
+        "CREATE TABLE p(k INTEGER PRIMARY KEY)",
+        "CREATE TABLE c(p REFERENCES p DEFERRABLE INITIALLY DEFERRED)",
+        "CREATE TABLE g(j, v AS (json_array(j)) STORED)",
+        "CREATE INDEX computed ON g(json_array(j))",
+    ]);
+    let mut txn = Concurrent::new(&copies);
+    let mut can_hand_on = |sql| match txn.try_step(&[sql]) {
+        PrivateResult::Ran(step) => step.can_hand_on,
+        other => panic!("{sql}: {other:?}"),
+    };
+    assert!(!can_hand_on("INSERT INTO c VALUES(1)"));
+    assert!(can_hand_on("INSERT INTO p VALUES(1)"));
+    assert!(!can_hand_on("INSERT INTO g(j) VALUES(json('[1]'))"));
+}
+
+#[test]
+fn step_that_must_repeat_cannot_read_how_the_data_is_stored() {
+    let copies = Copies::with(&["CREATE VIEW pages AS SELECT * FROM pragma_page_count"]);
+    let mut txn = Concurrent::new(&copies);
+    for sql in [
+        "SELECT count(*) FROM dbstat",
+        "SELECT * FROM pragma_freelist_count",
+        "SELECT * FROM pages",
+    ] {
+        txn.options.must_repeat = false;
+        txn.run(sql);
+        txn.options.must_repeat = true;
+        assert_eq!(txn.try_step(&[sql]), PrivateResult::NeedsLock, "{sql}");
     }
 }

@@ -1,9 +1,10 @@
 // Runs concurrent interactive transactions with @libsql/client, without retries, until standard input closes.
 // Prints the errors and the committed rows as JSON.
-// node transactions.mjs URL TOKEN shared|disjoint
+// node transactions.mjs URL TOKEN shared|disjoint|rapid
 //
 // A writer increments a counter and appends a row with a generated id. With `shared`, all transactions use the
 // same counter. With `disjoint`, each writer has its own, and the reader uses one that never changes.
+// `rapid` is like `shared`, but no writer pauses, so that the lock is handed on while commits are pending.
 
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -41,7 +42,7 @@ async function counter(transaction, id) {
 async function write(transaction, id) {
     const next = (await counter(transaction, id)) + 1;
     const inserted = await transaction.execute({ sql: "INSERT INTO t VALUES (NULL, ?, ?)", args: [id, next] });
-    await sleep(20);
+    if (rows !== "rapid") await sleep(20);
     await transaction.execute({ sql: "UPDATE counters SET value = ? WHERE id = ?", args: [next, id] });
     const state = (await transaction.execute("SELECT last_insert_rowid(), total_changes()")).rows[0];
     assert.deepEqual([state[0], state[1]], [Number(inserted.lastInsertRowid), 2]);
@@ -64,7 +65,7 @@ await client.batch(
     ],
     "write",
 );
-const writers = WRITERS.map((id) => repeat("write", (transaction) => write(transaction, rows === "shared" ? 0 : id)));
+const writers = WRITERS.map((id) => repeat("write", (transaction) => write(transaction, rows === "disjoint" ? id : 0)));
 await Promise.all([repeat("read", read), ...writers]);
 client.close();
 committed.sort((a, b) => a[0] - b[0]);

@@ -25,7 +25,15 @@ impl Concurrent {
     #[track_caller]
     fn run(&mut self, fixture: &mut Fixture, sql: &str) -> (u64, Vec<Vec<Value>>) {
         let (limits, is_writer) = (SqlLimits::default(), self.is_writer);
-        let options = Box::new(PrivateOptions { limits, may_write: true, is_writer, inputs: None });
+        let options = Box::new(PrivateOptions {
+            transaction: self.key.0,
+            limits,
+            may_write: true,
+            is_writer,
+            must_repeat: false,
+            has_predecessors: false,
+            inputs: None,
+        });
         let transaction = transaction(&[sql]);
         let step = self.continued(transaction.clone());
         let response =

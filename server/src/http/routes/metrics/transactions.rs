@@ -30,4 +30,6 @@ pub(super) fn transaction_metrics(metrics: &mut Metrics, usage: &Usage) {
     metrics.family("transaction_waits_total", help, counted(usage, |it| it.waits));
     let help = "Waits that were skipped because they would have deadlocked.";
     metrics.family("transaction_deadlocks_total", help, counted(usage, |it| it.deadlocks));
+    let help = "Transactions that took the write lock before the previous commit was durable.";
+    metrics.family("lock_handovers_total", help, counted(usage, |it| it.lock_handovers));
 }
