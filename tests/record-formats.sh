@@ -50,5 +50,6 @@ for path in pathlib.Path(newest).iterdir():
     pathlib.Path(previous, path.name).write_text("{\n" + ",\n".join(lines) + "\n}\n")
 END
 
-cargo test --workspace --locked --features quorate-tests/system --test real -- --ignored record_fixture
+cargo test --workspace --locked --features quorate-tests/system --bin quorate --test real -- \
+    --ignored record_fixture
 echo "Recorded the cluster versions $first and $newest."
