@@ -270,7 +270,7 @@ fn refine_info(
     info.adds_rows = inserts && info.inserts_directly || info.created.is_some() && info.selects;
     let is_pragma = info.pragma.is_some() || info.pragma_reply.is_some() || info.setting.is_some();
     if statement.is_explain() != 0 || (statement.readonly() && !is_pragma) {
-        return Ok(StatementInfo::default());
+        return Ok(StatementInfo { reads_storage: info.reads_storage, ..StatementInfo::default() });
     }
     Ok(info)
 }
