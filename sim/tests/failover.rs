@@ -16,11 +16,12 @@ fn at(ms: u64, action: Action) -> ScheduledAction {
 
 fn simulate(seed: u64, script: Vec<ScheduledAction>) -> Report {
     let mut plan = Plan::fault_free(seed, 3, 30_000).with_database().with_failover();
-    // When the workload ends, a client may stop inside a transaction. Its lock must be released
-    // before the final writes time out, after 4 s, and before an impatient one is rightly told that the
-    // shard is busy, after 2.5 s. Only a transaction that has to outlast a failover needs more than 1 s.
+    // A client without failover may work in a transaction for most of a second, and then abandon it. Its
+    // lock must be released before an impatient client is rightly told that the shard is busy, after
+    // 2.5 s. Only a transaction that has to outlast a failover needs to idle for more than 1 s.
     let limits = &mut plan.databases.as_mut().expect("the plan has a database").limits;
-    limits.interactive_idle_timeout = Duration::from_secs(if script.is_empty() { 1 } else { 2 });
+    limits.interactive_idle_timeout =
+        Duration::from_millis(if script.is_empty() { 1000 } else { 1500 });
     let (report, _) = run_plan(Plan { script, ..plan }, Options::default());
     assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
     assert!(report.counts["client-done"] > 1_000, "seed {seed}: {:?}", report.counts);
