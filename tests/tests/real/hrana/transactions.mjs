@@ -4,7 +4,8 @@
 //
 // A writer increments a counter and appends a row with a generated id. With `shared`, all transactions use the
 // same counter. With `disjoint`, each writer has its own, and the reader uses one that never changes.
-// `rapid` is like `shared`, but no writer pauses, so that the lock is handed on while commits are pending.
+// With `rapid`, the writers share one and never pause, so that the lock is handed on while commits are pending. The
+// reader's is another there too: a snapshot that dies with its server can be replayed only if its rows are unchanged.
 
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -65,7 +66,8 @@ await client.batch(
     ],
     "write",
 );
-const writers = WRITERS.map((id) => repeat("write", (transaction) => write(transaction, rows === "disjoint" ? id : 0)));
+const counterOf = (writer) => ({ shared: 0, disjoint: writer, rapid: 1 })[rows];
+const writers = WRITERS.map((id) => repeat("write", (transaction) => write(transaction, counterOf(id))));
 await Promise.all([repeat("read", read), ...writers]);
 client.close();
 committed.sort((a, b) => a[0] - b[0]);
