@@ -181,8 +181,8 @@ async fn repeat(http: &mut Http, route: &str, sql: &str, refusals: &Cell<u32>) {
 async fn open_transactions(http: &mut Http) {
     for number in 0..IDLE_TRANSACTIONS {
         let begin = if number % 5 == 0 { "BEGIN READONLY" } else { "BEGIN CONCURRENT" };
-        // Transactions with the same query would queue for each other.
-        let sql = format!("{begin}; SELECT id + {number} FROM t");
+        // Transactions with the same query, or that find the same row, would queue for each other.
+        let sql = format!("{begin}; SELECT id FROM t WHERE id = {number}");
         let sequence = json!({ "type": "sequence", "sql": sql });
         http.call("/db/noisy/v2/pipeline", &json!({ "requests": [sequence] })).await;
     }
