@@ -43,10 +43,19 @@ pub struct NodeStats {
 pub struct ProcessInfo {
     /// The release that it runs.
     pub software: Option<String>,
-    /// When its TLS certificate expires, in Unix seconds.
-    pub certificate_expires: Option<u64>,
+    /// The TLS certificate of its HTTP and client ports.
+    pub certificate: Option<Certificate>,
     /// Where it stores the continuous backup.
     pub backup_location: Option<String>,
+}
+
+/// The certificate chain that a server presents to its clients.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Certificate {
+    /// The path of its file on the server.
+    pub file: String,
+    /// When the first of its certificates expires, in Unix seconds.
+    pub expires: u64,
 }
 
 /// The data to collect besides the basic statistics.

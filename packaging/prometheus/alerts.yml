@@ -51,11 +51,6 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free."
-      - alert: QuorateCertificateExpiring
-        expr: quorate_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
-        labels: { severity: warning }
-        annotations:
-          summary: "The TLS certificate of {{ $labels.instance }} expires within two weeks."
       - alert: QuorateBackupBehind
         expr: quorate_backup_lag_seconds > 60
         for: 5m

@@ -29,6 +29,7 @@ use super::shards::sql_router::SqlRouter;
 use super::shards::sqlite_versions::SqliteVersions;
 use super::space::SpaceManager;
 use super::status::monitor::Monitor;
+use super::status::process::ProcessReport;
 use super::status::stats::StatsCollector;
 use super::sync::Copies;
 use super::sync::restore::Restores;
@@ -71,6 +72,7 @@ pub(super) struct ShardHost {
     pub(super) owner_commands: OwnerCommands,
     pub(super) barriers: Barriers,
     pub(super) monitor: Monitor,
+    pub(super) process: ProcessReport,
     pub(super) stats: StatsCollector,
 }
 
@@ -104,6 +106,7 @@ impl ShardHost {
             owner_commands: OwnerCommands::default(),
             barriers: Barriers::default(),
             monitor: Monitor::default(),
+            process: ProcessReport::default(),
             stats: StatsCollector::default(),
         }
     }

@@ -27,7 +27,7 @@ pub use self::api::*;
 pub use self::machine::Node;
 pub use self::shards::direct_reads::{DirectRead, ReadPermits};
 pub use self::shards::local_reads::Watermark;
-pub use self::status::cause::{Cause, MissingVoters};
+pub use self::status::cause::{Cause, ExpiringToken, MissingVoters};
 pub use self::status::condition::{
     Blocked, Condition, ConditionKind, ConditionReport, Severity, ShardName, Subject,
 };

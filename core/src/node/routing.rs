@@ -46,9 +46,10 @@ impl ShardHost {
             Input::Backup(result) => {
                 self.backups.on_result(&mut self.common.context(cluster), result)
             }
-            Input::Traffic { traffic, load, process } => {
+            Input::Process { info, wall } => self.process.update(*info, wall),
+            Input::Traffic { traffic, load } => {
                 let mut stats = self.inspector(cluster).stats(self.now, traffic);
-                (stats.disk, stats.process) = (self.space.measured(), *process);
+                (stats.disk, stats.process) = (self.space.measured(), self.process.info().clone());
                 if self.stats.needs_activity() {
                     stats.activity = self.sql.activity(self.now, &self.common.shards);
                 }

@@ -14,7 +14,6 @@ use quorate_core::engine::Work;
 use quorate_core::load::LoadTable;
 use quorate_core::node::PermitUpdate;
 use quorate_core::shard::{self, EngineResponse};
-use quorate_core::stats::ProcessInfo;
 
 use quorate_core::sql::{Outcome, Request, Response, SqlError};
 use quorate_core::{
@@ -50,7 +49,6 @@ pub(super) struct SharedDriver {
     disk: Arc<DiskGauge>,
     pub(super) direct_reads: DirectReads,
     pub(super) load: Arc<Mutex<LoadTable>>,
-    pub(super) process: Arc<Mutex<ProcessInfo>>,
     /// `None` before the node runs and after it has stopped.
     driver: Mutex<Option<Driver>>,
     threads: OnceLock<(WorkerPool, StoreWaker)>,
@@ -120,8 +118,8 @@ impl Drop for UnflushedLinks {
 
 impl SharedDriver {
     pub(super) fn new(disk: Arc<DiskGauge>, direct_reads: DirectReads) -> Self {
-        let (load, process, driver, threads, changed) = Default::default();
-        Self { disk, direct_reads, load, process, driver, threads, changed }
+        let (load, driver, threads, changed) = Default::default();
+        Self { disk, direct_reads, load, driver, threads, changed }
     }
 
     pub(super) fn install(&self, driver: Driver) {
@@ -279,7 +277,6 @@ pub(super) struct Driver {
     pub(super) event_logger: EventLogger,
     pub(super) commit_timer: CommitTimer,
     pub(super) load: Arc<Mutex<LoadTable>>,
-    pub(super) process: Arc<Mutex<ProcessInfo>>,
     pub(super) data: PathBuf,
     pub(super) clock: Clock,
     pub(super) runtime: tokio::runtime::Handle,
@@ -434,6 +431,7 @@ impl Driver {
                     addresses: addresses(node, self.listening),
                 }));
             }
+            NodeRequest::Describe(info, wall) => return Some(Input::Process { info, wall }),
             NodeRequest::Command(command, reply_tx) => {
                 let id = self.next_command_id();
                 self.replies.insert(id, reply_tx);
@@ -552,12 +550,8 @@ impl Driver {
                 Output::ProbeStorage => self.disk_monitor.probe(),
                 Output::CountTraffic => {
                     let load = crate::lock(&self.load).clone();
-                    let process = Box::new(crate::lock(&self.process).clone());
-                    self.inputs.push_back(Input::Traffic {
-                        traffic: self.transport.traffic(),
-                        load,
-                        process,
-                    });
+                    let traffic = self.transport.traffic();
+                    self.inputs.push_back(Input::Traffic { traffic, load });
                 }
                 Output::Event(event) => self.handle_core_event(event, owners),
                 Output::Stop(reason) => {

@@ -180,7 +180,6 @@ impl Runtime {
             event_logger,
             commit_timer: CommitTimer::default(),
             load: Arc::clone(&shared.load),
-            process: Arc::clone(&shared.process),
             data,
             clock,
             runtime: tokio::runtime::Handle::current(),

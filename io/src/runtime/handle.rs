@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::Either;
+use quorate_core::WallTime;
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::{Fault, Work};
 use quorate_core::load::Load;
@@ -59,6 +60,7 @@ pub(super) type ProgressListener = Box<dyn Fn() -> bool + Send + Sync>;
 
 pub(super) enum NodeRequest {
     Advertise(Option<IpAddr>, Option<SocketAddr>, Option<SocketAddr>),
+    Describe(Box<ProcessInfo>, WallTime),
     Status(oneshot::Sender<Status>),
     Conditions(oneshot::Sender<Vec<Condition>>),
     Readiness(ReadyFor, Option<String>, oneshot::Sender<Result<(), NotReady>>),
@@ -268,11 +270,10 @@ impl Handle {
         }
     }
 
-    /// Sets what the node tells operators about this process, until it changes its identity.
-    pub fn describe_process(&self, info: ProcessInfo) {
-        if let Some(driver) = &*self.driver.borrow() {
-            *crate::lock(&driver.process) = info;
-        }
+    /// Tells the node about this process and the date; see [`quorate_core::Input::Process`]. Does
+    /// nothing if the node has stopped.
+    pub async fn describe_process(&self, info: ProcessInfo, wall: WallTime) {
+        let _ = self.requests.send(NodeRequest::Describe(Box::new(info), wall)).await;
     }
 
     /// Counts a client's request to the shard with this log. One without SQL is listed as its `kind`.

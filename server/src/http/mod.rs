@@ -45,6 +45,7 @@ use quorate_core::configuration::{DatabaseRules, UserRole};
 use quorate_core::engine::Work;
 use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
 use quorate_core::stats::ProcessInfo;
+use quorate_core::time::WallTime;
 use quorate_io::runtime::{Handle, Stopped};
 use tokio::sync::{Semaphore, watch};
 
@@ -191,11 +192,13 @@ impl AppState {
     /// Keeps the node's description of this process current, because the certificate is reloaded.
     pub(crate) async fn describe_process(self: App, backup_location: Option<String>) {
         while !self.handle.has_stopped() {
-            self.handle.describe_process(ProcessInfo {
+            let info = ProcessInfo {
                 software: Some(env!("CARGO_PKG_VERSION").to_owned()),
-                certificate_expires: self.tls.as_ref().and_then(|tls| tls.expiry()),
+                certificate: self.tls.as_ref().and_then(|tls| tls.describe()),
                 backup_location: backup_location.clone(),
-            });
+            };
+            let wall = WallTime(crate::auth::unix_time() * 1_000_000);
+            self.handle.describe_process(info, wall).await;
             tokio::time::sleep(DESCRIBE_INTERVAL).await;
         }
     }

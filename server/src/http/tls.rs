@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use std::{fs, io};
 
+use quorate_core::stats::Certificate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
@@ -89,11 +90,14 @@ impl Tls {
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
 
-    /// When the current certificate expires, in Unix seconds.
-    pub(crate) fn expiry(&self) -> Option<u64> {
+    /// The current chain, for the node's conditions and metrics. `None` if it cannot be parsed.
+    pub(crate) fn describe(&self) -> Option<Certificate> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        let certificate = x509_cert::Certificate::from_der(current.cert.first()?).ok()?;
-        Some(certificate.tbs_certificate.validity.not_after.to_unix_duration().as_secs())
+        let parsed = current.cert.iter().map_while(|it| x509_cert::Certificate::from_der(it).ok());
+        let chain = Vec::from_iter(parsed.map(|it| it.tbs_certificate));
+        let ends = chain.iter().map(|it| it.validity.not_after.to_unix_duration().as_secs());
+        let file = self.files.certificate.display().to_string();
+        Some(Certificate { file, expires: ends.min()? })
     }
 
     /// Spawns a task that reloads the files when they change and on SIGHUP. If they are invalid,

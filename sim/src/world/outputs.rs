@@ -397,11 +397,7 @@ impl World {
             self.hosts.iter().filter_map(|host| Some(self.disks.get(host.dir?).node)).collect();
         let traffic = nodes.into_iter().map(|node| (node, Traffic::default())).collect();
         self.fingerprint.word(0x700 + process.host as u64);
-        self.deliver(
-            process.host,
-            Input::Traffic { traffic, load: Default::default(), process: Default::default() },
-            false,
-        )
+        self.deliver(process.host, Input::Traffic { traffic, load: Default::default() }, false)
     }
 
     /// Reads log entries from the current durable state and delivers them.

@@ -182,6 +182,33 @@ fn expired_certificate_is_rejected() {
 }
 
 /// Checks that the certificate the node currently presents was issued by `authority`.
+#[test]
+fn expiry_of_a_certificate_or_a_token_is_a_condition_until_it_is_renewed() {
+    let lab = Lab::loopback();
+    let authority = Authority::new(&lab, "ca");
+    let pair = authority.sign(&lab, "n1", &LOCAL_NAMES, 2021);
+    let node = start_tls_node(&lab, &pair);
+    let await_status = |expected: &[&str], absent: &str| {
+        eventually("the conditions are listed", WAIT_TIMEOUT, || {
+            let status = node.run(&["status", "--json"]).check(0, expected)?;
+            if status.contains(absent) { Err(status) } else { Ok(()) }
+        });
+    };
+    await_status(&["certificate_expired", "2021-12-31T00:00:00Z", &pair.certificate], "token_");
+    node.await_log("certificate_expired", WAIT_TIMEOUT);
+    authority.sign(&lab, "n1", &LOCAL_NAMES, 2099);
+
+    node.run_ok(&["user", "add", "app", "--role", "admin"]);
+    node.run_ok(&["user", "token", "add", "app", "--name", "yearly", "--expires", "52w"]);
+    node.run_ok(&["user", "token", "add", "app", "--name", "daily", "--expires", "1d"]);
+    await_status(&["token_temporary", "quorate user token drop app daily"], "certificate_expired");
+    // This one comes within two weeks of its end after a second.
+    node.run_ok(&["user", "token", "add", "app", "--name", "ci", "--expires", "1209601s"]);
+    await_status(&["token_expiring", "quorate user token drop app ci"], "yearly");
+    node.run_ok(&["user", "token", "drop", "app", "ci"]);
+    await_status(&[], "token_expiring");
+}
+
 fn check_issuer(node: &Node, authority: &Authority) -> Result<String, String> {
     let url = format!("https://{}", address(node));
     status_at(node, &url, &["--tls-ca", &authority.file]).check(0, &[])

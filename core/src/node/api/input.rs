@@ -14,6 +14,7 @@ use crate::shard::{EngineResponse, RequestId};
 use crate::space::DiskSpace;
 use crate::sql::{Reply, Request};
 use crate::stats::{ProcessInfo, StatsDetail, Traffic};
+use crate::time::WallTime;
 use crate::transfer::CopyResult;
 use crate::wire::BarrierScope;
 
@@ -82,8 +83,14 @@ pub enum Input {
         traffic: Vec<(NodeId, Traffic)>,
         /// The requests of this node's clients. The adapter counts them, because it serves some reads.
         load: LoadTable,
+    },
+    /// The current facts about the node's process. Send them every few seconds, because expiry
+    /// dates are compared with the last `wall`.
+    Process {
         /// Passed on to operators.
-        process: Box<ProcessInfo>,
+        info: Box<ProcessInfo>,
+        /// The server's wall clock, which also decides whether it accepts a token.
+        wall: WallTime,
     },
     /// An operator command. It gets exactly one [`Output::Reply`](super::Output::Reply).
     Command {

@@ -111,6 +111,18 @@ causes! {
     /// Server: its disk has only `free` bytes, and needs `missing` more before databases can grow.
     DiskFull { free: u64, missing: u64 }
         => Kind::new(Critical, "disk_full", "DISK");
+    /// Server: a certificate in its `file` `expires` soon. The time is in Unix seconds.
+    CertificateExpiring { file: String, expires: u64 }
+        => Kind::new(Warning, "certificate_expiring", "CERTIFICATE");
+    /// Server: a certificate in its `file` was valid until `expires`, in Unix seconds.
+    CertificateExpired { file: String, expires: u64 }
+        => Kind::new(Critical, "certificate_expired", "CERTIFICATE");
+    /// Cluster: a `token` that was issued for a long time expires soon.
+    TokenExpiring { token: ExpiringToken }
+        => Kind::new(Warning, "token_expiring", "TOKEN").unshared();
+    /// Cluster: a `token` was issued for a short time.
+    TokenTemporary { token: ExpiringToken }
+        => Kind::new(Info, "token_temporary", "TOKEN").unshared();
 
     // Shards.
 
@@ -281,4 +293,17 @@ pub struct MissingVoters {
     /// Whether to advise the shard's recovery if they do not return. False if the advice for the whole
     /// cluster applies.
     pub is_recoverable: bool,
+}
+
+/// The next of a group of tokens to expire.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ExpiringToken {
+    /// The user to whom it belongs.
+    pub user: String,
+    /// Its name among that user's tokens.
+    pub name: String,
+    /// When it expires, in Unix seconds.
+    pub expires: u64,
+    /// The number of other tokens in the group.
+    pub others: usize,
 }

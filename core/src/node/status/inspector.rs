@@ -5,6 +5,7 @@ use std::ops::Deref;
 use quorate_cluster::{Cluster, Diagnostics};
 
 use super::monitor::Monitor;
+use super::process::ProcessReport;
 use crate::ids::LogId;
 use crate::node::StuckShard;
 use crate::node::context::View;
@@ -23,6 +24,7 @@ pub(in crate::node) struct Inspector<'a> {
     pub(super) copies: &'a Copies,
     pub(super) imports: &'a Imports,
     pub(super) monitor: &'a Monitor,
+    pub(super) process: &'a ProcessReport,
     pub(super) shards: &'a ShardRegistry,
 }
 

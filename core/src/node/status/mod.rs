@@ -20,6 +20,7 @@ pub(crate) mod departure;
 mod gaps;
 mod inspector;
 pub(crate) mod monitor;
+pub(crate) mod process;
 pub(crate) mod readiness;
 mod report;
 mod server_checks;
@@ -108,6 +109,7 @@ impl ShardHost {
             copies: &self.copies,
             imports: &self.imports,
             monitor: &self.monitor,
+            process: &self.process,
             shards: &self.common.shards,
         }
     }

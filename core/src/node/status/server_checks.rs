@@ -30,6 +30,7 @@ impl Inspector<'_> {
         self.check_membership(&mut own);
         self.check_discovery(&mut own);
         own.extend(self.disk_shortage());
+        own.extend(self.process.check_certificate());
         if self.node_config.backup.is_none() && self.backups.has_peer_that_backs_up(self.now) {
             own.push(Cause::BackupOff);
         }
@@ -52,6 +53,7 @@ impl Inspector<'_> {
             self.check_health(config, found);
             self.check_placement(config, found);
             self.check_followers(config, found);
+            self.process.check_tokens(config, found);
             for WrongClock { server, ahead_ms, is_outvoted } in self.backups.wrong_clocks(self) {
                 let cause =
                     Cause::ClockWrong { ahead_ms, seen_by: self.server_name(), is_outvoted };

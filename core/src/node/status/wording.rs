@@ -1,6 +1,8 @@
 //! The message and the next step of each condition.
 
-use super::cause::{Cause, MissingVoters};
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::cause::{Cause, ExpiringToken, MissingVoters};
 use super::condition::Subject;
 use crate::configuration::{Ailment, Rejection};
 use crate::node::{RecoveryAdvice, State};
@@ -220,6 +222,31 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 bytes(*missing)
             ),
         ),
+        Cause::CertificateExpiring { file, expires } => (
+            format!("the TLS certificate of {subject} expires at {}", date(*expires)),
+            renew_certificate(subject, file),
+        ),
+        Cause::CertificateExpired { file, expires } => (
+            format!(
+                "the TLS certificate of {subject} expired at {}, so clients refuse to connect",
+                date(*expires)
+            ),
+            renew_certificate(subject, file),
+        ),
+        Cause::TokenExpiring { token } | Cause::TokenTemporary { token } => {
+            let ExpiringToken { user, name, expires, others } = token;
+            let others = match others {
+                0 => String::new(),
+                _ => format!(", and `quorate user list` shows {others} more that expire soon"),
+            };
+            (
+                format!("the token '{name}' of user '{user}' expires at {}{others}", date(*expires)),
+                format!(
+                    "If it is needed for longer, give its clients a new one from `quorate user token \
+                     add {user}`. Then run `quorate user token drop {user} {name}`"
+                ),
+            )
+        }
         Cause::ShardStuck { details } => (details.problem(), details.choices()),
         Cause::ShardUnserved { servers } => (
             format!("{subject}: all servers with a copy are down: {}", servers.join(", ")),
@@ -534,6 +561,21 @@ pub(super) fn run_on<'a>(subject: &'a Subject, cause: &'a Cause) -> Option<&'a s
         Cause::Split { seen_by, is_predecessor: false, .. } => Some(seen_by),
         _ => subject.server(),
     }
+}
+
+fn renew_certificate(server: &Subject, file: &str) -> String {
+    format!(
+        "Replace {file} and its key on {server}, including any intermediate certificate. The node \
+         loads them within seconds, without a restart"
+    )
+}
+
+/// A time in Unix seconds, in the form of RFC 3339.
+fn date(seconds: u64) -> String {
+    /// The end of the year 9999. Later times have no such form.
+    const SECONDS_MAX: u64 = 253_402_300_799;
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(SECONDS_MAX));
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 /// The next step for a shard that lacks copies or voters.

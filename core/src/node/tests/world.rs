@@ -575,7 +575,6 @@ impl World {
                     (0..self.machines.len()).filter(|n| self.link_between(due.to, *n).is_some());
                 Input::Traffic {
                     load: Default::default(),
-                    process: Default::default(),
                     traffic: peers.map(|n| (self.id(n), Traffic::default())).collect(),
                 }
             }

@@ -51,7 +51,7 @@ pub(crate) async fn serve(State(app): State<App>) -> Result<Response, Response> 
     metrics.family("feed_consumers", help, vec![(vec![], app.feeds.consumers())]);
     let help = "Events of change feeds that this node has read and encoded for its clients.";
     metrics.family("feed_events_total", help, vec![(vec![], app.feeds.encoded())]);
-    let expiry = app.tls.as_ref().and_then(|tls| tls.expiry()).map(|expiry| (vec![], expiry));
+    let expiry = app.tls.as_ref().and_then(|tls| tls.describe()).map(|it| (vec![], it.expires));
     let help = "When the TLS certificate expires, in Unix time.";
     metrics.family("tls_certificate_expiry_timestamp_seconds", help, Vec::from_iter(expiry));
     app.request_stats.register(&mut metrics.0);

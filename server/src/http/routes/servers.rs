@@ -31,7 +31,7 @@ pub(crate) async fn list(State(app): State<App>) -> Result<Json<Value>, Response
             Ok(NodeStats { process, disk, samples, .. }) => servers.push(json!({
                 "name": config.name_of(node),
                 "software": process.software,
-                "certificate_expires": process.certificate_expires,
+                "certificate_expires": process.certificate.map(|it| it.expires),
                 "backup_location": process.backup_location,
                 "disk": disk,
                 "samples": samples,
