@@ -1351,6 +1351,7 @@ components:
         address: { type: string }
         client: { $ref: "#/components/schemas/OptionalString" }
         http: { $ref: "#/components/schemas/OptionalString" }
+        certificate_name: { type: string, description: In the layout only. A DNS name in its TLS certificate. }
         data_centers: { $ref: "#/components/schemas/Strings", description: In the layout only. }
         voter: { type: boolean, description: This and the following are in the status only. }
         coordinator: { type: boolean }

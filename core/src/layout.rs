@@ -27,6 +27,7 @@ pub fn without_shards(config: &Configuration) -> Layout {
             name: server.name.clone(),
             address: server.addresses.client,
             http: server.addresses.http,
+            certificate_name: server.addresses.certificate_name.clone(),
             data_centers: config.data_centers_of(&server.name),
             is_online: server.status == ServerStatus::Online,
             is_impaired: server.impairment.is_some(),

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::activity::Activity;
-use crate::configuration::Configuration;
+use crate::configuration::{Addresses, Configuration};
 use crate::ids::{LogId, NodeId, Term};
 use crate::load::{LoadSample, ShardLoad};
 use crate::packet_kind::PacketKind;
@@ -56,6 +56,34 @@ pub struct Certificate {
     pub file: String,
     /// When the first of its certificates expires, in Unix seconds.
     pub expires: u64,
+    /// The DNS names for which it is issued, which may be wildcards; at most [`Self::NAMES_MAX`].
+    pub names: Vec<String>,
+}
+
+impl Certificate {
+    /// The number of names that are kept. Let's Encrypt issues a certificate for at most as many.
+    pub const NAMES_MAX: usize = 100;
+
+    /// The name against which clients are to verify this certificate when they reach `server` at
+    /// its address. Any of its names would pass, so this is the one that says most about the server:
+    /// its own if there is one, and `localhost`, which the certificates of other services may have
+    /// too, only if there is no other.
+    #[must_use]
+    pub fn name_for(&self, server: &str) -> Option<String> {
+        // Server names may also have underscores, and hyphens at their ends.
+        let label = server.replace('_', "-");
+        let label = Some(label.trim_matches('-')).filter(|it| (1..=63).contains(&it.len()));
+        let label = label.unwrap_or("server");
+        let names = self.names.iter().map(|name| match name.strip_prefix("*.") {
+            Some(domain) => format!("{label}.{domain}"),
+            None => name.clone(),
+        });
+        let is_own =
+            |name: &str| name.split('.').next().is_some_and(|it| it.eq_ignore_ascii_case(label));
+        names
+            .filter(|name| name.len() <= Addresses::NAME_BYTES_MAX)
+            .min_by_key(|name| (name == "localhost", !is_own(name)))
+    }
 }
 
 /// The data to collect besides the basic statistics.
@@ -149,5 +177,29 @@ impl std::ops::Add for PacketCount {
 impl std::iter::Sum for PacketCount {
     fn sum<I: Iterator<Item = Self>>(counts: I) -> Self {
         counts.fold(Self::default(), |sum, count| sum + count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_is_verified_by_the_name_that_says_most_about_its_server() {
+        let name = |server, names: &str| {
+            let names = names.split_whitespace().map(str::to_owned).collect();
+            Certificate { file: String::new(), expires: 0, names }.name_for(server)
+        };
+        for (server, names, expected) in [
+            ("db2", "db.example.com db1.example.com DB2.example.com", Some("DB2.example.com")),
+            ("db-0", "db db.default.svc *.db-peers.default.svc", Some("db-0.db-peers.default.svc")),
+            ("_a_b", "*.example.com", Some("a-b.example.com")),
+            ("", "*.example.com", Some("server.example.com")),
+            ("n1", "localhost db.example.com", Some("db.example.com")),
+            ("n1", "localhost", Some("localhost")),
+            ("n1", "", None),
+        ] {
+            assert_eq!(name(server, names).as_deref(), expected);
+        }
     }
 }

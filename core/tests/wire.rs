@@ -21,7 +21,7 @@ fn address() -> SocketAddr {
 }
 
 fn samples() -> Vec<Packet> {
-    let addresses = Addresses { node: address(), client: Some(address()), http: None };
+    let addresses = Addresses { client: Some(address()), ..Addresses::of_node(address()) };
     let hello = Hello {
         zone: Some("rome".to_owned()),
         name: "n1".to_owned(),
@@ -32,7 +32,7 @@ fn samples() -> Vec<Packet> {
         last_index: Index(7),
         term: Term(2),
         committed: None,
-        addresses,
+        addresses: addresses.clone(),
         your_impairment: (ConfigVersion(3), None),
     };
     let payload = Payload::Data(vec![7; 300].into());
@@ -111,7 +111,7 @@ fn config() -> Configuration {
         group: "default".to_owned(),
         node: NodeId(1),
         name: "n1".to_owned(),
-        addresses: Addresses { node: address(), client: None, http: None },
+        addresses: Addresses::of_node(address()),
         incarnation: Incarnation::new(1, 2),
         defaults: Box::default(),
         dissolved_from: Vec::new(),

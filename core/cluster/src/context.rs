@@ -284,7 +284,7 @@ impl<'a> View<'a> {
             last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
             term: raft.map(|r| r.term()).unwrap_or_default(),
             committed,
-            addresses: self.options.addresses,
+            addresses: self.options.addresses.clone(),
             your_impairment: Default::default(),
         }
     }

@@ -35,6 +35,8 @@ pub struct LayoutServer {
     pub address: Option<SocketAddr>,
     /// Its HTTP address, if other hosts can reach that.
     pub http: Option<SocketAddr>,
+    /// The DNS name against which to verify its TLS certificate, if that has one.
+    pub certificate_name: Option<String>,
     /// The data centres that list the server.
     pub data_centers: Vec<String>,
     /// Whether the cluster configuration marks the server as online.
@@ -150,11 +152,11 @@ impl Layout {
         self.server(node).map_or_else(|| node.short(), |server| server.name.clone())
     }
 
-    /// Returns the name of the server with this client address.
+    /// The name in the certificate of the server whose client port is at `address`.
     #[must_use]
-    pub fn name_at(&self, address: SocketAddr) -> Option<&str> {
+    pub fn certificate_name_at(&self, address: SocketAddr) -> Option<&str> {
         let mut servers = self.servers.iter();
-        servers.find(|server| server.address == Some(address)).map(|server| server.name.as_str())
+        servers.find(|server| server.address == Some(address))?.certificate_name.as_deref()
     }
 
     /// Looks up a server by node ID.

@@ -248,7 +248,7 @@ impl<'a> Planner<'a> {
                 let join = ConfigCommand::Join {
                     node: *node,
                     name: survivor.name.clone(),
-                    addresses: survivor.addresses,
+                    addresses: survivor.addresses.clone(),
                     incarnation: None,
                     dissolved_from: Vec::new(),
                     importer_id: None,

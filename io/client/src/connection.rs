@@ -56,7 +56,7 @@ pub(super) struct ConnectSettings {
     pub(super) trusted_local: Option<(SocketAddr, TlsConnector)>,
     /// The configured host name of each resolved address. Certificates are verified against it.
     pub(super) names: Arc<BTreeMap<SocketAddr, String>>,
-    /// The dialed server's name in the cluster layout. Used if its address was not configured.
+    /// The name that the cluster's layout gives for the certificate of the dialed server.
     pub(super) layout_name: Option<String>,
 }
 
@@ -73,18 +73,16 @@ impl ConnectSettings {
 
     /// Returns the names for which the certificate of `to` may be issued, in the order to try them.
     ///
-    /// A configured server must match its configured name. For any other server the name in the
-    /// layout is accepted too, because the layout came from a server whose certificate was
+    /// These are the name that the user gave for it, or else its address, and the name in the layout.
+    /// That one is as good as the user's, because the layout came from a server whose certificate was
     /// verified.
     fn acceptable_names(&self, to: SocketAddr) -> Vec<ServerName<'static>> {
         let by_name = |name: &String| ServerName::try_from(name.clone()).ok();
         let address = ServerName::IpAddress(to.ip().into());
-        match self.names.get(&to) {
-            Some(configured) => vec![by_name(configured).unwrap_or(address)],
-            None => {
-                self.layout_name.as_ref().and_then(by_name).into_iter().chain([address]).collect()
-            }
-        }
+        let given = self.names.get(&to).and_then(by_name).unwrap_or(address);
+        let published = self.layout_name.as_ref().and_then(by_name).filter(|name| *name != given);
+        // The layout's name comes first, because each mismatch costs a connection.
+        published.into_iter().chain([given]).collect()
     }
 }
 

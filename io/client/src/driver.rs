@@ -327,8 +327,8 @@ impl Driver {
                     self.connections
                         .insert(id, Connection { reported_as, sender, has_received: false });
                     let layout = self.view.borrow().layout.clone();
-                    let name =
-                        layout.name_at(address).or(self.resolver.known_layout.name_at(address));
+                    let known = [&layout, &self.resolver.known_layout];
+                    let name = known.into_iter().find_map(|it| it.certificate_name_at(address));
                     let layout_name = name.map(str::to_owned);
                     let settings = ConnectSettings { layout_name, ..self.settings.clone() };
                     let events = self.event_sender.clone();

@@ -2,7 +2,7 @@
 //! an input.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use quorate_core::node::PermitUpdate;
 use quorate_core::shard::{self, EngineResponse};
 
 use quorate_core::sql::{Outcome, Request, Response, SqlError};
+use quorate_core::stats::Certificate;
 use quorate_core::{
     CommandId, CommandReply, Event, Generation, Input, LogId, Node, NodeId, Output, StopReason,
     Term, Time,
@@ -282,8 +283,7 @@ pub(super) struct Driver {
     pub(super) runtime: tokio::runtime::Handle,
     pub(super) store: Store,
     pub(super) transport: Transport,
-    /// The HTTP and native client addresses, as in [`super::RuntimeConfig`].
-    pub(super) listening: (Option<SocketAddr>, Option<SocketAddr>),
+    pub(super) advertised: Advertised,
     pub(super) local_reads: LocalReads,
     pub(super) engines: Engines,
     pub(super) spooler: Spooler,
@@ -378,9 +378,7 @@ impl Driver {
             NetEvent::AddressChanged => {
                 let address = self.transport.advertised_addr();
                 info!(%address, "advertised address changed");
-                Input::Cluster(ClusterInput::AddressesChanged {
-                    addresses: addresses(address, self.listening),
-                })
+                self.addresses_changed()
             }
             NetEvent::Notice(notice) => {
                 match notice {
@@ -390,6 +388,11 @@ impl Driver {
                 return None;
             }
         })
+    }
+
+    fn addresses_changed(&self) -> Input {
+        let addresses = self.advertised.addresses(self.transport.advertised_addr());
+        Input::Cluster(ClusterInput::AddressesChanged { addresses })
     }
 
     pub(super) fn handle_request(&mut self, request: NodeRequest) -> Option<Input> {
@@ -424,14 +427,17 @@ impl Driver {
                 self.runtime.spawn_blocking(create);
             }
             NodeRequest::Advertise(ip, http, client) => {
-                let mut node = self.transport.advertised_addr();
-                node.set_ip(ip.unwrap_or(node.ip()));
-                self.listening = (http, client);
-                return Some(Input::Cluster(ClusterInput::AddressesChanged {
-                    addresses: addresses(node, self.listening),
-                }));
+                (self.advertised.ip, self.advertised.http, self.advertised.client) =
+                    (ip, http, client);
+                return Some(self.addresses_changed());
             }
-            NodeRequest::Describe(info, wall) => return Some(Input::Process { info, wall }),
+            NodeRequest::Describe(info, wall) => {
+                if info.certificate != self.advertised.certificate {
+                    self.advertised.certificate.clone_from(&info.certificate);
+                    self.inputs.push_back(self.addresses_changed());
+                }
+                return Some(Input::Process { info, wall });
+            }
             NodeRequest::Command(command, reply_tx) => {
                 let id = self.next_command_id();
                 self.replies.insert(id, reply_tx);
@@ -601,15 +607,28 @@ impl Driver {
 /// A shard's log, with its owner and term.
 type Owner = (LogId, (NodeId, Term));
 
-/// Builds the advertised addresses. `listening` holds the HTTP and native client addresses.
-pub(super) fn addresses(
-    node: SocketAddr,
-    listening: (Option<SocketAddr>, Option<SocketAddr>),
-) -> Addresses {
-    let (http, client) = listening;
-    let advertised = |addr: SocketAddr| match addr.ip().is_unspecified() {
-        true => SocketAddr::new(node.ip(), addr.port()),
-        false => addr,
-    };
-    Addresses { node, client: client.map(advertised), http: http.map(advertised) }
+/// What the node advertises. The fields are those of [`super::RuntimeConfig`].
+pub(super) struct Advertised {
+    /// Replaces the IP that the transport has chosen for the node's port.
+    pub(super) ip: Option<IpAddr>,
+    pub(super) http: Option<SocketAddr>,
+    pub(super) client: Option<SocketAddr>,
+    pub(super) certificate: Option<Certificate>,
+    /// Empty if the node generates its name.
+    pub(super) server_name: String,
+}
+
+impl Advertised {
+    /// The addresses of a node whose transport has chosen the address `node`.
+    pub(super) fn addresses(&self, mut node: SocketAddr) -> Addresses {
+        node.set_ip(self.ip.unwrap_or(node.ip()));
+        let advertised = |addr: SocketAddr| match addr.ip().is_unspecified() {
+            true => SocketAddr::new(node.ip(), addr.port()),
+            false => addr,
+        };
+        let (client, http) = (self.client.map(advertised), self.http.map(advertised));
+        let certificate_name =
+            self.certificate.as_ref().and_then(|it| it.name_for(&self.server_name));
+        Addresses { node, client, http, certificate_name }
+    }
 }

@@ -9,6 +9,7 @@ use quorate_core::ClusterInput;
 use quorate_core::backup::BackupResult;
 use quorate_core::configuration::Configuration;
 
+use quorate_core::stats::Certificate;
 use quorate_core::{Input, Node, NodeConfig, NodeId, StopReason, Time};
 use thiserror::Error;
 use tokio::sync::mpsc;
@@ -18,7 +19,7 @@ use tracing::{debug, warn};
 
 use super::direct_reads::DirectReads;
 use super::disk::{DiskGauge, DiskMonitor};
-use super::driver::{Clock, Driver, SharedDriver, addresses};
+use super::driver::{Advertised, Clock, Driver, SharedDriver};
 use super::engines::Engines;
 use super::event_logger::EventLogger;
 use super::handle::{Inbox, NodeRequest};
@@ -58,6 +59,8 @@ pub struct RuntimeConfig {
     pub http: Option<SocketAddr>,
     /// The native client address to advertise, with the same rules as `http`.
     pub client: Option<SocketAddr>,
+    /// The TLS certificate of those ports, until [`super::Handle::describe_process`] reports another.
+    pub certificate: Option<Certificate>,
     /// The limit on the spooled rows of one request, in bytes.
     pub result_bytes_max: u64,
     /// The store for continuous backup. Must be set if [`NodeConfig::backup`] is.
@@ -125,6 +128,7 @@ impl Runtime {
             discovery,
             http,
             client,
+            certificate,
             result_bytes_max,
             backup,
             local_reads,
@@ -160,10 +164,13 @@ impl Runtime {
             Engines::new(&data, spooler.clone(), respond).map_err(RuntimeError::Thread)?;
         let (events, network) = mpsc::channel(NETWORK_EVENTS_MAX);
         let transport = Transport::start(net, id, events)?;
-        config.addresses = addresses(transport.advertised_addr(), (http, client));
         if config.name.is_none() && recovered.identity.name.is_none() {
             config.name = name_from_host(transport.local_addr());
         }
+        let server_name =
+            config.name.clone().or(recovered.identity.name.clone()).unwrap_or_default();
+        let advertised = Advertised { ip: None, http, client, certificate, server_name };
+        config.addresses = advertised.addresses(transport.advertised_addr());
         config.use_announce_source_ip = !transport.is_advertised_addr_configured();
         config.seed_sources = discovery.pending();
         let (seed_updates, seeds) = mpsc::channel(1);
@@ -185,7 +192,7 @@ impl Runtime {
             runtime: tokio::runtime::Handle::current(),
             store,
             transport,
-            listening: (http, client),
+            advertised,
             local_reads,
             engines,
             spooler,

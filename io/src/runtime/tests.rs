@@ -38,6 +38,7 @@ fn setup(seeds: Vec<SocketAddr>) -> RuntimeConfig {
         discovery: Default::default(),
         http: None,
         client: None,
+        certificate: None,
         result_bytes_max: RESULT_BYTES_DEFAULT,
         backup: None,
         local_reads: Vec::new(),

@@ -25,7 +25,8 @@ password: ""
 # Name of a Secret with the key `password`.
 existingSecret: ""
 
-# Name of a kubernetes.io/tls Secret. Enables TLS on the HTTP and client ports.
+# Name of a kubernetes.io/tls Secret. Enables TLS on the HTTP and client ports. The certificate needs
+# the names by which clients know the Service, such as `db` and `db.default.svc`, and none for the pods.
 tlsSecret: ""
 
 # Seconds for which a terminating pod keeps serving, until the Service has stopped sending it new

@@ -390,6 +390,9 @@ pub(crate) struct LayoutServer {
     /// The address at which native clients reach it, if it advertises one.
     pub(crate) client: Option<SocketAddr>,
     pub(crate) http: Option<SocketAddr>,
+    /// The DNS name against which to verify its TLS certificate, if that has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) certificate_name: Option<String>,
     /// The data centres that database configurations assign it to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) data_centers: Vec<String>,
@@ -418,6 +421,7 @@ impl LayoutView {
             address: server.addresses.node,
             client: server.addresses.client,
             http: server.addresses.http,
+            certificate_name: server.addresses.certificate_name.clone(),
             data_centers: configuration.data_centers_of(&server.name),
         };
         let mut servers: Vec<LayoutServer> = configuration.servers.iter().map(view).collect();

@@ -60,7 +60,11 @@ impl Endpoint {
                 .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied),
         };
         let host = uri.as_ref().and_then(Uri::host);
-        let local = host.is_some_and(is_loopback_host) && is_node_port();
+        let is_loopback = match target.address {
+            Some(address) => address.ip().to_canonical().is_loopback(),
+            None => host.is_some_and(is_loopback_host),
+        };
+        let local = is_loopback && is_node_port();
         Ok(Self { url, label: address.to_owned(), local, from_data_dir: false })
     }
 

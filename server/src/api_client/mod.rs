@@ -9,6 +9,7 @@ mod socket;
 
 use std::io;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -40,6 +41,8 @@ type HttpResult = Result<Response<ureq::Body>, ureq::Error>;
 /// An HTTP client for one running node.
 pub(crate) struct Client {
     url: String,
+    /// See [`Target::address`].
+    address: Option<SocketAddr>,
     authorization: Authorization,
     agent: Agent,
     connected: ConnectedFlag,
@@ -80,16 +83,17 @@ impl Client {
             .max_redirects(0)
             .tls_config(endpoint.tls(target)?)
             .build();
-        let (agent, connected) = socket::agent(config);
-        Ok(Self { url: endpoint.url, authorization, agent, connected, label: endpoint.label })
+        let (agent, connected) = socket::agent(config, target.address);
+        let Endpoint { url, label, .. } = endpoint;
+        Ok(Self { url, address: target.address, authorization, agent, connected, label })
     }
 
     /// A client for the same node, to be used by another thread.
     pub(crate) fn with_own_connections(&self) -> Self {
-        let (agent, connected) = socket::agent(self.agent.config().clone());
+        let (agent, connected) = socket::agent(self.agent.config().clone(), self.address);
         let Self { url, authorization, label, .. } = self;
         let (url, authorization, label) = (url.clone(), authorization.clone(), label.clone());
-        Self { url, authorization, agent, connected, label }
+        Self { url, address: self.address, authorization, agent, connected, label }
     }
 
     /// Sends a GET request and parses the JSON response.

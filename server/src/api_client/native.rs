@@ -1,6 +1,7 @@
 //! Resolves a [`Target`] to the cluster's client ports, and finds either kind of port through the
 //! other, so that one URL serves every command.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::path::Path;
 use std::time::Duration;
@@ -62,20 +63,27 @@ fn published_options(url: &str, target: &Target) -> Result<Options, Failure> {
     }
     #[derive(Deserialize)]
     struct Server {
-        name: String,
         client: Option<SocketAddr>,
+        certificate_name: Option<String>,
     }
 
     let endpoint = Endpoint::from_address(url, target)?;
     let layout: Layout = Client::find(target)?.get("/layout")?;
     let uri = endpoint.url.parse::<Uri>().unwrap_or_default();
     let tls = uri.scheme_str() == Some("https");
-    let seeds = layout.servers.iter().filter_map(|Server { name, client }| {
-        let (client, names) = ((*client)?, uri.host().into_iter().chain([name.as_str()]));
-        let host = if tls { certificate_name(client.ip(), names) } else { None };
-        Some((host.map_or_else(|| client.ip().to_string(), str::to_owned), client.port()))
+    let given = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let seeds = layout.servers.iter().filter_map(|Server { client, certificate_name }| {
+        let client = (*client)?;
+        let host = match certificate_name {
+            Some(name) if tls && resolves_to(name, client.ip()) => name.clone(),
+            // The user's name has just passed for one port, and may be that of a balancer or a
+            // Kubernetes Service. The client learns the others from the server that it reaches.
+            Some(_) if tls => given.to_owned(),
+            _ => client.ip().to_string(),
+        };
+        Some((host, client.port()))
     });
-    let mut options = Options::new(seeds.collect());
+    let mut options = Options::new(BTreeSet::from_iter(seeds).into_iter().collect());
     if options.servers.is_empty() {
         return Err(closed_port("client", "--client 0.0.0.0:2424"));
     }
@@ -97,23 +105,19 @@ pub(super) fn http_target(target: &Target) -> Result<Target, Failure> {
     })?;
     let mut servers = Vec::from_iter(&view.layout.servers);
     servers.sort_by_key(|server| (Some(server.node) != view.current_server, !server.is_online));
-    let (name, http) = (servers.iter().filter_map(|server| Some((&server.name, server.http?))))
+    let (server, http) = (servers.iter().filter_map(|server| Some((server, server.http?))))
         .find(|(_, http)| TcpStream::connect_timeout(http, PROBE_TIMEOUT).is_ok())
         .ok_or_else(|| closed_port("HTTP", "--http 0.0.0.0:2480"))?;
-    let names = options.servers.iter().map(|(host, _)| host).chain([name]).map(String::as_str);
-    let host = if options.tls { certificate_name(http.ip(), names) } else { None };
-    let url = match host {
-        Some(host) if !host.contains(':') => format!("{host}:{}", http.port()),
+    let url = match &server.certificate_name {
+        Some(name) if options.tls => format!("{name}:{}", http.port()),
         _ => http.to_string(),
     };
     let Options { token, tls, tls_ca, .. } = options;
-    Ok(Target { url: Some(url), token, tls, tls_ca, ..target.clone() })
+    Ok(Target { url: Some(url), address: Some(http), token, tls, tls_ca, ..target.clone() })
 }
 
-/// The first of `names` that resolves to `ip`. Servers publish addresses, but certificates are
-/// usually issued for names.
-fn certificate_name<'a>(ip: IpAddr, mut names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    names.find(|name| (*name, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == ip)))
+fn resolves_to(name: &str, ip: IpAddr) -> bool {
+    (name, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == ip))
 }
 
 fn closed_port(port: &str, flag: &str) -> Failure {

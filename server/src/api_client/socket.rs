@@ -6,14 +6,15 @@
 
 use std::io;
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use ureq::config::Config;
-use ureq::unversioned::resolver::DefaultResolver;
+use ureq::http::Uri;
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, RustlsConnector, Transport,
 };
@@ -38,12 +39,33 @@ impl ConnectedFlag {
     }
 }
 
-/// Builds an agent that uses this transport.
-pub(super) fn agent(config: Config) -> (Agent, ConnectedFlag) {
+/// Builds an agent that uses this transport. With an `address`, it connects there whatever the URL's
+/// host is, and uses that only to verify the certificate.
+pub(super) fn agent(config: Config, address: Option<SocketAddr>) -> (Agent, ConnectedFlag) {
     let connected = ConnectedFlag::default();
     let connector =
         Dialer(connected.clone()).chain(RustlsConnector::default()).chain(connected.clone());
-    (Agent::with_parts(config, connector, DefaultResolver::default()), connected)
+    (Agent::with_parts(config, connector, Destination(address)), connected)
+}
+
+/// The address to connect to, if it is known without a lookup.
+#[derive(Debug)]
+struct Destination(Option<SocketAddr>);
+
+impl Resolver for Destination {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        config: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, Error> {
+        let Some(address) = self.0 else {
+            return DefaultResolver::default().resolve(uri, config, timeout);
+        };
+        let mut addresses = self.empty();
+        addresses.push(address);
+        Ok(addresses)
+    }
 }
 
 /// Last connector in the chain, so it runs only if all others succeeded.

@@ -1,6 +1,7 @@
 //! The flags with which every command finds its cluster.
 
 use std::env;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -41,6 +42,9 @@ pub(crate) struct Target {
     /// Use TLS, and trust the authorities in this PEM file
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE", help_heading = HEADING)]
     pub(crate) tls_ca: Option<PathBuf>,
+    /// Where to connect, if the host in `url` is only the name in that server's certificate.
+    #[arg(skip)]
+    pub(crate) address: Option<SocketAddr>,
 }
 
 impl Target {

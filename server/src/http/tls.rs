@@ -19,6 +19,8 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, rustls};
 use tracing::{info, warn};
 use x509_cert::der::Decode as _;
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
 
 use crate::exit::Failure;
 
@@ -97,7 +99,13 @@ impl Tls {
         let chain = Vec::from_iter(parsed.map(|it| it.tbs_certificate));
         let ends = chain.iter().map(|it| it.validity.not_after.to_unix_duration().as_secs());
         let file = self.files.certificate.display().to_string();
-        Some(Certificate { file, expires: ends.min()? })
+        let alternatives = chain.first()?.get::<SubjectAltName>().ok().flatten();
+        let names = alternatives.into_iter().flat_map(|(_, all)| all.0).filter_map(|it| match it {
+            GeneralName::DnsName(name) => Some(name.to_string()),
+            _ => None,
+        });
+        let names = names.take(Certificate::NAMES_MAX).collect();
+        Some(Certificate { file, expires: ends.min()?, names })
     }
 
     /// Spawns a task that reloads the files when they change and on SIGHUP. If they are invalid,

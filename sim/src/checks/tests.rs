@@ -55,7 +55,7 @@ fn data(index: u64, term: u64, command: &ConfigCommand) -> Entry {
 }
 
 fn addresses() -> Addresses {
-    Addresses { node: crate::network::address(0), client: None, http: None }
+    Addresses::of_node(crate::network::address(0))
 }
 
 fn bootstrap_command() -> ConfigCommand {

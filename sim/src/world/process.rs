@@ -173,7 +173,7 @@ impl World {
 
     fn addresses(&self, host: usize, node: SocketAddr) -> Addresses {
         let client = self.failover.as_ref().map(|_| client_address(host));
-        Addresses { node, client, http: None }
+        Addresses { client, ..Addresses::of_node(node) }
     }
 
     /// How much of the logs of shards is kept in memory.

@@ -317,16 +317,16 @@ fn garbage_on_the_tls_port_does_not_affect_the_node() {
     node.run_ok(&["status"]);
 }
 
-/// The client connects to one server by name and discovers the others through it.
-#[test]
-fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
+/// Clients know only `localhost`, where the first node is. No certificate has an address, and none of
+/// the other names resolves.
+fn check_clients_and_failover(names: impl Fn(usize) -> Vec<String>) {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let mut nodes: Vec<Node> = (1..=3)
         .map(|number| {
-            let name = format!("n{number}");
-            let names = if number == 1 { vec!["localhost"] } else { vec![name.as_str()] };
-            let pair = authority.sign(&lab, &name, &names, 2099);
+            let names = names(number);
+            let names = Vec::from_iter(names.iter().map(String::as_str));
+            let pair = authority.sign(&lab, &format!("n{number}"), &names, 2099);
             lab.node(number).with(["--tls-cert", &pair.certificate, "--tls-key", &pair.key])
         })
         .collect();
@@ -339,9 +339,19 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
     nodes[0].run_ok(&["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"]);
     let token = nodes[0].run_ok(&["user", "token", "add", "app"]);
 
-    let client = nodes[0].client().expect("an address");
-    let port = client.rsplit(':').next().expect("a port");
-    let to = format!("quorate://localhost:{port}");
+    let by_name = |address: Result<String, String>| {
+        address.expect("an address").replace("127.0.0.1", "localhost")
+    };
+    let to = format!("quorate://{}", by_name(nodes[0].client()));
+    // Each of these commands needs the other kind of port for one of the URLs.
+    for url in [&to, &format!("https://{}", by_name(nodes[0].http()))] {
+        let flags = ["--url", url, "--tls-ca", &authority.file, "--token", token.trim()];
+        lab.run(1, &[&["db", "list"], &flags[..]].concat()).assert(0, &["demo"]);
+        let shell = [&["shell", "demo"], &flags[..]].concat();
+        let (code, output, errors) = lab.run_with(1, &shell, &[], "SELECT 4700 + 11;");
+        assert!(code == 0 && output.contains("4711"), "{code} {output} {errors}");
+    }
+
     let proxy = Proxy::start(&lab, "proxy", &["--url", &to, "--tls-ca", &authority.file]);
     let token = format!("Bearer {}", token.trim());
     let insert = r#"{"sql": "INSERT INTO t DEFAULT VALUES", "timeout_ms": 20000}"#;
@@ -350,6 +360,19 @@ fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
     write().assert(200, &[]);
     nodes[0].kill();
     write().assert(200, &[]);
+}
+
+#[test]
+fn clients_fail_over_to_servers_whose_certificates_have_only_their_full_host_names() {
+    check_clients_and_failover(|number| {
+        let known = (number == 1).then(|| "localhost".to_owned());
+        known.into_iter().chain([format!("host-{number}.quorate.invalid")]).collect()
+    });
+}
+
+#[test]
+fn clients_fail_over_to_servers_that_share_the_certificate_of_a_service() {
+    check_clients_and_failover(|_| vec!["localhost".into(), "*.peers.quorate.invalid".into()]);
 }
 
 #[test]

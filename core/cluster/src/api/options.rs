@@ -55,7 +55,7 @@ impl ClusterOptions {
             release: Release::CURRENT,
             group: group.to_owned(),
             default_password: false,
-            addresses: Addresses { node, client: None, http: None },
+            addresses: Addresses::of_node(node),
             use_announce_source_ip: false,
             seeds: Vec::new(),
             seed_sources: Vec::new(),

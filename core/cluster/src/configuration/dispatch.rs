@@ -38,7 +38,7 @@ pub fn apply(
             return Err(Rejection::InvalidBootstrapState);
         }
         check_server_name(name)?;
-        let first_server = (*node, name.as_str(), *addresses, *incarnation);
+        let first_server = (*node, name.as_str(), addresses.clone(), *incarnation);
         let mut config = initial_config((*cluster, *secret), group, first_server, defaults);
         for dissolved in dissolved_from {
             merge::mark_absorbed(&mut config, *dissolved)?;
@@ -150,10 +150,10 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         Bootstrap { .. } => Err(Rejection::InvalidBootstrapState),
         Join { node, name, addresses, incarnation, dissolved_from, importer_id } => {
             let from = (&dissolved_from[..], *importer_id);
-            servers::join(config, *node, name, (*addresses, *incarnation), from)
+            servers::join(config, *node, name, (addresses.clone(), *incarnation), from)
         }
         SetStatus { node, status, addresses, incarnation } => {
-            servers::set_status(config, *node, (*status, *addresses), *incarnation)
+            servers::set_status(config, *node, (*status, addresses.clone()), *incarnation)
         }
         Operator { node, name, change } => {
             servers::apply_operator_change(config, *node, name.as_deref(), *change)

@@ -232,12 +232,10 @@ fn simulate_import(
 
 /// A server entry for the importer, with the longest encoding for every unknown value.
 fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -> Server {
-    let addr = std::net::SocketAddr::from(([u16::MAX; 8], u16::MAX));
     let release = Release { number: [u16::MAX; 3], versions: config.cluster_version.into() };
-    let addresses = Addresses { node: addr, client: Some(addr), http: Some(addr) };
     let incarnation =
         Incarnation { number: u64::MAX, nonce: u64::MAX, release, writes_before: u64::MAX };
-    let server = Server::new(&reservation.name, addresses, config.version.next());
+    let server = Server::new(&reservation.name, Addresses::longest(), config.version.next());
     Server { incarnation: Some(incarnation), ..server }
 }
 

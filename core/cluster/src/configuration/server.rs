@@ -73,7 +73,7 @@ pub struct Impairment {
 }
 
 /// The network addresses of a server.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Addresses {
     /// The address for other nodes (default port 2434).
     pub node: SocketAddr,
@@ -81,6 +81,27 @@ pub struct Addresses {
     pub client: Option<SocketAddr>,
     /// The HTTP address (default port 2480), unless HTTP is disabled.
     pub http: Option<SocketAddr>,
+    /// The DNS name against which clients verify the TLS certificate of those two ports, if it has
+    /// one. At most [`Self::NAME_BYTES_MAX`] long, and it need not resolve.
+    pub certificate_name: Option<String>,
+}
+
+impl Addresses {
+    /// The length of the longest DNS name (RFC 1035, section 2.3.4).
+    pub const NAME_BYTES_MAX: usize = 253;
+
+    /// The addresses of a server that has no ports for clients.
+    #[must_use]
+    pub const fn of_node(node: SocketAddr) -> Self {
+        Self { node, client: None, http: None, certificate_name: None }
+    }
+
+    /// The addresses with the longest encoding.
+    pub(super) fn longest() -> Self {
+        let node = SocketAddr::from(([u16::MAX; 8], u16::MAX));
+        let certificate_name = Some("x".repeat(Self::NAME_BYTES_MAX));
+        Self { node, client: Some(node), http: Some(node), certificate_name }
+    }
 }
 
 /// A node's entry in the configuration.

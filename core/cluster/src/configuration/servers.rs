@@ -96,7 +96,7 @@ pub(super) fn set_status(
     incarnation: Option<Incarnation>,
 ) -> Result<Applied, Rejection> {
     let server = server_mut(config, node)?;
-    let to = addresses.unwrap_or(server.addresses);
+    let to = addresses.unwrap_or_else(|| server.addresses.clone());
     let started = record_incarnation(server, incarnation);
     let changed = change(&mut server.status, status);
     let moved = change(&mut server.addresses, to);

@@ -295,7 +295,7 @@ impl CoordinatorState {
         hello: &Hello,
     ) -> Option<ConfigCommand> {
         let (name, addresses, incarnation) =
-            (&hello.name, hello.addresses, Some(hello.incarnation));
+            (&hello.name, hello.addresses.clone(), Some(hello.incarnation));
         if server.name != *name && !self.rejected_renames.contains(&(node, name.clone())) {
             let join = join_command(node, hello);
             let mut trial = cx.cluster_config.map(Arc::as_ref).cloned();
@@ -413,7 +413,7 @@ pub(crate) fn mark_away(node: NodeId) -> ConfigCommand {
 /// The command that lists `node` under the name and addresses in its hello.
 pub(crate) fn join_command(node: NodeId, hello: &Hello) -> ConfigCommand {
     let (name, addresses, incarnation) =
-        (hello.name.clone(), hello.addresses, Some(hello.incarnation));
+        (hello.name.clone(), hello.addresses.clone(), Some(hello.incarnation));
     let (dissolved_from, importer_id) = (Vec::new(), None);
     ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
 }

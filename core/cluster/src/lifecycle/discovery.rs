@@ -234,7 +234,7 @@ impl Discovery {
             group: cx.options.group.clone(),
             node: cx.id(),
             name: cx.name(),
-            addresses: cx.options.addresses,
+            addresses: cx.options.addresses.clone(),
             incarnation: cx.identity.incarnation(),
             defaults: Box::new(cx.options.defaults.clone()),
             // Stragglers of this machine's former clusters may find no other record of their end.

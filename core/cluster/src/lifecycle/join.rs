@@ -120,7 +120,7 @@ impl JoinState {
         let id = cx.requests.next_id();
         let request = CoordinatorRequest::Join {
             name: cx.view().name(),
-            addresses: cx.options.addresses,
+            addresses: cx.options.addresses.clone(),
             dissolved_from: cx.identity.dissolved_from.clone(),
             import: cx.identity.import,
         };

@@ -40,9 +40,9 @@ fn corrected_addresses_let_the_cluster_survive_its_seed() {
     world.converge(SECOND * 5, &[0, 1, 2]);
     assert_eq!(coordinator(&world, 1), 0);
     for number in 0..3 {
-        let mut addresses = world[number].config.addresses;
+        let mut addresses = world[number].config.addresses.clone();
         addresses.node = real_address(number);
-        world[number].config.addresses = addresses;
+        world[number].config.addresses = addresses.clone();
         world.input(number, Input::AddressesChanged { addresses });
     }
     let listed = |w: &World| {

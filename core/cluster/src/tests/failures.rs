@@ -238,7 +238,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             last_index: Default::default(),
             term: Default::default(),
             committed: None,
-            addresses: config.addresses,
+            addresses: config.addresses.clone(),
         };
         handle(&mut node, packet(link, &Packet::Hello(hello)));
         handle(&mut node, packet(link, &Packet::Welcome { incarnation: local }));

@@ -132,7 +132,7 @@ fn address_taken_over_by_another_server_is_not_redialled() {
     world.kill(2);
     // The disk is wiped and the name is new, so the old server stays listed as away at the same
     // address.
-    let reused = world[2].config.addresses;
+    let reused = world[2].config.addresses.clone();
     world.add("fresh", Defaults::default());
     world[2].config.addresses.node.set_port(1);
     world[3].config.addresses = reused;

@@ -21,7 +21,7 @@ fn cluster(names: &[&str]) -> Configuration {
     for (name, number) in names.iter().zip(1_u16..) {
         let (node, name) = (NodeId(number.into()), (*name).to_owned());
         let address = SocketAddr::from(([127, 0, 0, 1], 2434 + number));
-        let addresses = Addresses { node: address, client: None, http: None };
+        let addresses = Addresses::of_node(address);
         let (incarnation, dissolved_from) = (Incarnation::new(1, 1), Vec::new());
         let command = match config {
             None => ConfigCommand::Bootstrap {

@@ -258,7 +258,7 @@ impl ShardHost {
             .map(|it| (LogId::CONFIGURATION, ReplicaReport::new(it, SurvivingCopy::Unusable)));
         Some(Survivor {
             name: cx.name(),
-            addresses: cx.options.addresses,
+            addresses: cx.options.addresses.clone(),
             abstains: cx.raft.is_some_and(Raft::abstains),
             has_backup: cx.node_config.backup.is_some(),
             peers: fellows(cx).into_keys().collect(),

@@ -34,7 +34,8 @@ impl ProcessReport {
 
     /// The problem with this server's certificate, if any.
     pub(super) fn check_certificate(&self) -> Option<Cause> {
-        let Certificate { file, expires } = self.info.certificate.clone()?;
+        let Certificate { file, expires, .. } = self.info.certificate.as_ref()?;
+        let (file, expires) = (file.clone(), *expires);
         match expires < self.now {
             true => Some(Cause::CertificateExpired { file, expires }),
             false => self.is_soon(expires).then_some(Cause::CertificateExpiring { file, expires }),
@@ -50,7 +51,8 @@ impl ProcessReport {
             for (name, token) in &holder.tokens {
                 let Some(expires) = token.expires.filter(|at| self.is_soon(*at)) else { continue };
                 let is_lasting = expires.saturating_sub(token.created) > NOTICE_SECONDS;
-                (if is_lasting { &mut lasting } else { &mut temporary }).push((expires, user, name));
+                (if is_lasting { &mut lasting } else { &mut temporary })
+                    .push((expires, user, name));
             }
         }
         let next = |tokens: &[(u64, &String, &String)]| {
@@ -74,7 +76,8 @@ mod tests {
     #[test]
     fn certificate_is_a_warning_for_two_weeks_and_then_critical() {
         const EXPIRES: u64 = 1_800_000_000;
-        let certificate = Some(Certificate { file: "/etc/quorate.crt".into(), expires: EXPIRES });
+        let file = "/etc/quorate.crt".to_owned();
+        let certificate = Some(Certificate { file, expires: EXPIRES, names: Vec::new() });
         let at = |seconds: u64| {
             let mut report = ProcessReport::default();
             let info = ProcessInfo { certificate: certificate.clone(), ..ProcessInfo::default() };

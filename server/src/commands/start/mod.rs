@@ -209,7 +209,7 @@ async fn run_identities(
         rules,
         (database, config.timeouts),
         stats,
-        certificate,
+        certificate.clone(),
     )
     .map_err(Failure::refused)?;
     shut_down_on_signals(&app, Arc::clone(file))?;
@@ -218,7 +218,7 @@ async fn run_identities(
     let mut servers = JoinSet::new();
     let on_loopback = |addr: Option<SocketAddr>| addr.filter(|addr| addr.ip().is_loopback());
     let reason = loop {
-        let mut setup = config.setup(http, client);
+        let mut setup = config.setup(http, client, certificate.as_ref().and_then(|it| it.describe()));
         setup.node.local_access =
             Some(LocalAccess { client: on_loopback(client), admin_token: token.hash() });
         report_archives(data, &app);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
 use quorate_core::node::{ClusterLimits, ClusterOptions};
 use quorate_core::shard::ShardLimits;
+use quorate_core::stats::Certificate;
 use quorate_core::{Limits, NodeConfig};
 use quorate_io::backup::BackupStore;
 use quorate_io::config::{
@@ -146,6 +147,7 @@ impl StartupConfig {
         &self,
         http: Option<SocketAddr>,
         client: Option<SocketAddr>,
+        certificate: Option<Certificate>,
     ) -> RuntimeConfig {
         RuntimeConfig {
             node: self.node.clone(),
@@ -153,6 +155,7 @@ impl StartupConfig {
             discovery: self.discovery.clone(),
             http: self.advertise.http(http),
             client: self.advertise.client(client),
+            certificate,
             result_bytes_max: self.result_bytes_max,
             backup: self.backup.clone(),
             local_reads: self.local_reads.clone(),

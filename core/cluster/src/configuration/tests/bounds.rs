@@ -95,14 +95,13 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     let mut config = state.unwrap();
     let full = config.encoded_bytes();
     assert!(full > Configuration::BYTES_MAX - 8192, "{full}");
-    let addr: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
     let longest = Incarnation {
         release: Release { number: [u16::MAX; 3], ..Release::CURRENT },
         writes_before: u64::MAX,
         ..Incarnation::new(u64::MAX, u64::MAX)
     };
     for id in config.servers.clone().into_keys() {
-        let addresses = Some(Addresses { node: addr, client: Some(addr), http: Some(addr) });
+        let addresses = Some(Addresses::longest());
         let status = ServerStatus::Away;
         let command =
             ConfigCommand::SetStatus { node: id, status, addresses, incarnation: Some(longest) };

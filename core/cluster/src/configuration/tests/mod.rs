@@ -48,7 +48,7 @@ fn nodes(numbers: &[u128]) -> BTreeSet<NodeId> {
 
 fn addresses(number: u16) -> Addresses {
     let node = SocketAddr::from(([127, 0, 0, 1], 2434 + number));
-    Addresses { node, client: None, http: None }
+    Addresses::of_node(node)
 }
 
 fn join(number: u128, name: &str) -> ConfigCommand {

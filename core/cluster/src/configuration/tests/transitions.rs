@@ -69,7 +69,7 @@ fn joining_again_only_updates_what_changed() {
     }
     let changed = after(&config, &again);
     let server = &changed.servers[&node(2)];
-    assert_eq!((server.status, server.addresses), (ServerStatus::Online, addresses(77)));
+    assert_eq!((server.status, &server.addresses), (ServerStatus::Online, &addresses(77)));
     assert_eq!(server.joined, config.servers[&node(2)].joined, "the join version is unchanged");
 }
 

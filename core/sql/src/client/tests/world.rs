@@ -733,6 +733,7 @@ fn layout_server(number: u8) -> LayoutServer {
         name: format!("n{number}"),
         address: Some(address(number)),
         http: None,
+        certificate_name: None,
         data_centers: vec![if number % 2 == 1 { "odd" } else { "even" }.to_owned()],
         is_online: true,
         is_impaired: false,
