@@ -37,8 +37,8 @@ pub fn rejection(rejection: &Rejection) -> String {
              backup, or drop it"
         }
         Rejection::NotReserved { .. } => {
-            ". To join without them, restart with --new-identity (their files stay under \
-             backup/clusters)"
+            ". To join without them, stop the node, run `quorate new-identity --data DIR` and start it \
+             again (their files stay under backup/clusters)"
         }
         Rejection::DefaultPassword => "; restart every node with the same --password-file",
         Rejection::VersionsDiffer { .. } => {

@@ -1,10 +1,33 @@
-//! Adds the next step to the reason for which the cluster has refused a command.
+//! The next steps after a refused command, and for a node that is not running.
 //!
-//! The configuration states only what is wrong. The commands that help are known to this crate.
+//! The configuration and the store state only what is wrong. The commands that help are known to this
+//! crate.
+
+use std::path::Path;
 
 use quorate_core::configuration::{HostRejection, Rejection};
 use quorate_core::node::MergeError;
 use quorate_core::{ClusterError, wording};
+
+use crate::cli::SERVICE_DATA;
+use crate::output::terminal::shell_quote;
+
+/// Exists while systemd runs the machine; see `sd_booted(3)`.
+const SYSTEMD_MARKER: &str = "/run/systemd/system";
+
+/// How to start the node of the directory `data`, as an imperative clause. It never offers a bare
+/// `quorate start`: without its settings, the node would be a stranger to its cluster.
+pub(crate) fn start(data: &Path) -> &'static str {
+    match data == Path::new(SERVICE_DATA) && Path::new(SYSTEMD_MARKER).exists() {
+        true => "run `systemctl start quorate`",
+        false => "start the node with its usual settings",
+    }
+}
+
+/// How to make the stopped node of `data` rejoin as a new server, as an imperative clause.
+pub(crate) fn rejoin(data: &Path) -> String {
+    format!("run `quorate new-identity --data {}`, and then {}", shell_quote(data), start(data))
+}
 
 /// The message for a command that has failed.
 pub(crate) fn cluster_error(error: &ClusterError) -> String {

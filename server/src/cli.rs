@@ -14,6 +14,7 @@ use crate::commands::changes::Changes;
 use crate::commands::db::Db;
 use crate::commands::key::Key;
 use crate::commands::merge::Merge;
+use crate::commands::new_identity::NewIdentity;
 use crate::commands::origins::Origins;
 use crate::commands::playground::PlaygroundArgs;
 use crate::commands::proxy::ProxyArgs;
@@ -116,6 +117,8 @@ pub(crate) enum Command {
     Merge(Merge),
     /// Continue with the remaining servers after the cluster has lost its quorum for good
     Recover(Recover),
+    /// Set a stopped node's outdated or unreadable data aside, so that it rejoins as a new server
+    NewIdentity(NewIdentity),
     /// Print a shell completion script
     #[command(after_help = "Example:\n  source <(quorate completions bash)")]
     Completions {
@@ -182,7 +185,7 @@ mod tests {
         let mut others = leaves(&Cli::command());
         others.retain(|command| !command.get_groups().any(|group| group.get_id() == "Target"));
         let names = Vec::from_iter(others.iter().map(clap::Command::get_name));
-        assert_eq!(names, ["start", "playground", "completions"]);
+        assert_eq!(names, ["start", "playground", "new-identity", "completions"]);
     }
 
     #[test]
@@ -191,8 +194,7 @@ mod tests {
         for arg in command.find_subcommand("start").unwrap().get_arguments() {
             let flag = arg.get_long().unwrap();
             let name = format!("QUORATE_{}", flag.to_uppercase().replace('-', "_"));
-            let is_exempt = arg.is_hide_set() || flag == "new-identity";
-            assert!(is_exempt || arg.get_env() == Some(name.as_ref()), "--{flag}");
+            assert!(arg.is_hide_set() || arg.get_env() == Some(name.as_ref()), "--{flag}");
         }
     }
 

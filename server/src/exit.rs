@@ -64,7 +64,7 @@ Exit codes:
   3    no running node found
   4    no quorum; nothing was changed
   5    outcome unknown, or applied on too few copies; check before retrying
-  6    StaleDisk: the data directory is outdated or cloned (see start --new-identity)
+  6    StaleDisk: the data directory is outdated or cloned (see new-identity)
   7    the data directory is unusable: locked, full, not writable or corrupt
   8    the node stopped, but no quorum recorded its departure
   9    the node stopped because an operator removed it from the cluster

@@ -74,6 +74,7 @@ fn run_command(command: Command) -> Result<(), exit::Failure> {
         Command::Upgrade(args) => commands::upgrade::run(&args),
         Command::Merge(args) => commands::merge::run(&args),
         Command::Recover(args) => commands::recover::run(&args),
+        Command::NewIdentity(args) => commands::new_identity::run(&args),
         Command::Completions { shell } => commands::completions(shell),
     }
 }

@@ -77,6 +77,12 @@ impl Node {
         self.spawn(log, extra_flags);
     }
 
+    /// Sets the data of this stopped node aside, and starts it as a new server of the same name.
+    pub fn start_with_new_identity(&mut self) {
+        self.run_ok(&["new-identity"]);
+        self.start();
+    }
+
     /// Like [`Node::start`], but redirects all output to `log`.
     pub fn start_logging_to(&mut self, log: File) {
         self.spawn(log, &[]);

@@ -41,8 +41,7 @@ pub enum StoreError {
     },
     /// A marker file cannot be parsed.
     #[error(
-        "{} has the unknown format {found:?}. Nothing was changed. Restore the file if you can, or run \
-         `quorate start --new-identity` to archive the contents and rejoin with a new id",
+        "{} has the unknown format {found:?}. Nothing was changed. Restore the file if you can",
         dir.display()
     )]
     Format {
@@ -54,8 +53,7 @@ pub enum StoreError {
     /// The log is missing or belongs to a different node than the FORMAT file.
     #[error(
         "the data directory {} belongs to node {expected}, but its log {}; files were lost or \
-         mixed with another node's. Restore the `log` directory if you can, or run `quorate start \
-         --new-identity` to archive the contents and rejoin with a new id",
+         mixed with another node's. Restore the `log` directory if you can",
         dir.display(),
         match found { Some(other) => format!("belongs to node {other}"), None => "is missing".to_owned() }
     )]
@@ -70,8 +68,7 @@ pub enum StoreError {
     /// A record that may hold the node's identity is corrupt. Nothing was changed.
     #[error(
         "cannot read the node identity in {}: {reason}. Nothing was changed. Repair the disk or \
-         restore the file if you can, or run `quorate start --new-identity` to archive the \
-         contents and rejoin with a new id",
+         restore the file if you can",
         dir.display()
     )]
     IdentityUnreadable {

@@ -13,7 +13,7 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::api::node_info;
 use crate::api::node_info::NodeInfo;
-use crate::cli::{SERVICE_DATA, Target};
+use crate::cli::Target;
 use crate::exit::Failure;
 use crate::http::certificates;
 
@@ -129,20 +129,14 @@ pub(crate) fn running_node(data: &Path) -> Result<NodeInfo, Failure> {
             node_info::path(data).display()
         ))
     })?;
-    // Started by hand, the service's node would lack its settings.
-    let start = match data == Path::new(SERVICE_DATA) {
-        true => "systemctl start quorate".to_owned(),
-        false => format!("quorate start --data {dir}"),
-    };
+    let start = crate::advice::start(data);
     let Some(info) = info else {
-        return Err(Failure::NoNode(format!(
-            "no node is running on {dir}: start it with `{start}`"
-        )));
+        return Err(Failure::NoNode(format!("no node is running on {dir}: {start}")));
     };
     if !info.is_running(data) {
         return Err(Failure::NoNode(format!(
             "no node is running on {dir}: its last process, {}, exited without a graceful \
-             shutdown. Restart it with `{start}`",
+             shutdown; {start}",
             info.pid
         )));
     }

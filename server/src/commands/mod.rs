@@ -11,6 +11,7 @@ mod db_config;
 pub(crate) mod key;
 mod logging;
 pub(crate) mod merge;
+pub(crate) mod new_identity;
 pub(crate) mod origins;
 pub(crate) mod playground;
 pub(crate) mod proxy;

@@ -26,7 +26,7 @@ impl World {
         for host in 0..self.hosts.len() {
             let is_stranded = |dir| self.has_nothing_to_import(dir) || self.is_forgotten(dir);
             if self.hosts[host].dir.is_some_and(is_stranded) {
-                // The documented step for both is a restart with `--new-identity`.
+                // The documented step for both is `quorate new-identity` and a restart.
                 self.kill(host, false, None)?;
                 self.start_afresh(host);
             } else if self.is_last_master_leaving(host) {

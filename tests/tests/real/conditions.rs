@@ -142,7 +142,7 @@ fn the_advice_for_a_shard_that_can_never_elect_an_owner_restores_it() {
     create(&lab, &nodes, "d", &json!({ "clusters": { "*": { "servers": ["n1", "n2", "n3"] } } }));
     nodes[1..3].iter_mut().for_each(Node::kill);
     await_condition(&nodes[0], "shard_no_quorum", "Start n2, n3");
-    nodes[1..3].iter_mut().for_each(|node| node.start_with(&["--new-identity"]));
+    nodes[1..3].iter_mut().for_each(Node::start_with_new_identity);
     for node in &nodes {
         await_condition(node, "shard_no_quorum", "cannot elect one by itself");
     }

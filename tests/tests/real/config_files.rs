@@ -67,6 +67,7 @@ fn missing_file_and_foreign_directory_are_rejected_with_advice() {
     std::fs::create_dir(&other).expect("a directory");
     std::fs::write(other.join("precious"), "mine").expect("a file");
     let data = other.display().to_string();
-    lab.run(1, &["start", "--data", &data, "--new-identity"]).assert(2, &["'precious'"]);
+    lab.run(1, &["start", "--data", &data]).assert(2, &["'precious'"]);
+    lab.run(1, &["new-identity", "--data", &data]).assert(2, &["not a Quorate data directory"]);
     assert!(other.join("precious").exists(), "the existing file must not be moved");
 }

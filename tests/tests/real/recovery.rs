@@ -81,7 +81,7 @@ fn two_survivors_of_five_bring_back_every_database_that_either_holds() {
     nodes[4].run(&["status"]).assert(0, &["quorate restore"]);
     nodes[4].run_ok(&["restore", "gone", &file, "--yes"]);
     ["left", "right", "gone"].iter().for_each(|it| assert_writable_with_rows(&nodes[3], it, 1));
-    nodes[0].start_with(&["--new-identity"]);
+    nodes[0].start_with_new_identity();
     for (name, holders) in names.iter().zip(holders) {
         // The last three databases burden n1 and n2, so a copy may have moved to a survivor since.
         if output.contains(&format!("{name}/main has no content")) {

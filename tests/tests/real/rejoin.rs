@@ -39,6 +39,7 @@ fn stale_directory_is_rejected_until_started_with_new_identity() {
     let lab = Lab::loopback();
     let mut nodes = lab.cluster(3);
     let before = lab.await_cluster(&nodes);
+    assert_ne!(nodes[2].run(&["new-identity"]).0, 0, "the directory of a running node is locked");
     nodes[2].kill();
     let backup = lab.path("backup");
     copy_dir(&nodes[2].data, &backup);
@@ -52,9 +53,9 @@ fn stale_directory_is_rejected_until_started_with_new_identity() {
     nodes[2].start();
     assert_eq!(nodes[2].exit_code(), 6, "{}", nodes[2].log());
     assert!(nodes[2].log().contains("StaleDisk"), "{}", nodes[2].log());
-    assert!(nodes[2].log().contains("--new-identity"), "{}", nodes[2].log());
+    assert!(nodes[2].log().contains("quorate new-identity --data"), "{}", nodes[2].log());
     lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
-    nodes[2].start_with(&["--new-identity"]);
+    nodes[2].start_with_new_identity();
     let after = lab.await_cluster(&nodes);
     assert_ne!(after.server("n3").map(|s| &s.id), before.server("n3").map(|s| &s.id));
     let archived =

@@ -127,8 +127,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::ConfigurationDiverged { seen_by } => (
             format!("{subject} and {seen_by} have different configurations of the same version"),
-            "Do not finalize an upgrade. Start the server that differs from the others with their \
-             release and `--new-identity`, and report this as a bug"
+            "Do not finalize an upgrade. Stop the server that differs from the others, run `quorate \
+             new-identity` there, start it with their release, and report this as a bug"
                 .to_owned(),
         ),
         Cause::UpgradePending { version, remaining } if remaining.is_empty() => (

@@ -501,7 +501,7 @@ fn unreadable_identity_fails_the_open_without_changes() {
     let before = fs.counts();
     let error = open(&fs, &small()).err().expect("the newest identity is lost");
     assert!(matches!(error, StoreError::IdentityUnreadable { .. }), "{error}");
-    assert!(error.to_string().contains("quorate start --new-identity"), "{error}");
+    assert!(error.to_string().contains("if you can"), "{error}");
     assert_eq!(fs.counts(), before);
 }
 

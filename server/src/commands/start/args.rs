@@ -30,8 +30,8 @@ Across machines, create a cluster password once and copy the file to each of the
   quorate start --password-file password --join db1,db2,db3 --expect 3
 For TLS, users and backup, see docs/operations/production.md.
 
-Every flag but --new-identity has a variable, such as QUORATE_PASSWORD_FILE for --password-file. A
-flag overrides its variable, which overrides the configuration files.
+Every flag has a variable, such as QUORATE_PASSWORD_FILE for --password-file. A flag overrides its
+variable, which overrides the configuration files.
 SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown; a second signal stops the node immediately.")]
 #[command(mut_args = |arg| arg.hide_env(true))]
 pub(crate) struct Start {
@@ -109,11 +109,6 @@ pub(crate) struct Start {
     pub(super) backup: BackupArgs,
     #[command(flatten)]
     pub(super) membership: Membership,
-    /// Move the contents of the data directory aside, deleting nothing, and start as a new node.
-    /// Use this after a StaleDisk error
-    #[arg(long)]
-    #[arg(help_heading = "Membership")]
-    pub(super) new_identity: bool,
     /// Memory for SQLite, for all databases together, in megabytes; statements that need more get a
     /// retryable error [default: 4000, or half of the available memory if that is less]
     #[arg(long, env = "QUORATE_SQL_MEMORY", value_name = "MB",

@@ -9,9 +9,7 @@ use std::process::Command;
 use quorate_io::log_store;
 use quorate_io::log_store::DataDir;
 use rustix::process::geteuid;
-use tracing::warn;
 
-use super::Start;
 use crate::exit::Failure;
 
 /// Entries allowed in an uninitialized data directory. They are left by an interrupted first start,
@@ -69,31 +67,14 @@ pub(crate) fn switch_to_owner(data: &Path) -> Result<(), Failure> {
     )))
 }
 
-/// Locks the directory. With `--new-identity`, moves its contents aside.
+/// Locks the directory.
 ///
 /// # Errors
 /// [`Failure::Storage`] if it is locked or unusable; [`Failure::Usage`] if it contains unrelated
 /// files.
-pub(super) fn lock(args: &Start) -> Result<DataDir, Failure> {
-    let data = args.data.as_path();
+pub(super) fn lock(data: &Path) -> Result<DataDir, Failure> {
     refuse_foreign(data)?;
-    let unusable = |error: log_store::StoreError| Failure::Storage(error.to_string());
-    let dir = DataDir::lock(data).map_err(unusable)?;
-    if args.new_identity {
-        let was_node = log_store::is_data_dir(data);
-        let (id, aside) = dir.new_identity().map_err(unusable)?;
-        match aside {
-            Some(aside) if was_node => warn!(
-                %id, aside = %aside.display(),
-                "created a new identity; the previous data was moved aside, nothing was deleted. \
-                 To replace the old server, start with its --name once it is AWAY"
-            ),
-            _ => {
-                warn!(%id, "--new-identity: the directory was not initialized, so nothing was moved")
-            }
-        }
-    }
-    Ok(dir)
+    DataDir::lock(data).map_err(|error| Failure::Storage(error.to_string()))
 }
 
 /// Rejects an uninitialized directory that contains unrelated files, since it was probably

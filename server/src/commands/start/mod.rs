@@ -20,7 +20,7 @@ use quorate_core::configuration::MAIN;
 use quorate_core::node::{ArchivedShard, LocalAccess};
 use quorate_core::wire::StaleReason;
 use quorate_core::{ClusterId, Command, NodeId, StopReason};
-use quorate_io::log_store::{DataDir, Predecessor};
+use quorate_io::log_store::{DataDir, Predecessor, StoreError};
 use quorate_io::runtime;
 use quorate_io::runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
 use quorate_io::snapshot::{Archive, CopyFiles};
@@ -32,6 +32,7 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{error, info, warn};
 
 pub(crate) use self::args::Start;
+pub(crate) use self::directory::switch_to_owner;
 use self::ports::SavedPorts;
 use self::setup::StartupConfig;
 use super::{logging, signals};
@@ -44,7 +45,7 @@ use crate::listener::{BoundListener, raise_open_files};
 use crate::output::terminal::shell_quote;
 use crate::request_stats::RequestStats;
 use crate::shutdown::Phase;
-use crate::{http, listener, native};
+use crate::{advice, http, listener, native};
 
 /// More threads would mostly wait for the lock of the node.
 const CLIENT_THREADS_MAX: usize = 16;
@@ -82,7 +83,7 @@ async fn leave_when_drained(app: App) {
 
 /// Starts a node and returns when it has stopped.
 pub(crate) fn run(args: &Start) -> Result<(), Failure> {
-    directory::switch_to_owner(&args.data)?;
+    switch_to_owner(&args.data)?;
     if let Some(parent) = args.ends_with {
         exit_with_parent(parent)?;
     }
@@ -145,7 +146,7 @@ async fn node(args: &Start, clients: &tokio::runtime::Handle) -> Result<(), Fail
     let mut config = setup::prepare(args)?;
     let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
     config.advertise.resolve(config.loopback_default).await?;
-    let dir = directory::lock(args)?;
+    let dir = directory::lock(&args.data)?;
     let data = dir.path().to_owned();
     let saved = SavedPorts::read(&data);
     config.net.port_preferred = saved.node;
@@ -218,11 +219,12 @@ async fn run_identities(
     let mut servers = JoinSet::new();
     let on_loopback = |addr: Option<SocketAddr>| addr.filter(|addr| addr.ip().is_loopback());
     let reason = loop {
-        let mut setup = config.setup(http, client, certificate.as_ref().and_then(|it| it.describe()));
+        let mut setup =
+            config.setup(http, client, certificate.as_ref().and_then(|it| it.describe()));
         setup.node.local_access =
             Some(LocalAccess { client: on_loopback(client), admin_token: token.hash() });
         report_archives(data, &app);
-        let runtime = Runtime::open(setup, dir).map_err(open_failure)?;
+        let runtime = Runtime::open(setup, dir).map_err(|error| open_failure(error, data))?;
         if config.loopback_default
             && let Some(cluster) = runtime.configuration()
         {
@@ -365,8 +367,15 @@ fn switch_identity(
     Ok(dir)
 }
 
-fn open_failure(error: RuntimeError) -> Failure {
+fn open_failure(error: RuntimeError, data: &Path) -> Failure {
+    use StoreError::{Format, IdentityUnreadable, WrongLog};
     match error {
+        RuntimeError::Store(
+            error @ (Format { .. } | WrongLog { .. } | IdentityUnreadable { .. }),
+        ) => {
+            let rejoin = advice::rejoin(data);
+            Failure::Storage(format!("{error}. Otherwise rejoin as a new server: {rejoin}"))
+        }
         RuntimeError::Store(error) => Failure::Storage(error.to_string()),
         RuntimeError::Random(_) | RuntimeError::Thread(_) => Failure::Refused(error.to_string()),
         RuntimeError::Network(_) | RuntimeError::LocalReads(..) => {
@@ -376,31 +385,30 @@ fn open_failure(error: RuntimeError) -> Failure {
 }
 
 fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
-    let data = data.display();
+    let (start, rejoin, data) = (advice::start(data), advice::rejoin(data), data.display());
     match reason {
         StopReason::Left => Ok(()),
         StopReason::LeftUnacknowledged => Err(Failure::LeaveUnconfirmed(reason.to_string())),
         StopReason::StaleDisk(StaleReason::Diverged) => Err(Failure::StaleDisk(format!(
             "{reason}. Keep the directory {data}: it may hold acknowledged writes that no other \
              server has. Run `quorate status` on the other servers, and see \
-             docs/operations/recovery.md before you rejoin it with --new-identity"
+             docs/operations/recovery.md before you give it a new identity"
         ))),
         StopReason::StaleDisk(_) => Err(Failure::StaleDisk(format!(
             "{reason}. The directory {data} is outdated (restored from a backup?), or another \
              node is running on a copy of it. It cannot rejoin as it is, because it may lack \
              votes and writes that it has acknowledged. If you still have the original directory, \
-             start on that one. Otherwise rejoin as a new node, which deletes nothing: quorate \
-             start --new-identity --data {data} (as the directory's owner). If all servers were \
-             restored from backups, do not do this; see docs/operations/recovery.md"
+             start on that one. Otherwise rejoin as a new server, which deletes nothing: {rejoin}. \
+             If all servers were restored from backups, do not do this; see \
+             docs/operations/recovery.md"
         ))),
         StopReason::CommittedEntryLost { .. } => Err(Failure::StaleDisk(format!(
             "{reason}. The directory {data} may be the only one that holds the newest data: do \
-             NOT start it with --new-identity. Stop all servers, and see \
+             NOT give it a new identity. Stop all servers, and see \
              docs/operations/recovery.md"
         ))),
         StopReason::Removed => Err(Failure::Removed(format!(
-            "{reason}. Its data directory {data} is unchanged. To rejoin the cluster, run: \
-             quorate start --data {data}"
+            "{reason}. Its data directory {data} is unchanged. To rejoin the cluster, {start}"
         ))),
         StopReason::StorageFailed(_) => Err(Failure::Storage(format!(
             "{reason}. No acknowledged write is lost: the other servers continue, and this one \
