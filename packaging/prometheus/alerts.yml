@@ -3,12 +3,27 @@
 groups:
   - name: quorate
     rules:
+      # These two need no series from a node, so they fire when none is left to report a problem.
+      # The labels tell several clusters apart: set `cluster` on their targets, unless each has a
+      # Kubernetes Service.
+      - alert: QuorateDown
+        expr: avg by (job, cluster, namespace, service) (up{job="quorate"}) < 0.5
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "Only {{ $value | humanizePercentage }} of the nodes answer. Check that they run, and that their certificates and the token of Prometheus are valid."
+      - alert: QuorateAbsent
+        expr: absent(up{job="quorate"})
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus knows no node. Either all are gone, or the job `quorate` is misconfigured."
       - alert: QuorateNodeDown
         expr: up{job="quorate"} == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is down. The cluster tolerates one failure fewer."
+          summary: "{{ $labels.instance }} does not answer."
       # These two cover every condition that `quorate status` lists. Nodes share their conditions,
       # so there is one alert for each cluster and code.
       - alert: QuorateCritical

@@ -42,6 +42,7 @@ fn prometheus_scrapes_three_nodes_and_raises_alerts() {
     let token = add_user_with_token(&nodes[0], "prometheus", "monitor");
     let rules = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/prometheus/alerts.yml");
     let targets = Vec::from_iter(nodes.iter().map(|node| node.http().unwrap()));
+    let targets_file = lab.file("targets.json", &json!([{ "targets": targets }]).to_string());
     // JSON is valid YAML.
     let config = json!({
         "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
@@ -49,7 +50,7 @@ fn prometheus_scrapes_three_nodes_and_raises_alerts() {
         "scrape_configs": [{
             "job_name": "quorate",
             "authorization": { "credentials": token },
-            "static_configs": [{ "targets": targets }],
+            "file_sd_configs": [{ "files": [targets_file], "refresh_interval": "1s" }],
         }],
     });
     let mut command = lab.program_command(1, &tool_path("prometheus"));
@@ -82,6 +83,8 @@ fn prometheus_scrapes_three_nodes_and_raises_alerts() {
     });
 
     nodes[1].kill();
+    await_series(&lab, "ALERTS{alertname='QuorateNodeDown'}", 1);
+    await_series(&lab, "ALERTS{severity='critical'}", 0);
     nodes[2].kill();
     await_series(&lab, "ALERTS{alertname='QuorateNodeDown'}", 2);
     await_series(
@@ -89,6 +92,14 @@ fn prometheus_scrapes_three_nodes_and_raises_alerts() {
         "ALERTS{alertname='QuorateCritical',code='no_quorum',severity='critical'}",
         1,
     );
+
+    // The conditions vanish with the last node, and `up` with the targets.
+    nodes[0].kill();
+    await_series(&lab, "quorate_conditions", 0);
+    await_series(&lab, "ALERTS{alertname='QuorateDown',severity='critical'}", 1);
+    std::fs::write(&targets_file, "[]").unwrap();
+    await_series(&lab, "up", 0);
+    await_series(&lab, "ALERTS{alertname='QuorateAbsent',severity='critical'}", 1);
 }
 
 #[test]
