@@ -1179,6 +1179,7 @@ components:
             type: object
             properties:
               name: { type: string }
+              away: { type: boolean, description: Whether the cluster has recorded it as down. }
               release: { type: [string, "null"], description: What it was last known to run. }
               versions:
                 type: [object, "null"]

@@ -1,6 +1,6 @@
 //! The JSON bodies of `/admin/version`, which reports the progress of an upgrade.
 
-use quorate_core::configuration::{Configuration, ConfigurationQueries as _};
+use quorate_core::configuration::{Configuration, ConfigurationQueries as _, ServerStatus};
 use quorate_core::{ClusterVersion, Versions};
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,8 @@ pub(crate) struct VersionView {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReleaseView {
     pub(crate) name: String,
+    /// Whether the cluster has recorded it as down.
+    pub(crate) away: bool,
     pub(crate) release: Option<String>,
     pub(crate) versions: Option<Versions>,
 }
@@ -35,6 +37,7 @@ impl VersionView {
     pub(crate) fn of(config: &Configuration) -> Self {
         let mut servers = Vec::from_iter(config.servers.values().map(|server| ReleaseView {
             name: server.name.clone(),
+            away: server.status == ServerStatus::Away,
             release: server.incarnation.map(|it| it.release.to_string()),
             versions: server.incarnation.map(|it| it.release.versions),
         }));

@@ -62,11 +62,13 @@ pub(crate) fn run(args: &Upgrade) -> Result<(), Failure> {
 }
 
 fn describe(view: &VersionView) -> String {
-    let mut servers = table(&["SERVER", "RELEASE", "CLUSTER VERSIONS"]);
+    let mut servers = table(&["SERVER", "STATUS", "RELEASE", "CLUSTER VERSIONS"]);
     for server in &view.servers {
         let versions = server.versions.map(|versions| versions.to_string());
-        let cells = [Some(&server.name), server.release.as_ref(), versions.as_ref()];
-        servers.add_row(cells.map(|cell| cell.map_or("-", String::as_str)));
+        let status = if server.away { "AWAY" } else { "ONLINE" };
+        let [release, versions] =
+            [&server.release, &versions].map(|it| it.as_deref().unwrap_or("-"));
+        servers.add_row([server.name.as_str(), status, release, versions]);
     }
     let progress = match view.pending {
         None => "no upgrade is in progress".to_owned(),
@@ -77,5 +79,10 @@ fn describe(view: &VersionView) -> String {
             format!("version {next} needs the new release on {}", view.remaining.join(", "))
         }
     };
-    format!("{servers}\ncluster version {}; {progress}\n", view.cluster_version)
+    let away = Vec::from_iter(view.servers.iter().filter(|it| it.away).map(|it| it.name.as_str()));
+    let warning = match away.is_empty() {
+        true => String::new(),
+        false => format!("down: {}; restart no other server until all are back\n", away.join(", ")),
+    };
+    format!("{servers}\ncluster version {}; {progress}\n{warning}", view.cluster_version)
 }
