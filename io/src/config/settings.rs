@@ -128,7 +128,13 @@ impl Settings {
     /// and the node warns about it at startup.
     #[must_use]
     pub fn password_is_public(&self) -> bool {
-        ["", DEFAULT_GROUP, "orientdb"].contains(&self.password.expose())
+        Self::is_public_password(&self.password)
+    }
+
+    /// The same for any `password`.
+    #[must_use]
+    pub fn is_public_password(password: &Secret) -> bool {
+        ["", DEFAULT_GROUP, "orientdb"].contains(&password.expose())
     }
 }
 

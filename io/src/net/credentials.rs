@@ -40,6 +40,8 @@ impl fmt::Debug for EncryptionSettings {
 #[derive(Clone)]
 pub struct Credentials {
     secrets: Arc<Secrets>,
+    /// A second key with which peers may dial this node, while the password is being changed.
+    also_accepted: Option<Arc<Secrets>>,
 }
 
 struct Secrets {
@@ -72,7 +74,20 @@ impl Credentials {
         // If the RNG fails, the id stays zero, and a duplicate of this node would be mistaken for
         // this process. Nothing else depends on it.
         let _ = getrandom::fill(&mut process_id);
-        Self { secrets: Arc::new(Secrets { key, settings, process_id }) }
+        Self { secrets: Arc::new(Secrets { key, settings, process_id }), also_accepted: None }
+    }
+
+    /// Also accepts peers that dial with `other`. This node keeps dialing with its own key.
+    #[must_use]
+    pub fn also_accepting(self, other: Self) -> Self {
+        Self { also_accepted: Some(other.secrets), ..self }
+    }
+
+    /// The keys with which peers may dial. There are always two, which may be equal, so that a
+    /// handshake does not reveal whether the password is being changed.
+    pub(crate) fn accepted(&self) -> [Self; 2] {
+        let second = self.also_accepted.as_ref().unwrap_or(&self.secrets);
+        [&self.secrets, second].map(|it| Self { secrets: Arc::clone(it), also_accepted: None })
     }
 
     /// The derived key, which the handshake uses as its SPAKE2 password.

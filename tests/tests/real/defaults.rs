@@ -44,6 +44,36 @@ fn loopback_node_logs_why_it_cannot_reach_another_host() {
 }
 
 #[test]
+fn a_second_password_lets_the_cluster_change_it_without_losing_its_quorum() {
+    let lab = Lab::bridged(3);
+    let password = lab.file("password", "old secret\n");
+    let nodes = (1..=3).map(|n| default_node(&lab, n, n).with(["--password-file", &password]));
+    let mut nodes = with_database_on(&lab, nodes.collect());
+    let mut ids = 1..;
+    for step in ["old secret\nnew secret\n", "new secret\nold secret\n", "new secret\n"] {
+        std::fs::write(&password, step).expect("the password file is written");
+        for (at, id) in (0..3).zip(&mut ids) {
+            assert_eq!(nodes[at].stop(), 0);
+            nodes[at].start();
+            lab.await_cluster(&nodes);
+            nodes[at].run_ok(&["status", "--wait"]);
+            nodes[at].run_ok(&["sql", "demo", &format!("INSERT INTO t (id) VALUES ({id})")]);
+        }
+    }
+    await_exact_ids(&nodes, &(1..=9).collect());
+    assert!(nodes.iter().all(|node| !node.log().contains("password or encryption settings")));
+
+    let mut outdated = default_node(&lab, 4, 3);
+    outdated.start_with(&["--password-file", &lab.file("old", "old secret\n")]);
+    lab.wait_until(&outdated, "is rejected", |view| !view.refused.is_empty());
+    for (content, problem) in [("a\nb\nc\n", "expected one"), ("a\nquorate\n", "public default")] {
+        let flags =
+            ["--data", &lab.path_string("unused"), "--password-file", &lab.file("bad", content)];
+        lab.run(1, &[&["start"], &flags[..]].concat()).assert(2, &[problem]);
+    }
+}
+
+#[test]
 fn a_password_spans_hosts_and_can_be_changed_node_by_node() {
     let lab = Lab::bridged(3);
     let password = lab.file("password", "old secret\n");

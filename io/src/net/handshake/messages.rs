@@ -10,7 +10,7 @@
 //! Each message has a fixed length, regardless of the credentials. X and Y are blinded with the
 //! password, and only a participant in the exchange can verify a confirmation. An eavesdropper
 //! therefore gets nothing to test passwords against, and an active attacker can test one password
-//! per attempt. A failed proof is answered with random bytes, so failure and success look the same
+//! per exchange. A failed proof is answered with random bytes, so failure and success look the same
 //! on the wire.
 //!
 //! Each Noise message carries the sender's encrypted process id. A node that meets its own node id

@@ -1,5 +1,12 @@
 //! The handshake between nodes. Both sides prove that they know the group name, password and
 //! encryption settings, and establish an encrypted session. See [`messages`] for the protocol.
+//!
+//! A node accepts two passwords, so that a cluster can change its password without an outage. A
+//! challenge depends on the password, and any hint as to which one the initiator has would let an
+//! eavesdropper test guesses. Each handshake therefore runs two exchanges side by side: the responder
+//! sends a challenge for each of its passwords, and the initiator a proof of its own for both. The
+//! answer belongs to the first exchange that succeeds. An attacker can thus test two passwords per
+//! connection.
 
 pub mod messages;
 pub mod session;
@@ -10,9 +17,7 @@ use quorate_core::NodeId;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use self::messages::{
-    ANSWER_BYTES, CHALLENGE_BYTES, HEADER_BYTES, HELLO_BYTES, Initiator, PROOF_BYTES, Responder,
-};
+use self::messages::{ANSWER_BYTES, HEADER_BYTES, HELLO_BYTES, Initiator, PROOF_BYTES, Responder};
 use self::session::Session;
 use super::credentials::Credentials;
 
@@ -53,14 +58,14 @@ pub async fn initiate(
     credentials: &Credentials,
     me: NodeId,
 ) -> Result<Established, HandshakeError> {
-    let (initiator, hello) = Initiator::new(credentials, me);
+    let [(first, hello), (second, _)] = [(); 2].map(|()| Initiator::new(credentials, me));
     stream.write_all(&hello).await?;
-    let challenge: [u8; CHALLENGE_BYTES] = read_with_header(stream).await?;
-    let (proving, proof) = initiator.prove(&challenge)?;
-    stream.write_all(&proof).await?;
+    let (first, first_proof) = first.prove(&read_with_header(stream).await?)?;
+    let (second, second_proof) = second.prove(&read_with_header(stream).await?)?;
+    stream.write_all([first_proof, second_proof].as_flattened()).await?;
     let mut answer = [0; ANSWER_BYTES];
     stream.read_exact(&mut answer).await?;
-    proving.finish(&answer)
+    first.finish(&answer).or_else(|_| second.finish(&answer))
 }
 
 /// Runs the accepting side of the handshake. The caller must apply a timeout.
@@ -81,11 +86,12 @@ pub async fn respond(
         }
         read => read?,
     };
-    let (responder, challenge) = Responder::challenge(credentials, me, &hello)?;
-    stream.write_all(&challenge).await?;
-    let mut proof = [0; PROOF_BYTES];
-    stream.read_exact(&mut proof).await?;
-    let (established, answer) = responder.answer(&proof)?;
+    let [first, second] = credentials.accepted().map(|it| Responder::challenge(&it, me, &hello));
+    let ((first, first_challenge), (second, second_challenge)) = (first?, second?);
+    stream.write_all([first_challenge, second_challenge].as_flattened()).await?;
+    let mut proofs = [[0; PROOF_BYTES]; 2];
+    stream.read_exact(proofs.as_flattened_mut()).await?;
+    let (established, answer) = first.answer(&proofs[0]).or_else(|_| second.answer(&proofs[1]))?;
     stream.write_all(&answer).await?;
     Ok(established)
 }

@@ -205,8 +205,8 @@ async fn eavesdrop(initiator_key: Credentials, responder_key: Credentials) -> (V
 #[tokio::test]
 async fn eavesdropper_cannot_distinguish_success_from_failure() {
     let success = eavesdrop(credentials(), credentials()).await;
-    assert_eq!(success.0.len(), HELLO_BYTES + PROOF_BYTES);
-    assert_eq!(success.1.len(), CHALLENGE_BYTES + ANSWER_BYTES);
+    assert_eq!(success.0.len(), HELLO_BYTES + 2 * PROOF_BYTES);
+    assert_eq!(success.1.len(), 2 * CHALLENGE_BYTES + ANSWER_BYTES);
     for (difference, other) in wrong_credentials() {
         let failure = eavesdrop(credentials(), other.clone()).await;
         assert_eq!(
@@ -225,9 +225,32 @@ async fn eavesdropper_cannot_distinguish_success_from_failure() {
 async fn handshakes_share_only_magic_version_and_ids() {
     let one = eavesdrop(credentials(), credentials()).await;
     let two = eavesdrop(credentials(), credentials()).await;
-    for (one, two) in [(&one.0, &two.0), (&one.1, &two.1)] {
-        let later = one[HELLO_BYTES..].chunks(16).zip(two[HELLO_BYTES..].chunks(16));
-        assert!(later.into_iter().all(|(a, b)| a != b));
+    // Each of the two challenges starts with a hello.
+    let without_hellos = |(forth, back): &(Vec<u8>, Vec<u8>)| {
+        let (first, rest) = back.split_at(CHALLENGE_BYTES);
+        [&forth[HELLO_BYTES..], &first[HELLO_BYTES..], &rest[HELLO_BYTES..]].concat()
+    };
+    let (one, two) = (without_hellos(&one), without_hellos(&two));
+    assert!(one.chunks(16).zip(two.chunks(16)).all(|(a, b)| a != b));
+}
+
+#[tokio::test]
+async fn responder_accepts_either_of_its_passwords_and_initiator_proves_only_its_first() {
+    let [old, new, other] =
+        [credentials(), wrong_credentials()[1].1.clone(), wrong_credentials()[0].1.clone()];
+    let both =
+        |first: &Credentials, second: &Credentials| first.clone().also_accepting(second.clone());
+    for (initiator, responder, is_accepted) in [
+        (old.clone(), both(&old, &new), true),
+        (both(&old, &new), old.clone(), true),
+        (both(&old, &new), both(&new, &old), true),
+        (both(&old, &new), new.clone(), false),
+        (other, both(&old, &new), false),
+    ] {
+        let (mut a, mut b) = duplex(1024);
+        let responding = async move { respond(&mut b, &responder, B).await };
+        let (initiated, responded) = tokio::join!(initiate(&mut a, &initiator, A), responding);
+        assert_eq!([initiated.is_ok(), responded.is_ok()], [is_accepted; 2]);
     }
 }
 
@@ -298,13 +321,13 @@ proptest! {
 
     #[test]
     fn garbage_and_truncated_messages_fail_without_panic(
-        prefix in 0_usize..=HELLO_BYTES + PROOF_BYTES,
+        prefix in 0_usize..=HELLO_BYTES + 2 * PROOF_BYTES,
         garbage in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let mut bytes = Initiator::new(&credentials(), A).1.to_vec();
-            bytes.extend([7; PROOF_BYTES]);
+            bytes.extend([7; 2 * PROOF_BYTES]);
             bytes.truncate(prefix);
             bytes.extend(garbage);
             let (mut ours, theirs) = duplex(2048);

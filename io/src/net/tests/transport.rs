@@ -449,9 +449,10 @@ async fn password_guessing_is_throttled_without_delaying_valid_peers() {
         let mut stream = TcpStream::connect(b.addr()).await.unwrap();
         let (initiator, hello) = Initiator::new(&wrong_credentials()[1].1, NodeId(1));
         stream.write_all(&hello).await.unwrap();
-        let mut challenge = [0; HELLO_BYTES + 32];
-        stream.read_exact(&mut challenge).await.unwrap();
-        stream.write_all(&initiator.prove(&challenge).unwrap().1).await.unwrap();
+        let mut challenges = [[0; HELLO_BYTES + 32]; 2];
+        stream.read_exact(challenges.as_flattened_mut()).await.unwrap();
+        let proof = initiator.prove(&challenges[0]).unwrap().1;
+        stream.write_all([proof; 2].as_flattened()).await.unwrap();
         assert!(matches!(b.non_notice_event().await, NetEvent::PeerRefused { .. }));
         // Disconnect without waiting for the answer. This must not free the slot.
     };

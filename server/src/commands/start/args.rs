@@ -45,8 +45,9 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_NAME")]
     #[arg(help_heading = "Cluster")]
     pub(super) name: Option<String>,
-    /// A file whose first line is the cluster password, the same on every node. Without it,
-    /// --config or --bind, only nodes on this machine can join
+    /// A file whose first line is the cluster password, the same on every node. A password
+    /// in the second line is accepted too. Without this flag, --config or --bind, only nodes on this machine
+    /// can join
     #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
     #[arg(help_heading = "Cluster")]
     pub(super) password_file: Option<PathBuf>,

@@ -57,12 +57,16 @@ pub(super) struct StartupConfig {
 /// # Errors
 /// [`Failure::Usage`] naming the invalid setting.
 pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
-    let settings = settings(args)?;
+    let mut settings = settings(args)?;
+    let mut second_password = None;
+    if let Some(path) = &args.password_file {
+        (settings.password, second_password) = passwords(path)?;
+    }
     if let Some(name) = &args.name {
         check_server_name(name)
             .map_err(|rejection| Failure::Usage(format!("--name: {rejection}")))?;
     }
-    let mut net = net(args, &settings);
+    let mut net = net(args, &settings, second_password.as_ref());
     let loopback_default = loopback::applies(args, &settings);
     if loopback_default {
         loopback::check_discovery(&settings)?;
@@ -204,9 +208,6 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
         }
         settings.group.clone_from(group);
     }
-    if let Some(path) = &args.password_file {
-        settings.password = password(path)?;
-    }
     discovery::configure(args, &mut settings)?;
     // Nodes are usually started with the same flags, so assume `--port` for members listed without
     // one. Port 0 says nothing about the other nodes.
@@ -228,17 +229,27 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
     Ok(settings)
 }
 
-/// Reads the cluster password from the first line of the file.
-fn password(path: &Path) -> Result<Secret, Failure> {
+/// Reads the cluster password from the first line of the file, and from the second line another that is
+/// accepted too.
+fn passwords(path: &Path) -> Result<(Secret, Option<Secret>), Failure> {
     let file = path.display();
     let invalid = |problem: &str| Failure::Usage(format!("--password-file {file}: {problem}"));
     let text = fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
-    let line = text.lines().next().unwrap_or_default();
-    if line.is_empty() {
+    let mut lines = text.lines();
+    let first = lines.next().unwrap_or_default();
+    if first.is_empty() {
         return Err(invalid("the first line is empty; it must contain the cluster password"));
     }
+    let mut others = lines.filter(|line| !line.trim().is_empty());
+    let second = others.next().map(|line| Secret::new(line.to_owned()));
+    if others.next().is_some() {
+        return Err(invalid("expected one password, or two while it is being changed"));
+    }
+    if second.as_ref().is_some_and(Settings::is_public_password) {
+        return Err(invalid("the second password is a public default, which would admit anyone"));
+    }
     crate::secret_file::warn_if_exposed(path, "password file");
-    Ok(Secret::new(line.to_owned()))
+    Ok((Secret::new(first.to_owned()), second))
 }
 
 fn warnings(args: &Start, settings: &Settings, net: &NetConfig) -> Vec<String> {
@@ -272,7 +283,7 @@ fn warnings(args: &Start, settings: &Settings, net: &NetConfig) -> Vec<String> {
     warnings
 }
 
-fn net(args: &Start, settings: &Settings) -> NetConfig {
+fn net(args: &Start, settings: &Settings, second_password: Option<&Secret>) -> NetConfig {
     let encryption = settings.encryption.as_ref().map(|e| net::EncryptionSettings {
         passphrase: e.password.expose().to_owned(),
         salt: e.salt.clone(),
@@ -285,8 +296,12 @@ fn net(args: &Start, settings: &Settings) -> NetConfig {
              derivation; the configured algorithm is replaced by an authenticated cipher"
         );
     }
-    let credentials =
-        Credentials::derive(&settings.group, settings.password.expose(), encryption.as_ref());
+    let derive = |it: &Secret| Credentials::derive(&settings.group, it.expose(), encryption.as_ref());
+    let mut credentials = derive(&settings.password);
+    if let Some(second) = second_password {
+        info!("the password file has a second password, which is accepted until it is removed");
+        credentials = credentials.also_accepting(derive(second));
+    }
     let mut net = NetConfig::new(credentials);
     net.bind = args.bind.unwrap_or(net.bind);
     if settings.interfaces.enabled {
