@@ -1,6 +1,6 @@
 //! The flags of `quorate start`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
 use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
@@ -91,9 +91,9 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     #[arg(help_heading = "Ports and TLS")]
     pub(super) tls_key: Option<PathBuf>,
-    /// Address for node-to-node traffic and multicast [default: all interfaces with --password-file
-    /// or --config, otherwise 127.0.0.1]
-    #[arg(long, env = "QUORATE_BIND", value_name = "IP")]
+    /// Address for node-to-node traffic and multicast; a name is resolved at the start [default: all
+    /// interfaces with --password-file or --config, otherwise 127.0.0.1]
+    #[arg(long, env = "QUORATE_BIND", value_name = "HOST", value_parser = local_address)]
     #[arg(help_heading = "Ports and TLS")]
     pub(super) bind: Option<IpAddr>,
     /// Port for node-to-node traffic, also assumed for members listed without a port. If omitted,
@@ -208,6 +208,24 @@ enum Strategy {
 
 fn address(text: &str) -> Result<PublicAddress, &'static str> {
     PublicAddress::parse(text).ok_or("expected HOST, HOST:PORT or [IPV6]:PORT")
+}
+
+/// An IP address as it is, or the best address of a name that this machine has.
+fn local_address(host: &str) -> Result<IpAddr, String> {
+    if let Ok(ip) = host.parse() {
+        return Ok(ip);
+    }
+    let all = (host, 0).to_socket_addrs().map_err(|error| error.to_string())?;
+    let own = all.filter(|address| UdpSocket::bind(address).is_ok()).map(|address| address.ip());
+    // Multicast needs IPv4.
+    let best = own.min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
+    match best.ok_or("the name has no address of this machine")? {
+        // Debian's installer gives the host's own name the address 127.0.1.1.
+        ip if ip.is_loopback() && host != "localhost" => Err(format!(
+            "the name has only the address {ip}, which other hosts cannot reach; check /etc/hosts"
+        )),
+        ip => Ok(ip),
+    }
 }
 
 fn zone(text: &str) -> Result<String, configuration::Rejection> {

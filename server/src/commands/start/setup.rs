@@ -88,7 +88,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         group: settings.group.clone(),
         default_password: settings.password_is_public(),
         // A placeholder until the port is bound.
-        addresses: NodeConfig::loopback("", 0).addresses,
+        addresses: NodeConfig::loopback("", 0).addresses.clone(),
         use_announce_source_ip: false,
         seeds: Vec::new(),
         seed_sources: Vec::new(),
@@ -296,7 +296,8 @@ fn net(args: &Start, settings: &Settings, second_password: Option<&Secret>) -> N
              derivation; the configured algorithm is replaced by an authenticated cipher"
         );
     }
-    let derive = |it: &Secret| Credentials::derive(&settings.group, it.expose(), encryption.as_ref());
+    let derive =
+        |it: &Secret| Credentials::derive(&settings.group, it.expose(), encryption.as_ref());
     let mut credentials = derive(&settings.password);
     if let Some(second) = second_password {
         info!("the password file has a second password, which is accepted until it is removed");
@@ -366,6 +367,12 @@ mod tests {
         assert_eq!(addresses(&["--port", "7000"]).last().unwrap(), "10.0.0.2:99");
         assert_eq!(addresses(&[])[0], "10.0.0.1:2434");
         assert_eq!(addresses(&["--port", "0"])[0], "10.0.0.1:2434");
+    }
+
+    #[test]
+    fn bind_flag_takes_a_name() {
+        assert!(parse_start(&["--bind", "localhost"]).bind.is_some_and(|ip| ip.is_loopback()));
+        assert_eq!(parse_start(&["--bind", "::"]).bind, "::".parse().ok());
     }
 
     #[test]
