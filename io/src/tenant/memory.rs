@@ -23,6 +23,8 @@ const NO_CALL: i64 = i64::MIN / 2;
 const DEFAULT_LIMIT_DIVISOR: u64 = 2;
 
 static USED: AtomicU64 = AtomicU64::new(0);
+/// The part of [`USED`] that running calls hold beyond their allowances.
+static CHARGED: AtomicU64 = AtomicU64::new(0);
 static LIMIT: OnceLock<u64> = OnceLock::new();
 
 thread_local! {
@@ -64,18 +66,31 @@ pub(crate) fn account_memory(bytes: i64, may_fail: bool) -> bool {
 }
 
 fn charge(call: &mut Call, bytes: i64, used: u64, may_fail: bool) -> bool {
-    let held = add(&call.tenant().memory, bytes);
+    let (held, by_all) = add_charge(call, bytes);
     if bytes < 0 || !may_fail {
         return true;
     }
-    if !call.tenant().may_hold(held, used, sql_memory_limit()) {
-        let reason = "its memory for SQL (--sql-memory), or this user's share of it, is used up";
-        call.refusal = Some(Refusal::Busy(reason));
+    let limit = sql_memory_limit();
+    if !call.tenant().may_hold(held, used, limit) {
+        // A retry can help only if the call would fit once the others have ended.
+        let own = ((HELD.get() - ALLOWANCE).max(0) + bytes).cast_unsigned();
+        let used_alone = used.saturating_sub(by_all.saturating_sub(own));
+        call.refusal = Some(match call.tenant().may_hold(own, used_alone, limit) {
+            true => Refusal::Busy(
+                "its memory for SQL (--sql-memory), or this user's share of it, is used up",
+            ),
+            false => Refusal::NeverFits,
+        });
     } else if bytes < LARGE_BYTES || call.pace(true) {
         return true;
     }
-    add(&call.tenant().memory, -bytes);
+    add_charge(call, -bytes);
     false
+}
+
+/// Returns what the calls of this user, and those of all users, then hold beyond their allowances.
+fn add_charge(call: &Call, bytes: i64) -> (u64, u64) {
+    (add(&call.tenant().memory, bytes), add(&CHARGED, bytes))
 }
 
 pub(super) fn begin_call() {
@@ -86,6 +101,6 @@ pub(super) fn begin_call() {
 pub(super) fn end_call() {
     let excess = HELD.replace(NO_CALL) - ALLOWANCE;
     if excess > 0 {
-        with_call(|call| add(&call.tenant().memory, -excess));
+        with_call(|call| add_charge(call, -excess));
     }
 }

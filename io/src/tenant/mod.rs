@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, Weak};
 use quorate_core::budget::is_within_share;
 use quorate_core::configuration::Caller;
 use quorate_core::sql::{SqlError, SqlErrorKind, UserId};
-use rusqlite::ffi::{SQLITE_BUSY, SQLITE_INTERRUPT};
+use rusqlite::ffi::{SQLITE_BUSY, SQLITE_INTERRUPT, SQLITE_NOMEM};
 
 pub(crate) use self::memory::account_memory;
 pub use self::memory::{set_sql_memory_limit, sql_memory_limit, sql_memory_used};
@@ -94,6 +94,8 @@ struct Call {
 #[derive(Clone, Copy, Debug)]
 enum Refusal {
     Busy(&'static str),
+    /// The statement needs more memory than it would get if no other were running.
+    NeverFits,
     /// The query was cancelled or timed out while it waited for its turn.
     Interrupted,
 }
@@ -160,6 +162,11 @@ pub(crate) fn take_refusal() -> Option<SqlError> {
     let (kind, code, message) = match with_call(|call| call.refusal.take())?? {
         Refusal::Busy(reason) => {
             (SqlErrorKind::Busy, SQLITE_BUSY, format!("the server is busy: {reason}; retry later"))
+        }
+        Refusal::NeverFits => {
+            let message = "the statement needs more memory than one user may have on this server; \
+                           use smaller values, or raise --sql-memory";
+            (SqlErrorKind::Memory, SQLITE_NOMEM, message.to_owned())
         }
         Refusal::Interrupted => (SqlErrorKind::Timeout, SQLITE_INTERRUPT, "interrupted".to_owned()),
     };

@@ -36,7 +36,16 @@ fn memory_beyond_the_share_is_refused_and_the_rest_is_returned_after_the_call() 
         assert!(account_memory(some, true) && take_refusal().is_none());
         assert!(tenant.memory.load(Ordering::Relaxed) > 0);
         assert!(!account_memory(limit / 5 * 4, true));
-        assert_eq!(take_refusal().map(|error| error.kind), Some(SqlErrorKind::Busy));
+        assert_eq!(take_refusal().map(|error| error.kind), Some(SqlErrorKind::Memory));
+
+        // Each of these two would fit alone, so the second is told to retry.
+        let part = limit / 5;
+        account_memory(part, false);
+        let second =
+            move || (account_memory(3 * part, true), take_refusal().map(|error| error.kind));
+        let second = thread::spawn(move || run_for(user("greedy"), None, second)).join().unwrap();
+        account_memory(-part, false);
+        assert_eq!(second, (false, Some(SqlErrorKind::Busy)));
     });
     assert_eq!(tenant.memory.load(Ordering::Relaxed), 0);
     account_memory(-some, false);

@@ -338,8 +338,8 @@ def resources():
 
     # The budget is 200 MB, of which a user gets three quarters.
     status, text = query(noisy, "SELECT length(randomblob(170000000))")
-    assert (status, json.loads(text)["kind"]) == (429, "busy") and "--sql-memory" in text, text
-    assert "SQLITE_BUSY" in pipeline(f"{node}/db/demo", noisy, "SELECT length(randomblob(170000000))")[1]
+    assert status == 400 and "raise --sql-memory" in text, text
+    assert "SQLITE_NOMEM" in pipeline(f"{node}/db/demo", noisy, "SELECT length(randomblob(170000000))")[1]
     assert query(noisy, "SELECT length(randomblob(60000000))")[0] == 200
     assert metric("sql_memory_bytes") < 20_000_000
 

@@ -47,7 +47,7 @@ fn callback_is_granted_memory_beyond_the_share_of_its_user() {
             (outside, memory::callback(inside), tenant::take_refusal().map(|error| error.kind))
         });
         tenant::account_memory(-share, false);
-        assert_eq!(results, ((false, true), (true, true), Some(SqlErrorKind::Busy)));
+        assert_eq!(results, ((false, true), (true, true), Some(SqlErrorKind::Memory)));
     });
 }
 

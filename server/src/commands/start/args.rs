@@ -110,8 +110,8 @@ pub(crate) struct Start {
     pub(super) backup: BackupArgs,
     #[command(flatten)]
     pub(super) membership: Membership,
-    /// Memory for SQLite, for all databases together, in megabytes; statements that need more get a
-    /// retryable error [default: 4000, or half of the available memory if that is less]
+    /// Memory for SQLite, for all databases together, in megabytes; statements that need more
+    /// fail [default: 4000, or half of the available memory if that is less]
     #[arg(long, env = "QUORATE_SQL_MEMORY", value_name = "MB",
         value_parser = clap::value_parser!(u32).range(16..))]
     #[arg(help_heading = "Size limits")]
