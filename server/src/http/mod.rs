@@ -23,6 +23,7 @@ pub(crate) mod layout_feed;
 pub(crate) mod request_body;
 pub(crate) mod routes;
 pub(crate) mod server;
+mod subscribers;
 mod timeline;
 mod tls;
 pub(crate) mod upgrade;
@@ -41,17 +42,18 @@ use axum::routing::{delete, get, patch, post, put};
 use axum::{Extension, Json, Router, middleware};
 use futures_util::future::Either;
 use quorate_core::Status;
+use quorate_core::WallTime;
 use quorate_core::configuration::{DatabaseRules, UserRole};
 use quorate_core::engine::Work;
 use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
 use quorate_core::stats::ProcessInfo;
-use quorate_core::time::WallTime;
 use quorate_io::runtime::{Handle, Stopped};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 pub(crate) use self::error::{ApiError, as_json};
 use self::layout_feed::LayoutFeed;
 pub(crate) use self::server::serve;
+use self::subscribers::Subscribers;
 use self::timeline::Timeline;
 pub(crate) use self::tls::{Tls, accept, certificates};
 pub(crate) use self::write_timeout::WRITE_TIMEOUT;
@@ -96,7 +98,7 @@ pub(crate) struct AppState {
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
     rules: DatabaseRules,
-    subscriber_slots: Arc<Semaphore>,
+    subscribers: Arc<Subscribers>,
     layout_feed: LayoutFeed,
     timeline: Timeline,
     pub(crate) client_metrics: ClientMetrics,
@@ -161,7 +163,7 @@ impl AppState {
             shutdown: Shutdown::default(),
             warnings,
             rules,
-            subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
+            subscribers: Subscribers::new(EVENTS_MAX),
             layout_feed: LayoutFeed::spawn(handle.clone()),
             timeline: Timeline::spawn(handle.clone()),
             client_metrics: ClientMetrics::default(),

@@ -9,11 +9,12 @@ use axum::extract::State;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt as _, stream};
+use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{OwnedSemaphorePermit, broadcast};
 
 use crate::auth::{Need, Principal};
 use crate::http::layout_feed::LayoutUpdate;
+use crate::http::subscribers::Subscription;
 use crate::http::{App, EVENTS_MAX, unavailable};
 use crate::shutdown::Phase;
 
@@ -27,7 +28,7 @@ struct EventSubscriber {
     next: Option<Arc<LayoutUpdate>>,
     sent: Option<Arc<LayoutUpdate>>,
     /// Releases the subscriber slot on drop.
-    _permit: OwnedSemaphorePermit,
+    _permit: Subscription,
 }
 
 /// Streams the current layout and then every change. The queue is bounded: a slow subscriber skips
@@ -36,9 +37,11 @@ pub(crate) async fn serve(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
 ) -> Response {
-    let Ok(permit) = app.subscriber_slots.clone().try_acquire_owned() else {
-        let message =
-            format!("too many event subscribers (limit {EVENTS_MAX}); use another server");
+    let Some(permit) = app.subscribers.admit(principal.caller().map(|it| it.name())) else {
+        let message = format!(
+            "too many event subscribers (limit {EVENTS_MAX}, of which each user has a share); use \
+             another server"
+        );
         return unavailable(message);
     };
     let subscriber = EventSubscriber::new(app, permit);
@@ -57,7 +60,7 @@ pub(crate) async fn serve(
 }
 
 impl EventSubscriber {
-    fn new(app: App, permit: OwnedSemaphorePermit) -> Self {
+    fn new(app: App, permit: Subscription) -> Self {
         // Subscribe before reading the current state, so that no change is missed.
         let changes = app.layout_feed.changes();
         let next = app.layout_feed.newest();
@@ -119,9 +122,9 @@ mod tests {
     use quorate_core::ConfigVersion;
     use quorate_core::configuration::Configuration;
     use quorate_io::runtime::Layout;
-    use tokio::sync::Semaphore;
 
     use super::*;
+    use crate::http::subscribers::Subscribers;
     use crate::test_support;
 
     fn version(version: u64) -> impl FnOnce(&mut Layout) {
@@ -137,8 +140,8 @@ mod tests {
     #[tokio::test]
     async fn subscriber_gets_every_version_and_slow_one_skips_to_latest() {
         let (app, inbox) = test_support::app();
-        let permits = Arc::new(Semaphore::new(2));
-        let permit = || permits.clone().try_acquire_owned().unwrap();
+        let permits = Subscribers::new(2);
+        let permit = || permits.admit(None).unwrap();
         let mut early = EventSubscriber::new(app.clone(), permit());
         inbox.publish(version(1));
         let mut quick = EventSubscriber::new(app.clone(), permit());
@@ -153,6 +156,9 @@ mod tests {
         inbox.close(quorate_core::StopReason::Left);
         assert!(early.next().await.is_none(), "the stream ends when the node stops");
         drop((early, quick));
-        assert_eq!(permits.available_permits(), 2, "the subscriber slots are released");
+        assert!(
+            [(); 2].map(|()| permits.admit(None)).iter().all(Option::is_some),
+            "both are released"
+        );
     }
 }
