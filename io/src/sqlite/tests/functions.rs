@@ -161,3 +161,12 @@ fn no_sql_function_greatly_exceeds_the_time_limit() {
     copies.rejects(&[long], SqlErrorKind::Statement, "too complex");
     copies.finish();
 }
+
+/// SQLite 3.40.1 nests the array in both cases. `docs/guide/sqlite-differences.md` shows this example.
+#[test]
+fn scalar_subquery_drops_the_json_subtype() {
+    let copies = Copies::with(&["CREATE TABLE g(x)", "INSERT INTO g VALUES(1), (2)"]);
+    let array = "(SELECT json_group_array(x) FROM g)";
+    let sql = format!("SELECT json_object('t', {array}), json_object('t', json({array}))");
+    assert_eq!(query(&copies.owner, &sql), [[text(r#"{"t":"[1,2]"}"#), text(r#"{"t":[1,2]}"#)]]);
+}
