@@ -568,7 +568,7 @@ paths:
               required: [cluster_version]
               properties:
                 cluster_version: { $ref: "#/components/schemas/ClusterVersion" }
-            example: { cluster_version: 22 }
+            example: { cluster_version: 24 }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
