@@ -13,8 +13,9 @@ use quorate_raft::time::Time;
 use super::Client;
 use super::api::{ConnectionId, Output, TicketId, ToServer};
 use super::pending::{InFlight, InFlightKind};
+use super::superseded::SupersededBegin;
 use crate::limits::{PROGRESS_GRACE, STATEMENT_TIME_MS};
-use crate::{Failover, Op, Request, ServerProcess};
+use crate::{Failover, Op, Reply, Request, ServerProcess};
 
 impl Client {
     /// Sends a request, whose timeout is that for the server, and returns its wire ID.
@@ -114,9 +115,12 @@ impl Client {
         unanswered: Vec<(u64, InFlight)>,
         suspect: Option<ServerProcess>,
     ) {
-        for (_, InFlight { kind, .. }) in unanswered {
+        for (wire_id, InFlight { connection, kind, .. }) in unanswered {
             match kind {
-                InFlightKind::Request(ticket) => self.request_lost(ticket, suspect),
+                InFlightKind::Request(ticket) => {
+                    self.supersede(ticket, connection, wire_id);
+                    self.request_lost(ticket, suspect);
+                }
                 InFlightKind::Session(shard) => {
                     if let Some(session) = self.requests.sessions.get_mut(&shard) {
                         session.opening = false;
@@ -124,6 +128,33 @@ impl Client {
                     self.wake(&shard);
                 }
             }
+        }
+    }
+
+    /// Keeps track of an attempt that is about to be repeated, if it may still take the write lock.
+    fn supersede(&mut self, ticket: TicketId, connection: ConnectionId, wire_id: u64) {
+        let Some(request) = self.requests.pending.get(&ticket).map(|it| &it.request) else {
+            return;
+        };
+        let (Some(key), false) = (request.op.begins(), request.op.is_read_only()) else { return };
+        let attempt =
+            SupersededBegin { connection, shard: request.shard_key(), key, adopted: None };
+        let is_open = |id| self.servers.connections.contains_key(&id);
+        self.requests.superseded.add(wire_id, attempt, is_open);
+    }
+
+    /// Handles a response that no request awaits. Rolls back the transaction that a
+    /// [superseded](super::superseded) attempt has begun, unless that is the application's too.
+    ///
+    /// Test: `late_begin_at_a_former_owner_is_rolled_back_unless_it_is_in_use`.
+    pub(super) fn on_late_response(&mut self, wire_id: u64, reply: &Reply) {
+        let Some(attempt) = self.requests.superseded.take(wire_id) else { return };
+        let &Reply::Began { transaction, .. } = reply else { return };
+        // A later attempt that is still pending is about to get the same transaction.
+        let mut pending = self.requests.pending.values();
+        let is_awaited = pending.any(|it| it.request.op.begins() == Some(attempt.key));
+        if !is_awaited && attempt.adopted != Some(transaction) {
+            self.notify(&attempt.shard, Op::Rollback(transaction));
         }
     }
 

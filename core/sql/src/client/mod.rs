@@ -36,6 +36,7 @@ mod requests;
 mod serve;
 mod servers;
 mod session;
+mod superseded;
 #[cfg(test)]
 mod tests;
 

@@ -8,6 +8,7 @@ use quorate_raft::time::Time;
 
 use super::api::{ConnectionId, TicketId};
 use super::session::{SeenPosition, Session, SessionKey};
+use super::superseded::SupersededBegins;
 use crate::{Op, Request, RequestError, Statements, Suspects};
 
 /// How long a lost quorum is retried before it is reported. A cluster needs about six seconds to
@@ -108,6 +109,7 @@ pub(super) struct Requests {
     pub(super) sessions_due: BTreeSet<(Time, ShardKey)>,
     /// Messages that await a response, by wire ID.
     pub(super) in_flight: BTreeMap<u64, InFlight>,
+    pub(super) superseded: SupersededBegins,
     pub(super) sessions: BTreeMap<ShardKey, Session>,
     pub(super) seen: BTreeMap<ShardKey, SeenPosition>,
     /// Shards that were recently reported to have no quorum.

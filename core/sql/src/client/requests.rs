@@ -341,7 +341,7 @@ impl Client {
             Some(InFlightKind::Session(shard)) => {
                 self.on_session_reply(shard, connection, response.reply, response.shard)
             }
-            None => {}
+            None => self.on_late_response(wire_id, &response.reply),
         }
     }
 
@@ -678,6 +678,11 @@ impl Client {
     fn complete(&mut self, ticket: TicketId, response: Response) {
         let Some(mut done) = self.remove_request(ticket) else { return };
         self.abandon(&done);
+        if let (Some(key), Reply::Began { transaction, .. }) =
+            (done.request.op.begins(), &response.reply)
+        {
+            self.requests.superseded.adopt(key, *transaction);
+        }
         let suspects = std::mem::take(&mut done.suspects);
         let (next, release) = self.replays.on_response(
             (self.now, &self.config, &mut self.rng),
@@ -734,7 +739,7 @@ impl Client {
 
     /// Sends a rollback or a keep-alive if a server is reachable, without waiting for the response. Otherwise
     /// the transaction ends after its idle timeout.
-    fn notify(&mut self, shard: &ShardKey, op: Op) {
+    pub(super) fn notify(&mut self, shard: &ShardKey, op: Op) {
         let request = Request::to(shard, op, NOTIFICATION_TIMEOUT);
         let Some(connection) = self.route(self.destination(&request), None) else { return };
         let id = self.requests.next_wire_id();

@@ -4,7 +4,7 @@ use quorate_raft::ids::{ClusterId, ConfigVersion, LogId, NodeId, Term};
 
 use super::super::*;
 use super::world::*;
-use crate::{Consistency, Op, RequestError, TransactionKey, TransactionMode};
+use crate::{Consistency, Op, Position, Reply, RequestError, TransactionKey, TransactionMode};
 
 const READ: Op = Op::Read(Consistency::AsConfigured);
 
@@ -149,6 +149,31 @@ fn requests_leave_a_frozen_owner_as_soon_as_it_is_replaced() {
     announce(&mut world, &[2]);
     assert!(tickets.iter().all(|ticket| world.succeeded(*ticket)), "{:?}", world.results);
     assert_eq!(server_of(&mut world, READ), 3);
+}
+
+#[test]
+fn late_begin_at_a_former_owner_is_rolled_back_unless_it_is_in_use() {
+    for is_same_transaction in [true, false] {
+        let mut world = at_owner();
+        world.set_behavior(1, Behavior::Frozen);
+        let ticket = world.request(world.begin(), 0, 10_000);
+        world.deliver_and_run_for(100);
+        let (&id, sent) = world.client.requests.in_flight.first_key_value().unwrap();
+        let connection = sent.connection;
+        elect(&mut world, 3);
+        announce(&mut world, &[2]);
+        let mut transaction = world.response(ticket).transaction.unwrap();
+        if !is_same_transaction {
+            // This one stands for what the first attempt begins at yet another owner.
+            world.request_ok(Op::Rollback(transaction), 0);
+            let other = world.request_ok(world.begin(), 0);
+            transaction = world.response(other).transaction.unwrap();
+        }
+        let response = Reply::Began { transaction, at: Position::ZERO, rows: Vec::new() }.into();
+        world.to_client.push_back((connection, ToClient::Reply { id, response }));
+        world.run_until_idle();
+        assert_eq!(world.open.is_some(), is_same_transaction);
+    }
 }
 
 #[test]
