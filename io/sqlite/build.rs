@@ -390,6 +390,33 @@ const PATCHES: &[(&str, &str)] = &[
         "if( isSpecialError ){",
         "if( p->rc && quorateDbCutsShort(db) ){ isSpecialError = 0; p->errorAction = OE_Abort; }",
     ),
+    // A limit on the growth of the database, for quotas. Unlike `max_page_count`, it leaves the transaction
+    // open, and can be told from a full disk. A further status returns whether the limit was reached, and
+    // takes the next one, in pages, in place of the flag that resets a counter. Zero is no limit.
+    // Test: `statement_stops_near_the_quota_and_leaves_its_transaction_open`.
+    ("u8 suppressErr;", "u8 quorateAtLimit; u32 quoratePagesMax; "),
+    (
+        "int bNoContent = (0==IfNotOmitAV(pBt->bDoTruncate))",
+        "if( pBt->db->quoratePagesMax && pBt->nPage>=pBt->db->quoratePagesMax
+          && pBt==pBt->db->aDb[0].pBt->pBt ){
+           pBt->db->quorateAtLimit = 1;
+           return SQLITE_FULL;
+         }",
+    ),
+    (
+        "if( isSpecialError ){",
+        "if( mrc==SQLITE_FULL && db->quorateAtLimit ){ isSpecialError = 0; p->errorAction = OE_Abort; }",
+    ),
+    (
+        "case SQLITE_DBSTATUS_DEFERRED_FKS: {",
+        "case 0x51550302: {
+           *pHighwtr = 0;
+           *pCurrent = db->quorateAtLimit;
+           db->quorateAtLimit = 0;
+           db->quoratePagesMax = (u32)resetFlag;
+           break;
+         }",
+    ),
     // An attempt does not spill its changes to the WAL, load the schema, or enter a virtual table.
     // Test: `attempt_neither_spills_nor_enters_a_virtual_table_nor_loads_the_schema`.
     ("pPager->aStat[PAGER_STAT_SPILL]++;", "if( quorateCutsShort(pPager) ) return SQLITE_IOERR; "),

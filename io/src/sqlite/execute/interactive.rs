@@ -256,21 +256,20 @@ impl Executor {
     ) -> Result<Result<Rows, SqlError>, ExecError> {
         self.check_time(limits)?;
         self.failed_with_changes = false;
-        let quota = self.begin_quota_check(std::slice::from_ref(statement), limits)?;
-        let rows = match self.run_statement(statement, limits, results, flags) {
-            Err(ExecError::Sql(error)) if self.failed_with_changes => {
-                self.check_capture()?;
-                Err(error)
+        self.within_quota(std::slice::from_ref(statement), limits, |executor| {
+            let rows = match executor.run_statement(statement, limits, results, flags) {
+                Err(ExecError::Sql(error)) if executor.failed_with_changes => {
+                    executor.check_capture()?;
+                    Err(error)
+                }
+                result => Ok(result?),
+            };
+            if flags.writes && executor.has_virtual_tables {
+                executor.statements.authorizer.set_enforcing(false);
+                executor.flush_virtual_tables()?;
             }
-            result => Ok(result?),
-        };
-        if flags.writes && self.has_virtual_tables {
-            self.statements.authorizer.set_enforcing(false);
-            self.flush_virtual_tables()?;
-        }
-        self.check_capture()?;
-        self.check_quota(quota)?;
-        Ok(rows)
+            executor.check_capture().map(|()| rows)
+        })
     }
 
     /// Fails if the time limit has passed. Needed because very short statements are never

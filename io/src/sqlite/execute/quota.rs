@@ -1,4 +1,7 @@
 //! Enforces a database's size quota on the statements that the owner executes.
+//!
+//! The quota applies to the pages that are in use when the statements have ended. So that one
+//! statement cannot fill the disk before then, SQLite also stops it a little beyond the quota.
 
 use quorate_core::engine::SqlLimits;
 use quorate_core::sql::lexer::first_word;
@@ -6,58 +9,67 @@ use quorate_core::sql::{SqlError, SqlErrorKind, Statement};
 
 use super::executor::Executor;
 use crate::sqlite::errors::ExecError;
+use crate::sqlite::ffi::replace_page_limit;
 use crate::sqlite::footprint::Sizes;
 
 /// Deleting rows can enlarge a full-text index, or fire triggers that insert. It may do so until
 /// the database has this many times its quota.
 const DELETE_FACTOR: u64 = 2;
-
-/// The size from which statements start, and their quota.
-#[derive(Clone, Copy)]
-pub(super) struct QuotaCheck {
-    quota: u64,
-    /// The size of the used pages that the statements may leave.
-    allowed: u64,
-}
+/// Statements may exceed the quota by this part of it while they run, or by [`MARGIN_BYTES_MIN`] if
+/// that is more. An update, for example, can take new pages before it frees the old ones.
+const MARGIN_DIVISOR: u64 = 8;
+const MARGIN_BYTES_MIN: u64 = 1_000_000;
 
 impl Executor {
-    /// Prepares [`Self::check_quota`] for `statements`, which have not run yet.
-    pub(super) fn begin_quota_check(
-        &self,
+    /// Calls `run`, which executes `statements`, and fails if they enlarge the database beyond its
+    /// quota. The caller must then roll them back.
+    pub(super) fn within_quota<T>(
+        &mut self,
         statements: &[Statement],
         limits: &SqlLimits,
-    ) -> Result<Option<QuotaCheck>, ExecError> {
-        let Some(quota) = limits.quota_bytes else { return Ok(None) };
+        run: impl FnOnce(&mut Self) -> Result<T, ExecError>,
+    ) -> Result<T, ExecError> {
+        let Some(quota) = limits.quota_bytes else { return run(self) };
         let only_removes = statements.iter().all(|statement| {
             let word = first_word(&statement.sql);
             ["delete", "drop", "select"].iter().any(|known| word.eq_ignore_ascii_case(known))
         });
         let limit = if only_removes { quota.saturating_mul(DELETE_FACTOR) } else { quota };
         self.statements.authorizer.set_enforcing(false);
-        let before = self.used_bytes();
+        let before = self.measure();
         self.statements.authorizer.set_enforcing(true);
-        Ok(Some(QuotaCheck { quota, allowed: before?.max(limit) }))
-    }
+        let (sizes, used) = before?;
+        let allowed = used.max(limit);
 
-    /// Fails if the statements have enlarged the database beyond its quota.
-    pub(super) fn check_quota(&self, check: Option<QuotaCheck>) -> Result<(), ExecError> {
-        let Some(QuotaCheck { quota, allowed }) = check else { return Ok(()) };
+        // SQLite enlarges the file only when it has no free pages left.
+        let margin = (allowed / MARGIN_DIVISOR).max(MARGIN_BYTES_MIN);
+        let bytes_max = sizes.used().saturating_add(allowed - used).saturating_add(margin);
+        replace_page_limit(&self.conn, u32::try_from(bytes_max / sizes.page).ok());
+        let result = run(self);
+        let was_stopped = replace_page_limit(&self.conn, None);
+
         self.statements.authorizer.set_enforcing(false);
-        if self.used_bytes()? <= allowed {
-            return Ok(());
-        }
+        let statement = match &result {
+            Err(ExecError::Sql(error)) if was_stopped => error.statement,
+            Ok(_) if was_stopped || self.measure()?.1 > allowed => statements.len(),
+            _ => return result,
+        };
         let message = format!(
             "database or disk is full: the database would exceed its quota of {} MB; delete rows, \
              or have an admin raise maxSize",
             quota / 1_000_000
         );
-        let (kind, code) = (SqlErrorKind::Quota, SqlError::SQLITE_FULL);
-        Err(ExecError::Sql(SqlError::new(kind, code, message)))
+        let error = SqlError::new(SqlErrorKind::Quota, SqlError::SQLITE_FULL, message);
+        Err(ExecError::Sql(SqlError { statement, ..error }))
     }
 
-    /// The size of the used pages, without the change feed.
-    fn used_bytes(&self) -> Result<u64, ExecError> {
-        let used = || Ok(Sizes::read(&self.conn)?.used().saturating_sub(self.feed_bytes()?));
-        used().map_err(|error| self.statements.map_error(&error))
+    /// The sizes of the database, and the size of its used pages without the change feed.
+    fn measure(&self) -> Result<(Sizes, u64), ExecError> {
+        let measure = || {
+            let sizes = Sizes::read(&self.conn)?;
+            let used = sizes.used().saturating_sub(self.feed_bytes()?);
+            Ok((sizes, used))
+        };
+        measure().map_err(|error| self.statements.map_error(&error))
     }
 }

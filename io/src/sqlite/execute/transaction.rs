@@ -347,14 +347,14 @@ impl Executor {
             is_single_statement: statements.len() == 1,
             ..TransactionFlags::default()
         };
-        let quota = self.begin_quota_check(statements, limits)?;
-        for (index, statement) in statements.iter().enumerate() {
-            let result = self.run_statement(statement, limits, &mut budget, &mut flags);
-            results.push(result.map_err(|error| with_statement_index(error, index))?);
-        }
-        self.finish_transaction(&flags, limits)
-            .and_then(|()| self.check_quota(quota))
-            .map_err(|error| with_statement_index(error, statements.len()))?;
+        self.within_quota(statements, limits, |executor| {
+            for (index, statement) in statements.iter().enumerate() {
+                let result = executor.run_statement(statement, limits, &mut budget, &mut flags);
+                results.push(result.map_err(|error| with_statement_index(error, index))?);
+            }
+            let finished = executor.finish_transaction(&flags, limits);
+            finished.map_err(|error| with_statement_index(error, statements.len()))
+        })?;
         Ok(results)
     }
 

@@ -94,6 +94,15 @@ pub(super) fn take_kept_changes(conn: &Connection) -> bool {
     read_counter(conn, STATUS_KEPT_CHANGES, true) != 0
 }
 
+/// Makes a statement fail with `SQLITE_FULL` if it would enlarge the database beyond `pages`. The
+/// transaction stays open, and must be rolled back to a savepoint before that statement. Returns
+/// whether the previous limit was reached.
+pub(super) fn replace_page_limit(conn: &Connection, pages: Option<u32>) -> bool {
+    /// Added by a patch in `io/sqlite/build.rs`.
+    const STATUS_PAGE_LIMIT: c_int = 0x5155_0302;
+    read_status(conn, STATUS_PAGE_LIMIT, pages.unwrap_or(0).cast_signed()) != 0
+}
+
 /// The number of pages that the connection has written to its WAL before committing them, since the
 /// last call.
 pub(super) fn take_spilled_pages(conn: &Connection) -> u64 {
@@ -111,10 +120,14 @@ pub(super) fn take_written_pages(conn: &Connection) -> u64 {
 }
 
 fn read_counter(conn: &Connection, op: c_int, resets: bool) -> u64 {
+    read_status(conn, op, resets.into())
+}
+
+fn read_status(conn: &Connection, op: c_int, argument: c_int) -> u64 {
     let (mut current, mut highest): (c_int, c_int) = (0, 0);
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
     let rc = unsafe {
-        ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, resets.into())
+        ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, argument)
     };
     crate::dev_assert!(rc == ffi::SQLITE_OK);
     u64::from(current.cast_unsigned())

@@ -53,3 +53,32 @@ fn deletes_work_over_the_quota_but_cannot_grow_the_database_without_bound() {
     copies.run(&["VACUUM"]);
     copies.finish();
 }
+
+#[test]
+fn statement_stops_near_the_quota_and_leaves_its_transaction_open() {
+    let mut copies = nearly_full();
+    copies.limits.quota_bytes = Some(1_100_000);
+    copies.run(&["CREATE VIRTUAL TABLE words USING fts5(text)"]);
+    copies.limits.spool_bytes = u64::MAX;
+    let numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) ";
+    let small = transaction(&["INSERT INTO t VALUES (1)"]);
+    for sql in [
+        &format!("{numbers} INSERT INTO t SELECT zeroblob(10000) FROM n"),
+        &format!("{numbers} INSERT OR FAIL INTO t SELECT zeroblob(10000) FROM n"),
+        &format!("{numbers} INSERT INTO words SELECT hex(randomblob(1000)) FROM n"),
+        &format!("CREATE TABLE u AS {numbers} SELECT zeroblob(10000) FROM n"),
+        "INSERT INTO t VALUES (zeroblob(3000000))",
+    ] {
+        copies.rejects(&[sql], SqlErrorKind::Quota, "quota of 1 MB");
+
+        copies.owner.begin(&copies.limits).unwrap();
+        copies.owner.step(&small).unwrap().outcome.result.unwrap();
+        let refused = copies.owner.step(&transaction(&[sql])).unwrap();
+        assert_eq!(refused.outcome.error().map(|error| error.kind), Some(SqlErrorKind::Quota));
+        assert!(!refused.lost, "{sql}");
+        copies.owner.step(&small).unwrap().outcome.result.unwrap();
+        let effects = copies.owner.finish().unwrap().effects;
+        copies.replicate(effects);
+    }
+    copies.finish();
+}
