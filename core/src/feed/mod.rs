@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | [`Recorder`] | The owner's engine | Encodes the events of the running transaction |
 //! | [`FeedWriter`] | The owner's engine | Begins and ends the feed, appends to it and prunes it |
-//! | [`read_page`], [`read_chunk`] | Any copy's engine | Answer a [`FeedQuery`] |
+//! | [`read_page`], [`read_chunk`], [`skip_missing`] | Any copy's engine | Answer a [`FeedQuery`] |
 //! | [`Cursor`] | The consumer | Chooses the reads, and verifies that they continue its position |
 //! | [`SnapshotCursor`] | The consumer | Merges the chunks of a snapshot with the events between them |
 //!
@@ -17,6 +17,7 @@
 //! a [`FeedOrder`], so an owner whose configuration lags cannot leave a gap.
 
 mod chunk;
+mod pruned;
 mod recorder;
 mod table;
 #[cfg(test)]
@@ -27,7 +28,7 @@ use serde::Serialize;
 pub use self::chunk::{ListedTable, read_chunk};
 pub use self::recorder::{Buffer, Recorder, RecorderMark};
 pub use self::table::{
-    Definition, FeedRows, FeedRowsMut, FeedWriter, StoredRow, read_head, read_page,
+    Definition, FeedRows, FeedRowsMut, FeedWriter, StoredRow, read_head, read_page, skip_missing,
 };
 pub use crate::configuration::FeedSettings;
 use crate::ids::{ClusterId, ConfigVersion};
@@ -62,14 +63,15 @@ fn encode(value: &impl Serialize, out: Vec<u8>) -> Vec<u8> {
 
 #[cfg(test)]
 mod encoding_tests {
-    use super::table;
+    use super::{pruned, table};
     use crate::sql::feed::*;
 
     #[test]
     fn encodings_match_the_recorded_schemas() {
         quorate_codec::schema::Roots::default()
             .with::<table::Definition>("definition")
-            .with::<record::Header>("header")
+            .with::<table::StoredHeader>("header")
+            .with::<pruned::PrunedTables>("pruned")
             .with::<Item<Table, RowImage, Box<SchemaChange>>>("item")
             .with::<Option<Page>>("page")
             .with::<FeedHead>("head")

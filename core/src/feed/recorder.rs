@@ -50,6 +50,8 @@ struct Group {
 pub struct RecorderMark {
     bytes: u64,
     tables: usize,
+    touched: usize,
+    events: u64,
     closed: usize,
     open: Group,
 }
@@ -59,6 +61,10 @@ pub struct RecorderMark {
 pub struct Recorder<B> {
     buffer: B,
     tables: Vec<Arc<Table>>,
+    /// See [`Self::touched`].
+    touched: Vec<(String, u64)>,
+    /// The number of events, including those that were not recorded.
+    events: u64,
     closed: Vec<Group>,
     open: Group,
     group_bytes: u64,
@@ -76,8 +82,8 @@ impl<B: Default> Recorder<B> {
     /// A recorder that begins another record after `group_bytes`, which the simulator sets low.
     #[must_use]
     pub(crate) fn with_group_bytes(group_bytes: u64) -> Self {
-        let (buffer, tables, closed, open) = Default::default();
-        Self { buffer, tables, closed, open, group_bytes, bytes_max: u64::MAX }
+        let (buffer, tables, touched, closed, open) = Default::default();
+        Self { buffer, tables, touched, events: 0, closed, open, group_bytes, bytes_max: u64::MAX }
     }
 }
 
@@ -92,11 +98,23 @@ impl<B: Buffer> Recorder<B> {
     #[must_use]
     pub fn mark(&self) -> RecorderMark {
         let (bytes, tables, closed) = (self.buffer.size(), self.tables.len(), self.closed.len());
-        RecorderMark { bytes, tables, closed, open: self.open }
+        RecorderMark {
+            bytes,
+            tables,
+            touched: self.touched.len(),
+            events: self.events,
+            closed,
+            open: self.open,
+        }
     }
 
     /// Discards the events after `mark`.
     pub fn rollback_to(&mut self, mark: RecorderMark) {
+        if self.events > mark.events {
+            self.events = mark.events;
+            self.touched.truncate(mark.touched);
+            self.touched.iter_mut().for_each(|(_, last)| *last = mark.events.min(*last));
+        }
         if self.buffer.size() > mark.bytes {
             self.buffer.cut(mark.bytes);
             self.tables.truncate(mark.tables);
@@ -150,7 +168,23 @@ impl<B: Buffer> Recorder<B> {
 
     /// Records a change of the schema.
     pub fn schema(&mut self, change: &SchemaChange) {
+        self.count_event(change.table.as_ref());
         self.add_event(|recorder| recorder.put(&Item::Schema(change)));
+    }
+
+    fn count_event(&mut self, table: Option<&Table>) {
+        self.events += 1;
+        let Some(table) = table else { return };
+        match self.touched.iter_mut().rev().find(|(name, _)| *name == table.name) {
+            Some((_, last)) => *last = self.events,
+            None => self.touched.push((table.name.clone(), self.events)),
+        }
+    }
+
+    /// The name of each table that has events, even after an overflow, and the number from 1 of its last
+    /// one. After a rollback, that may be the number of a later event.
+    pub(super) fn touched(&self) -> &[(String, u64)] {
+        &self.touched
     }
 
     fn row(
@@ -160,6 +194,7 @@ impl<B: Buffer> Recorder<B> {
         before: Option<&RowImage<'_>>,
         after: Option<&RowImage<'_>>,
     ) {
+        self.count_event(Some(table));
         self.add_event(|recorder| {
             let declared = &recorder.tables[recorder.open.first_table..];
             let (found, next) =

@@ -3,26 +3,29 @@
 //! | Key | Row |
 //! |---|---|
 //! | -1 | The [`Definition`] |
-//! | The lowest other one | The *base*: the header of the last pruned record, without its body |
+//! | The lowest other one | The *base*: the header of the last pruned record, with [`PrunedTables`] as its body |
 //! | Each further one | A record, under the sequence number of its last event |
 //!
 //! A transaction has one record or several. A fragment of a large event takes a sequence number of
-//! its own, which no consumer sees.
+//! its own, which no consumer sees. A transaction that is too large for the feed has one record without
+//! events, which is called a [gap](Header::is_gap). Each header is followed by the tables in which its
+//! transaction has events.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::pruned::{PrunedTables, TableHash, Touched};
 use super::record::{Entry, Header, Page};
 use super::recorder::{Buffer, RECORD_BYTES, Recorder};
-use super::{FeedHead, FeedOrder, FeedSettings, MalformedFeed, encode};
+use super::{FeedHead, FeedOrder, FeedPosition, FeedSettings, MalformedFeed, SkipQuery, encode};
 use crate::ids::ConfigVersion;
 use crate::sql::{Position, Rows, ShardId};
 
 const DEFINITION_KEY: i64 = -1;
-/// The space that a record is assumed to take in addition to its body.
-const RECORD_OVERHEAD_BYTES: u64 = 72;
+/// The space that a record is assumed to take in addition to its body and its tables.
+const RECORD_OVERHEAD_BYTES: u64 = 73;
 /// A page ends with the record that reaches this size.
 const PAGE_BYTES: usize = RECORD_BYTES * 3 / 4;
 /// The most that a feed keeps while a disk is full.
@@ -35,6 +38,9 @@ const PRUNE_MS_MAX: u64 = 10_000;
 /// The size and age limits of a feed are divided into this many steps, and the feed is pruned
 /// whenever it has grown by one.
 const PRUNE_STEPS: u64 = 8;
+
+/// The header of a record, and the tables in which its transaction has events.
+pub(super) type StoredHeader = (Header, Vec<Touched>);
 
 /// A row of the table.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +70,8 @@ pub trait FeedRows {
     /// The engine fails.
     fn header(&mut self, key: Option<i64>) -> Result<Option<(i64, Vec<u8>)>, Self::Error>;
 
-    /// Visits the rows from `key` on, in order, until `visit` returns false.
+    /// Visits the rows from `key` on, in order, until `visit` returns false. It may stop earlier, but
+    /// not before the first.
     ///
     /// # Errors
     /// The engine fails.
@@ -127,26 +134,72 @@ fn find_entry<R: FeedRows>(rows: &mut R, sequence: Option<u64>) -> Result<Entry,
     Ok(Entry::decode(key, &header)?)
 }
 
+/// Like [`FeedRows::scan`], but `visit` gets each row as an entry, with the
+/// tables of its transaction and its body.
+fn scan_entries<R: FeedRows>(
+    rows: &mut R,
+    key: u64,
+    mut visit: impl FnMut(Entry, &[Touched], &[u8]) -> bool,
+) -> Result<(), R::Error> {
+    let mut result = Ok(());
+    rows.scan(key.cast_signed(), &mut |StoredRow { key, header, body }| {
+        match quorate_codec::decode::<StoredHeader>(header) {
+            Ok((header, tables)) => {
+                visit(Entry { sequence: key.cast_unsigned(), header }, &tables, body)
+            }
+            Err(_) => {
+                result = Err(MalformedFeed);
+                false
+            }
+        }
+    })?;
+    Ok(result?)
+}
+
+/// Reads the body of the base.
+fn read_pruned<R: FeedRows>(rows: &mut R) -> Result<PrunedTables, R::Error> {
+    let mut pruned = None;
+    scan_entries(rows, 0, |_, _, body| {
+        pruned = quorate_codec::decode(body).ok();
+        false
+    })?;
+    Ok(pruned.ok_or(MalformedFeed)?)
+}
+
+/// The space that each record of a transaction with events in `tables` takes beside its body.
+fn overhead_bytes(tables: &[Touched]) -> u64 {
+    RECORD_OVERHEAD_BYTES + quorate_codec::encoded_len(tables) as u64
+}
+
 /// The record that follows `entry`.
-fn next_entry(entry: &Entry, time_ms: u64, (body, events): (&[u8], u32), is_last: bool) -> Entry {
-    let last = entry.header;
+fn next_entry(
+    entry: &Entry,
+    (time_ms, tables): (u64, &[Touched]),
+    (body, events): (&[u8], u32),
+    is_last: bool,
+) -> Entry {
+    let (last, sequence) = (entry.header, entry.sequence + u64::from(events.max(1)));
     let (transaction, earlier_events) = match last.is_last {
         true => (entry.sequence + 1, 0),
         false => (last.transaction, last.earlier_events + u64::from(last.events)),
     };
-    let header = Header {
+    let mut header = Header {
         feed: last.feed,
         origin: last.origin,
         previous: last.checksum,
         checksum: checksum(&(last.checksum, time_ms, is_last), body),
-        total_bytes: size_after(last.total_bytes, body.len() as u64 + RECORD_OVERHEAD_BYTES),
+        total_bytes: size_after(last.total_bytes, body.len() as u64 + overhead_bytes(tables)),
         time_ms,
         transaction,
         earlier_events,
         events,
         is_last,
+        last_gap: last.last_gap,
     };
-    Entry { sequence: entry.sequence + u64::from(events.max(1)), header }
+    if header.is_gap() {
+        header.last_gap = sequence;
+    }
+    Entry { sequence, header }
 }
 
 /// The space that a table of `size` takes once a row of `bytes` is appended. Limits and quotas must
@@ -254,7 +307,11 @@ impl<R: FeedRowsMut> FeedWriter<R> {
     fn create(&mut self, definition: &Definition, base: &Entry) -> Result<(), R::Error> {
         self.rows.create()?;
         self.put_definition(definition)?;
-        self.put(base, &[])
+        self.put_base(base, &PrunedTables::unknown_through(base.sequence))
+    }
+
+    fn put_base(&mut self, base: &Entry, pruned: &PrunedTables) -> Result<(), R::Error> {
+        self.put(base, &[], &encode(pruned, Vec::new()))
     }
 
     /// Removes all records. Unlike deleting them, dropping the table writes few pages.
@@ -268,15 +325,16 @@ impl<R: FeedRowsMut> FeedWriter<R> {
         self.rows.insert(StoredRow { key: DEFINITION_KEY, header, body: &[] })
     }
 
-    fn put(&mut self, entry: &Entry, body: &[u8]) -> Result<(), R::Error> {
-        let header = &encode(&entry.header, Vec::new());
+    fn put(&mut self, entry: &Entry, tables: &[Touched], body: &[u8]) -> Result<(), R::Error> {
+        let header = &encode(&(entry.header, tables), Vec::new());
         self.rows.insert(StoredRow { key: entry.sequence.cast_signed(), header, body })
     }
 
     /// Appends the events of a transaction, and prunes the feed if that is due. `read` returns bytes
     /// of the recorder's buffer.
     ///
-    /// A transaction that the feed has no room for is pruned at once, with everything before it.
+    /// A transaction that exceeds the feed's size leaves a gap. If the disks have no room, the feed is
+    /// emptied.
     ///
     /// # Errors
     /// The engine or `read` fails.
@@ -286,21 +344,24 @@ impl<R: FeedRowsMut> FeedWriter<R> {
         recorder: &mut Recorder<B>,
         read: impl Fn(&B, Range<u64>) -> Result<Vec<u8>, R::Error>,
     ) -> Result<(), R::Error> {
-        let (head, records) = (find_entry(&mut self.rows, None)?, recorder.records());
-        let bytes = recorder.buffer().size() + records.len() as u64 * RECORD_OVERHEAD_BYTES;
-        let mut fits = !recorder.has_overflowed();
-        if fits && bytes > self.affordable_bytes && !self.rows.has_room(bytes)? {
+        let head = find_entry(&mut self.rows, None)?;
+        let touched = recorder.touched().iter();
+        let tables = Vec::from_iter(touched.map(|(name, last)| (TableHash::of(name), *last)));
+        let transaction = (self.now_ms, &*tables);
+        let records = if recorder.has_overflowed() { vec![(0..0, 0)] } else { recorder.records() };
+        let size = |(body, _): &(Range<u64>, u32)| body.end - body.start + overhead_bytes(&tables);
+        let bytes = records.iter().map(size).sum();
+        if bytes > self.affordable_bytes && !self.rows.has_room(bytes)? {
             self.clear(definition, &head)?;
-            fits = self.rows.has_room(bytes)?;
-        }
-        if !fits {
-            return self.clear(definition, &next_entry(&head, self.now_ms, (&[], 0), true));
+            if !self.rows.has_room(bytes)? {
+                return self.clear(definition, &next_entry(&head, transaction, (&[], 0), true));
+            }
         }
         let (mut last, count) = (head, records.len());
         for (number, (range, events)) in records.into_iter().enumerate() {
             let body = read(recorder.buffer(), range)?;
-            last = next_entry(&last, self.now_ms, (&body, events), number + 1 == count);
-            self.put(&last, &body)?;
+            last = next_entry(&last, transaction, (&body, events), number + 1 == count);
+            self.put(&last, &tables, &body)?;
         }
         let (step_bytes, step_ms) = self.steps(definition);
         let step =
@@ -343,12 +404,20 @@ impl<R: FeedRowsMut> FeedWriter<R> {
                 _ => limit = middle - 1,
             }
         }
-        while cut != base && cut.header.events == 0 {
+        while cut != base && cut.header.events == 0 && !cut.header.is_gap() {
             cut = find_entry(&mut self.rows, Some(cut.sequence + 1))?;
         }
         if cut != base {
+            let (mut pruned, mut last) = (read_pruned(&mut self.rows)?, base.sequence);
+            while last < cut.sequence {
+                scan_entries(&mut self.rows, last + 1, |entry, tables, _| {
+                    last = entry.sequence;
+                    pruned.add(entry, tables);
+                    last < cut.sequence
+                })?;
+            }
             self.rows.delete(0..cut.sequence.cast_signed() + 1)?;
-            self.put(&cut, &[])?;
+            self.put_base(&cut, &pruned)?;
         }
         Ok(cut != base)
     }
@@ -363,17 +432,49 @@ pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Option
         return Ok(None);
     }
     let (base, head) = (find_entry(rows, Some(0))?, find_entry(rows, None)?);
-    let (start, end) = (base.position(), head.position());
+    let start = match head.header.last_gap {
+        gap if gap > base.sequence => find_entry(rows, Some(gap))?,
+        _ => base,
+    };
     let feed_bytes = head.header.total_bytes.saturating_sub(base.header.total_bytes);
     let (mut records, mut bytes) = (Vec::new(), 0);
-    if let Some(after) = after.filter(|after| (start.sequence()..end.sequence()).contains(after)) {
+    if let Some(after) = after.filter(|after| (base.sequence..head.sequence).contains(after)) {
         rows.scan(after.cast_signed() + 1, &mut |StoredRow { key, header, body }| {
+            // Only a gap has an empty body.
+            if body.is_empty() {
+                return false;
+            }
             records.push((key, Bytes::copy_from_slice(header), Bytes::copy_from_slice(body)));
             bytes += header.len() + body.len();
             bytes < PAGE_BYTES
         })?;
     }
-    Ok(Some(Page { start, end, records, feed_bytes }))
+    Ok(Some(Page { start: start.position(), end: head.position(), records, feed_bytes }))
+}
+
+/// Answers [`FeedQuery::Skip`](super::FeedQuery::Skip) from a table that exists.
+///
+/// # Errors
+/// The engine fails.
+pub fn skip_missing<R: FeedRows>(
+    rows: &mut R,
+    SkipQuery { tables, after }: &SkipQuery,
+) -> Result<Option<FeedPosition>, R::Error> {
+    let (Some(after), false) = (*after, tables.is_empty()) else { return Ok(None) };
+    let selected = Vec::from_iter(tables.iter().map(|name| TableHash::of(name)));
+    let base = find_entry(rows, Some(0))?.position();
+    if after.precedes(base) {
+        let has_lost = read_pruned(rows)?.has_any_after(after.sequence(), &selected);
+        return Ok((!has_lost).then_some(base));
+    }
+    let mut end = None;
+    scan_entries(rows, after.sequence().saturating_add(1), |next, tables, _| {
+        let is_gap = next.header.is_gap() && next.events_before(after) == Some(0);
+        let is_needed = tables.iter().any(|(table, _)| selected.contains(table));
+        end = (is_gap && !is_needed).then(|| next.position());
+        false
+    })?;
+    Ok(end)
 }
 
 /// Reads the [`FeedHead`] from a table that exists.

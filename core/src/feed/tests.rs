@@ -68,6 +68,77 @@ fn old_events_are_pruned_and_recent_ones_are_kept() {
     assert_eq!([(); 2].map(|()| read(old, &mut copy)), [Ok(None), Err(FeedError::Pruned)]);
 }
 
+/// Follows the table `t` to the end of the feed, and returns the positions of its events.
+fn follow_t(cursor: &mut Cursor, copy: &mut MemoryEngine) -> Result<Vec<FeedPosition>, FeedError> {
+    let mut ask = |op: Op| {
+        let query = Work::of(&op, Statements::default(), None);
+        let (at, outcome) = copy.query(&query, &SqlLimits::default()).unwrap();
+        Reply::Done { at, rows: outcome.result.unwrap() }
+    };
+    let mut positions = Vec::new();
+    loop {
+        match cursor.on_reply(ask(cursor.read())) {
+            Err(FeedError::Pruned) => {
+                let query = SkipQuery { tables: ["T".to_owned()].into(), after: cursor.position() };
+                let end = SkipQuery::on_reply(ask(query.read(Consistency::Linearizable)))?;
+                *cursor = Cursor::new(Start::After(end.ok_or(FeedError::Pruned)?));
+            }
+            events => {
+                let events = events?.into_iter().flatten();
+                let selected = events.filter(|event| event.change.table() == Some("t"));
+                positions.extend(selected.map(|event| event.position));
+            }
+        }
+        if cursor.caught_up_at().is_some() {
+            return Ok(positions);
+        }
+    }
+}
+
+proptest::proptest! {
+    /// Each step writes some rows to `t` and to `u`, and the consumer may then read. It resumes after its
+    /// last event, which those of `u` may follow in the same transaction.
+    #[test]
+    fn consumer_starts_again_only_if_it_has_lost_an_event_of_its_tables(
+        steps in proptest::collection::vec((0..8_i64, 0..60_i64, proptest::bool::weighted(0.3)), 1..40),
+    ) {
+        let mut copy = with_feed(FeedSettings { max_bytes: 1_000, ..FeedSettings::default() });
+        let create = Statement::new("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
+        commit(&mut copy, Work::new(vec![create]));
+        let (mut cursor, mut keys, mut unread) = (Cursor::new(Start::Now), 0.., 0);
+        follow_t(&mut cursor, &mut copy).unwrap();
+        for (in_t, in_u, reads) in steps {
+            let in_t = (in_t - 5).max(0);
+            let tables = (0..in_t).map(|_| "t").chain((0..in_u).map(|_| "u"));
+            let inserts = Vec::from_iter(tables.zip(&mut keys).map(|(table, key)| {
+                let sql = format!("INSERT INTO {table} (k, v) VALUES (?, ?)");
+                Statement::with(sql, [key, 0].map(Value::Integer))
+            }));
+            if !inserts.is_empty() {
+                commit(&mut copy, Work::new(inserts));
+            }
+            unread += usize::try_from(in_t).unwrap();
+            if !reads {
+                continue;
+            }
+            match follow_t(&mut cursor, &mut copy) {
+                Ok(positions) => {
+                    assert_eq!(positions.len(), unread);
+                    if let Some(last) = positions.last() {
+                        cursor = Cursor::new(Start::After(*last));
+                    }
+                }
+                Err(error) => {
+                    assert!(error == FeedError::Pruned && unread > 0, "{error}");
+                    cursor = Cursor::new(Start::Earliest);
+                    follow_t(&mut cursor, &mut copy).unwrap();
+                }
+            }
+            unread = 0;
+        }
+    }
+}
+
 #[test]
 fn numbers_of_a_new_feed_exceed_those_of_the_feed_that_it_replaces() {
     let head = |copy: &mut MemoryEngine| {

@@ -10,8 +10,8 @@ pub use quorate_sql::feed::{
     Bookmark, Change, ColumnOrigin, ColumnType, Event, FeedError, FeedPosition, Row, RowChange,
     RowOp, SchemaChange, SnapshotItem, Start, Table, TableColumn,
 };
-use quorate_sql::feed::{Cursor, MalformedFeed, SnapshotCursor, SnapshotPart, TableFilter};
-use quorate_sql::{Op, Reply, RequestError, Response, Statements};
+use quorate_sql::feed::{Cursor, MalformedFeed, SkipQuery, SnapshotCursor, SnapshotPart, TableFilter};
+use quorate_sql::{Consistency, Op, Reply, RequestError, Response, Statements};
 
 use super::Client;
 use super::spool::{RowAssembler, SpoolLease};
@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub struct ChangeOptions {
     /// Where in the feed to begin: now, at the earliest event, or after a bookmark.
     pub start: Start<Bookmark>,
-    /// The tables to follow, or all if this is empty.
+    /// The tables to follow, or all if this is empty. One that the feed does not capture is an error.
     pub tables: Vec<String>,
     /// Whether to list all rows at [`Start::Now`], and whenever the position is gone. Otherwise
     /// that is an error.
@@ -266,23 +266,25 @@ impl<S: FeedSource> Subscription<S> {
         let events = match &mut self.state {
             State::Starting => {
                 let before = self.cursor.position();
-                self.state = State::Started(self.source.read(&mut self.cursor).await?);
+                // This fails for a table that is not captured, for which reading would only find nothing.
+                skip(&self.source, self.filter.tables(), before, Consistency::AsConfigured).await?;
+                self.state = State::Started(self.read().await?);
                 return Ok(Update::Ready(before.or(self.cursor.position()).ok_or(MalformedFeed)?));
             }
             State::Started(events) => std::mem::take(events),
-            State::Following => self.source.read(&mut self.cursor).await?,
+            State::Following => self.read().await?,
             State::NeedsSnapshot(after) => {
                 let mut snapshot = SnapshotCursor::new(self.filter.tables(), self.items_max);
                 if let Some(position) = after {
                     snapshot = snapshot.resume(position)?;
                 }
-                let part = read_part(&self.source, &mut snapshot).await?;
+                let part = read_part(&self.source, self.filter.tables(), &mut snapshot).await?;
                 self.filter.reset();
                 self.state = State::Listing(Box::new(snapshot));
                 return Ok(self.on_part(part));
             }
             State::Listing(snapshot) => {
-                let part = read_part(&self.source, snapshot).await?;
+                let part = read_part(&self.source, self.filter.tables(), snapshot).await?;
                 return Ok(self.on_part(part));
             }
             &mut State::Listed(end) => {
@@ -302,6 +304,19 @@ impl<S: FeedSource> Subscription<S> {
         Ok(Update::Events { events: selected, position, is_caught_up })
     }
 
+    /// Reads the next events, after any missing ones of other tables than the subscriber's.
+    async fn read(&mut self) -> Result<Vec<S::Event>, FeedError> {
+        loop {
+            match self.source.read(&mut self.cursor).await {
+                Err(FeedError::Pruned) => {}
+                result => return result,
+            }
+            let (tables, after) = (self.filter.tables(), self.cursor.position());
+            let end = skip(&self.source, tables, after, Consistency::Linearizable).await?;
+            self.cursor = Cursor::new(Start::After(end.ok_or(FeedError::Pruned)?));
+        }
+    }
+
     fn on_part(&mut self, part: SnapshotPart) -> Update<S::Event> {
         if !part.position.is_in_snapshot() {
             self.state = State::Listed(part.position.at());
@@ -310,8 +325,23 @@ impl<S: FeedSource> Subscription<S> {
     }
 }
 
+/// Sends a [`SkipQuery`], unless the subscriber follows all tables and so can skip nothing.
+async fn skip(
+    source: &impl FeedSource,
+    tables: &[String],
+    after: Option<FeedPosition>,
+    consistency: Consistency,
+) -> Result<Option<FeedPosition>, FeedError> {
+    if tables.is_empty() {
+        return Ok(None);
+    }
+    let op = SkipQuery { tables: tables.into(), after }.read(consistency);
+    SkipQuery::on_reply(source.send(op, Statements::default()).await.reply)
+}
+
 async fn read_part(
     source: &impl FeedSource,
+    tables: &[String],
     snapshot: &mut SnapshotCursor,
 ) -> Result<SnapshotPart, FeedError> {
     loop {
@@ -330,8 +360,14 @@ async fn read_part(
             let row = RowAssembler::new(&lease, *handle).next().await;
             result.rows.extend(row.map_err(|error| RequestError::Unavailable(error.to_string()))?);
         }
-        if let Some(part) = snapshot.on_reply(reply)? {
-            return Ok(part);
+        match snapshot.on_reply(reply) {
+            Ok(Some(part)) => return Ok(part),
+            Ok(None) => {}
+            Err(FeedError::Pruned) => {
+                let end = skip(source, tables, snapshot.position(), Consistency::Linearizable);
+                snapshot.skip_to(end.await?.ok_or(FeedError::Pruned)?);
+            }
+            Err(error) => return Err(error),
         }
     }
 }

@@ -221,16 +221,14 @@ impl Cursor {
             self.start = Start::After(if self.start == Start::Now { page.end } else { page.start });
             return Ok(Vec::new());
         };
-        if position.feed == page.start.feed && position.sequence < page.start.sequence {
-            return Err(FeedError::Pruned);
-        }
         if page.records.is_empty() && position != page.end {
-            return Err(FeedError::OtherHistory);
+            let is_pruned = position.precedes(page.start);
+            return Err(if is_pruned { FeedError::Pruned } else { FeedError::OtherHistory });
         }
         let mut entries = Vec::with_capacity(page.records.len());
         for (key, header, _) in &page.records {
             let entry = Entry::decode(*key, header)?;
-            entries.push((entry, skipped_events(&entry, position).ok_or(FeedError::OtherHistory)?));
+            entries.push((entry, entry.events_before(position).ok_or(FeedError::OtherHistory)?));
             position = entry.position();
         }
         let mut events = Vec::new();
@@ -246,16 +244,6 @@ impl Cursor {
         self.start = events.last().map_or(self.start, |last| Start::After(last.position));
         Ok(events)
     }
-}
-
-/// How many events of `entry` precede `position`. `None` if it does not continue that position.
-fn skipped_events(entry: &Entry, position: FeedPosition) -> Option<usize> {
-    let header = entry.header;
-    let start = entry.sequence.checked_sub(header.events.max(1).into())?;
-    let skipped = usize::try_from(position.sequence.checked_sub(start)?).ok()?;
-    let checksum = if skipped == 0 { header.previous } else { header.checksum };
-    (FeedPosition { sequence: position.sequence, checksum, ..entry.position() } == position)
-        .then_some(skipped)
 }
 
 fn events_of(

@@ -1,6 +1,39 @@
 //! Selects the events of some tables, and keeps the ends of their transactions marked.
 
-use super::is_selected;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::record::decode_answer;
+use super::{FeedError, FeedPosition, FeedQuery, is_selected};
+use crate::{Consistency, Op, Reply};
+
+/// Asks whether a consumer of some tables can continue after events that are no longer kept. It can if
+/// none of them was of its tables. The query fails if the feed does not capture one of those.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SkipQuery {
+    /// The consumer's tables.
+    pub tables: Arc<[String]>,
+    /// The consumer's position, if it has one.
+    pub after: Option<FeedPosition>,
+}
+
+impl SkipQuery {
+    /// The operation that asks this.
+    #[must_use]
+    pub fn read(self, consistency: Consistency) -> Op {
+        Op::ReadFeed(consistency, FeedQuery::Skip(Box::new(self)))
+    }
+
+    /// Takes the reply to [`Self::read`], and returns the position from which to continue. `None` if
+    /// the consumer has lost events, or if there are none to skip.
+    ///
+    /// # Errors
+    /// The read has failed.
+    pub fn on_reply(reply: Reply) -> Result<Option<FeedPosition>, FeedError> {
+        Ok(decode_answer(&reply.into_rows()?)?)
+    }
+}
 
 /// Passes on the events of some tables. It holds back each until it is known whether another of the
 /// same transaction follows.

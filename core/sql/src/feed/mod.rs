@@ -22,7 +22,7 @@ pub use self::event::{
     Change, ColumnOrigin, ColumnType, Event, Field, Item, Row, RowChange, RowImage, RowOp,
     SchemaChange, Table, TableColumn, decode_changes,
 };
-pub use self::filter::TableFilter;
+pub use self::filter::{SkipQuery, TableFilter};
 pub use self::position::{Bookmark, FeedPosition, MalformedPosition};
 pub use self::record::{FeedHead, Page};
 pub use self::snapshot::{Chunk, ChunkQuery, SnapshotCursor, SnapshotItem, SnapshotPart};
@@ -51,26 +51,28 @@ pub enum FeedQuery {
     Page(Option<u64>),
     /// Reads the next part of a snapshot, and returns it as a [`Chunk`].
     Snapshot(ChunkQuery),
+    /// Returns the [`FeedPosition`] after missing events that a consumer does not need.
+    Skip(Box<SkipQuery>),
 }
 
 impl FeedQuery {
     /// Approximate size in bytes of the memory that it refers to.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        match self {
-            Self::Page(_) => 0,
-            Self::Snapshot(ChunkQuery { tables, after, .. }) => {
-                let names = tables.iter().map(|it| size_of_val(it) + it.len());
-                names.chain(after.as_deref().map(Boundary::bytes)).sum()
-            }
-        }
+        let (tables, boundary) = match self {
+            Self::Page(_) => return 0,
+            Self::Snapshot(ChunkQuery { tables, after, .. }) => (tables, after.as_deref()),
+            Self::Skip(query) => (&query.tables, None),
+        };
+        let names = tables.iter().map(|it| size_of_val(it) + it.len());
+        names.chain(boundary.map(Boundary::bytes)).sum()
     }
 
     /// The text that a log line or a list of requests shows instead of SQL.
     #[must_use]
     pub fn summary(&self) -> &'static str {
         match self {
-            Self::Page(_) => "(change feed page)",
+            Self::Page(_) | Self::Skip(_) => "(change feed page)",
             Self::Snapshot(_) => "(change feed snapshot)",
         }
     }

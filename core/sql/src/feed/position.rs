@@ -44,6 +44,12 @@ impl FeedPosition {
         self.sequence
     }
 
+    /// Whether both are positions of one feed, and this is the earlier one.
+    #[must_use]
+    pub fn precedes(self, other: Self) -> bool {
+        self.feed == other.feed && self.sequence < other.sequence
+    }
+
     /// At least the [`Event::lsn`](super::Event::lsn) of each earlier event, and less than that of
     /// each later one.
     #[must_use]

@@ -28,10 +28,20 @@ pub struct Header {
     pub transaction: u64,
     /// The number of the transaction's events in earlier records.
     pub earlier_events: u64,
-    /// The number of events that end in this record; 0 in a fragment.
+    /// The number of events that end in this record; 0 in a fragment or a [gap](Self::is_gap).
     pub events: u32,
     /// Whether the transaction ends with this record.
     pub is_last: bool,
+    /// The sequence number of the latest [gap](Self::is_gap) up to this record, or 0.
+    pub last_gap: u64,
+}
+
+impl Header {
+    /// Whether the record stands for a transaction that was too large to be kept.
+    #[must_use]
+    pub fn is_gap(&self) -> bool {
+        self.events == 0 && self.is_last
+    }
 }
 
 /// A record without its body.
@@ -44,13 +54,13 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Decodes the row with this key.
+    /// Decodes the row with this key. What follows the [`Header`] in `header` is for the engine.
     ///
     /// # Errors
     /// The row is not a record.
     pub fn decode(key: i64, header: &[u8]) -> Result<Self, MalformedFeed> {
         let sequence = u64::try_from(key).map_err(|_| MalformedFeed)?;
-        Ok(Self { sequence, header: quorate_codec::decode(header)? })
+        Ok(Self { sequence, header: quorate_codec::take(header)?.0 })
     }
 
     /// The position at its end.
@@ -59,16 +69,26 @@ impl Entry {
         let Header { feed, origin, checksum, .. } = self.header;
         FeedPosition { feed, origin, sequence: self.sequence, checksum }
     }
+
+    /// How many of its events precede `position`. `None` if it does not continue that position.
+    #[must_use]
+    pub fn events_before(&self, position: FeedPosition) -> Option<usize> {
+        let start = self.sequence.checked_sub(self.header.events.max(1).into())?;
+        let count = usize::try_from(position.sequence.checked_sub(start)?).ok()?;
+        let checksum = if count == 0 { self.header.previous } else { self.header.checksum };
+        (FeedPosition { sequence: position.sequence, checksum, ..self.position() } == position)
+            .then_some(count)
+    }
 }
 
 /// Records after a position, and the extent of the feed in the copy that was read.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Page {
-    /// The position before the oldest event that is kept.
+    /// The earliest position after which all events are kept. Some before it may be kept too.
     pub start: FeedPosition,
     /// The position after the latest event.
     pub end: FeedPosition,
-    /// The key, header and body of each.
+    /// The key, header and body of each. They end before any [gap](Header::is_gap).
     pub records: Vec<(i64, Bytes, Bytes)>,
     /// The size of all stored records.
     pub feed_bytes: u64,

@@ -121,6 +121,18 @@ impl SnapshotCursor {
         matches!(self.next, NextRead::Events(Some(_)))
     }
 
+    /// The position in the feed at which the listed rows are current, if there are any yet.
+    #[must_use]
+    pub fn position(&self) -> Option<FeedPosition> {
+        self.cursor.position()
+    }
+
+    /// Moves on to the result of a [`SkipQuery`](super::SkipQuery) for [`Self::position`].
+    pub fn skip_to(&mut self, position: FeedPosition) {
+        self.cursor = Cursor::new(Start::After(position));
+        self.next = NextRead::Chunk(Consistency::Linearizable);
+    }
+
     /// The operation that performs the next read of the snapshot.
     #[must_use]
     pub fn read(&self) -> Op {

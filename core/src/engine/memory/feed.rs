@@ -9,7 +9,7 @@ use crate::engine::SqlLimits;
 use crate::feed::{
     ColumnType, Definition, FeedOrder, FeedQuery, FeedRows, FeedRowsMut, FeedWriter, KeyTerm,
     Listed, ListedTable, Recorder, RowImage, StoredRow, TABLE, Table, TableColumn, encode_answer,
-    read_chunk, read_head, read_page,
+    read_chunk, read_head, read_page, skip_missing,
 };
 use crate::sql::{Position, Rows, SqlError, Value};
 
@@ -172,7 +172,8 @@ pub(super) fn query(tables: &mut Tables, query: &FeedQuery) -> Result<Rows, SqlE
     let mut stored = Stored { tables, changes: &mut Vec::new(), free_rows: 0 };
     let answer = match (query, Definition::read(&mut stored)?) {
         (FeedQuery::Page(after), _) => encode_answer(read_page(&mut stored, *after)?),
-        (FeedQuery::Snapshot(_), None) => encode_answer(None::<()>),
+        (_, None) => encode_answer(None::<()>),
+        (FeedQuery::Skip(query), Some(_)) => encode_answer(skip_missing(&mut stored, query)?),
         (FeedQuery::Snapshot(query), Some(Definition { settings, .. })) => {
             let head = read_head(&mut stored)?;
             let names = tables.keys().filter(|name| *name != TABLE && settings.captures(name));

@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use quorate_core::feed::record::Entry;
 use quorate_core::feed::{
-    Chunk, ChunkQuery, Definition, FeedQuery, FeedRows as _, Page, encode_answer, read_chunk,
-    read_head, read_page,
+    Chunk, ChunkQuery, Definition, FeedPosition, FeedQuery, FeedRows as _, FeedSettings, Page,
+    SkipQuery, encode_answer, read_chunk, read_head, read_page, skip_missing,
 };
 use quorate_core::sql::{Column, Rows};
 use rusqlite::Connection;
@@ -13,7 +13,7 @@ use rusqlite::types::ValueRef;
 
 use super::listing::Listing;
 use super::stored::{StoreError, Stored};
-use super::tables::captured_tables;
+use super::tables::{captured_tables, is_never_captured};
 use crate::metrics::FEED_LAG_SECONDS;
 use crate::sqlite::errors::ExecError;
 use crate::sqlite::execute::results::RowCollector;
@@ -28,6 +28,7 @@ pub(in crate::sqlite) fn query(
     let answer = unrestricted(statements, || match query {
         FeedQuery::Page(after) => page(conn, *after).map(encode_answer),
         FeedQuery::Snapshot(query) => chunk(conn, query).map(encode_answer),
+        FeedQuery::Skip(query) => skip(conn, query).map(encode_answer),
     })?;
     let mut rows = RowCollector::new(budget, statements.spooler.as_ref());
     rows.begin_row(1);
@@ -73,12 +74,37 @@ fn page(conn: &Connection, after: Option<u64>) -> Result<Option<Page>, StoreErro
 
 fn chunk(conn: &Connection, query: &ChunkQuery) -> Result<Option<Chunk>, StoreError> {
     let Some(definition) = Definition::read(&mut Stored(conn))? else { return Ok(None) };
-    if let Some(name) = query.tables.iter().find(|name| !definition.settings.captures(name)) {
-        let message = format!("the change feed does not capture the table '{name}'");
-        return Err(StoreError::new(rusqlite::ffi::SQLITE_ERROR, message));
-    }
+    check_selection(conn, &definition.settings, &query.tables)?;
     let head = read_head(&mut Stored(conn))?;
     let tables = captured_tables(conn, &definition.settings)?;
     read_chunk(query, head, tables.keys(), |name| Listing::open(conn, name, &tables[name]))
         .map(Some)
+}
+
+fn skip(conn: &Connection, query: &SkipQuery) -> Result<Option<FeedPosition>, StoreError> {
+    let Some(definition) = Definition::read(&mut Stored(conn))? else { return Ok(None) };
+    check_selection(conn, &definition.settings, &query.tables)?;
+    skip_missing(&mut Stored(conn), query)
+}
+
+/// Fails if a consumer would wait in vain for the events of one of its `tables`.
+///
+/// A table that does not exist is accepted, because a migration may yet create it.
+fn check_selection(
+    conn: &Connection,
+    settings: &FeedSettings,
+    tables: &[String],
+) -> Result<(), StoreError> {
+    for name in tables {
+        let reason = if !settings.captures(name) {
+            "an admin can add it with `quorate db config NAME --change-feed-tables`"
+        } else if is_never_captured(conn, name)? {
+            "views, and virtual and internal tables, have no events"
+        } else {
+            continue;
+        };
+        let message = format!("the change feed does not capture the table '{name}'; {reason}");
+        return Err(StoreError::new(rusqlite::ffi::SQLITE_ERROR, message));
+    }
+    Ok(())
 }

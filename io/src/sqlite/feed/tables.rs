@@ -31,6 +31,12 @@ pub(super) fn captured_tables(
     Ok(tables)
 }
 
+/// Whether `name` is that of a view, or of a table that no feed captures.
+pub(super) fn is_never_captured(conn: &Connection, name: &str) -> rusqlite::Result<bool> {
+    let query = format!("SELECT 1 FROM pragma_table_list(?1) WHERE NOT ({ORDINARY})");
+    conn.prepare(&query)?.exists([name])
+}
+
 /// A table whose changes the feed records.
 pub(crate) struct FeedTable {
     pub(super) info: TableInfo,

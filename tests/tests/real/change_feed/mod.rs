@@ -269,6 +269,57 @@ fn rows_only_fails_at_each_migration_that_makes_earlier_rows_invalid() {
 }
 
 #[test]
+fn consumer_of_a_quiet_table_outlasts_the_pruning_of_other_tables() {
+    let lab = Lab::loopback();
+    let nodes = with_feed(&lab, 2);
+    let execute = |sql: &str| drop(nodes[0].execute("demo", sql).unwrap());
+    execute("CREATE TABLE other (v)");
+    execute("INSERT INTO other VALUES (1), (2)");
+    configure(&nodes[0], &["--change-feed-max-size", "1"]);
+    let values = |start: &Value, flags: &str| {
+        let (changes, end) = read_all(&nodes[1], &format!("{}&tables=other{flags}", after(start)));
+        (Vec::from_iter(changes.iter().map(|change| change["after"]["v"].clone())), end)
+    };
+    let (start, listing) = (page(&nodes[0], ""), page(&nodes[0], "snapshot=true&tables=other&limit=2"));
+    for id in 0..30 {
+        execute(&format!("INSERT INTO t VALUES ({id}, 0, randomblob(100000))"));
+    }
+    await_error(&nodes[1], &after(&start), 410, "position-pruned");
+    let before_rename = page(&nodes[0], "");
+    execute("INSERT INTO other VALUES (3)");
+    execute("ALTER TABLE t RENAME TO u");
+    execute("INSERT INTO other VALUES (4)");
+
+    assert_eq!(values(&start, "").0, [3, 4]);
+    assert_eq!(values(&listing, "&limit=2").0, [2, 3, 4]);
+    for table in ["t", "u"] {
+        let query = format!("{}&tables={table}", after(&before_rename));
+        await_error(&nodes[1], &query, 410, "position-pruned");
+    }
+    assert_eq!(read_all(&nodes[1], "after=earliest").0.len(), 1);
+}
+
+#[test]
+fn table_that_is_not_captured_is_refused() {
+    let lab = Lab::loopback();
+    let nodes = with_feed(&lab, 1);
+    let refuses = |query: &str| {
+        eventually(query, DEADLINE, || {
+            let (status, body) = nodes[0].get(&format!("/db/demo/changes?{query}"))?;
+            (status, body.to_string()).check(400, &["does not capture"])
+        });
+    };
+    nodes[0].execute("demo", "CREATE VIEW v AS SELECT 1").unwrap();
+    nodes[0].execute("demo", "CREATE VIRTUAL TABLE words USING fts5(text)").unwrap();
+    ["tables=v", "tables=t,WORDS", "tables=words&snapshot=true"].into_iter().for_each(refuses);
+    refuses(&format!("tables=v&{}", after(&page(&nodes[0], "tables=created_later"))));
+    configure(&nodes[0], &["--change-feed-tables", "t"]);
+    refuses("tables=other");
+    refuses(&format!("tables=other&{}", after(&page(&nodes[0], ""))));
+    nodes[0].run(&["changes", "demo", "--tables", "other"]).assert(1, &["does not capture"]);
+}
+
+#[test]
 fn stalled_consumer_does_not_delay_pruning_and_gone_positions_are_reported() {
     let lab = Lab::loopback();
     let nodes = with_feed(&lab, 2);
