@@ -497,14 +497,24 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
-  /admin/servers/{server}/leave:
-    post:
-      operationId: leaveCluster
-      summary: Start moving a server's copies elsewhere, and then remove it
+  /admin/servers/{server}/drain:
+    put:
+      operationId: setDraining
+      summary: Start moving a server's copies elsewhere, or let it take copies again
       x-role: admin
       parameters: [$ref: "#/components/parameters/server"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [draining]
+              properties:
+                draining: { type: boolean }
       responses:
-        "202": { $ref: "#/components/responses/Change" }
+        "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
   /admin/servers/{server}/role:
     put:
@@ -1362,7 +1372,7 @@ components:
         zone: { $ref: "#/components/schemas/OptionalString" }
         copies: { type: integer, description: The number of copies that are placed on it. }
         arriving: { type: integer, description: How many of them the cluster is moving or rebuilding there. }
-        leaving: { type: [integer, "null"], description: "If it is leaving, the number of copies that have yet to move." }
+        draining: { type: [integer, "null"], description: "If it is being drained, the number of copies that have yet to move." }
     Copy:
       type: object
       required: [database, shard, server, status, lsn, state]

@@ -109,7 +109,8 @@ function serverRow({ status, role, processes }, server) {
   const owned = shards.filter(({ owner }) => owner === server.name).length;
   const notes = [server.answering && "this node", server.coordinator && "coordinator",
     server.tie_breaker && status.quorum.tie_breaker_counts && "tie-breaker", server.zone && `zone ${server.zone}`,
-    server.arriving > 0 && `${server.arriving} arriving`, server.leaving !== null && `leaving: ${server.leaving} to move`];
+    server.arriving > 0 && `${server.arriving} arriving`,
+    server.draining === 0 && "drained", server.draining > 0 && `draining: ${server.draining} to move`];
   const link = server.http && !server.answering ? `${location.protocol}//${server.http}/` : null;
   return h("tr", { "data-server": server.name },
     h("th", { scope: "row" }, h("a", { href: link }, server.name)),

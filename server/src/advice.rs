@@ -18,15 +18,31 @@ const SYSTEMD_MARKER: &str = "/run/systemd/system";
 /// How to start the node of the directory `data`, as an imperative clause. It never offers a bare
 /// `quorate start`: without its settings, the node would be a stranger to its cluster.
 pub(crate) fn start(data: &Path) -> &'static str {
-    match data == Path::new(SERVICE_DATA) && Path::new(SYSTEMD_MARKER).exists() {
-        true => "run `systemctl start quorate`",
-        false => "start the node with its usual settings",
+    if data == Path::new(SERVICE_DATA) && Path::new(SYSTEMD_MARKER).exists() {
+        "run `systemctl start quorate`"
+    } else if pod().is_some() {
+        "let Kubernetes restart the node"
+    } else {
+        "start the node with its usual settings"
     }
+}
+
+/// The name of the Kubernetes pod in which this process runs, if any.
+fn pod() -> Option<String> {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").and(std::env::var("HOSTNAME").ok())
 }
 
 /// How to make the stopped node of `data` rejoin as a new server, as an imperative clause.
 pub(crate) fn rejoin(data: &Path) -> String {
-    format!("run `quorate new-identity --data {}`, and then {}", shell_quote(data), start(data))
+    let command = format!("quorate new-identity --data {}", shell_quote(data));
+    match pod() {
+        // Nothing can be run in a container that keeps exiting, but a copy of its pod has its volume.
+        Some(pod) => format!(
+            "run `kubectl debug {pod} --copy-to repair --same-node --attach --container quorate -- \
+             {command}`, and then `kubectl delete pod repair {pod}`"
+        ),
+        None => format!("run `{command}`, and then {}", start(data)),
+    }
 }
 
 /// The message for a command that has failed.
@@ -61,6 +77,11 @@ pub(crate) fn rejection(rejection: &Rejection) -> String {
         Rejection::NameReserved { name, .. } => format!(
             "{rejection}; start that server, or release the name with `quorate db drop {name}`"
         ),
+        Rejection::LastCopy { server, .. } => {
+            format!(
+                "{rejection}. If the database has `copies`, `quorate server drain {server}` moves it"
+            )
+        }
         Rejection::TieBreakerIsReplica { name } => {
             format!("{rejection}; run `quorate server set-role {name} master` first")
         }

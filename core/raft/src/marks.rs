@@ -186,8 +186,6 @@ marks! {
     CopyStalled = "copy-stalled",
     /// A new shard whose first voters are missing starts again on others.
     ShardRestarted = "shard-restarted",
-    /// A server that is leaving has no copies left that the cluster has placed.
-    ServerEmptied = "server-emptied",
     /// An unreachable dynamic server stays, because a shard has no quorum without it.
     RemovalDeferred = "removal-deferred",
     /// A server deletes a copy that has moved away.

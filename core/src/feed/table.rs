@@ -142,8 +142,9 @@ fn scan_entries<R: FeedRows>(
     mut visit: impl FnMut(Entry, &[Touched], &[u8]) -> bool,
 ) -> Result<(), R::Error> {
     let mut result = Ok(());
-    rows.scan(key.cast_signed(), &mut |StoredRow { key, header, body }| {
-        match quorate_codec::decode::<StoredHeader>(header) {
+    rows.scan(
+        key.cast_signed(),
+        &mut |StoredRow { key, header, body }| match quorate_codec::decode::<StoredHeader>(header) {
             Ok((header, tables)) => {
                 visit(Entry { sequence: key.cast_unsigned(), header }, &tables, body)
             }
@@ -151,8 +152,8 @@ fn scan_entries<R: FeedRows>(
                 result = Err(MalformedFeed);
                 false
             }
-        }
-    })?;
+        },
+    )?;
     Ok(result?)
 }
 

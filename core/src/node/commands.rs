@@ -44,7 +44,9 @@ impl ShardHost {
             Command::Merge { into } => pass(ClusterCommand::Merge { into }),
             Command::Change(command) => pass(ClusterCommand::Change(command.into())),
             Command::RemoveServer { server } => pass(change(server, OperatorChange::Remove)),
-            Command::Leave { server } => pass(change(server, OperatorChange::Leave)),
+            Command::Drain { server, is_draining } => {
+                pass(change(server, OperatorChange::Drain(is_draining)))
+            }
             Command::AskDonor { donor, log, message } => self.copies.downloads.ask(
                 &mut self.common.context(cluster),
                 id,

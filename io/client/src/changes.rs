@@ -10,7 +10,9 @@ pub use quorate_sql::feed::{
     Bookmark, Change, ColumnOrigin, ColumnType, Event, FeedError, FeedPosition, Row, RowChange,
     RowOp, SchemaChange, SnapshotItem, Start, Table, TableColumn,
 };
-use quorate_sql::feed::{Cursor, MalformedFeed, SkipQuery, SnapshotCursor, SnapshotPart, TableFilter};
+use quorate_sql::feed::{
+    Cursor, MalformedFeed, SkipQuery, SnapshotCursor, SnapshotPart, TableFilter,
+};
 use quorate_sql::{Consistency, Op, Reply, RequestError, Response, Statements};
 
 use super::Client;

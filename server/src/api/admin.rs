@@ -5,6 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use super::databases::ChangePlan;
 
+/// The body of `/admin/servers/{server}/drain`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DrainRequest {
+    pub(crate) draining: bool,
+}
+
 /// The body of `/admin/servers/{server}/role`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

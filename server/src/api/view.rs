@@ -133,8 +133,8 @@ pub(crate) struct ServerView {
     pub(crate) copies: usize,
     /// How many of them the cluster is moving or rebuilding there.
     pub(crate) arriving: usize,
-    /// If it is leaving: the number of copies that have yet to move elsewhere.
-    pub(crate) leaving: Option<usize>,
+    /// If it is being drained: the number of copies that have yet to move elsewhere.
+    pub(crate) draining: Option<usize>,
     /// Whether it is up.
     pub(crate) status: ServerHealth,
     /// The address at which other nodes reach it.
@@ -274,7 +274,7 @@ fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
         zone: server.zone.clone(),
         copies: configuration.databases.copies_on(*id),
         arriving: arriving.get(id).copied().unwrap_or(0),
-        leaving: server.is_decommissioning.then(|| configuration.shards_to_move(*id).count()),
+        draining: server.is_draining.then(|| configuration.shards_to_move(*id).count()),
         id: id.to_string(),
         name: server.name.clone(),
         role: server.role,

@@ -1,4 +1,6 @@
-//! `quorate server`: removes servers and changes their roles, registrations and copies.
+//! `quorate server`: drains and removes servers, and changes their roles, registrations and copies.
+
+use std::time::Duration;
 
 use clap::Subcommand;
 use quorate_core::configuration::{self, Registration};
@@ -8,12 +10,17 @@ use ureq::http::Method;
 use super::commit_change;
 use super::db::shard_path;
 use super::db_config::{format_plan, preview};
-use crate::api::admin::{RegistrationRequest, RoleRequest, TieBreakerRequest};
+use crate::api::admin::{DrainRequest, RegistrationRequest, RoleRequest, TieBreakerRequest};
 use crate::api::databases::{CopyRequest, OwnerRequest};
+use crate::api::view::StatusView;
 use crate::api_client::{Client, segment};
 use crate::cli::{Role, Target};
 use crate::exit::Failure;
 use crate::output::print;
+use crate::output::terminal::printable;
+
+/// How often a command asks for the progress of a server that leaves.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `quorate server`.
 #[derive(Subcommand, Debug)]
@@ -23,6 +30,24 @@ pub(crate) enum Server {
         /// Print JSON
         #[arg(long)]
         json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Move a server's copies elsewhere, so that it can be stopped and removed
+    #[command(after_help = "\
+Examples:
+  quorate server drain db4
+  quorate server drain db4 --cancel    let it take copies again
+
+This concerns the databases that have `copies`. The command returns when theirs have moved, which
+continues if it is interrupted. The server keeps serving requests, and gets no further copies, even
+after a restart.")]
+    Drain {
+        /// Server name or ID
+        server: String,
+        /// End the drain
+        #[arg(long)]
+        cancel: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -127,6 +152,21 @@ The copy stays offline, even across restarts, until it is set online. Its vote s
 pub(crate) fn run(args: &Server) -> Result<(), Failure> {
     match args {
         Server::List { json, target } => super::status::list_servers(target, *json),
+        Server::Drain { server, cancel: false, target } => {
+            drain(&Client::find(target)?, server)?;
+            print(&format!(
+                "{server} is drained. Stop it, and run `quorate server remove {server}`\n"
+            ))
+        }
+        Server::Drain { server, cancel: true, target } => {
+            let request = DrainRequest { draining: false };
+            change(
+                target,
+                (Method::PUT, server, "/drain"),
+                &request,
+                "is not being drained, and may take copies",
+            )
+        }
         Server::Remove { server, target } => {
             change(target, (Method::DELETE, server, ""), &(), "was removed from the cluster")
         }
@@ -170,6 +210,39 @@ fn change(
     let version = commit_change(&Client::find(target)?, method, &path, request)?;
     println!("{server} {outcome} (configuration version {version})");
     Ok(())
+}
+
+/// Drains `server`, and reports the progress until nothing is left to move.
+pub(super) fn drain(client: &Client, server: &str) -> Result<(), Failure> {
+    let path = format!("/admin/servers/{}/drain", segment(server));
+    let since = commit_change(client, Method::PUT, &path, &DrainRequest { draining: true })?;
+    let mut reported = String::new();
+    loop {
+        let status = client.get::<StatusView>("/status");
+        let StatusView { version, servers, conditions, .. } = status.map_err(|failure| {
+            failure.with_context("the drain continues, but its progress is unknown")
+        })?;
+        let named = servers.iter().find(|it| it.name == server);
+        let found = named.or_else(|| servers.iter().find(|it| it.id.starts_with(server)));
+        let progress = match found.and_then(|it| Some((&it.name, it.draining?))) {
+            _ if version < since => String::new(),
+            None => return Err(Failure::Refused(format!("{server} is no longer being drained"))),
+            Some((_, 0)) => return Ok(()),
+            Some((name, left)) => {
+                let blocked = conditions.iter().filter(|it| it.code == "drain_blocked");
+                let obstacles = blocked.map(|it| format!("\n{}. {}", it.message, it.next_step));
+                format!(
+                    "waiting for the copies left on {name}: {left}{}",
+                    String::from_iter(obstacles)
+                )
+            }
+        };
+        if progress != reported {
+            progress.lines().for_each(|line| eprintln!("{}", printable(line)));
+            reported = progress;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 fn set_tie_breakers(servers: &[String], target: &Target) -> Result<(), Failure> {

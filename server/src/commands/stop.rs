@@ -1,20 +1,15 @@
 //! `quorate stop`: shuts down a node gracefully.
 
-use std::time::Duration;
-
 use clap::Args;
 use ureq::http::Method;
 
-use super::commit_change;
-use crate::api::admin::{StopRequest, StopResponse};
+use super::server::{POLL_INTERVAL, drain};
+use crate::api::admin::{Change, StopRequest, StopResponse};
 use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::terminal::printable;
-
-/// How often `--leave` asks the node for its progress.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `quorate stop`.
 #[derive(Args, Debug)]
@@ -28,8 +23,8 @@ Examples:
 The node first finishes the requests that it has accepted and transfers its leadership. A dynamic
 server is removed from the cluster; a static server is marked AWAY and remains a member.
 
-With --leave, the copies of databases that have `copies` first move to other servers. That continues
-if the command is interrupted; to cancel it, restart the node.")]
+--leave runs `quorate server drain` and then `quorate server remove`. If it is interrupted, run it
+again.")]
 pub(crate) struct Stop {
     /// Stop even if the cluster or a shard then has no quorum
     #[arg(long)]
@@ -57,33 +52,15 @@ pub(crate) fn run(args: &Stop) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Starts the server's departure, and reports its progress until the node has stopped.
+/// Drains and removes the node's server, and waits until the node has stopped.
 fn leave(client: &Client) -> Result<(), Failure> {
     let StatusView { node, name, .. } = client.get("/status")?;
-    let since = commit_change(client, Method::POST, &format!("/admin/servers/{node}/leave"), &())?;
-    let mut remaining = None;
-    while let Ok(status) = client.get::<StatusView>("/status") {
-        let own = status.servers.iter().find(|server| server.id == node);
-        let left = own.map_or(Some(0), |server| server.leaving);
-        if status.version >= since && left.is_none() {
-            return Err(Failure::Refused(format!(
-                "{name} has restarted, and is no longer leaving"
-            )));
-        }
-        if left != remaining
-            && let Some(count @ 1..) = left
-        {
-            eprintln!("{name} is leaving: copies left to move: {count}");
-        }
-        remaining = left;
+    drain(client, &node)?;
+    // The drain has already printed the warnings of this change.
+    let _: Change = client.change(Method::DELETE, &format!("/admin/servers/{node}"), &())?;
+    while client.get::<StatusView>("/status").is_ok() {
         std::thread::sleep(POLL_INTERVAL);
     }
-    // The last copies may have moved since the last answer, so only another server can tell.
-    match remaining {
-        Some(0) => println!("{name} has left the cluster and is no longer running"),
-        _ => println!(
-            "{name} is no longer running; `quorate status` on another server shows whether it has left"
-        ),
-    }
+    println!("{name} has left the cluster and is no longer running");
     Ok(())
 }

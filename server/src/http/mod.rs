@@ -338,7 +338,7 @@ fn router(app: App) -> Router {
         .route("/admin/merge", post(routes::admin::merge))
         .route("/admin/archives", get(routes::admin::archives))
         .route("/admin/servers/{server}", delete(routes::servers::remove))
-        .route("/admin/servers/{server}/leave", post(routes::servers::leave))
+        .route("/admin/servers/{server}/drain", put(routes::servers::drain))
         .route("/admin/servers/{server}/role", put(routes::servers::set_role))
         .route("/admin/servers/{server}/registration", put(routes::servers::set_registration))
         .route(

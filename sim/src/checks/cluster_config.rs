@@ -143,7 +143,9 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         Command::SetRegistration { server: text, registration } => {
             server(text).is_some_and(|s| s.registration == *registration)
         }
-        Command::Leave { server: text } => server(text).is_some_and(|s| s.is_decommissioning),
+        Command::Drain { server: text, is_draining } => {
+            server(text).is_some_and(|s| s.is_draining == *is_draining)
+        }
         // These commands do not change the configuration.
         Command::Sync { .. }
         | Command::AskDonor { .. }

@@ -17,7 +17,7 @@ pub(crate) fn wanted_voters(shard: ShardRef<'_>) -> usize {
     let is_fixed = |node: &&NodeId| {
         shard.wanted_copies().is_none()
             || !shard.shard.placements.contains(&PlacementEntry::Joined(**node))
-                && !shard.config.servers[*node].is_decommissioning
+                && !shard.config.servers[*node].is_draining
     };
     let asked =
         if shard.database.settings.commits_in_zone { Some(3) } else { shard.wanted_copies() };

@@ -16,7 +16,7 @@ pub(super) fn awaits_server_in_zone(shard: ShardRef<'_>) -> bool {
 
 fn is_eligible(shard: ShardRef<'_>, server: &Server) -> bool {
     server.status == ServerStatus::Online
-        && !server.is_decommissioning
+        && !server.is_draining
         && shard.database.configured_role(server) == Role::Master
 }
 

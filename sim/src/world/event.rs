@@ -66,6 +66,8 @@ pub(crate) enum SimEvent {
     ReadBack { client: usize, key: i64 },
     /// An application reads a key of a client's database from the copy on its host.
     LocalRead { host: usize, client: usize, key: i64 },
+    /// An operator who has begun to drain a server asks this host for the progress.
+    AwaitDrain(usize),
     /// A consumer of a change feed may send its next read.
     ConsumerTurn(usize),
     /// An exactly-once operation is due for its next attempt, unless a later turn was scheduled.

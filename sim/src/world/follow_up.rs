@@ -29,9 +29,6 @@ impl World {
                 // The documented step for both is `quorate new-identity` and a restart.
                 self.kill(host, false, None)?;
                 self.start_afresh(host);
-            } else if self.is_last_master_leaving(host) {
-                // Status reports the blocked leave, and advises a restart to cancel it.
-                self.kill(host, false, Some(MS))?;
             }
         }
         self.add_expected_server();
@@ -54,19 +51,6 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    /// Whether the host's server was asked to leave, and operators have since removed or demoted
-    /// every other master. A server that has restarted since the request has cancelled it already.
-    fn is_last_master_leaving(&self, host: usize) -> bool {
-        let (Some(node), Some(dir)) = (self.node(host), self.hosts[host].dir) else { return false };
-        let Some(config) = node.cluster().and_then(|it| self.checks.config(it)) else {
-            return false;
-        };
-        let incarnation = self.disks.get(dir).durable.identity.incarnations.last().copied();
-        let server = config.servers.get(&node.id());
-        server.is_some_and(|it| it.is_decommissioning && it.incarnation == incarnation)
-            && config.masters().all(|(id, _)| id == node.id())
     }
 
     /// Whether a node waits to import databases, all of which an operator has dropped in the meantime.
@@ -177,9 +161,11 @@ impl World {
         }
         let has_clients = self.hosts[0].plan.credentials == group;
         let change = main.shards().find_map(lift_restriction);
-        let change =
-            change.or_else(|| if has_clients { self.missing_shard(main) } else { None })?;
-        Some((main, Command::Change(change)))
+        let change = change.or_else(|| if has_clients { self.missing_shard(main) } else { None });
+        let command = cancel_last_drain(main).or(change.map(Command::Change)).or_else(|| {
+            drained_server(main).map(|node| Command::RemoveServer { server: node.to_string() })
+        });
+        Some((main, command?))
     }
 
     /// The lost servers that the operator does not remove, so that the cluster has to do without them. In
@@ -188,7 +174,7 @@ impl World {
         let gone = self.hosts.iter().filter(|host| host.is_gone).filter_map(|host| host.dir);
         let mut lost = BTreeSet::from_iter(gone.map(|dir| self.disks.get(dir).node));
         lost.retain(|node| {
-            config.servers.get(node).is_some_and(|it| is_kept(config, it) && !it.is_decommissioning)
+            config.servers.get(node).is_some_and(|it| is_kept(config, it) && !it.is_draining)
         });
         let works_without = |log, masters: BTreeSet<NodeId>, rule| {
             let ledger = self.checks.ledger(config.cluster, log);
@@ -204,10 +190,10 @@ impl World {
                 && !lost.iter().any(|node| shard.is_static_owner(*node))
         };
         let masters = config.masters().map(|(node, _)| node).collect();
-        // An upgrade cannot be finalized while a server is away, and a leave may need its place.
+        // An upgrade cannot be finalized while a server is away, and a drain may need its place.
         let stays = self.plan.seed % 8 < 4
             && self.plan.upgrade.is_none()
-            && config.servers.values().all(|server| !server.is_decommissioning)
+            && config.servers.values().all(|server| !server.is_draining)
             && works_without(LogId::CONFIGURATION, masters, QuorumRule::Majority)
             && config.shards().all(is_writable);
         if stays { lost } else { BTreeSet::new() }
@@ -258,6 +244,20 @@ impl World {
     }
 }
 
+/// A server that is being drained, and has nothing left to move.
+pub(super) fn drained_server(config: &Configuration) -> Option<NodeId> {
+    let draining = config.servers.iter().filter(|(_, server)| server.is_draining);
+    draining.map(|(node, _)| *node).find(|node| config.shards_to_move(*node).next().is_none())
+}
+
+/// Cancels a drain if operators have since removed, demoted or drained every master that was to take
+/// the server's place. Status gives this advice.
+fn cancel_last_drain(config: &Configuration) -> Option<Command> {
+    let (node, _) = config.masters().next()?;
+    let is_blocked = config.masters().all(|(_, server)| server.is_draining);
+    is_blocked.then(|| Command::Drain { server: node.to_string(), is_draining: false })
+}
+
 /// Removes a server that is gone for good, unless the cluster must do that by itself.
 fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
     let gone = config.servers.iter().find(|(node, server)| {
@@ -300,17 +300,17 @@ fn lacks_server_in_zone(shard: ShardRef<'_>) -> bool {
     let settings = &shard.database.settings;
     let staying_in = |zone: Option<&str>| {
         let servers = shard.config.servers.iter().filter(|(node, server)| {
-            !server.is_decommissioning
+            !server.is_draining
                 && shard.database.role_of(server) == Role::Master
                 && (shard.wanted_copies().is_some() || shard.shard.copies.contains_key(node))
         });
         servers.filter(|(_, server)| settings.zone_of(server) == zone).count()
     };
     let voting_in = |zone| shard.masters().filter(|(_, it)| settings.zone_of(it) == zone).count();
-    let leaving =
-        shard.masters().filter(|(_, it)| it.is_decommissioning && shard.wanted_copies().is_some());
+    let draining =
+        shard.masters().filter(|(_, it)| it.is_draining && shard.wanted_copies().is_some());
     settings.commits_in_zone && staying_in(settings.zone.as_deref()) < Settings::ZONE_VOTERS_MIN
-        || leaving
+        || draining
             .map(|(_, it)| settings.zone_of(it))
             .any(|zone| staying_in(zone) < voting_in(zone))
 }
@@ -328,18 +328,18 @@ pub(super) fn lift_restriction(shard: ShardRef<'_>) -> Option<ConfigCommand> {
         return Some(change);
     }
     let masters = Vec::from_iter(shard.masters().map(|(_, server)| &server.name));
-    let staying = shard.config.masters().filter(|(_, it)| !it.is_decommissioning);
+    let staying = shard.config.masters().filter(|(_, it)| !it.is_draining);
     let staying =
         staying.filter(|(_, it)| shard.database.configured_role(it) == Role::Master).count();
     // A server whose copy has been dropped keeps its vote until another server takes it over.
     let mut holders = shard.shard.copies.keys().chain(&shard.shard.outgoing);
-    let has_leaving_holder =
-        holders.any(|it| shard.config.servers.get(it).is_some_and(|it| it.is_decommissioning));
-    let blocks_leave = has_leaving_holder && shard.wanted_copies() > Some(staying);
+    let has_draining_holder =
+        holders.any(|it| shard.config.servers.get(it).is_some_and(|it| it.is_draining));
+    let blocks_drain = has_draining_holder && shard.wanted_copies() > Some(staying);
     if copies_needed(shard.write_quorum(), masters.len()) <= masters.len()
         && !masters.is_empty()
         && !lacks_server_in_zone(shard)
-        && !blocks_leave
+        && !blocks_drain
         && shard.shard.owner.as_ref().is_none_or(|owner| masters.contains(&owner))
         && shard.missing_servers().next().is_none()
     {

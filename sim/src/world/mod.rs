@@ -366,6 +366,7 @@ impl World {
             SimEvent::ClientTurn(client) => self.client_turn(client)?,
             SimEvent::LocalRead { host, client, key } => self.read_locally(host, client, key)?,
             SimEvent::ReadBack { client, key } => self.read_back(client, key)?,
+            SimEvent::AwaitDrain(host) => self.await_drain(host)?,
             SimEvent::ConsumerTurn(consumer) => self.consumer_turn(consumer)?,
             SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,
             SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,

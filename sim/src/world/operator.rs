@@ -7,6 +7,8 @@ use quorate_core::stats::StatsDetail;
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandId, CommandReply, ConfigVersion, DatabaseId, Input};
 
+use super::SimEvent;
+use super::follow_up::drained_server;
 use super::{ProcessId, World};
 use crate::checks::workloads::Operation;
 use crate::counts::Count;
@@ -24,6 +26,7 @@ const STATS_TIMEOUT_MS: u64 = 500;
 
 /// The longest timeout that any client uses to open a session.
 const OPEN_SESSION_TIMEOUT_MAX: u64 = 10_000 * MS;
+const DRAIN_POLL_INTERVAL: u64 = 200 * MS;
 
 /// An operator command that was sent to a node.
 #[derive(Clone, Debug)]
@@ -70,6 +73,9 @@ impl World {
             _ => BarrierScope::Membership,
         };
         let Some(command) = self.build_command(host, request) else { return Ok(()) };
+        if matches!(command, Command::Drain { .. }) {
+            self.schedule_in(DRAIN_POLL_INTERVAL, SimEvent::AwaitDrain(host));
+        }
         self.issue_command(host, command)?;
         if !self.hosts[host].is_up() {
             return Ok(());
@@ -83,6 +89,24 @@ impl World {
         }
         let version = self.issued.last().map_or(ConfigVersion::ZERO, |issued| issued.since);
         self.issue_command(host, Command::Barrier { version, scope, timeout })
+    }
+
+    /// Removes a server as soon as `host` reports it as drained, like `quorate stop --leave`. Once the
+    /// faults have ended, that is left to [`Self::follow_up`].
+    pub(super) fn await_drain(&mut self, host: usize) -> CheckResult {
+        if self.fault_free.is_some() {
+            return Ok(());
+        }
+        let config = self.node(host).and_then(|node| node.configuration());
+        match config.and_then(|it| drained_server(it)) {
+            Some(node) if !self.hosts[host].paused => {
+                self.issue_command(host, Command::RemoveServer { server: node.to_string() })
+            }
+            _ => {
+                self.schedule_in(DRAIN_POLL_INTERVAL, SimEvent::AwaitDrain(host));
+                Ok(())
+            }
+        }
     }
 
     /// Cancels whatever a host is running, if the plan says so.
@@ -154,7 +178,7 @@ impl World {
             OperatorRequest::Remove(host)
                 if self.plan.placement.is_some() && !self.issued.len().is_multiple_of(3) =>
             {
-                Command::Leave { server: server(host)? }
+                Command::Drain { server: server(host)?, is_draining: true }
             }
             OperatorRequest::Remove(host) => Command::RemoveServer { server: server(host)? },
             OperatorRequest::SetRole(host, role) => {

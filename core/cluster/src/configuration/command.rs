@@ -33,8 +33,8 @@ pub enum OperatorChange {
     Role(Role),
     /// Register the server as static or dynamic.
     Registration(Registration),
-    /// Move the server's copies elsewhere, and then remove it.
-    Leave,
+    /// Begin to [drain](super::Server::is_draining) the server, or with `false` let it take copies again.
+    Drain(bool),
 }
 
 /// A new status for one copy.

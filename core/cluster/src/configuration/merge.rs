@@ -103,7 +103,7 @@ pub(super) fn recover(
     survivors.iter().try_for_each(|node| server_mut(config, *node).map(drop))?;
     config.servers.retain(|node, _| survivors.contains(node));
     for server in config.servers.values_mut() {
-        (server.status, server.is_decommissioning) = (ServerStatus::Online, false);
+        (server.status, server.is_draining) = (ServerStatus::Online, false);
         server.replaces.clear();
     }
     if config.masters().next().is_none() {

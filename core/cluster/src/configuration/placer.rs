@@ -75,7 +75,7 @@ pub(crate) struct Prospects {
 /// copies of shards that are known to have a quorum, or more bytes than it has room for. `size_of`
 /// gives the bytes of one copy of a shard. In order of priority, the steps:
 ///
-/// 1. restore the number of copies of a shard, and empty the servers that are leaving;
+/// 1. restore the number of copies of a shard, and empty the servers that are draining;
 /// 2. spread a shard over zones;
 /// 3. move a copy to a server that has at least two fewer.
 pub(crate) fn plan_placement(
@@ -170,7 +170,7 @@ pub(super) fn apply_steps(config: &mut Configuration, steps: &[PlacementStep]) -
 }
 
 impl Configuration {
-    /// The shards whose copy or vote the cluster has to move before `node` can leave.
+    /// The shards whose copy or vote the cluster has to move in order to drain `node`.
     pub fn shards_to_move(&self, node: NodeId) -> impl Iterator<Item = ShardRef<'_>> {
         self.shards().filter(move |shard| {
             // The copy of a server that the list names is never dropped, but its vote moves.
@@ -246,7 +246,7 @@ impl ShardRef<'_> {
 
     /// Whether `server` may hold one of the [`Self::wanted_copies`].
     pub(super) fn accepts(self, server: &Server) -> bool {
-        !server.is_decommissioning && self.database.configured_role(server) == Role::Master
+        !server.is_draining && self.database.configured_role(server) == Role::Master
     }
 
     /// A log must have started on its initial voters before its servers change.

@@ -306,7 +306,7 @@ pub enum Rejection {
         needed: usize,
         zones: BTreeMap<String, usize>,
     },
-    /// A server was to leave, but its copies could only move into zones that have enough votes.
+    /// A server was to be drained, but its copies could only move into zones that have enough votes.
     #[error("without '{server}', {database}/{shard} would survive the loss of fewer zones")]
     ZoneNeeded { server: String, database: String, shard: String },
     /// A database was to commit in a zone to which it has not spread.

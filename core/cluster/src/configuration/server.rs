@@ -121,9 +121,9 @@ pub struct Server {
     /// started with it. For one database, a list in its settings takes precedence: see
     /// `Settings::zone_of`.
     pub zone: Option<String>,
-    /// Set while the server leaves the cluster for good: its copies move elsewhere, and it is then
-    /// removed. A restart clears it. A server that merely shuts down is not being decommissioned.
-    pub is_decommissioning: bool,
+    /// Set by an operator who wants to remove the server. The copies that the cluster has placed on it
+    /// move elsewhere, and it gets no others. It remains a member, and serves requests as before.
+    pub is_draining: bool,
     /// Set while its disk has no room for further copies, so that new shards avoid it.
     pub is_short_of_space: bool,
     /// The server's network addresses.
@@ -152,7 +152,7 @@ impl Server {
             status: ServerStatus::Online,
             impairment: None,
             zone: None,
-            is_decommissioning: false,
+            is_draining: false,
             is_short_of_space: false,
             addresses,
             joined,

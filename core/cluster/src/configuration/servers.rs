@@ -108,9 +108,6 @@ pub(super) fn set_status(
 
 fn record_incarnation(server: &mut Server, incarnation: Option<Incarnation>) -> Applied {
     let newer = newer(server.incarnation, incarnation);
-    if newer != server.incarnation {
-        server.is_decommissioning = false;
-    }
     change(&mut server.incarnation, newer)
 }
 
@@ -133,7 +130,10 @@ pub(super) fn apply_operator_change(
     }
     match requested {
         OperatorChange::Remove => remove(config, node, RemoveReason::Operator),
-        OperatorChange::Leave => begin_leave(config, node),
+        OperatorChange::Drain(true) => begin_drain(config, node),
+        OperatorChange::Drain(false) => {
+            Ok(change(&mut server_mut(config, node)?.is_draining, false))
+        }
         OperatorChange::Role(role) => set_role(config, node, role),
         OperatorChange::Registration(registration) => {
             Ok(change(&mut server_mut(config, node)?.registration, registration))
@@ -141,10 +141,10 @@ pub(super) fn apply_operator_change(
     }
 }
 
-/// Marks a server as leaving, if the others can take its copies and it can then be removed.
-fn begin_leave(config: &mut Configuration, node: NodeId) -> Result<Applied, Rejection> {
+/// Marks a server as draining, if the others can take its copies and it can then be removed.
+fn begin_drain(config: &mut Configuration, node: NodeId) -> Result<Applied, Rejection> {
     check_master_remains(config, node)?;
-    let applied = change(&mut server_mut(config, node)?.is_decommissioning, true);
+    let applied = change(&mut server_mut(config, node)?.is_draining, true);
     for shard in config.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
         match shard.wanted_copies() {
             Some(_) => validation::check_copies(shard)?,

@@ -102,10 +102,10 @@ impl<'a> ShardRef<'a> {
         self.resilience(self.choose_voters(rest).map(|(id, _)| id))
     }
 
-    /// Whether the servers that are not leaving span enough zones to take over from the masters.
+    /// Whether the servers that are not draining span enough zones to take over from the masters.
     pub(super) fn has_zones_to_move_to(self) -> bool {
         let all = self.config.servers.iter().map(|(id, server)| (*id, server));
-        let best = self.choose_voters(all.filter(|(_, server)| !server.is_decommissioning));
+        let best = self.choose_voters(all.filter(|(_, server)| !server.is_draining));
         let complete = |(id, _)| (self.zone_of(id), true);
         Resilience::of(best.map(complete)).zones
             >= Resilience::of(self.masters().map(complete)).zones
@@ -145,13 +145,12 @@ impl<'a> ShardRef<'a> {
             let mut places = self.shard.placements.iter();
             places.any(|it| matches!(it, PlacementEntry::Named(name) if *name == server.name))
         };
-        let (mut voters, mut rest): (Vec<_>, Vec<_>) = eligible
-            .into_iter()
-            .partition(|(_, server)| is_named(server) && !server.is_decommissioning);
+        let (mut voters, mut rest): (Vec<_>, Vec<_>) =
+            eligible.into_iter().partition(|(_, server)| is_named(server) && !server.is_draining);
         while voters.len() < self.voters_min() {
             let rank = |(id, server): (NodeId, &Server)| {
                 let in_zone = voters.iter().filter(|(it, _)| self.zone_of(*it) == self.zone_of(id));
-                (in_zone.count(), !self.is_complete_on(id), server.is_decommissioning)
+                (in_zone.count(), !self.is_complete_on(id), server.is_draining)
             };
             let Some(best) = (0..rest.len()).min_by_key(|at| rank(rest[*at])) else { break };
             voters.push(rest.remove(best));

@@ -28,7 +28,6 @@
 //! | It is dynamic and silent | [`CoordinatorState::reconcile_server`] | `Remove`, `Unreachable` |
 //! | It is dynamic and shuts down | `Cluster::serve_request` | `Remove`, `Left` |
 //! | An operator removes it | `Cluster::serve_request` | `Operator` |
-//! | It has been decommissioned | `placing::removal` | `Remove`, `Operator` |
 //! | Its cluster shrinks to merge | `conflict::shrink_step` | `Remove`, `Left` or `Operator` |
 //! | It is in a recovered cluster | `Resolver::on_message` | `Remove`, `Left` |
 //! | It is away, and a node takes its name | `Cluster::serve_request` | `Join` |
@@ -231,8 +230,8 @@ impl CoordinatorState {
         online.then_some(mark_away(node))
     }
 
-    /// Proposes to move copies, or to remove a decommissioning server that has none left. A server
-    /// counts as lost, and its copies are replaced, after an absence of `Timings::replace_after`.
+    /// Proposes to move copies. A server counts as lost, and its copies are replaced, after an
+    /// absence of `Timings::replace_after`.
     pub(super) fn reconcile_placement(
         &mut self,
         cx: &View,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::arrivals::{Arrivals, Progress};
 use crate::configuration::{
-    ConfigCommand, Configuration, Prospects, RemoveReason, ServerStatus, ShardRef, plan_placement,
+    ConfigCommand, Configuration, Prospects, ServerStatus, ShardRef, plan_placement,
 };
 use crate::ids::{ConfigVersion, LogId, NodeId};
 use crate::marks::sometimes;
@@ -102,7 +102,6 @@ impl PlacementScheduler {
             (!steps.is_empty()).then_some(ConfigCommand::Place(steps))
         });
         self.is_at_rest = command.is_none() && !self.arrivals.is_any_expected();
-        let command = command.or_else(|| removal(config));
         self.settled = (command.is_none() && self.arrivals.is_empty()).then_some(inputs);
         command
     }
@@ -141,13 +140,4 @@ fn restarts(config: &Configuration) -> Option<ConfigCommand> {
     let logs = Vec::from_iter(shards.map(|shard| shard.shard.log).take(STEPS_MAX));
     sometimes!(!logs.is_empty(), ShardRestarted);
     (!logs.is_empty()).then_some(ConfigCommand::RestartShards(logs))
-}
-
-/// Removes a server that is being decommissioned, once its copies and votes have all moved. Test:
-/// `leaving_server_is_emptied_and_then_removed`.
-fn removal(config: &Configuration) -> Option<ConfigCommand> {
-    let mut leaving = config.servers.iter().filter(|(_, server)| server.is_decommissioning);
-    let (node, _) = leaving.find(|(node, _)| config.shards_to_move(**node).next().is_none())?;
-    sometimes!(ServerEmptied);
-    Some(ConfigCommand::Remove { node: *node, reason: RemoveReason::Operator })
 }

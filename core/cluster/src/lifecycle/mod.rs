@@ -24,11 +24,8 @@
 //! These files ask for changes of membership. The coordinator grants them, and
 //! [`crate::control::coordinator`] lists every path by which a server is admitted or removed.
 //!
-//! The word *leave* has two meanings elsewhere in the crate, so this module avoids it.
 //! [`State::Leaving`], `CoordinatorRequest::Leave` and `PeerInfo::leaving` refer to a graceful
 //! *shutdown* of the process, after which the node may return with its data.
-//! `OperatorChange::Leave` starts *decommissioning* (`Server::is_decommissioning`): the node stays
-//! an ordinary member while its copies move away, and is then removed like any other.
 //!
 //! # The three kinds of merge
 //!

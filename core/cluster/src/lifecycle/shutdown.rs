@@ -1,7 +1,6 @@
 //! Graceful shutdown: stopping the process without failing requests or costing a log its quorum.
 //!
-//! This is the state [`State::Leaving`]. It is unrelated to decommissioning
-//! (`Server::is_decommissioning`), which moves a server's copies away while it keeps running.
+//! This is the state [`State::Leaving`].
 //!
 //! A node that simply stopped would abort its open transactions, and its logs would pause for an
 //! election. If it is a tie-breaker, or one of few voters, they could lose their quorum. So

@@ -20,8 +20,7 @@ pub enum State {
     Returning,
     /// An active member of the cluster.
     Member,
-    /// Shutting down gracefully. A server that an operator is decommissioning is not in this state:
-    /// it remains a `Member` until it is removed.
+    /// Shutting down gracefully.
     Leaving,
     /// Stopped for any reason. The node ignores all further inputs.
     Left,

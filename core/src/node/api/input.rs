@@ -123,10 +123,12 @@ pub enum Command {
         /// The server's name or id.
         server: String,
     },
-    /// Move the copies that the cluster has placed on a server elsewhere, and then remove it.
-    Leave {
+    /// Move the copies that the cluster has placed on a server elsewhere, and place none there.
+    Drain {
         /// The server's name or id.
         server: String,
+        /// False to end the drain, so that the server takes copies again.
+        is_draining: bool,
     },
     /// Send a message of the transfer protocol, in order to read another server's copy. A request or a
     /// fetch gets [`CommandReply::Donor`](super::CommandReply::Donor); one per transfer may be pending.

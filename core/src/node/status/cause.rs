@@ -208,10 +208,9 @@ causes! {
     /// Copy: it has made no progress for so long that the coordinator has given it up.
     CopyStalled
         => Kind::new(Warning, "copy_stalled", "MOVE");
-    /// Server: it is leaving, but this many `shards` cannot move, among them `first`. If there are none,
-    /// its removal is refused.
-    LeaveBlocked { shards: usize, first: Option<ShardName> }
-        => Kind::new(Warning, "leave_blocked", "LEAVE").delayed();
+    /// Server: it is draining, but this many `shards` cannot move, among them `first`.
+    DrainBlocked { shards: usize, first: ShardName }
+        => Kind::new(Warning, "drain_blocked", "DRAIN").delayed();
 
     // Copies.
 

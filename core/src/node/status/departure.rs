@@ -62,7 +62,8 @@ impl fmt::Display for QuorumLoss {
         if !self.removal_helps {
             write!(
                 f,
-                ". Add a master to these shards or lower their writeQuorum, with `quorate db config`"
+                ". Add a master to these shards or lower their writeQuorum, with `quorate db config`. \
+                 Those of databases with `copies` move elsewhere after `quorate server drain {server}`"
             )?;
         }
         Ok(())

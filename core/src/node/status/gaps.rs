@@ -124,7 +124,7 @@ fn blocked_move(shard: ShardRef<'_>, voters: &BTreeSet<NodeId>) -> Option<Cause>
 }
 
 impl Inspector<'_> {
-    /// Adds the cluster's own gap, and on the coordinator the moves and leaves that cannot finish.
+    /// Adds the cluster's own gap, and on the coordinator the moves and drains that cannot finish.
     pub(super) fn check_placement(&self, config: &Configuration, found: &mut Vec<Condition>) {
         let mut add = |subject, cause| found.push(Condition { subject, cause });
         if let Some(cause) = cluster_zone_gap(config) {
@@ -140,11 +140,11 @@ impl Inspector<'_> {
         if !self.lifecycle.is_placement_at_rest {
             return;
         }
-        let leaving = config.servers.iter().filter(|(_, server)| server.is_decommissioning);
-        for (node, server) in leaving {
-            let first = config.shards_to_move(*node).next().map(ShardName::from);
-            let shards = config.shards_to_move(*node).count();
-            add(Subject::Server(server.name.clone()), Cause::LeaveBlocked { shards, first });
+        for (node, server) in config.servers.iter().filter(|(_, server)| server.is_draining) {
+            if let Some(first) = config.shards_to_move(*node).next().map(ShardName::from) {
+                let shards = config.shards_to_move(*node).count();
+                add(Subject::Server(server.name.clone()), Cause::DrainBlocked { shards, first });
+            }
         }
     }
 }

@@ -411,16 +411,11 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!("the copy of {subject} has made no progress, and no longer counts"),
             "Check that server's disk and log. Another server gets the copy if one can take it".to_owned(),
         ),
-        Cause::LeaveBlocked { shards, first } => (
-            match first {
-                Some(first) => format!(
-                    "{subject} cannot finish leaving: {shards} of its copies cannot move, among them {first}"
-                ),
-                None => format!("{subject} cannot finish leaving, because the cluster still needs it"),
-            },
+        Cause::DrainBlocked { shards, first } => (
+            format!("{subject} cannot be drained: {shards} of its copies cannot move, among them {first}"),
             format!(
                 "Start any servers that are down, and keep another healthy master with enough disk \
-                 space in its zone. To cancel the leave, restart {subject}"
+                 space in its zone. Otherwise run `quorate server drain {subject} --cancel`"
             ),
         ),
         Cause::CopiesInDoubt { owner } => (

@@ -97,15 +97,21 @@ fn voter_keeps_its_copy_until_its_successor_has_caught_up() {
 }
 
 #[test]
-fn leaving_server_is_emptied_and_then_removed() {
-    reaches!(ServerEmptied);
+fn drained_server_gets_no_copy_until_the_drain_ends() {
     let (mut world, _, holders, _) = placed_on_three(&Defaults::default());
-    let (leaver, id) = (holders[0], world.id(holders[0]));
-    world.call(leaver, SECOND * 3, Command::Leave { server: format!("n{leaver}") });
-    world.wait(SECOND * 10, |w| !w.config(holders[1]).servers.contains_key(&id));
+    let (drained, id) = (holders[0], world.id(holders[0]));
+    let drain = |is_draining| Command::Drain { server: format!("n{drained}"), is_draining };
+    let has_copy = |w: &World| w.config(holders[1]).shards_to_move(id).next().is_some();
+    world.call(drained, SECOND * 3, drain(true));
+    world.wait(SECOND * 10, |w| !has_copy(w));
     assert_eq!(online_count(&world, holders[1], "demo"), 3);
-    assert_eq!(world.await_stop(SECOND * 5, leaver), StopReason::Removed);
-    world.wait(SECOND * 5, |w| is_rebuilt(w, holders[1]));
+
+    world.kill(drained);
+    world.start(drained);
+    world.run(SECOND * 10);
+    assert!(world.config(holders[1]).servers[&id].is_draining && !has_copy(&world));
+    world.call(drained, SECOND * 3, drain(false));
+    world.wait(SECOND * 5, |w| !w.config(holders[1]).servers[&id].is_draining);
 }
 
 #[test]

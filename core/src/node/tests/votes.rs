@@ -43,9 +43,13 @@ fn join(world: &mut World, at: usize) -> NodeId {
     id
 }
 
-fn begin_leave(world: &mut World, at: usize) {
-    let reply = world.call(at, SECOND * 3, Command::Leave { server: format!("n{at}") });
-    assert_matches!(reply, CommandReply::Done { .. });
+fn begin_drain(world: &mut World, at: usize) {
+    let drain = Command::Drain { server: format!("n{at}"), is_draining: true };
+    assert_matches!(world.call(at, SECOND * 3, drain), CommandReply::Done { .. });
+}
+
+fn is_drained(world: &World, seen_by: usize, node: NodeId) -> bool {
+    world.config(seen_by).shards_to_move(node).next().is_none()
 }
 
 #[test]
@@ -108,29 +112,29 @@ fn shard_survives_the_loss_of_a_zone_at_every_moment_of_a_move() {
     let mut world = zoned("abca", 3);
     let log = filled(&mut world, &copies(3));
     let (old, new) = (world.id(0), join(&mut world, 3));
-    begin_leave(&mut world, 0);
+    begin_drain(&mut world, 0);
     world.wait(SECOND * 15, |w| {
         let now = voters(w, 1, log);
         assert_eq!(now.len(), 3);
         assert!(now.contains(&old) != now.contains(&new));
-        now.contains(&new) && !w.config(1).servers.contains_key(&old)
+        now.contains(&new) && is_drained(w, 1, old)
     });
 }
 
 #[test]
-fn leaving_server_keeps_its_vote_if_its_successor_fails_at_the_last_moment() {
+fn draining_server_keeps_its_vote_if_its_successor_fails_at_the_last_moment() {
     let mut world = zoned("aaaa", 3);
     let log = filled(&mut world, &copies(3));
     let (first, old, new) = (voters(&world, 1, log), world.id(0), join(&mut world, 3));
-    begin_leave(&mut world, 0);
+    begin_drain(&mut world, 0);
     world.wait(SECOND * 5, |w| {
         status_on(w, coordinator(w, 1), log, new) == Some(CopyStatus::Online)
     });
     world.kill(3);
-    world.wait(SECOND * 20, |w| has_condition(w, 1, "leave_blocked"));
+    world.wait(SECOND * 20, |w| has_condition(w, 1, "drain_blocked"));
     assert_eq!(voters(&world, 1, log), first);
     world.start(3);
-    world.wait(SECOND * 15, |w| !w.config(1).servers.contains_key(&old));
+    world.wait(SECOND * 15, |w| is_drained(w, 1, old));
     assert!(voters(&world, 1, log).contains(&new));
 }
 
@@ -139,7 +143,7 @@ fn only_copy_moves_elsewhere_if_its_successor_is_lost_at_the_last_moment() {
     let mut world = zoned("aaaaa", 5);
     let log = filled(&mut world, &copies(1));
     let old = (0..5).find(|at| world.leads(*at, log)).unwrap();
-    begin_leave(&mut world, old);
+    begin_drain(&mut world, old);
     let successor = |w: &World| {
         (0..5)
             .find(|at| *at != old && status_on(w, old, log, w.id(*at)) == Some(CopyStatus::Online))
@@ -151,7 +155,9 @@ fn only_copy_moves_elsewhere_if_its_successor_is_lost_at_the_last_moment() {
     let at = (0..5).find(|at| ![old, lost].contains(at)).unwrap();
     world.wait(SECOND * 5, |w| status_on(w, at, log, old_id).is_none());
     world.kill(lost);
-    world.wait(SECOND * 30, |w| !w.config(at).servers.contains_key(&old_id));
+    world.wait(SECOND * 30, |w| is_drained(w, at, old_id));
+    world.call(at, SECOND * 3, Command::RemoveServer { server: format!("n{old}") });
+    world.await_stop(SECOND * 10, old);
     assert_done(&write(&mut world, at, insert(10)));
 }
 

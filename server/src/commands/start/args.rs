@@ -231,6 +231,8 @@ fn local_address(host: &str) -> Result<IpAddr, String> {
 fn zone(text: &str) -> Result<String, configuration::Rejection> {
     // A zone's name has the same form as a server's.
     match configuration::check_server_name(text) {
+        // The Helm chart passes an empty name if the pod has no zone.
+        _ if text.is_empty() => Ok(String::new()),
         Ok(()) => Ok(text.to_owned()),
         Err(_) => Err(configuration::Rejection::BadZoneName { name: format!("{text:.80}") }),
     }
@@ -251,7 +253,7 @@ impl Membership {
             targets: Vec::new(),
             role,
             registration,
-            zone: self.zone.clone(),
+            zone: self.zone.clone().filter(|zone| !zone.is_empty()),
         }
     }
 }

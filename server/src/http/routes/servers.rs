@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
 use quorate_core::Command;
@@ -17,7 +16,7 @@ use serde_json::{Value, json};
 use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
 use super::status::{STATS_TIMEOUT, collect};
-use crate::api::admin::{Change, RegistrationRequest, RoleRequest};
+use crate::api::admin::{DrainRequest, RegistrationRequest, RoleRequest};
 use crate::auth::{Principal, unix_time};
 use crate::http::App;
 use crate::http::body::{JsonBody, NoBody};
@@ -60,23 +59,25 @@ pub(crate) async fn remove(
         .with_warnings(loss.as_ref().map(ToString::to_string)))
 }
 
-pub(crate) async fn leave(
+pub(crate) async fn drain(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
     Path(server): Path<String>,
-    _: NoBody,
-) -> Result<(StatusCode, Change), Response> {
-    audit(&app, &principal, &server, json!("leave"));
+    JsonBody(request): JsonBody<DrainRequest>,
+) -> Changed {
+    audit(&app, &principal, &server, json!(request));
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
-    let loss = quorum_loss(&app, &server).await.and_then(|mut loss| {
+    // A drain ends no quorum, but the removal that it prepares may.
+    let loss = if request.draining { quorum_loss(&app, &server).await } else { None };
+    let loss = loss.and_then(|mut loss| {
         // These shards get another copy before the server is removed.
         let moving = config.shards().filter(|shard| shard.wanted_copies().is_some());
         let moving = BTreeSet::from_iter(moving.map(ShardName::from));
         loss.shards.retain(|shard| !moving.contains(shard));
         (loss.configuration || !loss.shards.is_empty()).then_some(loss)
     });
-    let change = commit(&app, Command::Leave { server }).await?;
-    Ok((StatusCode::ACCEPTED, change.with_warnings(loss.as_ref().map(ToString::to_string))))
+    let change = commit(&app, Command::Drain { server, is_draining: request.draining }).await?;
+    Ok(change.with_warnings(loss.as_ref().map(ToString::to_string)))
 }
 
 pub(crate) async fn set_role(

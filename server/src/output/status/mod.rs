@@ -188,9 +188,12 @@ fn marks(server: &ServerView) -> String {
         [server.coordinator.then_some("coordinator"), server.tie_breaker.then_some("tie-breaker")];
     let zone = server.zone.as_ref().map(|zone| format!("zone {zone}"));
     let arriving = (server.arriving > 0).then(|| format!("{} arriving", server.arriving));
-    let leaving = server.leaving.map(|left| format!("leaving: {left} to move"));
+    let draining = server.draining.map(|left| match left {
+        0 => "drained".to_owned(),
+        _ => format!("draining: {left} to move"),
+    });
     let marks =
-        marks.map(|mark| mark.map(str::to_owned)).into_iter().chain([zone, arriving, leaving]);
+        marks.map(|mark| mark.map(str::to_owned)).into_iter().chain([zone, arriving, draining]);
     marks.flatten().collect::<Vec<_>>().join(", ")
 }
 

@@ -16,7 +16,7 @@ pub(super) fn server(name: &str, port: u16, status: ServerHealth) -> ServerView 
         zone: None,
         copies: 0,
         arriving: 0,
-        leaving: None,
+        draining: None,
         id: format!("{port:08}{:024}", 0),
         name: name.to_owned(),
         role: Role::Master,

@@ -280,7 +280,8 @@ fn consumer_of_a_quiet_table_outlasts_the_pruning_of_other_tables() {
         let (changes, end) = read_all(&nodes[1], &format!("{}&tables=other{flags}", after(start)));
         (Vec::from_iter(changes.iter().map(|change| change["after"]["v"].clone())), end)
     };
-    let (start, listing) = (page(&nodes[0], ""), page(&nodes[0], "snapshot=true&tables=other&limit=2"));
+    let (start, listing) =
+        (page(&nodes[0], ""), page(&nodes[0], "snapshot=true&tables=other&limit=2"));
     for id in 0..30 {
         execute(&format!("INSERT INTO t VALUES ({id}, 0, randomblob(100000))"));
     }

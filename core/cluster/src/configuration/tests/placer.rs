@@ -109,8 +109,8 @@ fn zones(config: &Configuration) -> BTreeSet<String> {
     config.shards().map(of).collect()
 }
 
-fn leave(number: u128) -> ConfigCommand {
-    ConfigCommand::Operator { node: node(number), name: None, change: OperatorChange::Leave }
+fn drain(number: u128) -> ConfigCommand {
+    ConfigCommand::Operator { node: node(number), name: None, change: OperatorChange::Drain(true) }
 }
 
 #[test]
@@ -223,9 +223,9 @@ fn new_shards_avoid_a_server_that_is_short_of_space() {
 #[test]
 fn last_server_of_a_third_zone_keeps_its_votes() {
     let config = filled(&zoned("abbcc"), 4, &with_copies(3));
-    assert!(refused(&config, &leave(1)).to_string().contains("the loss of fewer zones"));
+    assert!(refused(&config, &drain(1)).to_string().contains("the loss of fewer zones"));
     // Its successor is lost after the leave has begun.
-    let config = after(&after(&grown(&config, "a"), &leave(1)), &away(6));
+    let config = after(&after(&grown(&config, "a"), &drain(1)), &away(6));
     let (config, _) = settled(&config, &[6]);
     assert!(config.shards().all(|shard| shard.masters().any(|(id, _)| id == node(1))));
     let (config, _) = settled(&after(&config, &online(6)), &[]);
@@ -275,9 +275,9 @@ fn resilience_counts_the_failures_that_leave_a_majority() {
 #[test]
 fn server_leaves_only_if_the_others_can_hold_its_copies() {
     let config = filled(&zoned("aaa"), 8, &with_copies(3));
-    let refusal = refused(&config, &leave(1)).to_string();
+    let refusal = refused(&config, &drain(1)).to_string();
     assert!(refusal.ends_with("start 1 more, or set \"copies\" to at most 2"), "{refusal}");
-    let (config, _) = settled(&after(&grown(&config, "a"), &leave(1)), &[]);
+    let (config, _) = settled(&after(&grown(&config, "a"), &drain(1)), &[]);
     assert_eq!(loads(&config), [0, 8, 8, 8]);
 }
 

@@ -54,7 +54,11 @@ fn rare_command(config: &Configuration, kind: u8, number: u8) -> ConfigCommand {
             log: config.last_log,
             nodes: config.servers.keys().copied().collect(),
         },
-        8 => ConfigCommand::Operator { node: server, name: None, change: OperatorChange::Leave },
+        8 => ConfigCommand::Operator {
+            node: server,
+            name: None,
+            change: OperatorChange::Drain(true),
+        },
         9 => ConfigCommand::SetTieBreakers(vec![format!("n{number}")]),
         10 => recover_last_shard(config, server, [].into()),
         11 => ConfigCommand::Absorb { cluster: other },
