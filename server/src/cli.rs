@@ -6,7 +6,7 @@ mod target;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
-pub(crate) use self::target::{DATA_DEFAULT, SERVICE_DATA, Target};
+pub(crate) use self::target::{DATA_DEFAULT, SERVICE_DATA, SERVICE_SETTINGS, Target};
 use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;

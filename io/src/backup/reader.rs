@@ -51,12 +51,12 @@ pub struct BackupReader {
 }
 
 impl BackupReader {
-    /// Opens a location; see [`BackupStore::open`].
+    /// Opens a location; see [`BackupStore::open`]. `variables` are further `AWS_*` names and values.
     ///
     /// # Errors
     /// The location is invalid, or a thread cannot be started.
-    pub fn open(location: &str) -> Result<Self, BackupError> {
-        Ok(Self { store: BackupStore::open(location)?, runtime: store_runtime()? })
+    pub fn open(location: &str, variables: &[(&str, &str)]) -> Result<Self, BackupError> {
+        Ok(Self { store: BackupStore::open_with(location, variables)?, runtime: store_runtime()? })
     }
 
     /// Decrypts objects with these keys.

@@ -59,16 +59,29 @@ impl BackupStore {
     /// # Errors
     /// [`BackupError::Location`], which does not repeat the location.
     pub fn open(location: &str) -> Result<Self, BackupError> {
+        Self::open_with(location, &[])
+    }
+
+    /// Like [`Self::open`], as if the environment also had these names and values.
+    pub(super) fn open_with(
+        location: &str,
+        variables: &[(&str, &str)],
+    ) -> Result<Self, BackupError> {
         match location.split_once("://") {
-            Some(("s3", rest)) => Self::s3(rest),
+            Some(("s3", rest)) => Self::s3(rest, variables),
             Some(("file", path)) if path.starts_with('/') => Self::directory(path),
             None => Self::directory(location),
             Some(_) => Err(invalid("expected s3://BUCKET/PREFIX, file:///DIRECTORY or a path")),
         }
     }
 
-    fn s3(location: &str) -> Result<Self, BackupError> {
+    fn s3(location: &str, variables: &[(&str, &str)]) -> Result<Self, BackupError> {
         let mut builder = AmazonS3Builder::from_env();
+        for (name, value) in variables {
+            if let Ok(key) = name.to_ascii_lowercase().parse() {
+                builder = builder.with_config(key, *value);
+            }
+        }
         let endpoints = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
         let endpoint = endpoints.iter().find_map(|key| builder.get_config_value(key));
         let endpoint = endpoint.unwrap_or_default();

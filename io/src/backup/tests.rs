@@ -42,7 +42,7 @@ fn reader(dir: &TempDir, key: Option<&Identity>) -> BackupReader {
         std::fs::write(&file, key.to_string().expose_secret()).unwrap();
         file
     });
-    let reader = BackupReader::open(&dir.path().join("store").display().to_string()).unwrap();
+    let reader = BackupReader::open(&dir.path().join("store").display().to_string(), &[]).unwrap();
     reader.with_identities(Identities::read(file.as_slice()).unwrap())
 }
 

@@ -12,6 +12,8 @@ use crate::exit::Failure;
 pub(crate) const DATA_DEFAULT: &str = "./quorate-data";
 /// The data directory in `packaging/quorate.service`.
 pub(crate) const SERVICE_DATA: &str = "/var/lib/quorate";
+/// The environment of that service.
+pub(crate) const SERVICE_SETTINGS: &str = "/etc/quorate.env";
 const HEADING: &str = "Connection";
 
 /// Flags that select the cluster and the credentials.

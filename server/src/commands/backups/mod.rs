@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 use self::fate::{Fate, fates};
 use crate::api_client::Client;
-use crate::cli::{Target, parse_database_name};
+use crate::cli::{SERVICE_SETTINGS, Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
 
@@ -89,8 +89,21 @@ impl StoreArgs {
         let identities = Identities::read(&self.identity);
         let identities =
             identities.map_err(|error| Failure::Usage(format!("--identity {error}")))?;
-        Ok(BackupReader::open(&location)?.with_identities(identities))
+        // An operator's shell on a server lacks the variables that systemd gives the node. They are
+        // taken together or not at all, so that no key is sent to the endpoint of another store.
+        let has_own =
+            std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_"));
+        let settings = if has_own { None } else { std::fs::read_to_string(SERVICE_SETTINGS).ok() };
+        let variables = store_variables(settings.as_deref().unwrap_or_default());
+        Ok(BackupReader::open(&location, &variables)?.with_identities(identities))
     }
+}
+
+/// The `AWS_*` assignments in an `EnvironmentFile` of systemd.
+fn store_variables(file: &str) -> Vec<(&str, &str)> {
+    let assignments = file.lines().filter_map(|line| line.trim().split_once('='));
+    let of_store = assignments.filter(|(name, _)| name.starts_with("AWS_"));
+    of_store.map(|(name, value)| (name.trim(), value.trim().trim_matches(['"', '\'']))).collect()
 }
 
 /// The location to which the servers back up.
