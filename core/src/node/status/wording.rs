@@ -467,8 +467,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!(
                 "Check that the volume of each data directory is mounted; if not, stop all \
                  servers, mount the volumes and start again. If the data is lost, run `quorate \
-                 restore-cluster --from LOCATION --cluster {}`. If this cluster is meant to be \
-                 new, give it a --backup-to of its own, or create its first database",
+                 restore-cluster --cluster {}`, with --identity for an encrypted backup. If this \
+                 cluster is meant to be new, give it a --backup-to of its own, or create its first database",
                 other.short()
             ),
         ),

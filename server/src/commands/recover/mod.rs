@@ -47,7 +47,8 @@ pub(crate) struct Recover {
 #[derive(Args, Debug)]
 pub(crate) struct RecoveryArgs {
     /// Accept that acknowledged writes may be lost. Without it, only the plan is shown
-    #[arg(long = "unsafe")]
+    // The plan ends with the flags to add, which include this one although it may be there already.
+    #[arg(long = "unsafe", overrides_with = "accept_unsafe")]
     accept_unsafe: bool,
     /// Confirm that these servers, which the plan lists as missing, are stopped
     #[arg(long, value_name = "SERVERS", value_delimiter = ',')]
