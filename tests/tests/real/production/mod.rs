@@ -4,6 +4,8 @@
 //! its unit, without a journal or any other service. `nsenter` stands in for SSH, and SeaweedFS for
 //! S3. The workstation and the application share a fourth host.
 
+mod next_steps;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -89,43 +91,6 @@ fn await_health(lab: &Lab, server: &str) {
     });
 }
 
-/// Runs the script `fault`, which makes the node of db3 exit with a message that contains `symptom`.
-/// Then runs the commands in the rest of that message there, as they stand.
-fn follow_advice(lab: &Lab, fault: &str, symptom: &str) {
-    let log = || fs::read_to_string(lab.path("db3.log")).expect("the log");
-    let before = log().len();
-    run(lab, fault).assert(0, &[]);
-    let advice = eventually(symptom, 2 * SETTLE_TIMEOUT, || {
-        let log = log().split_off(before);
-        let line = log.lines().find_map(|line| Some(line.split_once(symptom)?.1.to_owned()));
-        line.ok_or(log)
-    });
-    let commands = Vec::from_iter(advice.split('`').skip(1).step_by(2));
-    assert!(!commands.is_empty(), "{advice}");
-    for command in commands {
-        run(lab, &format!("ssh db3 '{command}'")).assert(0, &[]);
-    }
-    await_health(lab, "db3");
-    run(lab, "ssh db3 quorate verify shop; echo .dump | ssh db3 quorate shell shop")
-        .assert(0, &["teapot"]);
-}
-
-/// Each exit that a restart does not cure names commands that lead back to a healthy cluster.
-fn check_advice_of_exits(lab: &Lab) {
-    let outdated = "
-        ssh db3 'systemctl stop quorate && cp -a /var/lib/quorate older && systemctl start quorate'
-        ssh db3 'quorate status --wait && systemctl stop quorate'
-        ssh db3 'rm -r /var/lib/quorate && mv older /var/lib/quorate && systemctl start quorate'
-    ";
-    follow_advice(lab, outdated, "Otherwise rejoin as a new server");
-    for lost in ["rm -r /var/lib/quorate/log", "echo garbage > /var/lib/quorate/FORMAT"] {
-        let fault =
-            format!("ssh db3 'systemctl stop quorate && {lost} && systemctl start quorate'");
-        follow_advice(lab, &fault, "Otherwise rejoin as a new server");
-    }
-    follow_advice(lab, "ssh db1 quorate server remove db3", "To rejoin the cluster");
-}
-
 #[test]
 fn the_production_page_works_as_written() {
     let lab = Lab::bridged(4);
@@ -157,5 +122,6 @@ fn the_production_page_works_as_written() {
     let _prometheus = Process::spawn_logged(&mut prometheus, &lab.path("prometheus.log"));
     super::prometheus::await_series(&lab, "up == 1", 3);
 
-    check_advice_of_exits(&lab);
+    next_steps::follow_those_of_exits(&lab);
+    next_steps::follow_those_of_conditions(&lab);
 }
