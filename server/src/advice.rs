@@ -38,8 +38,8 @@ pub(crate) fn rejoin(data: &Path) -> String {
     match pod() {
         // Nothing can be run in a container that keeps exiting, but a copy of its pod has its volume.
         Some(pod) => format!(
-            "run `kubectl debug {pod} --copy-to repair --same-node --attach --container quorate -- \
-             {command}`, and then `kubectl delete pod repair {pod}`"
+            "run `kubectl debug {pod} --copy-to repair --profile general --same-node --attach --container \
+             quorate -- {command}`, and then `kubectl delete pod repair {pod}`"
         ),
         None => format!("run `{command}`, and then {}", start(data)),
     }

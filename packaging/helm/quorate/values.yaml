@@ -20,7 +20,8 @@ clusterDomain: cluster.local
 
 # The cluster password authenticates nodes to each other. If neither value is set, one is
 # generated at install time and kept across upgrades. Tools that render the chart without
-# access to the cluster, such as `helm template`, must set one of the two.
+# access to the cluster, such as `helm template`, must set one of the two. To change it, see
+# "Changing the password" in docs/operations/kubernetes.md.
 password: ""
 # Name of a Secret with the key `password`.
 existingSecret: ""

@@ -68,6 +68,10 @@ spec:
             - name: QUORATE_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
+            # Kubernetes copies this label from the node, from version 1.35 on. It may be empty.
+            - name: QUORATE_ZONE
+              valueFrom:
+                fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
             - { name: QUORATE_DATA, value: /var/lib/quorate/data }
             - { name: QUORATE_GROUP, value: {{ $name | quote }} }
             - { name: QUORATE_PASSWORD_FILE, value: /etc/quorate/cluster/password }

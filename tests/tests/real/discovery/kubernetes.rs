@@ -131,6 +131,8 @@ impl<'a> ControlPlane<'a> {
         for variable in container["env"].as_array().expect("variables") {
             let name = text(&variable["name"]);
             let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
+                // These pods have no zone.
+                Some("metadata.labels['topology.kubernetes.io/zone']") => String::new(),
                 Some(path) => text(path.split('.').fold(pod, |value, key| &value[key])).to_owned(),
                 None if name.ends_with("_FILE") => self.secret_file(pod, text(&variable["value"])),
                 None => text(&variable["value"]).to_owned(),
