@@ -11,10 +11,11 @@
 #   instrument    build a binary that records a profile
 #   train         run a workload on it; QUORATE_BENCH names an existing `bench` binary
 #   build         build the static binary and the client library with that profile
-#   package       write the archive, Debian package, image, chart, SBOM and checksums
-#   test-install  install and run them
+#   build-arm64   cross-compile them for ARM64, without a profile
+#   package       write the archives, Debian packages, images, chart, SBOMs and checksums
+#   test-install  install and run those for x86-64
 #   test-system   run the system tests of .ci/run on the packaged binary and library
-#   test-full     run .ci/full on them, which includes an upgrade from the previous release
+#   test-full     run .ci/full on them, or the parts of it in QUORATE_FULL_PARTS
 #
 # Other steps:
 #   version=X.Y.Z  set the version in the sources
@@ -28,8 +29,8 @@ stages=$target/stages
 profiles=$stages/profiles
 artifacts=$target/artifacts
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-name=quorate-$version-$(uname -m)-linux
-prefix=$stages/$name
+prefix=$stages/quorate-$version-x86_64-linux
+arm64_prefix=$stages/quorate-$version-aarch64-linux
 tools=${QUORATE_CLOUD_TOOLS:-$HOME/.cache/quorate/cloud-tools}
 PATH=$PATH:$tools/conda/bin:$tools/lint/bin
 shipped=(--package quorate --package quorate-libsqlite3 --package quorate-loader --package quorate-local)
@@ -52,7 +53,7 @@ step_lint() {
     cargo deny --locked check bans licenses sources
     cargo package --workspace --locked --allow-dirty --quiet --list >/dev/null
     actionlint .github/workflows/*.yml
-    shellcheck .ci/{full,clippy-wrapper} tests/{upgrade,record-formats,install/run}.sh packaging/*.sh \
+    shellcheck .ci/{full,clippy-wrapper} tests/{upgrade,record-formats,install/run,kubernetes/{cluster,run}}.sh packaging/*.sh \
         packaging/debian/{build.sh,postinst,postrm,prerm}
     helm lint --quiet --strict packaging/helm/quorate --values tests/install/values.yaml
 }
@@ -100,26 +101,44 @@ step_build() {
     done
 }
 
-step_package() {
-    local image=$stages/image
-    recreate "$artifacts" "$prefix" "$image"
-    install -Ds "$stages/guided/quorate" "$prefix/bin/quorate"
-    install -Dsm 644 "$stages/guided/libquorate_sqlite3.so" "$prefix/lib/quorate/libsqlite3.so.0"
-    install -sm 644 "$stages/guided/libquorate_"{loader,local}.so "$prefix/lib/quorate"
-    mkdir "$prefix/lib/quorate/bin"
-    ln -s ../../../bin/quorate "$prefix/lib/quorate/bin/sqlite3"
-    install -Dm 644 -t "$prefix/lib/systemd/system" packaging/quorate.service
-    install -Dm 644 -t "$prefix/share/doc/quorate" LICENSE-{APACHE,MIT}
-    [ "$("$prefix/bin/quorate" --version | awk 'NR == 1 { print $2 }')" = "$version" ] ||
-        fail "the binary is not version $version; build it again"
-    packaging/sbom.py "$artifacts/$name.cdx.json" "$prefix/share/doc/quorate/NOTICES" "${shipped[@]}"
-    tar -czf "$artifacts/$name.tar.gz" --owner 0 --group 0 -C "$stages" "$name"
-    packaging/debian/build.sh "$prefix" "$artifacts"
-    helm package packaging/helm/quorate --destination "$artifacts"
+# install_build PREFIX DIRECTORY ARCHITECTURE
+install_build() {
+    local strip=(--strip --strip-program "$3-linux-gnu-strip")
+    recreate "$1"
+    install -D "${strip[@]}" "$2/quorate" "$1/bin/quorate"
+    install -Dm 644 "${strip[@]}" "$2/libquorate_sqlite3.so" "$1/lib/quorate/libsqlite3.so.0"
+    install -m 644 "${strip[@]}" "$2/libquorate_"{loader,local}.so "$1/lib/quorate"
+    mkdir "$1/lib/quorate/bin"
+    ln -s ../../../bin/quorate "$1/lib/quorate/bin/sqlite3"
+    install -Dm 644 -t "$1/lib/systemd/system" packaging/quorate.service
+    install -Dm 644 -t "$1/share/doc/quorate" LICENSE-{APACHE,MIT}
+}
 
+# The standard library for ARM64 is Debian's, and only Debian's compiler can use it.
+step_build-arm64() {
+    dpkg --add-architecture arm64
+    apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends rustc-web \
+        libstd-rust-web-dev:arm64 gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user libsqlite3-0:arm64
+    RUSTC=/usr/bin/rustc CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+        QUORATE_STAGE=arm64 RUSTC_WORKSPACE_WRAPPER=$PWD/packaging/rustc-wrapper.sh \
+        cargo build --locked --profile dist "${shipped[@]}" --target aarch64-unknown-linux-gnu \
+        --target-dir "$target/arm64"
+    install_build "$arm64_prefix" "$target/arm64/aarch64-unknown-linux-gnu/dist" aarch64
+}
+
+# package_build PREFIX ARCHITECTURE DEBIAN_ARCHITECTURE
+package_build() {
+    local name=${1##*/} image=$stages/image
+    packaging/sbom.py "$artifacts/$name.cdx.json" "$1/share/doc/quorate/NOTICES" "${shipped[@]}" \
+        --target "$2-unknown-linux-gnu"
+    tar -czf "$artifacts/$name.tar.gz" --owner 0 --group 0 -C "$stages" "$name"
+    packaging/debian/build.sh "$1" "$artifacts" "$3" "$prefix/bin/quorate"
+
+    recreate "$image"
     mkdir -p "$image"/root/{etc/ssl/certs,usr/share} "$image/volume"
     install -dm 1777 "$image"/root/{tmp,var/tmp}
-    cp -r "$prefix"/{bin,share} "$image/root/usr"
+    cp -r "$1"/{bin,share} "$image/root/usr"
     cp -a /usr/share/zoneinfo "$image/root/usr/share"
     cp --parents /usr/share/doc/ca-certificates/copyright "$image/root"
     # The bundle in /etc would include the private authorities of the build machine.
@@ -128,9 +147,19 @@ step_package() {
     echo 'quorate:x:10001:' >"$image/root/etc/group"
     # The OCI format has no health check.
     podman build --quiet --format docker --layers=false --network none --file packaging/Dockerfile \
-        --label "org.opencontainers.image.version=$version" --tag "quorate:$version" --tag quorate "$image"
+        --platform "linux/$3" --label "org.opencontainers.image.version=$version" \
+        --tag "quorate:$version" --tag quorate "$image"
     podman save --quiet --output "$artifacts/$name.image.tar" "localhost/quorate:"{"$version",latest}
+}
 
+step_package() {
+    recreate "$artifacts"
+    install_build "$prefix" "$stages/guided" x86_64
+    [ "$("$prefix/bin/quorate" --version | awk 'NR == 1 { print $2 }')" = "$version" ] ||
+        fail "the binary is not version $version; build it again"
+    RUSTC=/usr/bin/rustc package_build "$arm64_prefix" aarch64 arm64
+    package_build "$prefix" x86_64 amd64
+    helm package packaging/helm/quorate --destination "$artifacts"
     (cd "$artifacts" && sha256sum quorate* | tee SHA256SUMS)
 }
 
@@ -143,7 +172,11 @@ step_test-system() {
         --skip=gray_failures::{{owner,coordinator}_with_a_slow_disk,owner_whose_copies}
 }
 
-step_test-full() { QUORATE_BIN=$prefix/bin/quorate .ci/full; }
+step_test-full() {
+    local parts
+    read -ra parts <<<"${QUORATE_FULL_PARTS:-}"
+    QUORATE_BIN=$prefix/bin/quorate QUORATE_ARM64_BIN=$arm64_prefix/bin/quorate .ci/full "${parts[@]}"
+}
 
 set_version() {
     sed -Ei "/^(version|quorate-.*path)/ s/(version = \"=?)[^\"]+/\1$1/" Cargo.toml
@@ -154,7 +187,7 @@ set_version() {
 }
 
 if [ $# -eq 0 ]; then
-    set -- tools lint advisories crates instrument train build package test-{install,system,full}
+    set -- tools lint advisories crates instrument train build{,-arm64} package test-{install,system,full}
 fi
 if [[ $# -eq 1 && $1 = version=* ]]; then
     set_version "${1#*=}"

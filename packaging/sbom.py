@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """Writes a CycloneDX SBOM of a release, and the license notices that must accompany it.
 
-Usage: sbom.py SBOM NOTICES --package NAME...
+Usage: sbom.py SBOM NOTICES CARGO_TREE_FLAG...
 
 A scan of Cargo.lock would list the dependencies of tests and of other platforms, and would miss
 SQLite and glibc.
 """
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -50,9 +51,10 @@ def main(sbom, notices, *selection):
             if path.is_file() and re.match("licen[sc]e|copyright|notice", path.name.lower()):
                 texts[path.read_text(errors="replace")].append(crate["name"])
 
-    rust = run("rustc", "--version").split()[1]
+    rust = run(os.environ.get("RUSTC", "rustc"), "--version").split()[1]
     components.append(component("generic", "rust-std", rust, "MIT OR Apache-2.0"))
-    glibc = run("dpkg-query", "--show", "--showformat=${Version}", "libc6-dev")
+    linked = "libc6-dev-arm64-cross" if "aarch64-unknown-linux-gnu" in selection else "libc6-dev:amd64"
+    glibc = run("dpkg-query", "--show", "--showformat=${Version}", linked)
     components.append(component("deb/debian", "libc6", glibc, "LGPL-2.1-or-later"))
     for path in ["/usr/share/doc/libc6/copyright", "/usr/share/common-licenses/LGPL-2.1"]:
         texts[Path(path).read_text()].append("libc6")

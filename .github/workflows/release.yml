@@ -31,7 +31,10 @@ jobs:
         with:
           node-version: 20
       - uses: mamba-org/setup-micromamba@v2
+      # The kubelet's test needs version 1 of the control groups, which these runners lack.
       - run: packaging/release.sh
+        env:
+          QUORATE_FULL_PARTS: system arm64 upgrade assertions seeds docs install
       - uses: actions/upload-artifact@v4
         with:
           name: artifacts

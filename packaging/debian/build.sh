@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
 # Packs the installation in PREFIX as a Debian package, and prints its path.
-# Usage: packaging/debian/build.sh PREFIX OUTPUT_DIRECTORY
+# Usage: packaging/debian/build.sh PREFIX OUTPUT_DIRECTORY [ARCHITECTURE BINARY]
+#
+# For another architecture than this machine's, BINARY is the same release for this one.
 set -euo pipefail
 umask 022
 repo=$(cd "$(dirname "$0")/../.." && pwd)
-binary=$1/bin/quorate
 output=$2
+architecture=${3:-$(dpkg --print-architecture)}
+binary=${4:-$1/bin/quorate}
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -27,7 +30,6 @@ echo /etc/quorate.env | put DEBIAN/conffiles
 cat "$repo"/LICENSE-{MIT,APACHE} | put usr/share/doc/quorate/copyright
 
 version=$("$binary" --version | awk 'NR == 1 { print $2 }')
-architecture=$(dpkg --print-architecture)
 put DEBIAN/control <<CONTROL
 Package: quorate
 Version: $version

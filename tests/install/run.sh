@@ -97,7 +97,7 @@ test_debian() {
     mount -t overlay overlay -o lowerdir=/,upperdir=/run/upper,workdir=/run/work root
     mount --rbind /dev root/dev
     mount -t proc proc root/proc
-    cp "$artifacts"/*.deb root/quorate.deb
+    cp "$artifacts"/*_amd64.deb root/quorate.deb
     chroot root dpkg --install /quorate.deb
     # What systemd does for StateDirectory= and RuntimeDirectory=.
     chroot root install -do quorate /var/lib/quorate /run/quorate
@@ -170,7 +170,7 @@ test_chart() {
 }
 
 (cd "$artifacts" && sha256sum --check --quiet SHA256SUMS)
-podman load --quiet --input "$artifacts"/*.image.tar
+podman load --quiet --input "$artifacts"/*-x86_64-linux.image.tar
 mkdir secrets
 head -c 24 /dev/urandom | base64 | install -m 640 -g 10001 /dev/stdin secrets/password
 if [ $# -eq 0 ]; then set -- debian image compose chart; fi

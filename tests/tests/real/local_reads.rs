@@ -28,7 +28,7 @@ fn cluster(lab: &Lab, count: usize) -> Vec<Node> {
     nodes
 }
 
-fn requests_served(nodes: &[Node]) -> u64 {
+pub(super) fn requests_served(nodes: &[Node]) -> u64 {
     let served = |node: &Node| {
         let (_, text) = node.get("/metrics").expect("the node serves metrics");
         let mut lines = text.as_str().expect("text").lines();

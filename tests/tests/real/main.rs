@@ -3,6 +3,7 @@
 //! Each test creates its own network namespaces and removes them afterwards; see `quorate_tests`.
 
 mod addresses;
+mod arm64;
 mod backups;
 mod bad_input;
 mod balancer;
