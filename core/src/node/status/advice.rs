@@ -15,10 +15,10 @@ impl ConditionReport {
     /// A node's `conditions` in words. One that may be a symptom of another has that one's next step.
     #[must_use]
     pub fn of_all(conditions: &[Condition]) -> Vec<Self> {
-        let conflict = conflict(conditions).map(Condition::report);
-        let report = |condition: &Condition| match &conflict {
-            Some(conflict) if follows_from_conflict(&condition.cause) => {
-                Self { next_step: conflict.next_step.clone(), run_on: None, ..condition.report() }
+        let division = division(conditions).map(Condition::report);
+        let report = |condition: &Condition| match &division {
+            Some(Self { next_step, run_on, .. }) if follows_from_division(&condition.cause) => {
+                Self { next_step: next_step.clone(), run_on: run_on.clone(), ..condition.report() }
             }
             _ => condition.report(),
         };
@@ -26,13 +26,21 @@ impl ConditionReport {
     }
 }
 
-fn conflict(conditions: &[Condition]) -> Option<&Condition> {
-    conditions.iter().find(|condition| matches!(condition.cause, Cause::LogConflict { .. }))
+/// The condition that has divided the servers for good, if any: a conflict between their logs, or a
+/// recovery that has left this node behind.
+fn division(conditions: &[Condition]) -> Option<&Condition> {
+    let conflict = conditions.iter().find(|it| matches!(it.cause, Cause::LogConflict { .. }));
+    conflict.or(conditions.iter().find(|it| match &it.cause {
+        Cause::NoQuorum { details } => {
+            details.advice.as_ref().is_some_and(|it| it.recovered_as.is_some())
+        }
+        _ => false,
+    }))
 }
 
-/// The sides of a conflict refuse each other, so each finds the other missing. The usual advice for
+/// The sides of a division refuse each other, so each finds the other missing. The usual advice for
 /// that would tell both to recover or to remove the other, which discards acknowledged writes.
-fn follows_from_conflict(cause: &Cause) -> bool {
+fn follows_from_division(cause: &Cause) -> bool {
     cause.is_shard_loss()
         || matches!(
             cause,
@@ -76,7 +84,7 @@ impl ConditionLog {
         patience: Duration,
         listed: &[Condition],
     ) -> Vec<Event> {
-        let has_conflict = conflict(listed).is_some();
+        let has_conflict = division(listed).is_some();
         let mut current = BTreeMap::<Topic, (&Condition, usize)>::new();
         for condition in listed.iter().filter(|it| it.kind().severity != Severity::Info) {
             let topic = (condition.kind().code, condition.subject.server().map(str::to_owned));
@@ -90,7 +98,7 @@ impl ConditionLog {
         self.topics.retain(|topic, logged| {
             let found = current.get(topic);
             // The conflict has a line of its own.
-            if found.is_some_and(|(it, _)| has_conflict && follows_from_conflict(&it.cause)) {
+            if found.is_some_and(|(it, _)| has_conflict && follows_from_division(&it.cause)) {
                 return false;
             }
             let report = found.map(|(condition, count)| (Box::new(condition.report()), *count));

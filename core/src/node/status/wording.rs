@@ -554,6 +554,7 @@ pub(super) fn run_on<'a>(subject: &'a Subject, cause: &'a Cause) -> Option<&'a s
         Cause::NoQuorum { details } => recovery_server(details.advice.as_ref()?),
         Cause::JoinWithoutQuorum { advice } => recovery_server(advice),
         Cause::Split { seen_by, is_predecessor: false, .. } => Some(seen_by),
+        Cause::LogConflict { .. } => None,
         _ => subject.server(),
     }
 }

@@ -176,15 +176,33 @@ fn every_database_that_any_survivor_holds_comes_back() {
     assert_eq!(world.node(0).cluster(), former);
     let advises_merge = |at: usize| {
         let conditions = world.node(at).conditions();
-        let split = conditions.iter().find(|it| it.kind().code == "split").unwrap();
-        split.report().next_step.contains("quorate merge")
+        conditions.iter().filter(|it| it.report().next_step.contains("quorate merge")).count()
     };
-    assert_eq!([0, 3].map(advises_merge), [true, false]);
+    assert_eq!([0, 3].map(advises_merge), [1, 0]);
     let refusal = CommandReply::Failed(RecoveryError::AlreadyRecovered.into());
     assert_eq!(ask(&mut world, 0, whole_cluster()), refusal);
     for (name, voters) in [("left", &[3][..]), ("right", &[4]), ("both", &[3, 4])] {
         assert_serves(&mut world, name, voters, &[0]);
     }
+}
+
+#[test]
+fn server_that_returns_after_a_recovery_is_advised_a_merge_that_works() {
+    let (mut world, _) = placed(3, &Defaults::default(), &["n0", "n1", "n2"]);
+    lose(&mut world, &[0, 1]);
+    run_recovery(&mut world, 2);
+    let into = world.node(2).cluster().unwrap();
+    world.start(0);
+    world.wait(SECOND * 10, |w| {
+        w.node(0).conditions().iter().any(|it| it.report().next_step.contains("quorate merge"))
+    });
+    let reports = crate::node::ConditionReport::of_all(&world.node(0).conditions());
+    assert!(
+        reports
+            .iter()
+            .all(|it| !it.next_step.contains("db recover") && !it.next_step.contains("Start n"))
+    );
+    assert_matches!(world.call(0, SECOND, Command::Merge { into }), CommandReply::Done { .. });
 }
 
 #[test]

@@ -82,8 +82,8 @@ pub(super) fn outcome(plan: &RecoveryPlan) -> String {
         }));
     if plan.cluster.is_some() {
         lines.push(
-            "recovered the cluster. Start a missing server only with an empty data directory or after \
-             `quorate new-identity`"
+            "recovered the cluster. Start each missing server with an empty data directory or after \
+             `quorate new-identity`. One that returns with its data must rejoin as its status advises"
                 .to_owned(),
         );
     } else if !plan.missing.is_empty() {
