@@ -73,6 +73,13 @@ impl Example {
         await_total(&self.nodes, COMMITS, 1);
     }
 
+    /// Runs a script that loads a user, its posts and their author, and prints that author's name. An ORM may
+    /// build such a result from subqueries, whose JSON has another shape since SQLite 3.54.1.
+    fn assert_nested_relations(&self, interpreter: &str, file: &str, script: &str) {
+        fs::write(self.dir.join(file), script).expect("written");
+        self.run(&format!("{interpreter} {file}")).assert(0, &["Hello by Ada"]);
+    }
+
     /// Checks that a migration has kept all rows and left no other table behind.
     fn assert_data_is_intact(&self) {
         let sql = "SELECT count(*), sum(name = 'Name ' || id), (SELECT count(*) FROM posts), \
@@ -109,6 +116,7 @@ fn drizzle_runs_generated_migrations_and_concurrent_transactions() {
     let column = "SELECT \"notnull\" FROM pragma_table_info('users') WHERE name = 'name'";
     assert_eq!(app.row(column), json!([1]), "{output}");
     app.run_concurrently("Ada: 1 post(s)");
+    app.assert_nested_relations("node", "nested.js", include_str!("apps/nested/drizzle.js"));
 }
 
 #[test]
@@ -126,12 +134,14 @@ fn prisma_runs_transactions_with_pauses() {
     app.edit("app.js", "await tx.post.create", pause);
     app.run("node app.js").assert(0, &["ada@example.org: 2 post(s)"]);
     app.run_concurrently("ada@example.org: 3 post(s)");
+    app.assert_nested_relations("node", "nested.js", include_str!("apps/nested/prisma.js"));
 }
 
 #[test]
 fn alembic_rebuilds_a_parent_table_and_keeps_its_children() {
     let app = Example::start(Language::Python, "examples/sqlalchemy");
     app.run("alembic upgrade 1 && python app.py").assert(0, &["Ada: 1 post(s)"]);
+    app.assert_nested_relations("python", "nested.py", include_str!("apps/nested/sqlalchemy.py"));
     app.fill_users("CASE WHEN i > 2 THEN 'Name ' || i END");
 
     // The failed attempt must not leave its new table behind.
