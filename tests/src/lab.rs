@@ -31,7 +31,7 @@ pub struct Lab {
     hosts: Vec<Arc<Namespace>>,
     /// The namespace that holds the bridges. `None` for a single-host lab.
     switch: Option<Namespace>,
-    _watchdog: Watchdog,
+    watchdog: Option<Watchdog>,
 }
 
 impl Lab {
@@ -90,8 +90,15 @@ impl Lab {
 
     fn from_hosts(hosts: Vec<Arc<Namespace>>, switch: Option<Namespace>) -> Self {
         let dir = TempDir::new().expect("a scratch directory");
-        let _watchdog = Watchdog::with_logs(dir.path());
-        Self { dir, hosts, switch, _watchdog }
+        let watchdog = Some(Watchdog::with_logs(dir.path()));
+        Self { dir, hosts, switch, watchdog }
+    }
+
+    /// Lifts the time limit of a test, for a run that limits its own time.
+    #[must_use]
+    pub fn without_time_limit(mut self) -> Self {
+        self.watchdog = None;
+        self
     }
 
     /// Defines `count` nodes named `n1`, `n2`, … without a configuration file: all on the loopback

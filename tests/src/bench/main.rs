@@ -14,6 +14,7 @@ mod postgres;
 mod report;
 mod restore;
 mod scale;
+mod soak;
 mod tenants;
 mod vectors;
 mod writers;
@@ -78,6 +79,8 @@ enum Command {
     ///
     /// Needs the Debian package postgresql.
     Feed(postgres::feed::Options),
+    /// Lost writes and leaks in two hours of writes and random kills, with a backup and a feed
+    Soak(soak::Options),
     /// Vector search compared with the exact scan of sqlite-vec
     ///
     /// Needs the Debian package python3-venv.
@@ -120,6 +123,10 @@ fn main() {
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
         Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),
         Command::Restore(options) => restore::run(&options),
+        Command::Soak(options) => {
+            let lab = Lab::loopback().without_time_limit();
+            lab.inside(1, || soak::run(&lab, &options));
+        }
         Command::Vectors(options) => vectors::run(&options),
         Command::Tenants(options) => in_lab(|lab| tenants::run(lab, &options)),
     }
