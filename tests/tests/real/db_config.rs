@@ -224,6 +224,22 @@ fn leaving_server_warns_of_the_write_quorums_that_end() {
 }
 
 #[test]
+fn server_is_drained_and_removed_by_the_id_that_status_shows() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 3);
+    create_writable(&nodes[0], "single", &json!({ "copies": 1 }));
+    let copies = nodes[0].get("/db/single").unwrap().1["shards"]["main"]["copies"].take();
+    let holder = nodes.iter().find(|node| copies.get(&node.name).is_some()).unwrap();
+    let other = nodes.iter().find(|node| node.name != holder.name).unwrap();
+    holder.run(&["stop"]).assert(1, &["quorate server drain"]);
+    let id = holder.get("/status").unwrap().1["node"].as_str().unwrap()[..8].to_owned();
+    other.run(&["server", "drain", &id]).assert(0, &["is drained"]);
+    other.run(&["status"]).assert(0, &[&id, "drained"]);
+    other.run(&["server", "remove", &id]).assert(0, &["was removed"]);
+    other.run_ok(&["sql", "single", "CREATE TABLE after_removal (v)"]);
+}
+
+#[test]
 fn list_names_the_elected_owner_without_a_coordinator() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 5);

@@ -204,6 +204,17 @@ impl Configuration {
         self.servers.iter().find(|(_, s)| s.name == name).map(|(id, s)| (*id, s))
     }
 
+    /// The server that an operator means by `text`: a name, the [short id](NodeId::short) of exactly one
+    /// server, or a full id. The last need not be that of a member.
+    #[must_use]
+    pub fn identify(&self, text: &str) -> Option<NodeId> {
+        let mut by_short_id = self.servers.keys().copied().filter(|id| id.short() == text);
+        match (self.by_name(text), by_short_id.next(), by_short_id.next()) {
+            (Some((id, _)), ..) | (None, Some(id), None) => Some(id),
+            _ => NodeId::parse(text),
+        }
+    }
+
     /// The servers that vote in the configuration log.
     pub fn masters(&self) -> impl Iterator<Item = (NodeId, &Server)> {
         self.servers.iter().filter(|(_, s)| s.role == Role::Master).map(|(id, s)| (*id, s))

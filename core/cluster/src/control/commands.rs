@@ -363,9 +363,9 @@ fn server_change(
     server: String,
     change: OperatorChange,
 ) -> Result<ConfigCommand, Rejection> {
-    let (node, name) = match cx.cluster_config.and_then(|config| config.by_name(&server)) {
-        Some((node, _)) => (node, Some(server)),
-        None => (NodeId::parse(&server).ok_or(Rejection::UnknownServer { server })?, None),
-    };
+    let config = cx.cluster_config;
+    let node = config.map_or_else(|| NodeId::parse(&server), |config| config.identify(&server));
+    let name = config.and_then(|config| config.by_name(&server)).map(|_| server.clone());
+    let node = node.ok_or(Rejection::UnknownServer { server })?;
     Ok(ConfigCommand::Operator { node, name, change })
 }

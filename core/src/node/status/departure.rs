@@ -99,9 +99,7 @@ impl Inspector<'_> {
         let config: &Configuration = self.cluster_config?;
         let server = match departure {
             Departure::Stop => self.id(),
-            Departure::Removal(name) => {
-                config.by_name(name).map(|(id, _)| id).or_else(|| NodeId::parse(name))?
-            }
+            Departure::Removal(name) => config.identify(name)?,
         };
         let is_running = |id: &NodeId| {
             self.can_vote(*id) && self.links.info(*id).is_none_or(|info| !info.leaving)

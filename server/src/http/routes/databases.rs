@@ -286,9 +286,8 @@ fn find_copy(
     (database, name): (&str, &str),
     server: &str,
 ) -> Result<(LogId, NodeId), Rejection> {
-    let named = configuration.by_name(server).map(|(node, _)| node);
-    let node = named.or_else(|| NodeId::parse(server));
-    let node = node.filter(|node| configuration.servers.contains_key(node));
+    let node =
+        configuration.identify(server).filter(|node| configuration.servers.contains_key(node));
     let node = node.ok_or_else(|| Rejection::UnknownServer { server: server.to_owned() })?;
     let shard_ref = configuration.shard(database, name);
     let (database, shard) = (database.to_owned(), name.to_owned());
