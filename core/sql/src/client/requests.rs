@@ -659,7 +659,10 @@ impl Client {
         let is_final =
             |error: &&_| matches!(retry_decision(error, false, false), RetryDecision::Fail);
         let error = match pending.last_error.as_ref().filter(is_final) {
-            _ if sent || pending.in_doubt => RequestError::Unconfirmed(last),
+            _ if sent || pending.in_doubt => {
+                // This error's own message begins with the same words.
+                RequestError::Unconfirmed(last.trim_start_matches("outcome unknown: ").to_owned())
+            }
             Some(error) => error.clone(),
             None if pending.last_error == Some(RequestError::Busy) => RequestError::Busy,
             None => RequestError::GaveUp(last),
