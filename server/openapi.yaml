@@ -578,7 +578,7 @@ paths:
               required: [cluster_version]
               properties:
                 cluster_version: { $ref: "#/components/schemas/ClusterVersion" }
-            example: { cluster_version: 26 }
+            example: { cluster_version: 28 }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
