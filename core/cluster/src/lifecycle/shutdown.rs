@@ -53,6 +53,8 @@ pub(crate) struct Shutdown {
     /// The stop reason that follows from the coordinator's response. Shards may still need this
     /// node.
     outcome: Option<StopReason>,
+    /// Whether the node was still listed after that response.
+    was_listed: bool,
     /// Since when none of the shards that need this node has made progress without it.
     stalled_since: Option<Time>,
 }
@@ -118,6 +120,14 @@ impl Shutdown {
             if self.hand_over_shards(cx, standing)
                 || may_drain && cx.replicas.has_pending_requests()
             {
+                return None;
+            }
+            // The response covers the configuration log only as it was. If the server is removed
+            // afterwards, that log has to exclude it too, and may have no quorum without its vote.
+            // Test: `server_that_is_removed_while_it_stops_waits_for_the_configuration_log`.
+            self.was_listed |= *standing == Standing::Listed;
+            let is_removed = self.was_listed && *standing != Standing::Listed;
+            if is_removed && !standing.is_released_from(LogId::CONFIGURATION) {
                 return None;
             }
             return match self.shard_vote_need(cx, standing) {

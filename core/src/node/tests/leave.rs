@@ -173,6 +173,24 @@ fn two_servers_stopping_together_leave_the_last_with_a_quorum() {
     }
 }
 
+/// Regression for seed 77520566. The server has been recorded as away, and only waits for its shards.
+#[test]
+fn server_that_is_removed_while_it_stops_waits_for_the_configuration_log() {
+    let mut world = two_with_databases(&Defaults::default());
+    let id = world.id(1);
+    (0..2).for_each(|at| world[at].sync_latency = Duration::from_millis(5));
+    world.stop(1);
+    world.wait(SECOND * 3, |w| w.config(0).servers[&id].status == ServerStatus::Away);
+    world.run(Duration::from_millis(30));
+    world.command(0, remove("n1"));
+    // From here on, no shard holds it up.
+    for name in ["demo", "second"] {
+        world.command(0, Command::Change(drop_database(name)));
+    }
+    assert_eq!(world.await_stop(SECOND * 12, 1), StopReason::Left);
+    assert!(!world.config_log(0).membership().is_voter(id));
+}
+
 #[test]
 fn shards_stay_available_when_three_of_five_dynamic_servers_stop() {
     for first in 0..5 {
