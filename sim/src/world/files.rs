@@ -169,6 +169,12 @@ impl World {
                 directory.swept_stages.extend(swept.map(|stage| (log, stage)));
                 Ok(())
             }
+            // A transfer from a donor that lags can set the copy back before a restore that it had passed.
+            // The file was outdated when it was deleted, and another transfer takes its place.
+            CopyCall::Finish { at, .. } => {
+                directory.swept_stages.retain(|(id, stage)| *id != log || stage.term < at.term);
+                Ok(())
+            }
             CopyCall::InstallStaged { stage, .. } => ensure(
                 !directory.swept_stages.contains(&(log, *stage)),
                 "needed-stage-deleted",
