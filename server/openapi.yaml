@@ -513,6 +513,7 @@ paths:
               required: [draining]
               properties:
                 draining: { type: boolean }
+            example: { draining: true }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
