@@ -81,7 +81,7 @@ fn commands_suggest_a_next_step_when_no_node_is_found() {
     lab.run(1, &["status", "--data", &nowhere]).assert(3, &["--data", "--url"]);
     let mut node = lab.cluster(1).remove(0);
     node.kill();
-    node.run(&["status"]).assert(3, &["quorate start"]);
+    node.run(&["status"]).assert(3, &["start the node with its usual settings"]);
     let (code, output) = lab.run(1, &["stop", "--url", "http://127.0.0.1:9"]);
     assert_eq!(code, 12, "no token is available: {output}");
     assert!(output.contains("--token-file") && output.contains("--user"), "{output}");
