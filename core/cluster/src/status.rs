@@ -145,7 +145,7 @@ impl Cluster {
     }
 
     /// The next membership change for `raft`, the log of `shard`, which this node leads.
-    /// `keeps_former_voters` is as in [`PeerHealth`](crate::configuration::PeerHealth).
+    /// `keeps_former_voters` is as in `PeerHealth`.
     #[must_use]
     pub fn planned_change(
         &self,

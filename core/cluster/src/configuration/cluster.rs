@@ -101,19 +101,19 @@ pub struct Configuration {
     /// The slots used to spread shard ownership: one for each current or former server. A new
     /// server reuses the slot of a removed one. At most [`Configuration::SERVERS_MAX`].
     pub owner_slots: Vec<NodeId>,
-    /// The databases, by name; at most [`Configuration::DATABASES_MAX`].
+    /// The databases, by name; at most `Configuration::DATABASES_MAX`.
     pub databases: DatabaseMap,
     /// The highest log id assigned to a shard. Ids are never reused.
     pub last_log: LogId,
     /// Clusters that dissolve, or have dissolved, into this one; at most
-    /// [`Configuration::ABSORBED_MAX`].
+    /// `Configuration::ABSORBED_MAX`.
     pub absorbed: BTreeMap<ClusterId, Absorption>,
     /// Servers that an operator removed, with the version of the removal, until they rejoin. The
-    /// newest [`Configuration::EXPELLED_MAX`] are kept.
+    /// newest `Configuration::EXPELLED_MAX` are kept.
     pub expelled: BTreeMap<NodeId, ConfigVersion>,
     /// The removal version and last incarnation of each former server, until it rejoins. This lets
     /// any member detect an outdated copy of that server's data directory, which may lack
-    /// acknowledged entries. The newest [`Configuration::DEPARTED_MAX`] are kept.
+    /// acknowledged entries. The newest `Configuration::DEPARTED_MAX` are kept.
     pub departed: BTreeMap<NodeId, (ConfigVersion, Incarnation)>,
     /// Import reservations by source cluster, until the importer joins. Every key is also in
     /// `absorbed`.

@@ -66,10 +66,10 @@ pub enum Packet {
     Raft { cluster: ClusterId, log: LogId, message: Message, writes: u64 },
     /// A keepalive. Its lists are empty unless the receiver is the coordinator.
     Alive {
-        /// The nodes that the sender has heard from; at most [`HEARD_MAX`].
+        /// The nodes that the sender has heard from; at most `HEARD_MAX`.
         heard: Vec<LastHeard>,
         /// The unreachable dynamic servers without which one of the sender's shards has no quorum; at
-        /// most [`HEARD_MAX`].
+        /// most `HEARD_MAX`.
         missed: BTreeSet<NodeId>,
     },
     /// A request to the coordinator. It gets one response with the same `id`, unless the link is
@@ -237,7 +237,7 @@ pub struct PeerInfo {
     pub seeking: bool,
     /// The sender's applied configuration version.
     pub version: ConfigVersion,
-    /// The [checksum](Configuration::checksum) of that configuration.
+    /// The checksum of that configuration.
     pub checksum: u32,
     /// The highest cluster version that the sender has applied.
     pub cluster_version: ClusterVersion,
