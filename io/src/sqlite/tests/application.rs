@@ -187,6 +187,8 @@ fn clients_know_the_version_and_the_compile_options() {
     let mut options: Vec<String> = Vec::new();
     conn.pragma_query(None, "compile_options", |row| row.get(0).map(|it| options.push(it)))
         .unwrap();
-    options.retain(|it| !["ATOMIC", "COMPILER", "DEBUG"].iter().any(|start| it.starts_with(start)));
+    // The last two come with the feature `sqlite-debug`.
+    let of_build = ["ATOMIC", "COMPILER", "DEBUG", "ENABLE_EXPLAIN_COMMENTS"];
+    options.retain(|it| !of_build.iter().any(|start| it.starts_with(start)));
     assert_eq!(options, Vec::from_iter(SQLITE_OPTIONS.iter().map(|it| it.to_str().unwrap())));
 }
