@@ -607,7 +607,7 @@ impl Driver {
 /// A shard's log, with its owner and term.
 type Owner = (LogId, (NodeId, Term));
 
-/// What the node advertises. The fields are those of [`super::RuntimeConfig`].
+/// The addresses and names that the node advertises. The fields are those of [`super::RuntimeConfig`].
 pub(super) struct Advertised {
     /// Replaces the IP that the transport has chosen for the node's port.
     pub(super) ip: Option<IpAddr>,

@@ -38,7 +38,7 @@ fn memory_beyond_the_share_is_refused_and_the_rest_is_returned_after_the_call() 
         assert!(!account_memory(limit / 5 * 4, true));
         assert_eq!(take_refusal().map(|error| error.kind), Some(SqlErrorKind::Memory));
 
-        // Each of these two would fit alone, so the second is told to retry.
+        // Each of these two would fit alone, so the second fails with a retryable error.
         let part = limit / 5;
         account_memory(part, false);
         let second =
