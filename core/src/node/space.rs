@@ -41,6 +41,8 @@ struct Pass {
     stage: Stage,
     /// The requests that it answers.
     requests: BTreeMap<NodeId, u64>,
+    /// The disk was above [`SpaceLevel::Exhausted`] at some time during the pass.
+    had_room: bool,
 }
 
 /// The state of this node's disk. [`super::shards::registry::ShardRegistry::disks`] publishes it.
@@ -128,7 +130,9 @@ impl SpaceManager {
             true => Stage::Shards(now + interval * SHARD_WAIT_INTERVALS),
             false => Stage::Log(None),
         };
-        self.pass = Some(Pass { urgency, stage, requests: std::mem::take(&mut self.requests) });
+        let (requests, had_room) =
+            (std::mem::take(&mut self.requests), indicated < SpaceLevel::Exhausted);
+        self.pass = Some(Pass { urgency, stage, requests, had_room });
     }
 
     /// Records a measurement, which may end the pass. Returns whether the level has changed.
@@ -136,14 +140,20 @@ impl SpaceManager {
         let pass = self.pass.take_if(|_| ends_pass);
         assert_eq!(ends_pass, pass.as_ref().is_some_and(|pass| pass.stage == Stage::Driver));
         // Until a pass has failed to help, retention may be the only problem.
-        let worst = match pass.as_ref().map(|pass| pass.urgency) {
+        let worst = match &pass {
             None if self.measured.is_some() => SpaceLevel::Ample,
-            Some(Urgency::Routine) => SpaceLevel::Low,
-            None | Some(Urgency::Urgent) => SpaceLevel::Exhausted,
+            Some(Pass { urgency: Urgency::Routine, .. }) => SpaceLevel::Low,
+            // New entries have taken the room, and the next pass may return it. Owners discard
+            // the entries that an exhausted server lacks, and it has no room for a full sync.
+            Some(Pass { had_room: true, .. }) => SpaceLevel::Full,
+            None | Some(_) => SpaceLevel::Exhausted,
         };
         let (before, level) = (self.level, space.level(self.level).min(worst.max(self.level)));
         (self.measured, self.level, self.indicated) = (Some(space), level, space.level(level));
         self.free_peak = self.free_peak.max(space.free_bytes);
+        if let Some(pass) = &mut self.pass {
+            pass.had_room |= self.indicated < SpaceLevel::Exhausted;
+        }
         if ends_pass {
             self.free_peak = space.free_bytes;
             self.next_pass = cx.now + cx.node_config.shards.unwrap_or_default().reclaim_interval;

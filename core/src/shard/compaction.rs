@@ -80,6 +80,14 @@ struct RetentionHold {
     until: Time,
 }
 
+/// A request to reclaim disk space, for which the log has yet to be compacted.
+#[derive(Clone, Copy, Debug)]
+struct Reclaim {
+    urgency: Urgency,
+    /// The entries up to this index are first to be replicated and applied.
+    awaited: Option<Index>,
+}
+
 /// Candidate compaction points, and the holds that prevent compaction.
 #[derive(Debug)]
 pub(super) struct LogRetention {
@@ -87,8 +95,7 @@ pub(super) struct LogRetention {
     holds: BTreeMap<NodeId, RetentionHold>,
     /// The last index that is known to be in the backup store.
     archived: Index,
-    /// Set from a request to reclaim disk space until the log has been compacted.
-    reclaim: Option<Urgency>,
+    reclaim: Option<Reclaim>,
 }
 
 impl LogRetention {
@@ -181,8 +188,40 @@ impl LogRetention {
     }
 
     /// Asks for the log to be compacted without the usual retention, to free disk space.
-    pub(super) fn request_reclaim(&mut self, urgency: Urgency) {
-        self.reclaim = self.reclaim.max(Some(urgency));
+    pub(super) fn request_reclaim(
+        &mut self,
+        raft: &Raft,
+        env: &Environment,
+        copy: &LocalCopy,
+        urgency: Urgency,
+    ) {
+        let urgency = self.reclaim.map_or(urgency, |earlier| earlier.urgency.max(urgency));
+        let awaited = self.awaited_index(raft, env, copy, env.now, urgency);
+        self.reclaim = Some(Reclaim { urgency, awaited });
+    }
+
+    /// The index up to which a request with this `urgency` waits for entries in flight, if any.
+    ///
+    /// An entry takes its space until the followers have stored it and the copy has applied it. The
+    /// outcome of an urgent request decides whether writes are refused, so it must not depend on a
+    /// lag that is about to end. The node limits the time that it waits.
+    pub(super) fn awaited_index(
+        &self,
+        raft: &Raft,
+        env: &Environment,
+        copy: &LocalCopy,
+        now: Time,
+        urgency: Urgency,
+    ) -> Option<Index> {
+        let index = self.tail_start(raft, env);
+        (urgency == Urgency::Urgent && is_in_flight(raft, env, copy, now, index)).then_some(index)
+    }
+
+    /// Ends the wait for the [awaited](Self::awaited_index) entries if they have arrived, and returns
+    /// whether it did.
+    pub(super) fn end_wait(&mut self, raft: &Raft, env: &Environment, copy: &LocalCopy) -> bool {
+        let has_arrived = |index: &mut Index| !is_in_flight(raft, env, copy, env.now, *index);
+        self.reclaim.as_mut().and_then(|reclaim| reclaim.awaited.take_if(has_arrived)).is_some()
     }
 
     /// Whether the log has yet to be compacted to reclaim space.
@@ -190,7 +229,8 @@ impl LogRetention {
         self.reclaim.is_some()
     }
 
-    /// Reclaims space once the copy is synced, or cannot be synced soon.
+    /// Reclaims space once the awaited entries have arrived, and the copy is synced or cannot be
+    /// synced soon.
     pub(super) fn drive_reclaim(
         &mut self,
         raft: &mut Raft,
@@ -198,7 +238,7 @@ impl LogRetention {
         copy: &LocalCopy,
         has_long_transaction: bool,
     ) {
-        if self.is_reclaiming_space()
+        if self.reclaim.is_some_and(|reclaim| reclaim.awaited.is_none())
             && !copy.is_syncing_soon(has_long_transaction)
             && !env.is_new_leader(raft)
         {
@@ -213,7 +253,7 @@ impl LogRetention {
         env: &Environment,
         copy: &LocalCopy,
     ) {
-        if let Some(urgency) = self.reclaim.take() {
+        if let Some(Reclaim { urgency, .. }) = self.reclaim.take() {
             self.shorten_log(raft, env, copy, urgency);
         }
     }
@@ -246,11 +286,6 @@ impl LogRetention {
     ) -> Option<Index> {
         let (base, end) = (raft.snapshot().index, raft.appended_bytes());
         let (reserve, points) = (self.disk_reserve(raft, env).unwrap_or_default(), &self.points);
-        // The first index after which the log has at most `bytes`.
-        let within = |bytes: u64| {
-            let first = points.iter().find(|point| end - point.bytes <= bytes);
-            first.map_or(raft.last_index(), |point| point.index)
-        };
         // Entries that are being waited for are kept, but an urgent pass limits their size.
         let needed_after = |index: Index, bytes_max: u64| match urgency {
             Urgency::Urgent
@@ -260,23 +295,22 @@ impl LogRetention {
             }
             _ => (index >= base).then_some(index),
         };
-        let share = reserve / env.policy.local_shard_count.max(1) as u64;
-        let follows = |node: &NodeId| {
-            *node != raft.node()
-                && raft.is_active(now, *node)
-                && env.disks.level(*node) < SpaceLevel::Exhausted
-        };
-        let membership = raft.membership();
-        let members = membership.voters().into_iter().chain(membership.learners.iter().copied());
-        let matched = members.filter(follows).filter_map(|node| raft.matched(node));
         let holds = self.holds.values().filter(|hold| hold.until > now);
-        let peers = matched.chain(holds.map(|hold| hold.index));
+        let peers = follower_indexes(raft, env, now).chain(holds.map(|hold| hold.index));
         let backlog_max = env.backlog.urgent_bytes_max;
         let backup = self.backup_hold(env).and_then(|index| needed_after(index, backlog_max));
         let needed = peers.filter_map(|index| needed_after(index, reserve)).chain(backup);
-        let cut = needed.fold(within(share / TAIL_DIVISOR), Index::min);
+        let cut = needed.fold(self.tail_start(raft, env), Index::min);
         // The copy's own limit is exact, and so need not be a compaction point.
         Some(cut.min(self.local_compaction_limit(raft, copy))).filter(|cut| *cut > base)
+    }
+
+    /// The index after which entries are retained even if the disk is short of space.
+    fn tail_start(&self, raft: &Raft, env: &Environment) -> Index {
+        let reserve = self.disk_reserve(raft, env).unwrap_or_default();
+        let bytes = reserve / env.policy.local_shard_count.max(1) as u64 / TAIL_DIVISOR;
+        let first = self.points.iter().find(|point| raft.appended_bytes() - point.bytes <= bytes);
+        first.map_or(raft.last_index(), |point| point.index)
     }
 
     /// Approximately the size of the entries that have not been applied.
@@ -377,6 +411,30 @@ impl LogRetention {
         let cut = catching_up.fold(retained.max(excess), Index::min);
         self.holds.values().fold(cut.max(excess), |cut, hold| cut.min(hold.index))
     }
+}
+
+/// On the leader, the last stored index of each connected member whose disk can still take entries.
+fn follower_indexes<'a>(
+    raft: &'a Raft,
+    env: &'a Environment,
+    now: Time,
+) -> impl Iterator<Item = Index> + 'a {
+    let follows = move |node: &NodeId| {
+        *node != raft.node()
+            && raft.is_active(now, *node)
+            && env.disks.level(*node) < SpaceLevel::Exhausted
+    };
+    let membership = raft.membership();
+    let members = membership.voters().into_iter().chain(membership.learners.iter().copied());
+    members.filter(follows).filter_map(|node| raft.matched(node))
+}
+
+/// Whether the local copy or a follower has yet to get the entries up to `index` from this log.
+fn is_in_flight(raft: &Raft, env: &Environment, copy: &LocalCopy, now: Time, index: Index) -> bool {
+    // A conflicting leader may have truncated the log.
+    let pending = raft.snapshot().index..index.min(raft.last_index());
+    copy.is_open() && pending.contains(&copy.applied())
+        || follower_indexes(raft, env, now).any(|matched| pending.contains(&matched))
 }
 
 fn fraction(total: u64, step: u64, steps: u64) -> u64 {

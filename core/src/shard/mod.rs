@@ -1048,13 +1048,15 @@ impl Shard {
     /// Whether [`Shard::reclaim_space`] could free anything.
     pub(crate) fn has_reclaimable_space(&self, now: Time, urgency: Urgency) -> bool {
         let Self { raft, env, copy, retention, .. } = self;
-        copy.needs_trim() || retention.shortened_log_start(raft, env, copy, now, urgency).is_some()
+        copy.needs_trim()
+            || retention.shortened_log_start(raft, env, copy, now, urgency).is_some()
+            || retention.awaited_index(raft, env, copy, now, urgency).is_some()
     }
 
     /// Starts to free the disk space that the shard can do without.
     pub(crate) fn reclaim_space(&mut self, now: Time, urgency: Urgency) {
         self.env.now = now;
-        self.retention.request_reclaim(urgency);
+        self.retention.request_reclaim(&self.raft, &self.env, &self.copy, urgency);
         self.copy.request_trim();
         self.drive();
     }
@@ -1246,6 +1248,11 @@ impl Shard {
         self.handle_role_change();
         self.copy.observe_log(&self.raft);
         self.apply_committed();
+        if self.retention.end_wait(&self.raft, &self.env, &self.copy) {
+            // The entries that were applied meanwhile have filled the WAL again.
+            self.copy.request_trim();
+            self.apply_committed();
+        }
         if let Some((at, stage)) = self.with_copy(LocalCopy::seek_restore) {
             self.on_restore_entry(at, stage);
         }

@@ -180,6 +180,29 @@ fn full_disks_admit_deletes_and_then_reuse_the_free_pages() {
     }
 }
 
+/// Two servers acknowledge the writes, whose entries the owner must keep until the third has them.
+#[test]
+fn slow_follower_neither_fails_writes_on_full_disks_nor_needs_a_full_sync() {
+    for latency in [10, 50, 300].map(Duration::from_millis) {
+        let (mut world, log) = on_small_disks(3, &Settings::default());
+        insert_keys(&mut world, 0, 0..20);
+        // The nodes then reclaim enough to be full, but not exhausted.
+        (0..3).for_each(|at| leave_free(&mut world, at, RESERVE * 19 / 20));
+        world.run(SECOND * 12);
+        let owner = owner(&world, log);
+        world[(owner + 1) % 3].sync_latency = latency;
+        for value in 0..40 {
+            // This takes about half of the room.
+            let update = |key| {
+                Statement::with("UPDATE t SET v = ? WHERE k = ?", [value, key].map(Value::Integer))
+            };
+            assert_done(&write(&mut world, owner, Work::new((0..12).map(update).collect())));
+        }
+        world.run(SECOND * 6);
+        assert!((0..3).all(|at| world.generation(at, log) == Some(Generation(1))), "{latency:?}");
+    }
+}
+
 #[test]
 fn delete_is_not_refused_with_an_insert_in_its_batch() {
     let (mut world, _) = on_small_disks(1, &Settings::default());
