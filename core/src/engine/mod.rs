@@ -86,6 +86,9 @@ pub struct SqlLimits {
     /// The disk space that a transaction may use to enlarge the database, in bytes. The change feed
     /// gives way if it is short. Known only if there is a feed.
     pub room_bytes: u64,
+    /// Likewise, the disk space for a transaction that does not enlarge the database. It is not
+    /// limited if the transaction can be run again after space has been reclaimed.
+    pub reuse_room_bytes: u64,
     /// The owner's term, from which an engine without a source of randomness derives nonces.
     pub term: Term,
     /// The key for the [`Inputs`] of steps.
@@ -126,6 +129,7 @@ impl Default for SqlLimits {
             quota_bytes: None,
             measures_footprint: false,
             room_bytes: u64::MAX,
+            reuse_room_bytes: u64::MAX,
             term: Term::default(),
             secret: ClusterSecret::default(),
         }

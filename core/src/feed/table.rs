@@ -20,6 +20,7 @@ use super::pruned::{PrunedTables, TableHash, Touched};
 use super::record::{Entry, Header, Page};
 use super::recorder::{Buffer, RECORD_BYTES, Recorder};
 use super::{FeedHead, FeedOrder, FeedPosition, FeedSettings, MalformedFeed, SkipQuery, encode};
+use crate::engine::SqlLimits;
 use crate::ids::ConfigVersion;
 use crate::sql::{Position, Rows, ShardId};
 
@@ -32,6 +33,9 @@ const PAGE_BYTES: usize = RECORD_BYTES * 3 / 4;
 const SHORTAGE_BYTES_MAX: u64 = 1024 * 1024;
 /// A change takes space in the log, the WAL and the file, and for a while in a spool.
 const SPACE_FACTOR: u64 = 4;
+/// A change in free pages takes space only in the log and the WAL, each with an eighth of overhead.
+/// The change itself is therefore this share of the space, in percent.
+const REUSE_PERCENT: u64 = 44;
 /// Pruning removes an eighth of the limit at a time, but no more than this.
 const PRUNE_BYTES_MAX: u64 = 1024 * 1024;
 const PRUNE_MS_MAX: u64 = 10_000;
@@ -121,7 +125,7 @@ impl Definition {
     }
 
     /// The most bytes of one transaction that the feed keeps, given the
-    /// [room](crate::engine::SqlLimits::room_bytes) on the disks.
+    /// [room](SqlLimits::room_bytes) on the disks.
     #[must_use]
     pub fn bytes_max(&self, room_bytes: u64) -> u64 {
         self.settings.max_bytes.min(SHORTAGE_BYTES_MAX.max(room_bytes / SPACE_FACTOR))
@@ -229,15 +233,24 @@ pub struct FeedWriter<R> {
     now_ms: u64,
     /// The size of the events for which the disks have room.
     affordable_bytes: u64,
+    /// The same for events that go into free pages.
+    reusable_bytes: u64,
 }
 
 impl<R: FeedRowsMut> FeedWriter<R> {
     /// `now_ms` is the time since the Unix epoch. The transaction has made `changed_bytes` of other
-    /// changes. If the disks have too little [room](crate::engine::SqlLimits::room_bytes) for those
-    /// and the events, the feed gives way: it keeps little, and does not enlarge the file.
-    pub fn new(rows: R, now_ms: u64, room_bytes: u64, changed_bytes: u64) -> Self {
-        let affordable_bytes = (room_bytes / SPACE_FACTOR).saturating_sub(changed_bytes);
-        Self { rows, now_ms, affordable_bytes }
+    /// changes. If the disks have too little [room](SqlLimits::room_bytes) for those and the events,
+    /// the feed gives way: it keeps little, and does not enlarge the file.
+    pub fn new(rows: R, now_ms: u64, limits: &SqlLimits, changed_bytes: u64) -> Self {
+        let affordable_bytes = (limits.room_bytes / SPACE_FACTOR).saturating_sub(changed_bytes);
+        let reusable_bytes = limits.reuse_room_bytes.saturating_mul(REUSE_PERCENT) / 100;
+        let reusable_bytes = reusable_bytes.saturating_sub(changed_bytes);
+        Self { rows, now_ms, affordable_bytes, reusable_bytes }
+    }
+
+    /// Whether events of this size fit into the file's free pages, and their writes on the disks.
+    fn fits_in_place(&mut self, bytes: u64) -> Result<bool, R::Error> {
+        Ok(bytes <= self.reusable_bytes && self.rows.has_room(bytes)?)
     }
 
     /// The size to which the feed is pruned.
@@ -352,9 +365,9 @@ impl<R: FeedRowsMut> FeedWriter<R> {
         let records = if recorder.has_overflowed() { vec![(0..0, 0)] } else { recorder.records() };
         let size = |(body, _): &(Range<u64>, u32)| body.end - body.start + overhead_bytes(&tables);
         let bytes = records.iter().map(size).sum();
-        if bytes > self.affordable_bytes && !self.rows.has_room(bytes)? {
+        if bytes > self.affordable_bytes && !self.fits_in_place(bytes)? {
             self.clear(definition, &head)?;
-            if !self.rows.has_room(bytes)? {
+            if !self.fits_in_place(bytes)? {
                 return self.clear(definition, &next_entry(&head, transaction, (&[], 0), true));
             }
         }

@@ -122,17 +122,17 @@ impl MemoryEngine {
             return Ok(Vec::new());
         }
         let free_rows = self.file_bytes.saturating_sub(self.used_bytes()) / super::ROW_BYTES;
-        let (now_ms, room) = (self.at.index.0 * ENTRY_MS, limits.room_bytes);
+        let now_ms = self.at.index.0 * ENTRY_MS;
         let changed = super::encode(changes).len() as u64;
         let mut rows = Stored { tables: &mut self.tables, changes, free_rows };
         if let Some(order) = order {
-            return FeedWriter::new(rows, now_ms, room, changed).follow(order, self.at);
+            return FeedWriter::new(rows, now_ms, limits, changed).follow(order, self.at);
         }
         let Some(definition) = Definition::read(&mut rows)? else { return Ok(Vec::new()) };
         // A consumer may resume between the records of a transaction, or within one.
         let records = if self.at.index.0.is_multiple_of(2) { 1 } else { 4 };
         let mut recorder = Recorder::<Vec<u8>>::with_group_bytes(records * RECORD_BYTES);
-        recorder.reset(definition.bytes_max(room));
+        recorder.reset(definition.bytes_max(limits.room_bytes));
         let mut known = BTreeMap::new();
         for change in rows.changes.iter() {
             if let Change::Row { table, key, before, after } = change
@@ -147,7 +147,7 @@ impl MemoryEngine {
             return Ok(Vec::new());
         }
         let index = |offset| usize::try_from(offset).unwrap_or(usize::MAX);
-        FeedWriter::new(rows, now_ms, room, changed).append(
+        FeedWriter::new(rows, now_ms, limits, changed).append(
             &definition,
             &mut recorder,
             |bytes, range| Ok(bytes[index(range.start)..index(range.end)].to_vec()),

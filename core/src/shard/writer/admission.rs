@@ -63,6 +63,11 @@ impl Admission {
         self.singles > 0
     }
 
+    /// Whether the executing batch is refused if it does not fit.
+    pub(super) fn is_last_attempt(&self) -> bool {
+        self.is_last_attempt
+    }
+
     fn wait_for(&mut self, servers: Vec<NodeId>) {
         self.asked.extend(&servers);
         self.wait = Some(ReclaimWait { servers, request: None });
@@ -278,14 +283,14 @@ impl Writer {
         if blocks { Vec::from_iter(servers) } else { Vec::new() }
     }
 
-    /// The bytes by which a transaction may enlarge a database that has a change feed. See
-    /// [`SqlLimits::room_bytes`](crate::engine::SqlLimits::room_bytes).
-    pub(super) fn room_for_feed(&self, raft: &Raft, env: &Environment) -> u64 {
+    /// The bytes that a transaction may use in a database that has a change feed, depending on
+    /// whether it `enlarges` it. See [`SqlLimits::room_bytes`](crate::engine::SqlLimits::room_bytes).
+    pub(super) fn room_for_feed(&self, raft: &Raft, env: &Environment, enlarges: bool) -> u64 {
         let rooms = env.policy.feed.iter().flat_map(|_| env.disks.iter());
         let blocks = |room: &u64| {
-            !self.blocking_servers(raft, env, |_, disk| disk.room(true) <= *room).is_empty()
+            !self.blocking_servers(raft, env, |_, disk| disk.room(enlarges) <= *room).is_empty()
         };
-        rooms.map(|(_, disk)| disk.room(true)).filter(blocks).min().unwrap_or(u64::MAX)
+        rooms.map(|(_, disk)| disk.room(enlarges)).filter(blocks).min().unwrap_or(u64::MAX)
     }
 
     /// The servers whose full disks make this owner refuse ordinary writes, if any.

@@ -140,15 +140,19 @@ impl Writer {
             [_] => base.time_ms,
             _ => base.time_ms.min(ms(SHARED_BATCH_TIMEOUT)),
         };
-        SqlLimits { time_ms, batch_ms: ms(cx.env.limits.batch_time), ..base }
+        // The feed keeps its events until reclaiming space has failed to make room for them.
+        let reuse_room_bytes =
+            if self.admission.is_last_attempt() { base.reuse_room_bytes } else { u64::MAX };
+        SqlLimits { time_ms, batch_ms: ms(cx.env.limits.batch_time), reuse_room_bytes, ..base }
     }
 
     /// The rights and limits of a transaction that has the engine's writer to itself.
     pub(super) fn base_sql_limits(&self, cx: &WriterContext) -> SqlLimits {
         let measures_footprint = cx.env.disks.needs_footprints();
-        let room_bytes = self.room_for_feed(cx.raft, cx.env);
+        let [room_bytes, reuse_room_bytes] =
+            [true, false].map(|enlarges| self.room_for_feed(cx.raft, cx.env, enlarges));
         let limits = cx.env.limits.sql_limits(&cx.env.policy, cx.raft.term());
-        SqlLimits { measures_footprint, room_bytes, ..limits }
+        SqlLimits { measures_footprint, room_bytes, reuse_room_bytes, ..limits }
     }
 
     /// The leader's log time in milliseconds.

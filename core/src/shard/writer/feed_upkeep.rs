@@ -44,7 +44,7 @@ impl Writer {
         if self.feed.is_pending || !is_free || !cx.raft.is_established_leader() || cx.env.sealed {
             return;
         }
-        let is_short = self.room_for_feed(cx.raft, cx.env) == 0;
+        let is_short = self.room_for_feed(cx.raft, cx.env, true) == 0;
         let conditions = Some((cx.raft.term(), cx.copy.epoch(), Arc::clone(order), is_short));
         let is_repeated = self.feed.last == conditions;
         if is_repeated && self.feed.due.is_none_or(|due| cx.env.now < due) {

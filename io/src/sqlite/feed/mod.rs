@@ -80,7 +80,7 @@ impl Executor {
         self.statements.authorizer.set_enforcing(false);
         let changed = self.capture().size();
         self.capture().feed.is_writing = true;
-        let written = write(FeedWriter::new(Writable(self), now, limits.room_bytes, changed));
+        let written = write(FeedWriter::new(Writable(self), now, limits, changed));
         self.capture().feed.is_writing = false;
         self.set_capture_mode(CaptureMode::Off);
         let written = written.map_err(|error| self.statements.map_error(&error.0))?;

@@ -485,6 +485,21 @@ fn deletes_work_over_the_quota_and_do_not_enlarge_a_file_on_a_full_disk() {
 }
 
 #[test]
+fn events_give_way_if_the_disks_have_no_room_to_write_them_into_free_pages() {
+    let (mut copies, mut mirror) =
+        Copies::with(&[T, &fill("t", "i, randomblob(3000)", 300)]).mirrored();
+    (copies.limits.room_bytes, copies.limits.reuse_room_bytes) = (0, 500_000);
+    copies.run(&["DELETE FROM t WHERE id <= 50"]);
+    assert_eq!(mirror.follow(&copies.follower).len(), 50);
+
+    let limits = SqlLimits { measures_footprint: true, ..copies.limits };
+    let delete = transaction(&["DELETE FROM t WHERE id <= 150"]);
+    let executed = copies.owner.execute(&[delete], &limits).unwrap();
+    let needed = executed.effects.len() as u64 + executed.footprint.unwrap().wal_bytes;
+    assert!(needed <= limits.reuse_room_bytes, "{needed}");
+}
+
+#[test]
 fn feed_counts_neither_towards_the_size_of_a_transaction_nor_against_scarce_space() {
     let (mut copies, mut mirror) = spooling(&[T]).mirrored();
     copies.run_large(&[&fill("t", "i, randomblob(3000)", 1_000)]);
