@@ -119,6 +119,21 @@ pub(super) fn exec_error(error: &Error) -> ExecError {
     ExecError::Sql(SqlError { near, ..SqlError::new(kind, code, message) })
 }
 
+/// The error for a statement that would enlarge its database beyond `quota` bytes.
+pub(super) fn database_too_large(quota: u64) -> SqlError {
+    quota_error("the database", quota, "delete rows")
+}
+
+/// The error for a statement that is stopped because `subject` outgrows a quota of `quota` bytes.
+pub(super) fn quota_error(subject: &str, quota: u64, remedy: &str) -> SqlError {
+    let message = format!(
+        "database or disk is full: {subject} would exceed the quota of {} MB; {remedy}, or have an \
+         admin raise maxSize",
+        quota / 1_000_000
+    );
+    SqlError::new(SqlErrorKind::Quota, SqlError::SQLITE_FULL, message)
+}
+
 /// Converts an error into an engine fault.
 pub(super) fn fault(error: Error) -> Fault {
     let (code, message) = code_and_message(&error);

@@ -317,6 +317,33 @@ fn admin_of_a_prefix_manages_its_databases_but_not_their_limits() {
     run(&["db", "drop", "tenant_a", "--yes"]).assert(0, &[]);
 }
 
+/// SQLite collects the rows of these statements in a temporary file before it inserts the first.
+#[test]
+fn quota_stops_a_write_in_its_temporary_file_and_leaves_the_transaction_open() {
+    let lab = Lab::loopback();
+    let nodes = lab.cluster(1);
+    nodes[0].run_ok(&["db", "create", "d", "--max-size", "10"]);
+    nodes[0].execute("d", "CREATE TABLE t (b)").unwrap();
+    let insert = |rows: u32, rest: &str| {
+        format!(
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows}) \
+             INSERT INTO t SELECT randomblob(10000) FROM n {rest}"
+        )
+    };
+    for rest in ["RETURNING rowid", "ORDER BY 1", ", (SELECT 1 FROM t LIMIT 1)"] {
+        let large = insert(20_000, rest);
+        let statements = ["BEGIN IMMEDIATE", "INSERT INTO t VALUES (1)", &large, "COMMIT"];
+        let requests = statements.map(|sql| json!({ "type": "execute", "stmt": { "sql": sql } }));
+        let reply =
+            nodes[0].post_ok("/db/d/v2/pipeline", &json!({ "requests": requests })).unwrap();
+        let message = reply["results"][2]["error"]["message"].to_string();
+        assert!(message.contains("temporary rows would exceed the quota of 10 MB"), "{reply}");
+        assert_eq!(reply["results"][3]["type"], "ok", "{reply}");
+    }
+    nodes[0].execute("d", &insert(800, "ORDER BY 1 RETURNING rowid")).unwrap();
+    assert_eq!(nodes[0].query("d", "SELECT count(*) FROM t").unwrap(), [json!([803])]);
+}
+
 #[test]
 fn usage_sums_the_requests_to_all_servers_and_measures_what_the_quota_counts() {
     let lab = Lab::loopback();

@@ -1,15 +1,16 @@
 //! Enforces a database's size quota on the statements that the owner executes.
 //!
 //! The quota applies to the pages that are in use when the statements have ended. So that one
-//! statement cannot fill the disk before then, SQLite also stops it a little beyond the quota.
+//! statement cannot fill the disk before then, it is also stopped when it writes much more than the
+//! quota to any file: the database, a temporary file or the spool of its effects.
 
 use quorate_core::engine::SqlLimits;
 use quorate_core::sql::lexer::first_word;
-use quorate_core::sql::{SqlError, SqlErrorKind, Statement};
+use quorate_core::sql::{SqlError, Statement};
 
 use super::executor::Executor;
-use crate::sqlite::errors::ExecError;
-use crate::sqlite::ffi::replace_page_limit;
+use crate::sqlite::errors::{ExecError, database_too_large, quota_error};
+use crate::sqlite::ffi::{replace_page_limit, temp};
 use crate::sqlite::footprint::Sizes;
 
 /// Deleting rows can enlarge a full-text index, or fire triggers that insert. It may do so until
@@ -19,6 +20,10 @@ const DELETE_FACTOR: u64 = 2;
 /// that is more. An update, for example, can take new pages before it frees the old ones.
 const MARGIN_DIVISOR: u64 = 8;
 const MARGIN_BYTES_MIN: u64 = 1_000_000;
+/// An insert with a trigger or with `RETURNING` first collects all its rows in a temporary file. Such
+/// a file may have this many times the size that the database may reach, which also leaves room to
+/// sort all of its rows.
+const TEMPORARY_FACTOR: u64 = 2;
 
 impl Executor {
     /// Calls `run`, which executes `statements`, and fails if they enlarge the database beyond its
@@ -45,8 +50,12 @@ impl Executor {
         let margin = (allowed / MARGIN_DIVISOR).max(MARGIN_BYTES_MIN);
         let bytes_max = sizes.used().saturating_add(allowed - used).saturating_add(margin);
         replace_page_limit(&self.conn, u32::try_from(bytes_max / sizes.page).ok());
-        let result = run(self);
-        let was_stopped = replace_page_limit(&self.conn, None);
+        self.capture().set_row_limit(Some(bytes_max));
+        let temporary_max =
+            if only_removes { u64::MAX } else { bytes_max.saturating_mul(TEMPORARY_FACTOR) };
+        let (result, has_large_file) = temp::with_size_limit(temporary_max, || run(self));
+        self.capture().set_row_limit(None);
+        let was_stopped = replace_page_limit(&self.conn, None) || has_large_file;
 
         self.statements.authorizer.set_enforcing(false);
         let statement = match &result {
@@ -54,12 +63,10 @@ impl Executor {
             Ok(_) if was_stopped || self.measure()?.1 > allowed => statements.len(),
             _ => return result,
         };
-        let message = format!(
-            "database or disk is full: the database would exceed its quota of {} MB; delete rows, \
-             or have an admin raise maxSize",
-            quota / 1_000_000
-        );
-        let error = SqlError::new(SqlErrorKind::Quota, SqlError::SQLITE_FULL, message);
+        let error = match has_large_file {
+            true => quota_error("the statement's temporary rows", quota, "change fewer rows"),
+            false => database_too_large(quota),
+        };
         Err(ExecError::Sql(SqlError { statement, ..error }))
     }
 

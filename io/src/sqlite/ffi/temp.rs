@@ -2,7 +2,8 @@
 //!
 //! The memory limit does not cover sorts and temporary tables that spill to disk. The default VFS
 //! is therefore wrapped: writes to delete-on-close files are counted, and fail with `SQLITE_FULL`
-//! when disk space runs low. So do writes that would let a WAL crowd out the node's logs.
+//! when disk space runs low. So do writes that would let a WAL crowd out the node's logs. A caller
+//! can also [limit the size](with_size_limit) of a statement's sorts and intermediate tables.
 
 use std::cell::Cell;
 use std::ffi::{CString, c_int, c_void};
@@ -50,14 +51,31 @@ struct Methods {
 }
 
 static INNER: OnceLock<InnerVfs> = OnceLock::new();
-/// Indexed by whether the file is a WAL.
-static METHODS: [OnceLock<Methods>; 2] = [OnceLock::new(), OnceLock::new()];
+/// Indexed by the kind of file.
+static METHODS: [OnceLock<Methods>; 3] = [const { OnceLock::new() }; 3];
+
+// The kinds of files whose writes are counted.
+const WAL: usize = 0;
+/// The former content of changed pages, from which a savepoint is rolled back.
+const STATEMENT_JOURNAL: usize = 1;
+/// A sort, or a table of intermediate results.
+const ROWS: usize = 2;
 
 thread_local! {
     /// Bytes that this thread has written since its last disk space check.
     static WRITTEN: Cell<usize> = const { Cell::new(0) };
     /// Why this thread's last write was refused.
     static REFUSED: Cell<Option<String>> = const { Cell::new(None) };
+    /// The size limit of this thread's [`ROWS`] files, and whether one has reached it.
+    static SIZE_LIMIT: Cell<(u64, bool)> = const { Cell::new((u64::MAX, false)) };
+}
+
+/// Calls `run`, in which a statement fails if one of its sorts or intermediate tables needs a file of
+/// more than `bytes_max`. Also returns whether that has happened.
+pub(crate) fn with_size_limit<T>(bytes_max: u64, run: impl FnOnce() -> T) -> (T, bool) {
+    let outer = SIZE_LIMIT.replace((bytes_max, false));
+    let result = run();
+    (result, SIZE_LIMIT.replace(outer).1)
 }
 
 /// Sets SQLite's temporary directory. Call once, before any other use of SQLite.
@@ -118,8 +136,14 @@ unsafe extern "C" fn open_counted(
     // SAFETY: an open file has a method table, which lives for the whole process.
     let Some(original) = (unsafe { (*file).pMethods.as_ref() }) else { return rc };
     let Some(write) = original.xWrite else { return rc };
-    let counted: Write = if is_wal { write_counted::<true> } else { write_counted::<false> };
-    let methods = METHODS[usize::from(is_wal)].get_or_init(|| Methods {
+    let (kind, counted): (usize, Write) = if is_wal {
+        (WAL, write_counted::<WAL>)
+    } else if flags & ffi::SQLITE_OPEN_SUBJOURNAL != 0 {
+        (STATEMENT_JOURNAL, write_counted::<STATEMENT_JOURNAL>)
+    } else {
+        (ROWS, write_counted::<ROWS>)
+    };
+    let methods = METHODS[kind].get_or_init(|| Methods {
         write,
         // Version 3 adds memory mapping, through which files grow and are written without `xWrite`.
         counted: ffi::sqlite3_io_methods {
@@ -136,14 +160,21 @@ unsafe extern "C" fn open_counted(
     rc
 }
 
-unsafe extern "C" fn write_counted<const WAL: bool>(
+unsafe extern "C" fn write_counted<const FILE: usize>(
     file: *mut ffi::sqlite3_file,
     bytes: *const c_void,
     count: c_int,
     offset: ffi::sqlite3_int64,
 ) -> c_int {
-    let Some(methods) = METHODS[usize::from(WAL)].get() else { return ffi::SQLITE_IOERR_WRITE };
-    let kind = match (WAL, memory::is_limited()) {
+    let Some(methods) = METHODS[FILE].get() else { return ffi::SQLITE_IOERR_WRITE };
+    let (bytes_max, _) = SIZE_LIMIT.get();
+    if FILE == ROWS && offset.cast_unsigned() >= bytes_max {
+        SIZE_LIMIT.set((bytes_max, true));
+        // After `SQLITE_FULL`, SQLite may roll back the whole transaction. This code fails only the
+        // statement.
+        return ffi::SQLITE_TOOBIG;
+    }
+    let kind = match (FILE == WAL, memory::is_limited()) {
         (false, false) => None,
         (false, true) => Some(WriteKind::Temporary),
         (true, true) => Some(WriteKind::Spill),

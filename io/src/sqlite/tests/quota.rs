@@ -68,6 +68,7 @@ fn statement_stops_near_the_quota_and_leaves_its_transaction_open() {
         &format!("{numbers} INSERT INTO words SELECT hex(randomblob(1000)) FROM n"),
         &format!("CREATE TABLE u AS {numbers} SELECT zeroblob(10000) FROM n"),
         "INSERT INTO t VALUES (zeroblob(3000000))",
+        "INSERT INTO t VALUES (zeroblob(30000000))",
     ] {
         copies.rejects(&[sql], SqlErrorKind::Quota, "quota of 1 MB");
 

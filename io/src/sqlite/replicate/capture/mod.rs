@@ -27,6 +27,7 @@ pub(crate) use self::touched::row_fingerprint;
 use super::effects::{self, RowKey};
 use super::spool::{CapturedEffects, Spool};
 use super::tables::{TableError, TableInfo, quoted};
+use crate::sqlite::errors::database_too_large;
 use crate::sqlite::execute::brief::cut_short_error;
 use crate::sqlite::execute::watch::StatementWatch;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
@@ -117,6 +118,8 @@ pub(crate) struct Capture {
     pub(crate) feed: FeedCapture,
     scratch: Vec<u8>,
     needs_normalizing: bool,
+    /// The size of a row that cannot fit into the database's quota.
+    row_limit: Option<u64>,
 }
 
 impl Capture {
@@ -143,6 +146,12 @@ impl Capture {
     pub(crate) fn set_feed(&mut self, definition: Option<Definition>) {
         self.feed.set_definition(definition);
         self.feed.begin_transaction(self.limits.room_bytes);
+    }
+
+    /// Makes a statement fail for its quota if it writes a row of more than `bytes`. The hook sees a
+    /// row before SQLite stores it, and would otherwise spool it first.
+    pub(crate) fn set_row_limit(&mut self, bytes: Option<u64>) {
+        self.row_limit = bytes;
     }
 
     /// Whether nothing was captured in this batch.
@@ -242,8 +251,12 @@ impl Capture {
     fn after_segment(&mut self) {
         let threshold =
             if self.effects.has_file() { SPILL_BYTES } else { self.limits.effect_bytes };
+        // The segments before this one have left at most `threshold` bytes in memory.
+        let row_bytes = self.effects.tail.len().saturating_sub(threshold) as u64;
         let error = if self.is_oversized() {
             Some(self.limits.too_large())
+        } else if self.may_spool && self.row_limit.is_some_and(|limit| row_bytes > limit) {
+            self.limits.quota_bytes.map(database_too_large)
         } else if self.may_spool && self.effects.tail.len() > threshold {
             spill(&mut self.effects, &self.dir)
         } else {
