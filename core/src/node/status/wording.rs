@@ -1,5 +1,6 @@
 //! The message and the next step of each condition.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::cause::{Cause, ExpiringToken, MissingVoters};
@@ -140,14 +141,16 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             "Restart them with the new release, one at a time".to_owned(),
         ),
         Cause::HandshakeRefused { peers } => {
-            let mut named = Vec::from_iter(peers.iter().take(ADDRESSES_NAMED).map(|a| a.to_string()));
-            if peers.len() > ADDRESSES_NAMED {
-                named.push(format!("and {} more", peers.len() - ADDRESSES_NAMED));
+            // Each attempt of a peer comes from another port, which would make it look like many.
+            let hosts = BTreeSet::from_iter(peers.iter().map(|address| address.ip()));
+            let mut named = Vec::from_iter(hosts.iter().take(ADDRESSES_NAMED).map(|a| a.to_string()));
+            if hosts.len() > ADDRESSES_NAMED {
+                named.push(format!("and {} more", hosts.len() - ADDRESSES_NAMED));
             }
             (
                 format!(
                     "the group, the password or the encryption settings of {subject} differ from \
-                     those of {}",
+                     those of a node at {}",
                     named.join(", ")
                 ),
                 "Make them equal; the nodes keep trying".to_owned(),
