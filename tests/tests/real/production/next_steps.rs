@@ -6,11 +6,15 @@
 use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use quorate_tests::{CheckOutput as _, Lab, SETTLE_TIMEOUT, edit_copy, eventually};
+use quorate_tests::{
+    CheckOutput as _, Checksum, Lab, SETTLE_TIMEOUT, damage_copy, edit_copy, eventually,
+};
 
 use super::{await_health, run};
 
 const SERVERS: [&str; 3] = ["db1", "db2", "db3"];
+/// The flag for the commands that read the backup.
+const KEY: &str = "--identity backup.key";
 /// The number of rows that [`write`] has inserted.
 static WRITTEN: AtomicU32 = AtomicU32::new(0);
 
@@ -72,29 +76,44 @@ pub(super) fn follow_those_of_exits(lab: &Lab) {
     follow_exit(lab, "ssh db1 quorate server remove db3", "To rejoin the cluster");
 }
 
-/// Waits until the status on `server` advises a command that begins with `start`, and returns it.
-fn await_advice(lab: &Lab, server: &str, start: &str) -> String {
-    eventually(start, 2 * SETTLE_TIMEOUT, || {
+/// A command that the status on `server` advises.
+#[derive(Clone, Copy)]
+struct Advice<'a> {
+    server: &'a str,
+    /// A part of the condition's message.
+    symptom: &'a str,
+    /// The beginning of the command, after `quorate`.
+    start: &'a str,
+}
+
+fn advice<'a>(server: &'a str, symptom: &'a str, start: &'a str) -> Advice<'a> {
+    Advice { server, symptom, start }
+}
+
+/// Waits until the advice is given, and returns its whole command.
+fn await_advice(lab: &Lab, Advice { server, symptom, start }: Advice) -> String {
+    let start = format!("quorate {start}");
+    eventually(&format!("{symptom}: {start}"), 2 * SETTLE_TIMEOUT, || {
         let (_, status) = run(lab, &format!("ssh {server} quorate status"));
-        let mut advised = status.lines().filter(|line| line.starts_with("! ")).flat_map(commands);
-        advised.find(|command| command.starts_with(start)).ok_or(status.clone())
+        let lines = status.lines().filter(|line| line.starts_with("! ") && line.contains(symptom));
+        lines.flat_map(commands).find(|command| command.starts_with(&start)).ok_or(status.clone())
     })
 }
 
-/// Runs the advised command that begins with `start`, with `flags` that the advice or a prompt asks for.
-fn follow(lab: &Lab, server: &str, start: &str, flags: &str) {
-    let command = await_advice(lab, server, start);
-    run(lab, &format!("ssh {server} '{command} {flags}'")).assert(0, &[]);
+/// Runs the advised command, with `flags` that the advice or a prompt asks for.
+fn follow(lab: &Lab, advice: Advice, flags: &str) {
+    let command = await_advice(lab, advice);
+    run(lab, &format!("ssh {} '{command} {flags}'", advice.server)).assert(0, &[]);
 }
 
-/// Runs the advised recovery, which must first show its plan and ask for further flags.
-fn recover(lab: &Lab, server: &str, start: &str) {
-    let command = await_advice(lab, server, start) + " --identity backup.key";
-    let (code, plan) = run(lab, &format!("ssh {server} '{command}'"));
+/// Runs the advised recovery on db1. It must first show its plan and ask for further flags.
+fn recover(lab: &Lab, advice: Advice, flags: &str) {
+    let command = format!("{} {flags}", await_advice(lab, advice));
+    let (code, plan) = run(lab, &format!("ssh db1 '{command}'"));
     assert_eq!(code, 2, "{plan}");
     let flags = plan.split_once("run the command again with: ");
     let flags = flags.unwrap_or_else(|| panic!("{plan}")).1.trim();
-    run(lab, &format!("ssh {server} '{command} {flags}'")).assert(0, &["recovered"]);
+    run(lab, &format!("ssh db1 '{command} {flags}'")).assert(0, &[]);
 }
 
 fn systemctl(lab: &Lab, action: &str, servers: &[&str]) {
@@ -114,11 +133,14 @@ fn replace_disks(lab: &Lab, servers: &[&str]) {
 
 pub(super) fn follow_those_of_conditions(lab: &Lab) {
     // The operator brings the key for the commands that read the backup.
-    run(lab, "ssh db1 'cat > backup.key' < backup.key").assert(0, &[]);
+    run(lab, "for host in db1 db3; do ssh $host 'cat > backup.key' < backup.key; done")
+        .assert(0, &[]);
     server_is_away(lab);
+    server_is_unhealthy(lab);
     drain_is_blocked(lab);
-    shard_is_lost(lab);
+    only_copy_is_lost(lab);
     quorum_is_lost(lab);
+    logs_are_damaged(lab);
     shard_is_stuck(lab);
     all_disks_are_lost(lab);
     disk_is_full(lab);
@@ -127,11 +149,28 @@ pub(super) fn follow_those_of_conditions(lab: &Lab) {
 fn server_is_away(lab: &Lab) {
     run(lab, "ssh db1 quorate server set-owner shop db3").assert(0, &[]);
     systemctl(lab, "stop", &["db3"]);
-    follow(lab, "db1", "quorate server set-owner", "");
+    follow(lab, advice("db1", "is unreachable", "server set-owner"), "");
     write(lab, "db1");
-    follow(lab, "db1", "quorate server remove", "");
+    follow(lab, advice("db1", "db3 is down", "server remove"), "");
     write(lab, "db2");
     systemctl(lab, "start", &["db3"]);
+    assert_repaired(lab);
+}
+
+fn server_is_unhealthy(lab: &Lab) {
+    run(lab, "ssh db1 quorate server set-owner shop db3").assert(0, &[]);
+    // Each crash doubles the probation, and so the time for which the advice is given.
+    for _ in 0..4 {
+        systemctl(lab, "kill --signal KILL", &["db3"]);
+        eventually("systemd has started db3 again", SETTLE_TIMEOUT, || {
+            let status = run(lab, "ssh db3 quorate status").check(0, &[", member,"])?;
+            if status.contains("has restarted") { Err(status) } else { Ok(()) }
+        });
+    }
+    follow(lab, advice("db1", "db3 is unhealthy", "server set-owner"), "shop db1");
+    write(lab, "db2");
+    systemctl(lab, "restart", &["db3"]);
+    run(lab, "ssh db1 quorate server set-owner shop --none").assert(0, &[]);
     assert_repaired(lab);
 }
 
@@ -142,13 +181,13 @@ fn drain_is_blocked(lab: &Lab) {
     run(lab, &format!("echo '{rules}' | ssh db1 quorate db create pair --db-config /dev/stdin"))
         .assert(0, &[]);
     run(lab, "ssh db1 timeout 2 quorate server drain db2").assert(124, &["copies left on db2"]);
-    follow(lab, "db1", "quorate server drain", "");
+    follow(lab, advice("db1", "cannot be drained", "server drain"), "");
     systemctl(lab, "start", &["db3"]);
     run(lab, "ssh db1 quorate db drop pair --yes").assert(0, &[]);
     assert_repaired(lab);
 }
 
-fn shard_is_lost(lab: &Lab) {
+fn only_copy_is_lost(lab: &Lab) {
     let create = r#"
         echo '{"shards": {"main": {"servers": ["db3"]}}}' |
             ssh db1 quorate db create single --db-config /dev/stdin
@@ -156,10 +195,37 @@ fn shard_is_lost(lab: &Lab) {
         ssh db1 quorate backups snapshot single
     "#;
     run(lab, create).assert(0, &[]);
+    let assert_has_row = || {
+        eventually("the row is back", SETTLE_TIMEOUT, || {
+            run(lab, "echo .dump | ssh db1 quorate shell single").check(0, &["kettle"])
+        });
+        run(lab, "ssh db1 quorate backups snapshot single").assert(0, &[]);
+    };
+
+    // The first damage spares the schema, so the copy still opens.
+    for (part, symptom) in [(b"kettle", "is damaged"), (b"SQLite", "no reachable copy")] {
+        let save = "ssh db3 'quorate backup single file >&2; cat file; rm file' > single.sqlite";
+        run(lab, save).assert(0, &[]);
+        let file = lab.path("single.sqlite");
+        edit_copy(&file, "");
+        damage_copy(&file, (part, b"broken"), |found| found[found.len() - 1], Checksum::Stale);
+        let damage = r#"
+            ssh db3 'systemctl stop quorate &&
+                cd "$(ls -dv /var/lib/quorate/shards/*/*/ | tail -n 1)" && rm ./* &&
+                install -m 600 -o quorate /dev/stdin copy.sqlite' < single.sqlite
+            ssh db3 'systemctl start quorate; echo .dump | timeout 5 quorate shell single; true'
+        "#;
+        run(lab, damage).assert(0, &[]);
+        let flags = format!("single --from s3://backups/production {KEY} --yes");
+        follow(lab, advice("db3", symptom, "restore"), &flags);
+        assert_has_row();
+    }
+
     replace_disks(lab, &["db3"]);
-    recover(lab, "db1", "quorate db recover single");
-    run(lab, "echo .dump | ssh db1 quorate shell single; ssh db1 quorate db drop single --yes")
-        .assert(0, &["kettle"]);
+    recover(lab, advice("db1", "not writable", "db recover single"), "--ignore-backup");
+    recover(lab, advice("db1", "has had no content", "db recover single"), KEY);
+    assert_has_row();
+    run(lab, "ssh db1 quorate db drop single --yes").assert(0, &[]);
     assert_repaired(lab);
 }
 
@@ -174,11 +240,31 @@ fn quorum_is_lost(lab: &Lab) {
         )
         .assert(0, &[]);
     }
-    recover(lab, "db1", "quorate recover");
-    write(lab, "db1");
     replace_disks(lab, &["db3"]);
+    let at_survivor = await_advice(lab, advice("db1", "Nothing can be changed", "recover"));
+    let at_newcomer = advice("db3", "cannot join", "recover");
+    assert_eq!(await_advice(lab, at_newcomer), at_survivor);
+    recover(lab, at_newcomer, KEY);
+    write(lab, "db1");
+
     systemctl(lab, "start", &["db2"]);
-    follow(lab, "db2", "quorate merge", "");
+    let save = await_advice(lab, advice("db1", "from which this one was recovered", "backup"));
+    run(lab, &format!("ssh db2 '{save} shop saved.sqlite'")).assert(0, &[]);
+    follow(lab, advice("db2", "already been recovered", "merge"), "");
+    assert_repaired(lab);
+}
+
+fn logs_are_damaged(lab: &Lab) {
+    run(lab, "ssh db1 quorate verify shop").assert(0, &[]);
+    systemctl(lab, "kill --signal STOP", &["db2", "db3"]);
+    for server in ["db2", "db3"] {
+        let damage = "systemctl kill --signal KILL quorate; systemctl stop quorate
+            for segment in /var/lib/quorate/log/*; do yes | head -c 1M > $segment; done";
+        run(lab, &format!("ssh {server} '{damage}'")).assert(0, &[]);
+    }
+    systemctl(lab, "start", &["db2", "db3"]);
+    follow(lab, advice("db3", "is unreadable", "recover --help"), "");
+    recover(lab, advice("db1", "The log is damaged", "recover"), KEY);
     assert_repaired(lab);
 }
 
@@ -202,8 +288,9 @@ fn shard_is_stuck(lab: &Lab) {
     eventually("every copy has failed", 2 * SETTLE_TIMEOUT, || {
         run(lab, "ssh db1 quorate status").check(0, &["no reachable copy can continue"])
     });
-    for (start, flags) in [("quorate backup", ""), ("quorate restore", "--yes")] {
-        let command = await_advice(lab, "db1", start).replace("FILE", "rescued.sqlite");
+    for (start, flags) in [("backup", ""), ("restore", "--yes")] {
+        let command = await_advice(lab, advice("db1", "no reachable copy can continue", start));
+        let command = command.replace("FILE", "rescued.sqlite");
         run(lab, &format!("ssh db1 '{command} {flags}'")).assert(0, &[]);
     }
     run(lab, "echo 'DELETE FROM orders WHERE rowid = 2;' | ssh db1 quorate shell shop")
@@ -215,7 +302,7 @@ fn all_disks_are_lost(lab: &Lab) {
     run(lab, "ssh db1 quorate backups snapshot shop").assert(0, &[]);
     replace_disks(lab, &SERVERS);
     run(lab, "for host in db1 db2 db3; do ssh $host quorate status --wait; done").assert(0, &[]);
-    follow(lab, "db1", "quorate restore-cluster", "--identity backup.key --yes");
+    follow(lab, advice("db1", "new and empty", "restore-cluster"), &format!("{KEY} --yes"));
     assert_repaired(lab);
 }
 
@@ -224,25 +311,39 @@ fn disk_is_full(lab: &Lab) {
         ssh db3 'systemctl stop quorate && mv /var/lib/quorate moved && mkdir /var/lib/quorate &&
             mount -t tmpfs -o size=400m tmpfs /var/lib/quorate && cp -a moved/. /var/lib/quorate &&
             systemctl start quorate && quorate status --wait'
-        ssh db1 quorate db create bulk
-        { echo 'CREATE TABLE t (v);'; printf 'INSERT INTO t VALUES (randomblob(2000000));%.0s\n' {1..20}; } |
-            ssh db1 quorate shell bulk
-        ssh db1 quorate verify bulk
+        ssh db1 quorate server set-owner shop db3
+        for name in bulk more; do
+            echo '{"shards": {"main": {"servers": ["db3"]}}}' |
+                ssh db1 quorate db create $name --db-config /dev/stdin
+            { echo 'CREATE TABLE t (v);'; printf 'INSERT INTO t VALUES (randomblob(2000000));%.0s\n' {1..20}; } |
+                ssh db1 quorate shell $name
+        done
     "#;
     run(lab, fault).assert(0, &[]);
     // The node gives up what it can do without, which the other program then takes too.
-    let fill = "
-        ssh db3 'cd /var/lib/quorate; free=$(df -B1 --output=avail . | tail -n 1)
-            head -c $((free > 35000000 ? free - 35000000 : 0)) /dev/zero >> other; quorate status'
-    ";
-    eventually("the disk is full", 2 * SETTLE_TIMEOUT, || {
-        run(lab, fill).check(0, &["nearly full"])
-    });
-    follow(lab, "db3", "quorate db drop", "bulk --yes");
-    eventually("the disk has room", 2 * SETTLE_TIMEOUT, || {
-        let status = run(lab, "ssh db3 quorate status").check(0, &[])?;
-        if status.contains("nearly full") { Err(status) } else { Ok(()) }
-    });
+    let fill = |left_bytes: u32, symptom: &str| {
+        let script = format!(
+            "ssh db3 'cd /var/lib/quorate; excess=$(($(df -B1 --output=avail . | tail -n 1) - {left_bytes}))
+            head -c $((excess > 0 ? excess : 0)) /dev/zero >> other; quorate status'"
+        );
+        eventually(symptom, 2 * SETTLE_TIMEOUT, || run(lab, &script).check(0, &[symptom]));
+    };
+    let await_room = || {
+        eventually("the disk has room", 2 * SETTLE_TIMEOUT, || {
+            let status = run(lab, "ssh db3 quorate status").check(0, &[])?;
+            if status.contains("nearly full") { Err(status) } else { Ok(()) }
+        });
+    };
+    fill(35_000_000, "nearly full");
+    follow(lab, advice("db3", "the disk of db3 is nearly full", "db drop"), "bulk --yes");
+    await_room();
+
+    // Only the log reserve is left.
+    fill(24_000_000, "its static owner 'db3' is full");
+    follow(lab, advice("db1", "its static owner 'db3' is full", "server set-owner"), "");
+    write(lab, "db1");
+    follow(lab, advice("db1", "more/main is not writable", "db drop"), "more --yes");
+    await_room();
     run(lab, "ssh db3 rm /var/lib/quorate/other").assert(0, &[]);
     assert_repaired(lab);
 }
