@@ -340,6 +340,11 @@ fn quota_stops_a_write_in_its_temporary_file_and_leaves_the_transaction_open() {
         assert!(message.contains("temporary rows would exceed the quota of 10 MB"), "{reply}");
         assert_eq!(reply["results"][3]["type"], "ok", "{reply}");
     }
+    let query = insert(4_000, "").replace(
+        "INSERT INTO t SELECT randomblob(10000)",
+        "SELECT count(DISTINCT randomblob(10000))",
+    );
+    nodes[0].execute("d", &query).unwrap();
     nodes[0].execute("d", &insert(800, "ORDER BY 1 RETURNING rowid")).unwrap();
     assert_eq!(nodes[0].query("d", "SELECT count(*) FROM t").unwrap(), [json!([803])]);
 }

@@ -16,9 +16,9 @@ use crate::sqlite::footprint::Sizes;
 /// Deleting rows can enlarge a full-text index, or fire triggers that insert. It may do so until
 /// the database has this many times its quota.
 const DELETE_FACTOR: u64 = 2;
-/// Statements may exceed the quota by this part of it while they run, or by [`MARGIN_BYTES_MIN`] if
-/// that is more. An update, for example, can take new pages before it frees the old ones.
-const MARGIN_DIVISOR: u64 = 8;
+/// While they run, statements may exceed the quota by the size of the database, or by this if that is
+/// more. An update takes new pages for a row before it frees the old ones, and so do the merge of a
+/// full-text index and the rebuild of a table.
 const MARGIN_BYTES_MIN: u64 = 1_000_000;
 /// An insert with a trigger or with `RETURNING` first collects all its rows in a temporary file. Such
 /// a file may have this many times the size that the database may reach, which also leaves room to
@@ -47,7 +47,7 @@ impl Executor {
         let allowed = used.max(limit);
 
         // SQLite enlarges the file only when it has no free pages left.
-        let margin = (allowed / MARGIN_DIVISOR).max(MARGIN_BYTES_MIN);
+        let margin = used.max(MARGIN_BYTES_MIN);
         let bytes_max = sizes.used().saturating_add(allowed - used).saturating_add(margin);
         replace_page_limit(&self.conn, u32::try_from(bytes_max / sizes.page).ok());
         self.capture().set_row_limit(Some(bytes_max));

@@ -20,6 +20,7 @@ use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::feed::{self, SchemaStatement};
+use crate::sqlite::ffi::temp;
 use crate::sqlite::ffi::{brief, memory, take_kept_changes};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
@@ -461,6 +462,8 @@ impl Executor {
         }
         let captured = self.capture().size();
         let run = || self.statements.run(&self.conn, &mut prepared, budget);
+        // The quota does not limit a query, whether or not it is sent together with writes.
+        let run = || temp::exempt_if(!info.writes, run);
         let run = || self.counters.track(&self.conn, info.writes, run);
         let (result, created_table) = self.capturing_stat_tables(run);
         drop(prepared);

@@ -78,6 +78,11 @@ pub(crate) fn with_size_limit<T>(bytes_max: u64, run: impl FnOnce() -> T) -> (T,
     (result, SIZE_LIMIT.replace(outer).1)
 }
 
+/// Calls `run` without the limit of an enclosing [`with_size_limit`] if `is_exempt`.
+pub(crate) fn exempt_if<T>(is_exempt: bool, run: impl FnOnce() -> T) -> T {
+    if is_exempt { with_size_limit(u64::MAX, run).0 } else { run() }
+}
+
 /// Sets SQLite's temporary directory. Call once, before any other use of SQLite.
 pub(crate) fn set_directory(dir: CString) {
     // SAFETY: SQLite is not in use yet, so nothing reads the variable, and the string is leaked.

@@ -55,6 +55,15 @@ fn deletes_work_over_the_quota_but_cannot_grow_the_database_without_bound() {
 }
 
 #[test]
+fn row_that_takes_most_of_the_quota_can_be_updated() {
+    let mut copies =
+        Copies::with(&["CREATE TABLE t (n, v)", "INSERT INTO t VALUES (1, zeroblob(2500000))"]);
+    copies.limits.quota_bytes = Some(3_000_000);
+    copies.run(&["UPDATE t SET n = 100000"]);
+    copies.finish();
+}
+
+#[test]
 fn statement_stops_near_the_quota_and_leaves_its_transaction_open() {
     let mut copies = nearly_full();
     copies.limits.quota_bytes = Some(1_100_000);
