@@ -7,16 +7,19 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use quorate_core::engine::Fault;
 use quorate_core::space::DiskSpace;
 use rustix::fs::{Access, access};
 use tracing::warn;
 
 use crate::log_store::TEMP;
-use crate::snapshot::CopyFiles;
+use crate::snapshot::{CopyFiles, check_disk_space};
 use crate::sqlite::ffi::temp;
 
 const ADVICE: &str =
     "the disk of this server is nearly full. Split the transaction, or add disk space";
+const TEMP_ADVICE: &str = "the server's temporary directory is nearly full, although its data \
+    directory may have room. Enlarge it, or start the server with another TMPDIR";
 
 /// The temporary directory, and the data directory of the first node in this process. Other nodes
 /// in the process are assumed to share its disk.
@@ -25,8 +28,8 @@ static DIRECTORIES: OnceLock<(PathBuf, CopyFiles)> = OnceLock::new();
 /// Ensures that a temporary directory exists. Call before SQLite is used.
 ///
 /// A container with a read-only root may have none, and large updates would then fail. Otherwise
-/// the system's directory is preferred, because filling it does not block this node's logs. If both
-/// are on one disk, statements must leave space for the logs.
+/// the system's directory is preferred, because filling it does not block this node's logs. Statements
+/// leave a reserve there, for the logs if both are on one disk, and otherwise for other programs.
 pub(crate) fn ensure(data: &Path) {
     DIRECTORIES.get_or_init(|| {
         // Search in the same order as SQLite.
@@ -78,8 +81,9 @@ fn space_shortage(kind: temp::WriteKind) -> Option<String> {
         }
         temp::WriteKind::Temporary => {
             let (dir, files) = DIRECTORIES.get()?;
-            data_disk().filter(|space| space.spare() == 0 && files.shares_disk_with_logs(dir))?;
-            Some(format!("not enough disk space for the statement's temporary files: {ADVICE}"))
+            check_disk_space(dir, 1).err().filter(|fault| matches!(fault, Fault::Full(_)))?;
+            let advice = if files.shares_disk_with_logs(dir) { ADVICE } else { TEMP_ADVICE };
+            Some(format!("not enough disk space for the statement's temporary files: {advice}"))
         }
     }
 }
