@@ -139,7 +139,8 @@ impl Summary {
     pub(super) fn uncovered(&self, runs: u64, runs_to_marks: u64) -> Vec<&str> {
         let mut due = Vec::new();
         if self.runs >= runs {
-            due.extend(&self.counts);
+            // Only the profile `liveness` judges requests.
+            due.extend(self.counts.iter().filter(|(name, _)| *name != "requests-judged"));
         }
         if self.runs >= runs_to_marks {
             due.extend(&self.marks);
