@@ -9,7 +9,7 @@ use quorate_core::shard::{EngineCallKind, Shard};
 use quorate_core::space::{DiskSpace, SpaceLevel};
 use quorate_core::sql::{Op, Reply, RequestError, SqlError};
 use quorate_core::transfer::CopyCall;
-use quorate_core::{Index, Input, LogId, Node, NodeId};
+use quorate_core::{Index, Input, LogId, Node, NodeId, StorageOp};
 
 use super::clients::PendingRequest;
 use super::{ProcessId, SimEvent, World};
@@ -159,12 +159,22 @@ impl World {
     }
 
     /// Makes another program take all but `sixteenths` of a reserve from a host's disk.
+    ///
+    /// Entries that the node has submitted count as written. They are measured only once they are
+    /// durable, but the node cannot take them back, and a file system allocates them before the sync.
     pub(super) fn take_space(&mut self, host: usize, sixteenths: u64, lasts: u64) {
         let Some(space) = self.measure(host) else { return };
         if self.fault_free.is_some() {
             return;
         }
-        let bytes = space.free_bytes.saturating_sub(space.reserve() * sixteenths / 16);
+        let pending = self.directory_of(host).into_iter().flat_map(|it| &it.pending);
+        let entries = pending.flat_map(|batch| &batch.ops).flat_map(|op| match op {
+            StorageOp::Append { log, entries } if *log != LogId::CONFIGURATION => &entries[..],
+            _ => &[],
+        });
+        let data = entries.filter(|entry| matches!(entry.payload, Payload::Data(_)));
+        let submitted: u64 = data.map(|entry| size_of_entry(entry) as u64).sum();
+        let bytes = space.free_bytes.saturating_sub(submitted + space.reserve() * sixteenths / 16);
         self.hosts[host].space.foreign_bytes += bytes;
         self.counts.add(Count::SpaceTaken);
         self.schedule_in(lasts, SimEvent::SpaceReturned { host, bytes });
