@@ -89,7 +89,7 @@ use self::score::{Sample, Score};
 use crate::configuration::{Ailment, Impairment};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
 use crate::peers::links::RelayRoutes;
-use crate::raft::Paces;
+use crate::raft::{Paces, Raft};
 use crate::time::Time;
 use crate::wire::{HEARD_MAX, Packet};
 use crate::{Context, Link, Output, View};
@@ -208,7 +208,18 @@ impl Health {
                 peers.push(PeerDelays { node, round_trip, own, return_trip, was_replaced });
             }
         }
-        let linked = self.round_trips.iter().filter(|(node, _)| cx.peer(**node).is_connected);
+        // A coordinator behind a narrow link can neither commit its own verdict nor hand over, and
+        // its heartbeats still arrive long after it has sent them. It gets no extra time, so that
+        // an election replaces it. Test: `coordinator_with_a_growing_backlog_is_replaced`.
+        let coordinator = cx.raft.and_then(Raft::leader);
+        let owes_verdict = |node: NodeId| {
+            coordinator == Some(node)
+                && cx.impairment(node).is_none()
+                && self.verdict(cx, node).is_some()
+        };
+        let linked = self.round_trips.iter();
+        let linked =
+            linked.filter(|(node, _)| cx.peer(**node).is_connected && !owes_verdict(**node));
         let expected = linked.map(|(node, it)| (*node, it.expected));
         self.paces = Paces::new(cx.options.timings.election_min, expected);
 

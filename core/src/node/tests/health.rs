@@ -354,6 +354,22 @@ fn coordinator_whose_verdict_needs_its_own_hung_disk_hands_over() {
     world.wait(SECOND * 15, |w| w.config_log(other).leader().is_some_and(|it| it != w.id(hung)));
 }
 
+/// Like a narrow link, this delays each packet by more than the one before it.
+#[test]
+fn coordinator_with_a_growing_backlog_is_replaced() {
+    let (mut world, ..) = settled();
+    let slow = coordinator(&world, 0);
+    let other = (slow + 1) % 3;
+    world[slow].link_latency = Duration::from_millis(150);
+    world.run(SECOND);
+    for step in 0..80 {
+        let latency = world[slow].link_latency + Duration::from_millis(20 * step.min(20));
+        world[slow].link_latency = latency.min(SECOND * 9);
+        world.run(SECOND / 10);
+    }
+    assert_ne!(coordinator(&world, other), slow);
+}
+
 /// Five servers of which n1 is the preferred owner: the log, and the others in order of preference.
 fn with_preferred_owner() -> (World, LogId, Vec<usize>) {
     let names = ["n1", "n0", "n2", "n3", "n4"];
