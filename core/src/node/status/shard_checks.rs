@@ -221,7 +221,14 @@ impl ShardCheck<'_> {
             return self.refusal(local).or_else(|| self.long_wait(local));
         }
         let node = self.node;
-        let (owner, reported) = (node.shards.reports.owner(node, self.log), self.voters());
+        // A follower goes on naming an owner that has stepped down until its own timeout. The
+        // owner's report knows better.
+        let has_resigned = |owner: &NodeId| {
+            let mut reports = node.shards.reports.all(node, self.log);
+            reports.any(|(author, report)| author == *owner && report.owner.is_none())
+        };
+        let owner = node.shards.reports.owner(node, self.log).filter(|it| !has_resigned(it));
+        let reported = self.voters();
         if owner.is_some_and(|owner| node.peer(owner).is_reachable) {
             return None;
         }

@@ -294,6 +294,26 @@ fn a_voter_without_the_log_is_reported_as_missing() {
 }
 
 #[test]
+fn a_former_owner_does_not_believe_a_peer_that_still_names_it() {
+    let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
+    let log = log(&world, 0, "demo");
+    // Like a voter without the log, it is reachable and grants no vote.
+    world[2].sync_latency = SECOND * 60;
+    world.kill(0);
+    await_condition(&mut world, 1, "shard_no_owner");
+    let outdated = crate::wire::ShardReport {
+        owner: Some((crate::Term(1), world.id(1))),
+        position: (crate::Term(1), crate::Index(1)),
+        voters: world.shard(1, log).log().membership().clone().into(),
+    };
+    let bytes =
+        crate::wire::encode_packet(&crate::wire::Packet::Shards(vec![(log, Some(outdated))]))
+            .into();
+    world.input(1, ClusterInput::Packet { link: world.link_between(1, 2).unwrap(), bytes }.into());
+    assert!(codes(&world, 1).contains(&"shard_no_owner"), "{:?}", codes(&world, 1));
+}
+
+#[test]
 fn a_voter_with_an_outdated_membership_believes_a_peer_that_the_quorum_is_lost() {
     let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
     let log = log(&world, 0, "demo");
