@@ -36,7 +36,7 @@ const DISCARD_STAGGER: Duration = Duration::from_secs(1);
 /// How long an operator's full sync waits for its comparison to begin.
 const COMPARISON_WAIT: Duration = Duration::from_secs(30);
 const DONOR_BACKOFF: Duration = Duration::from_secs(5);
-/// The backoff for a donor that refused because it is not ready.
+/// The backoff for a donor that refused because it is not ready, or whose connection was lost.
 const DONOR_BUSY_BACKOFF: Duration = Duration::from_millis(500);
 const LOCAL_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 /// The backoff for a donor whose file was corrupt. It outlasts [`DONOR_BACKOFF`], so that other
@@ -653,7 +653,8 @@ impl Receiver {
             transfer.machine.donor() == peer && transfer.machine.needs_donor()
         });
         for (log, _) in lost {
-            self.donor_backoffs.insert((log, peer), cx.now + DONOR_BACKOFF);
+            // The peer may be back at once, and be the only donor of a copy that the quorum needs.
+            self.donor_backoffs.insert((log, peer), cx.now + DONOR_BUSY_BACKOFF);
             let reason = "the connection to the donor was lost".to_owned();
             emit_transfer_failed(cx, log, Some(peer), reason);
             self.next = cx.now;
