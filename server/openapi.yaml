@@ -579,7 +579,7 @@ paths:
               required: [cluster_version]
               properties:
                 cluster_version: { $ref: "#/components/schemas/ClusterVersion" }
-            example: { cluster_version: 28 }
+            example: { cluster_version: 30 }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }

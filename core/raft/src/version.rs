@@ -32,9 +32,9 @@ impl ClusterVersion {
     ///
     /// No release creates a cluster of this version. It gives the first release a version to upgrade
     /// from, so that upgrades are tested before anybody depends on one.
-    pub const FIRST: Self = Self(27);
+    pub const FIRST: Self = Self(29);
     /// Release 0.3: the configuration and the backup's manifest list the allowed origins of web pages.
-    pub const ALLOWED_ORIGINS: Self = Self(28);
+    pub const ALLOWED_ORIGINS: Self = Self(30);
 
     /// The version of a new cluster.
     pub const NEWEST: Self = Self::ALLOWED_ORIGINS;

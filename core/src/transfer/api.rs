@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::configuration::ImportOrigin;
 use crate::engine::{Fault, MetadataRecord};
-use crate::ids::{Generation, Index, LinkId, LogId, Term};
+use crate::ids::{Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Snapshot;
 use crate::shard::{StageId, Upload};
 use crate::sql::Position;
@@ -113,8 +113,8 @@ pub enum CopyMessage {
         base: Box<Snapshot>,
         /// File size and chunk size.
         shape: ChunkLayout,
-        /// The generation of the donor's copy, unless the file is an upload.
-        source: Option<Generation>,
+        /// The donor's copy, unless the file is an upload.
+        source: Option<SnapshotSource>,
     },
     /// Donor to receiver: the transfer is refused or aborted.
     Refused {
@@ -192,6 +192,17 @@ pub enum CopyMessage {
         /// The last index of the leader's log.
         last: Index,
     },
+}
+
+/// The copy from which a snapshot was taken, as it was at that time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SnapshotSource {
+    /// The generation of the copy.
+    pub generation: Generation,
+    /// The server whose vote it shared in a comparison, unless it had its own. The fetched copy
+    /// shares the same vote. Only the donor can tell, because a comparison may confirm its copy
+    /// between its last report and the snapshot.
+    pub donor: Option<NodeId>,
 }
 
 /// Selects staged files to delete.

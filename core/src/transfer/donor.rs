@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::api::{ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult};
+use super::api::{ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult, SnapshotSource};
 use crate::ids::{Generation, Index, NodeId};
 use crate::raft::Snapshot;
 use crate::sql::Position;
@@ -43,7 +43,7 @@ pub(crate) struct SnapshotDonor {
     /// The uploaded file being sent; `None` for a snapshot of the local copy.
     upload: Option<u64>,
     /// The generation of the local copy, for a snapshot.
-    live: Option<Generation>,
+    source: Option<SnapshotSource>,
     /// The copy's applied index when the snapshot was requested.
     after: Index,
     /// The snapshot's position and size; `None` while it is being created.
@@ -67,12 +67,13 @@ impl SnapshotDonor {
     /// size in bytes.
     pub(crate) fn new(
         export: u64,
-        (live, after): (Generation, Index),
+        (source, after): (SnapshotSource, Index),
         chunk: u32,
         now: Time,
     ) -> Self {
-        let mut donor = Self::begin(export, None, CopyCall::Export { export, live }, chunk, now);
-        (donor.live, donor.after) = (Some(live), after);
+        let call = CopyCall::Export { export, live: source.generation };
+        let mut donor = Self::begin(export, None, call, chunk, now);
+        (donor.source, donor.after) = (Some(source), after);
         donor.actions.push_front(DonorAction::RetainLog(after));
         donor
     }
@@ -87,7 +88,7 @@ impl SnapshotDonor {
         Self {
             export,
             upload,
-            live: None,
+            source: None,
             after: Index::ZERO,
             snapshot: None,
             last_progress: now,
@@ -133,7 +134,7 @@ impl SnapshotDonor {
 
     /// The generation that the snapshot was taken from.
     pub(crate) fn live(&self) -> Option<Generation> {
-        self.live
+        self.source.map(|source| source.generation)
     }
 
     /// Whether the file is an upload, which has no log position.
@@ -159,7 +160,7 @@ impl SnapshotDonor {
                 let (base, shape) = (base.clone(), *shape);
                 self.send(
                     receiver.0,
-                    CopyMessage::Offer { transfer: receiver.1, base, shape, source: self.live },
+                    CopyMessage::Offer { transfer: receiver.1, base, shape, source: self.source },
                 );
             }
             None => self.send(receiver.0, CopyMessage::Preparing { transfer: receiver.1 }),
@@ -226,7 +227,7 @@ impl SnapshotDonor {
         let receivers: Vec<ReceiverId> = self.receivers.keys().copied().collect();
         for (node, transfer) in receivers {
             let base = Box::new(base.clone());
-            self.send(node, CopyMessage::Offer { transfer, base, shape, source: self.live });
+            self.send(node, CopyMessage::Offer { transfer, base, shape, source: self.source });
         }
     }
 

@@ -28,7 +28,7 @@ mod receiver;
 
 pub use api::{
     ChunkData, ChunkHash, ChunkLayout, CopyCall, CopyMessage, CopyProgress, CopyRefusal,
-    CopyReport, CopyResult, CopyState, StageSelector,
+    CopyReport, CopyResult, CopyState, SnapshotSource, StageSelector,
 };
 pub(crate) use donor::{DonorAction, SnapshotDonor};
 pub use plan::{DonorCandidate, choose_donor};

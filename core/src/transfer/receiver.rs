@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::api::{
-    ChunkData, ChunkHash, ChunkLayout, CopyCall, CopyMessage, CopyProgress, CopyRefusal, CopyResult,
+    ChunkData, ChunkHash, ChunkLayout, CopyCall, CopyMessage, CopyProgress, CopyRefusal,
+    CopyResult, SnapshotSource,
 };
 use crate::engine::Fault;
 use crate::ids::{Generation, Index, NodeId};
@@ -131,7 +132,7 @@ impl Fetching {
 pub(crate) struct SnapshotReceiver {
     transfer: u64,
     goal: TransferGoal,
-    source: Option<Generation>,
+    source: Option<SnapshotSource>,
     rate_max: Option<u64>,
     window_max: usize,
     phase: Phase,
@@ -174,8 +175,8 @@ impl SnapshotReceiver {
         self.progress.donor
     }
 
-    /// The generation of the donor's copy from which the snapshot was taken, once it is offered.
-    pub(crate) fn source(&self) -> Option<Generation> {
+    /// The donor's copy from which the snapshot was taken, once it is offered.
+    pub(crate) fn source(&self) -> Option<SnapshotSource> {
         self.source
     }
 

@@ -10,7 +10,9 @@ use crate::node::context::Context;
 use crate::raft::Snapshot;
 use crate::shard::Shard;
 use crate::time::Time;
-use crate::transfer::{CopyMessage, CopyRefusal, CopyResult, DonorAction, SnapshotDonor};
+use crate::transfer::{
+    CopyMessage, CopyRefusal, CopyResult, DonorAction, SnapshotDonor, SnapshotSource,
+};
 
 /// A hold on the log lasts for this many times [`HOLD_INTERVAL`], so that it survives a few
 /// renewals that are lost or late.
@@ -90,7 +92,7 @@ impl Exports {
             return;
         };
         let live = if position >= at_least { local.generation() } else { None };
-        let Some(live) = live else {
+        let Some(generation) = live else {
             let refusal = CopyRefusal::Behind { applied: position, needed: at_least };
             refuse_copy(cx, log, to, refusal);
             if let Some(local) = cx.shards.touch(log) {
@@ -99,7 +101,8 @@ impl Exports {
             return;
         };
         let reusable = |id: LogId, donor: &SnapshotDonor| id == log && donor.satisfies(at_least);
-        let new_donor = |export, chunk| SnapshotDonor::new(export, (live, position), chunk, now);
+        let source = SnapshotSource { generation, donor: local.trust_report(now).donor };
+        let new_donor = |export, chunk| SnapshotDonor::new(export, (source, position), chunk, now);
         self.serve_transfer(cx, log, to, reusable, new_donor);
     }
 

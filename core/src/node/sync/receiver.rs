@@ -17,6 +17,7 @@ use crate::node::shards::registry::ShardRegistry;
 use crate::node::sync::resync::{ResyncRequests, can_be_compared};
 use crate::node::{Event, LocalCopyStatus, Output, SyncMethod};
 use crate::raft::Snapshot;
+use crate::shard::{Shard, TrustReport};
 use crate::time::Time;
 use crate::transfer::{
     CopyCall, CopyMessage, CopyReport, CopyResult, CopyState, DonorCandidate, ReceiverAction,
@@ -50,8 +51,9 @@ const REASON_CHARS_MAX: usize = 200;
 #[derive(Debug)]
 struct InboundTransfer {
     machine: SnapshotReceiver,
-    /// The server whose vote the new copy is to share, unless it gets one of its own.
-    origin: Option<NodeId>,
+    /// The trust of the old copy, once that has been found equal to the donor's. The new copy then
+    /// takes over its vote.
+    equal_to: Option<TrustReport>,
     /// The call that completes the file, and since when it has waited for a comparison.
     withheld: Option<(CopyCall, Time)>,
     began: Time,
@@ -397,12 +399,12 @@ impl Receiver {
         let (donor, trust) = (receiving.machine.donor(), local.trust_report(cx.now));
         // A wrong donor may have been repaired since it sent the file, so the generation must match.
         let source = receiving.machine.source();
-        let is_equal =
-            source.map_or(Some(false), |it| local.copy().equalled_since(since, (donor, it)));
+        let is_equal = source
+            .map_or(Some(false), |it| local.copy().equalled_since(since, (donor, it.generation)));
         let (reason, gives_up) = match is_equal {
             Some(_) if trust.obstacle.is_some() => ("the copies differ without a majority", true),
             Some(true) => {
-                receiving.origin = trust.donor;
+                receiving.equal_to = Some(trust);
                 let call = receiving.withheld.take().map(|(call, _)| Output::Copy { log, call });
                 return cx.out.extend(call);
             }
@@ -481,10 +483,15 @@ impl Receiver {
         let limits = cx.node_config.shards.unwrap_or_default();
         let goal = TransferGoal::Copy { generation, at_least };
         let machine = SnapshotReceiver::new((transfer, donor), goal, &limits, now);
-        let origin = reports.report(log, donor).and_then(|r| r.trust.donor).or(Some(donor));
         self.incoming.insert(
             log,
-            InboundTransfer { machine, origin, withheld: None, began: now, last_hold: None },
+            InboundTransfer {
+                machine,
+                equal_to: None,
+                withheld: None,
+                began: now,
+                last_hold: None,
+            },
         );
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
         cx.emit(Event::TransferStarted { database, shard, donor, reason });
@@ -633,7 +640,10 @@ impl Receiver {
         let now = cx.now;
         let Some(receiving) = self.incoming.remove(&log) else { return };
         let Some(local) = cx.shards.touch(log) else { return };
-        if !local.install(now, generation, base, receiving.origin) {
+        let machine = &receiving.machine;
+        let lineage = machine.source().and_then(|it| it.donor).unwrap_or(machine.donor());
+        let origin = receiving.equal_to.map_or(Some(lineage), |trust| trust.donor);
+        if !local.install(now, generation, base, origin) {
             // The log advanced past the snapshot. The next attempt reuses the received data.
             self.next = now;
             return;

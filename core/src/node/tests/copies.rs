@@ -7,8 +7,10 @@ use super::*;
 use crate::configuration::CopyUpdate;
 use crate::transfer::{
     ChunkData, ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult, DonorAction,
-    ReceiverAction, SnapshotDonor, SnapshotReceiver, TransferGoal,
+    ReceiverAction, SnapshotDonor, SnapshotReceiver, SnapshotSource, TransferGoal,
 };
+
+const SOURCE: SnapshotSource = SnapshotSource { generation: Generation(1), donor: None };
 
 fn has_open_copy(world: &World, at: usize, log: LogId) -> bool {
     let local = world[at].node.as_ref().and_then(|node| node.shard(log));
@@ -254,6 +256,46 @@ fn transfer_resumes_even_if_rereading_the_partial_file_is_slow() {
 }
 
 #[test]
+fn transfer_resumes_soon_after_its_only_donor_has_reconnected() {
+    let (mut world, log) = demo(2);
+    insert_keys(&mut world, 0, 0..3);
+    let donor = owner(&world, log);
+    let receiver = 1 - donor;
+    world[donor].export_latency = SECOND;
+    world.mark_diverged(receiver, log);
+    world.run(SECOND / 2);
+    world[donor].export_latency = Duration::ZERO;
+    world.restart(donor);
+    world.wait(SECOND * 3, |w| w.generation(receiver, log) == Some(Generation(2)));
+}
+
+/// A donor's last report can name a server from which it had its copy before a comparison confirmed that.
+#[test]
+fn fetched_copy_shares_the_vote_that_its_donor_has_when_it_takes_the_snapshot() {
+    use crate::shard::TrustReport;
+    use crate::transfer::{CopyReport, CopyState};
+    use crate::wire::{Packet, encode_packet};
+    let (mut world, log) = demo(3);
+    insert_keys(&mut world, 0, 0..3);
+    world.run(SECOND * 2);
+    let receiver = (owner(&world, log) + 1) % 3;
+    for donor in (0..3).filter(|at| *at != receiver) {
+        let trust = TrustReport { donor: Some(world.id(receiver)), ..TrustReport::default() };
+        let applied = world.shard(donor, log).applied();
+        let report = CopyReport { applied, bytes: 0, state: CopyState::Healthy, trust };
+        let packet =
+            Packet::Copies { cluster: world.config(0).cluster, copies: vec![(log, report)] };
+        let (link, bytes) =
+            (world.link_between(receiver, donor).unwrap(), encode_packet(&packet).into());
+        world.input(receiver, ClusterInput::Packet { link, bytes }.into());
+    }
+    world.mark_diverged(receiver, log);
+    world.wait(SECOND * 3, |w| w[receiver].disk.logs[&log].copy == Some(Generation(2)));
+    let lineage = world[receiver].disk.logs[&log].trust.donor;
+    assert!(lineage.is_some_and(|node| node != world.id(receiver)), "{lineage:?}");
+}
+
+#[test]
 fn transfer_resumes_from_another_donor_after_a_crash() {
     reaches!(CopyResumed);
     let (mut world, log) = with_rows(200, 2);
@@ -334,7 +376,7 @@ fn unusable_export_is_refused_and_deleted() {
         |donor, fault| donor.on_answer(CopyResult::ExportFailed { export: 3, fault }),
     ];
     for spoil in spoil {
-        let mut donor = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, now);
+        let mut donor = SnapshotDonor::new(3, (SOURCE, Index(5)), 64, now);
         donor.add_receiver(now, (NodeId(7), 1));
         while donor.next_action().is_some() {}
         spoil(&mut donor, fault.clone());
@@ -361,7 +403,7 @@ fn donor_with_a_hung_disk_refuses_its_receivers() {
         reported.collect()
     };
     let (first, other) = ((NodeId(7), 1), (NodeId(8), 1));
-    let mut donor = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, second(0));
+    let mut donor = SnapshotDonor::new(3, (SOURCE, Index(5)), 64, second(0));
     donor.add_receiver(second(0), first);
     // The export is slow but makes progress.
     for at in 1..60 {
