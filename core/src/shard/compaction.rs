@@ -24,6 +24,9 @@ const NODE_RETAIN_BYTES: u64 = 4 << 30;
 /// The logs of a node that is short of space still retain this fraction (1/n) of its log reserve,
 /// so that a server that restarts or is a few entries behind needs no full sync.
 const TAIL_DIVISOR: u64 = 8;
+/// When space is needed urgently, a log retains at most this fraction (1/n) of a reserve for lagging
+/// peers. A full disk may have only half a reserve to spare, and deletes need a part of that.
+const PEER_DIVISOR: u64 = 4;
 /// The entries that a log has at startup get this many evenly spaced compaction points for each of
 /// the [`COMPACTION_STEPS`].
 const INITIAL_POINTS_PER_STEP: u64 = 4;
@@ -92,6 +95,8 @@ struct Reclaim {
 #[derive(Debug)]
 pub(super) struct LogRetention {
     points: VecDeque<CompactionPoint>,
+    /// [`Raft::appended_bytes`] at the last point that was compacted.
+    compacted_bytes: u64,
     holds: BTreeMap<NodeId, RetentionHold>,
     /// The last index that is known to be in the backup store.
     archived: Index,
@@ -112,7 +117,13 @@ impl LogRetention {
         // A short log has fewer entries than steps, and needs only the last point for each.
         let is_last = |step: &u64| *step == steps || point(*step).index < point(step + 1).index;
         let points = (1..=steps).filter(is_last).map(point).collect();
-        Self { points, holds: BTreeMap::new(), archived: Index::ZERO, reclaim: None }
+        Self {
+            points,
+            compacted_bytes: 0,
+            holds: BTreeMap::new(),
+            archived: Index::ZERO,
+            reclaim: None,
+        }
     }
 
     /// The latest point that is at least `bytes` before `end` and satisfies `old`.
@@ -181,9 +192,16 @@ impl LogRetention {
             return;
         };
         let index = point.index;
-        self.points.retain(|point| point.index > index);
+        self.drop_points(index);
         if index > base {
             raft.compact_to(index);
+        }
+    }
+
+    /// Forgets the points up to `index`, to which the log is being compacted.
+    fn drop_points(&mut self, index: Index) {
+        while let Some(point) = self.points.pop_front_if(|point| point.index <= index) {
+            self.compacted_bytes = point.bytes;
         }
     }
 
@@ -270,7 +288,7 @@ impl LogRetention {
             return;
         };
         sometimes!(RetentionGaveWay);
-        self.points.retain(|point| point.index > index);
+        self.drop_points(index);
         self.holds.retain(|_, hold| hold.index >= index);
         raft.compact_to(index);
     }
@@ -299,7 +317,8 @@ impl LogRetention {
         let peers = follower_indexes(raft, env, now).chain(holds.map(|hold| hold.index));
         let backlog_max = env.backlog.urgent_bytes_max;
         let backup = self.backup_hold(env).and_then(|index| needed_after(index, backlog_max));
-        let needed = peers.filter_map(|index| needed_after(index, reserve)).chain(backup);
+        let needed =
+            peers.filter_map(|index| needed_after(index, reserve / PEER_DIVISOR)).chain(backup);
         let cut = needed.fold(self.tail_start(raft, env), Index::min);
         // The copy's own limit is exact, and so need not be a compaction point.
         Some(cut.min(self.local_compaction_limit(raft, copy))).filter(|cut| *cut > base)
@@ -309,7 +328,11 @@ impl LogRetention {
     fn tail_start(&self, raft: &Raft, env: &Environment) -> Index {
         let reserve = self.disk_reserve(raft, env).unwrap_or_default();
         let bytes = reserve / env.policy.local_shard_count.max(1) as u64 / TAIL_DIVISOR;
-        let first = self.points.iter().find(|point| raft.appended_bytes() - point.bytes <= bytes);
+        let start = raft.appended_bytes().saturating_sub(bytes);
+        if self.compacted_bytes >= start {
+            return raft.snapshot().index;
+        }
+        let first = self.points.iter().find(|point| point.bytes >= start);
         first.map_or(raft.last_index(), |point| point.index)
     }
 
