@@ -10,6 +10,7 @@ use super::condition::ShardName;
 use super::inspector::Inspector;
 use crate::configuration::{Configuration, CopyStatus, QuorumRule, Registration, ShardRef};
 use crate::ids::NodeId;
+use crate::transfer::CopyState;
 
 /// The number of shards that a message names.
 const NAMED_SHARDS_MAX: usize = 5;
@@ -34,13 +35,16 @@ pub struct QuorumLoss {
     pub shards: Vec<ShardName>,
     /// The other servers that count towards these quorums, and are down or stopping.
     pub missing: Vec<String>,
+    /// The running servers that count towards these quorums, but whose copy needs a full sync or has
+    /// no room for entries.
+    pub behind: Vec<String>,
     /// Whether all these quorums would remain if `missing` and `server` were removed.
     pub removal_helps: bool,
 }
 
 impl fmt::Display for QuorumLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { server, shards, missing, .. } = self;
+        let Self { server, shards, missing, behind, .. } = self;
         let mut logs = Vec::from_iter(self.configuration.then(|| "the cluster".to_owned()));
         logs.extend(shards.iter().take(NAMED_SHARDS_MAX).map(|shard| format!("writes to {shard}")));
         if let more @ 1.. = shards.len().saturating_sub(NAMED_SHARDS_MAX) {
@@ -58,6 +62,13 @@ impl fmt::Display for QuorumLoss {
                     if number == 0 { ':' } else { ',' }
                 )?;
             }
+        }
+        if !behind.is_empty() {
+            let names = behind.join(", ");
+            write!(
+                f,
+                ". A copy on {names} cannot keep up yet; wait until `quorate db list` shows it ONLINE"
+            )?;
         }
         if !self.removal_helps {
             write!(
@@ -77,6 +88,8 @@ struct Electorate {
     voters: BTreeSet<NodeId>,
     /// Masters that do not vote yet. A write quorum other than a majority counts them while away.
     awaited: BTreeSet<NodeId>,
+    /// Voters that cannot be relied on to store entries, although they may be running.
+    behind: BTreeSet<NodeId>,
 }
 
 impl Electorate {
@@ -122,23 +135,27 @@ impl Inspector<'_> {
         };
         let removed = BTreeSet::from_iter(config.servers.keys().copied().filter(leaves_for_good));
         let voters = self.raft?.membership().incoming.voters.clone();
-        let cluster = Electorate { shard: None, voters, awaited: BTreeSet::new() };
+        let cluster =
+            Electorate { shard: None, voters, awaited: BTreeSet::new(), behind: BTreeSet::new() };
         let logs = [cluster].into_iter().chain(config.shards().map(|it| self.electorate(it)));
         let lost = Vec::from_iter(logs.filter(|log| {
             (log.voters.contains(&server) || log.awaited.contains(&server))
                 && log.is_writable(&running, &BTreeSet::new())
-                && !log.is_writable(&staying, &removed)
+                && !log.is_writable(&(&staying - &log.behind), &removed)
         }));
         let counted = lost.iter().flat_map(|log| log.voters.union(&log.awaited).copied());
         let gone = BTreeSet::from_iter(counted.filter(|id| !staying.contains(id)));
         let missing = gone.iter().filter(|id| **id != server && self.is_server(**id));
         let mut missing = Vec::from_iter(missing.map(|id| config.name_of(*id)));
         missing.sort();
+        let behind = lost.iter().flat_map(|log| log.behind.intersection(&staying));
+        let behind = BTreeSet::from_iter(behind.map(|id| config.name_of(*id)));
         (!lost.is_empty()).then(|| QuorumLoss {
             server: config.name_of(server),
             configuration: lost.iter().any(|log| log.shard.is_none()),
             shards: lost.iter().filter_map(|log| Some(log.shard.as_ref()?.0.clone())).collect(),
             missing,
+            behind: Vec::from_iter(behind),
             removal_helps: lost.iter().all(|log| log.is_writable(&staying, &gone)),
         })
     }
@@ -155,6 +172,13 @@ impl Inspector<'_> {
                 && shard.shard.copies.get(id) != Some(&CopyStatus::Offline)
         };
         let awaited = masters.difference(&voters).copied().filter(is_awaited).collect();
-        Electorate { shard: Some((shard.into(), rule)), voters, awaited }
+        let is_behind = |id: &NodeId| {
+            let report = self.copies.report_of(self, self.shards, shard.shard.log, *id);
+            report.is_some_and(|it| {
+                matches!(it.state, CopyState::NeedsSnapshot(_) | CopyState::Receiving(_))
+            })
+        };
+        let behind = voters.iter().copied().filter(is_behind).collect();
+        Electorate { shard: Some((shard.into(), rule)), voters, awaited, behind }
     }
 }

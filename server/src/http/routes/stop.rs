@@ -39,7 +39,8 @@ async fn stop_or_refuse(app: App, StopRequest { force }: StopRequest) -> Respons
         && !app.shutdown.has_begun()
     {
         let _ = app.handle.command(Command::AnnounceStop { is_intended: false }).await;
-        let order = if loss.missing.is_empty() && loss.removal_helps { "" } else { "then " };
+        let is_ready = loss.missing.is_empty() && loss.behind.is_empty() && loss.removal_helps;
+        let order = if is_ready { "" } else { "then " };
         let error = format!(
             "the node was not stopped: {loss}. To take {0} out of the cluster for good, {order}run \
              `quorate server remove {0}`. To stop it anyway, as when stopping all servers, pass \
