@@ -123,8 +123,18 @@ impl World {
         self.checks.start_recovered_shard((cluster, log), (origin.log, at), base)
     }
 
-    /// Reports `needed-copy-released` if a voter deletes its copy.
+    /// Reports `needed-copy-released` if a voter deletes its copy, unless it has to replace that on a
+    /// small disk, and two other servers have had one.
     pub(super) fn check_release(&self, (host, dir): (usize, DirId), log: LogId) -> CheckResult {
+        let holders = self.disks.iter().filter(|(id, it)| *id != dir && it.volume.has_held(log));
+        let directory = self.disks.get(dir);
+        let config = self.node(host).and_then(|node| node.configuration());
+        let shard = config.and_then(|config| config.shard_of(log));
+        let is_placed = shard.is_some_and(|it| it.shard.copies.contains_key(&directory.node));
+        let is_small = self.plan.databases.as_ref().is_some_and(|it| it.disk_bytes.is_some());
+        if is_placed && is_small && holders.count() >= 2 {
+            return Ok(());
+        }
         let membership = self.shard_ledger(dir, log).and_then(|it| it.commit_membership.as_ref());
         let votes = membership.is_some_and(|it| it.is_voter(self.disks.get(dir).node));
         ensure(!votes, "needed-copy-released", || {
