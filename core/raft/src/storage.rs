@@ -105,7 +105,7 @@ pub enum Standing {
     Disputed,
     /// It is wrong, and must be replaced.
     Outvoted,
-    /// The shard has moved away, and the files are deleted or about to be.
+    /// The files are deleted or about to be, because the shard has moved away or to make room.
     Released,
 }
 

@@ -70,7 +70,11 @@ impl EventLogger {
                 "merging this single-server cluster into another; writes are paused until its \
                  databases are imported"
             ),
-            Event::CopyReleased { database, shard } => {
+            Event::CopyReleased { database, shard, is_replaced: true } => warn!(
+                %database, %shard,
+                "the disk has no room for a second copy; deleting the unusable one before the full sync"
+            ),
+            Event::CopyReleased { database, shard, is_replaced: false } => {
                 info!(%database, %shard, "shard has moved to other servers; deleting the local copy")
             }
             Event::ShardImported { database, shard } => info!(%database, %shard, "shard imported"),

@@ -189,6 +189,22 @@ fn follower_keeps_its_log_reserve_when_a_small_entry_changes_many_pages() {
 }
 
 #[test]
+fn follower_without_room_for_a_second_copy_replaces_its_outdated_one() {
+    let lab = Lab::loopback();
+    let _disks = small_disks(&lab, 3);
+    let mut nodes = with_database(&lab, 3);
+    await_copies_online(&nodes);
+    (0..40).for_each(|_| write(&nodes[0], &insert(250)));
+    await_verified(&nodes[0], "demo");
+    nodes[2].kill();
+    (0..40).for_each(|_| write(&nodes[0], &format!("{REWRITE} WHERE id <= 250")));
+    nodes[2].start();
+    nodes[2].await_log("no room for a second copy", SETTLE_TIMEOUT);
+    await_copies_online(&nodes);
+    await_verified(&nodes[0], "demo");
+}
+
+#[test]
 fn full_disks_admit_deletes_with_the_change_feed_on() {
     let lab = Lab::loopback();
     let _disks = small_disks(&lab, 3);

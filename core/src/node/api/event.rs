@@ -97,8 +97,10 @@ pub enum Event {
         /// The result for each copy.
         copies: Vec<CopyHash>,
     },
-    /// This node has deleted its copy of a shard that has moved to other servers.
+    /// This node has deleted its copy of a shard.
     CopyReleased {
+        /// Whether it makes room for a newer copy. Otherwise the shard has moved to other servers.
+        is_replaced: bool,
         /// The name of the database that the shard belongs to.
         database: String,
         /// The name of the shard within its database.

@@ -1,4 +1,4 @@
-//! Deletes the copies that have moved to other servers.
+//! Deletes the copies that have moved to other servers, or that leave no room for their replacement.
 //!
 //! A copy that has lost its placement may still vote, and may never receive the entry that excludes it.
 //! It therefore asks the shard's leader. Once that has excluded it and can do without its data, the node
@@ -6,7 +6,7 @@
 //!
 //! The log stays, compacted to its last position. If the shard returns, the replica must still know its
 //! term, its vote and how far it had acknowledged. Otherwise it could give a quorum to another former
-//! voter that has missed the move.
+//! voter that has missed the move. A copy that is deleted to make room returns at once, without a file.
 
 use std::collections::BTreeMap;
 
@@ -123,12 +123,24 @@ impl ShardHost {
         let end = (raft.term_at(raft.last_index()).unwrap_or_default(), raft.last_index());
         // The shard may have returned since, in a configuration that this node has yet to apply.
         let is_current = end <= leader_end && raft.membership().version <= shard.config.version;
-        let is_in_use = local.is_in_use() || self.copies.exports.is_donor_for(log);
-        if !is_current || is_in_use || !has_moved_away(cx, shard) {
+        if is_current && has_moved_away(cx, shard) {
+            self.release_copy(cluster, log);
+        }
+    }
+
+    /// Closes the local replica, and deletes its copy once that is recorded. Does nothing while the
+    /// copy is in use.
+    pub(crate) fn release_copy(&mut self, cluster: &mut Cluster, log: LogId) {
+        let cx = &self.common.view(cluster);
+        let Some((shard, local)) = cx.listed_shard(log).zip(self.common.shards.shard(log)) else {
+            return;
+        };
+        if local.is_in_use() || self.copies.exports.is_donor_for(log) {
             return;
         }
         sometimes!(CopyReleased);
         let generation = local.generation().unwrap_or(Generation(1));
+        let is_replaced = shard.shard.copies.contains_key(&cx.id());
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
         self.copies.withdraw(&mut self.common.context(cluster), log);
         let (stored, mut ops) = self.close_shard(cluster, log).into_log().release(generation);
@@ -137,6 +149,6 @@ impl ShardHost {
         ops.into_iter().for_each(|op| cx.persist.write(op));
         cx.persist.push(last, Some(AfterPersist::ShardLogInitialized(log)));
         self.releases.logs.insert(log, (stored, false));
-        cx.emit(Event::CopyReleased { database, shard });
+        cx.emit(Event::CopyReleased { database, shard, is_replaced });
     }
 }

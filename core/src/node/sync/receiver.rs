@@ -46,7 +46,7 @@ const CORRUPT_DONOR_BACKOFF: Duration = DONOR_BACKOFF.saturating_mul(2);
 /// The interval for checking copies while shards wait to wake: a quarter of [`CHECK_INTERVAL`].
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The most characters of the reason for a full sync that a report carries to the peers.
-const REASON_CHARS_MAX: usize = 200;
+const REASON_CHARS_MAX: usize = 400;
 
 #[derive(Debug)]
 struct InboundTransfer {
@@ -58,6 +58,16 @@ struct InboundTransfer {
     withheld: Option<(CopyCall, Time)>,
     began: Time,
     last_hold: Option<Time>,
+}
+
+/// A transfer that has failed because of this node's files.
+#[derive(Debug)]
+struct LocalFailure {
+    /// When the next transfer may begin.
+    until: Time,
+    fault: Fault,
+    /// The size of the file that was to be received.
+    bytes: u64,
 }
 
 /// A new, empty copy that is waiting for a snapshot.
@@ -76,8 +86,7 @@ pub(crate) struct Receiver {
     incoming: BTreeMap<LogId, InboundTransfer>,
     /// Donors that failed since the snapshot became necessary, and when each backoff ends.
     donor_backoffs: BTreeMap<(LogId, NodeId), Time>,
-    /// Shards with a local file error: when the backoff ends, and the error.
-    local_backoffs: BTreeMap<LogId, (Time, String)>,
+    local_backoffs: BTreeMap<LogId, LocalFailure>,
     empty_copies: BTreeMap<LogId, EmptyCopy>,
     /// Operator requests to replace healthy copies.
     resyncs: ResyncRequests,
@@ -147,6 +156,7 @@ impl Receiver {
         self.resyncs.clear(log);
         self.newly_installed.remove(&log);
         self.cleanups.remove(&log);
+        self.local_backoffs.remove(&log);
     }
 
     /// Whether a local limit or backoff prevents starting a transfer from any donor.
@@ -181,7 +191,7 @@ impl Receiver {
         let state = match (self.incoming.get(&log), local.blocked_reason()) {
             (Some(receiving), _) => CopyState::Receiving(receiving.machine.progress()),
             (None, Some(reason)) => {
-                let files = self.local_backoffs.get(&log).map(|(_, reason)| format!("; {reason}"));
+                let files = self.local_backoffs.get(&log).map(|it| format!("; {}", it.fault));
                 let reason = reason + files.as_deref().unwrap_or_default();
                 CopyState::NeedsSnapshot(reason.chars().take(REASON_CHARS_MAX).collect())
             }
@@ -287,7 +297,7 @@ impl Receiver {
         // The check also finds the shards that can make way for waiting ones.
         let interval = if cx.shards.has_waiting() { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL };
         (self.next, self.earliest) = (cx.now + interval, cx.now + cx.shards.pass_interval());
-        self.local_backoffs.retain(|_, (until, _)| *until > cx.now);
+        self.local_backoffs.retain(|_, failure| failure.until > cx.now);
         let (member, me) = (cx.accepts_requests(), cx.id());
         let mut needing = BTreeSet::new();
         for log in cx.shards.awake_logs() {
@@ -312,6 +322,44 @@ impl Receiver {
             }
         }
         self.donor_backoffs.retain(|(log, _), _| needing.contains(log));
+    }
+
+    /// The copies that must be deleted before they can be replaced, and that the shard can do without.
+    ///
+    /// A copy is normally kept until its replacement is complete. On a disk that is more than half
+    /// full, that would never happen.
+    pub(super) fn obstructing_copies(&self, cx: &Context, reports: &Reports) -> Vec<LogId> {
+        let Some(disk) = cx.shards.disks().get(&cx.id()) else { return Vec::new() };
+        let obstructs = |log: LogId, failure: &LocalFailure, local: &Shard| {
+            let (raft, space) = (local.log(), disk.space);
+            let needed_bytes = failure.bytes + space.reserve();
+            let is_useless = match local.broken() {
+                Some(Fault::Missing(_)) => false,
+                Some(_) => local.needs_full_sync().is_some(),
+                None => raft.snapshot_needed().is_some(),
+            };
+            // The size of a copy that has never opened is unknown.
+            let own_bytes = Some(local.copy().bytes()).filter(|bytes| *bytes > 0);
+            let makes_room = matches!(failure.fault, Fault::Full(_))
+                && space.free_bytes < needed_bytes
+                && own_bytes.is_none_or(|own| space.free_bytes + own >= needed_bytes);
+            // The committed entries are given up too, so a majority must have them elsewhere.
+            let needed = raft.commit().max(local.applied());
+            let has_all = |node: &&NodeId| {
+                let report = reports.report(log, **node).filter(|it| it.applied >= needed);
+                **node != cx.id()
+                    && cx.links.usable(**node).is_some()
+                    && report.is_some_and(|it| {
+                        it.state == CopyState::Healthy && it.trust.obstacle.is_none()
+                    })
+            };
+            let voters = raft.membership().voters();
+            is_useless && makes_room && voters.iter().filter(has_all).count() * 2 > voters.len()
+        };
+        let failed = self.local_backoffs.iter().filter(|(log, failure)| {
+            cx.shards.shard(**log).is_some_and(|local| obstructs(**log, failure, local))
+        });
+        failed.map(|(log, _)| *log).collect()
     }
 
     /// Discards a corrupt copy once another server has a healthy one; until then it stays in use.
@@ -617,7 +665,9 @@ impl Receiver {
                         // Another donor may have an intact copy.
                         self.donor_backoffs.insert((log, donor), now + CORRUPT_DONOR_BACKOFF);
                     }
-                    self.local_backoffs.insert(log, (now + LOCAL_FAILURE_BACKOFF, reason.clone()));
+                    let (until, bytes) =
+                        (now + LOCAL_FAILURE_BACKOFF, receiving.machine.progress().total);
+                    self.local_backoffs.insert(log, LocalFailure { until, fault, bytes });
                     self.incoming.remove(&log);
                     self.fail_resync(log, &reason);
                     emit_transfer_failed(cx, log, None, reason);

@@ -104,6 +104,11 @@ impl Restores {
         Some((self.running.remove(&log)?.requester, RequestError::OutcomeUnknown.into()))
     }
 
+    /// Whether a file for a restore of `log` is staged on this node, or is being staged.
+    pub(super) fn has_file(&self, log: LogId) -> bool {
+        self.staging.contains_key(&log) || self.staged.contains_key(&log)
+    }
+
     /// Forgets the staged files of a shard that has been closed.
     pub(crate) fn forget_files(&mut self, log: LogId) {
         self.staging.remove(&log);

@@ -29,6 +29,13 @@ impl ShardHost {
 
     /// The periodic work: starts transfers and comparisons, removes unused files and sends reports.
     fn check_copies(&mut self, cluster: &mut Cluster) {
+        let Copies { receiver, reports, .. } = &self.copies;
+        for log in receiver.obstructing_copies(&self.common.context(cluster), reports) {
+            // A restore may count on the file that is staged beside the copy.
+            if !self.restores.has_file(log) {
+                self.release_copy(cluster, log);
+            }
+        }
         let cx = &mut self.common.context(cluster);
         let Copies { receiver, reports, scrubs, .. } = &mut self.copies;
         receiver.begin_transfers(cx, reports);

@@ -204,6 +204,74 @@ fn slow_follower_neither_fails_writes_on_full_disks_nor_needs_a_full_sync() {
 }
 
 #[test]
+fn short_disks_keep_the_last_entries_for_a_server_that_restarts() {
+    let (mut world, log) = on_small_disks(3, &Settings::default());
+    insert_keys(&mut world, 0, 0..20);
+    (0..3).for_each(|at| leave_free(&mut world, at, RESERVE * 2));
+    world.run(SECOND * 12);
+    (0..10).for_each(|value| assert_done(&write(&mut world, 0, update(value))));
+    world.run(SECOND * 3);
+    let owner = owner(&world, log);
+    let away = (owner + 1) % 3;
+    world.kill(away);
+    for value in 0..2 {
+        assert_done(&write(&mut world, owner, update(value)));
+        world.run(SECOND * 10);
+    }
+    world.start(away);
+    world.run(SECOND * 5);
+    assert_eq!(keys(&world, away, log), keys(&world, owner, log));
+    assert_eq!(world.generation(away, log), Some(Generation(1)));
+}
+
+/// A follower that has missed compacted entries, and has room for a new copy only in place of its old
+/// one. Returns it with the owner and the third server; it is not running.
+fn outdated_without_room() -> (World, LogId, [usize; 3]) {
+    let (mut world, log) = on_small_disks(3, &Settings::default());
+    insert_keys(&mut world, 0, 0..200);
+    let owner = owner(&world, log);
+    let (away, third) = ((owner + 1) % 3, (owner + 2) % 3);
+    // The first loss of space makes every node give up its log.
+    (0..3).for_each(|at| leave_free(&mut world, at, RESERVE * 2));
+    world.run(SECOND * 12);
+    world.kill(away);
+    (0..200).for_each(|value| assert_done(&write(&mut world, owner, update(value))));
+    world.run(SECOND * 12);
+    (0..50).for_each(|value| assert_done(&write(&mut world, owner, update(value))));
+    let bytes = world[owner].engine(log).to_file().len() as u64;
+    world[away].small_disk = Some(SmallDisk::default());
+    leave_free(&mut world, away, RESERVE + bytes - 1_000);
+    (world, log, [away, owner, third])
+}
+
+#[test]
+fn outdated_copy_makes_room_for_its_replacement_only_while_a_majority_has_newer_ones() {
+    let (mut world, log, [away, owner, third]) = outdated_without_room();
+    world.kill(third);
+    world.start(away);
+    world.run(SECOND * 20);
+    assert_eq!(keys(&world, away, log).len(), 200);
+    assert_eq!(world.generation(away, log), Some(Generation(1)));
+
+    world.start(third);
+    world.wait(SECOND * 30, |w| w.generation(away, log) == Some(Generation(2)));
+    world.run(SECOND * 3);
+    assert_eq!(keys(&world, away, log), keys(&world, owner, log));
+}
+
+#[test]
+fn stop_does_not_count_on_a_copy_that_needs_a_full_sync() {
+    let (mut world, log, [away, _, third]) = outdated_without_room();
+    world[away].file_latency = SECOND * 60;
+    world.start(away);
+    world.run(SECOND * 10);
+    assert_eq!(world.generation(away, log), Some(Generation(1)));
+    let loss = world.node(third).quorum_loss(&Departure::Stop).expect("a loss");
+    assert_eq!(loss.behind, [format!("n{away}")]);
+    assert_eq!(world.node(away).quorum_loss(&Departure::Stop), None);
+}
+
+#[test]
 fn delete_is_not_refused_with_an_insert_in_its_batch() {
     let (mut world, _) = on_small_disks(1, &Settings::default());
     let count = fill_disks(&mut world);

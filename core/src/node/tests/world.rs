@@ -592,6 +592,14 @@ impl World {
                 let result = self.machines[due.to].import(log, (origin, live), at, generation);
                 Input::Copy { log, answer: CopyResult::Imported { result } }
             }
+            WorldEvent::Copy(log, CopyCall::Receive { transfer, shape, .. })
+                if self.machines[due.to]
+                    .disk_space()
+                    .is_some_and(|it| it.spare() < shape.bytes) =>
+            {
+                let fault = Fault::Full("no room for the file".to_owned());
+                Input::Copy { log, answer: CopyResult::ReceiveFailed { transfer, fault } }
+            }
             WorldEvent::Copy(log, call) => {
                 let files = self.machines[due.to].files.entry(log).or_default();
                 let Some(answer) = files.perform(call) else { return };

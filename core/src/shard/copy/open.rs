@@ -25,7 +25,8 @@ impl LocalCopy {
             return;
         }
         if self.trust.record().standing == Standing::Released {
-            let reason = "the copy was deleted when the shard moved away".to_owned();
+            let reason =
+                "the copy was deleted, because the shard had moved away or to make room".to_owned();
             return self.mark_broken(cx, Fault::Missing(reason));
         }
         let create = self.generation.is_none();
