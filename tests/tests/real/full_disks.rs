@@ -2,7 +2,7 @@
 
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, SmallDisk, await_copies_online, await_rows,
-    await_verified, eventually, with_database, with_database_on,
+    await_verified, eventually, list_dir, with_database, with_database_on,
 };
 use serde_json::{Value, json};
 
@@ -109,6 +109,9 @@ fn idle_node_frees_its_log_when_another_program_takes_the_space() {
     let nodes = with_database(&lab, 1);
     write(&nodes[0], &insert(250));
     (0..20).for_each(|_| write(&nodes[0], REWRITE));
+    // A segment can be freed only while there is room for its live entries.
+    let segments = list_dir(nodes[0].data.join("log"));
+    assert!(segments.iter().all(|it| it.metadata().is_ok_and(|it| it.len() <= 4 << 20)));
     disks[0].fill_except(3 << 20);
     eventually("the log is reclaimed", SETTLE_TIMEOUT, || match disks[0].space() {
         (free, _) if free > 18 << 20 => Ok(()),
@@ -165,9 +168,11 @@ fn follower_keeps_its_log_reserve_when_a_small_entry_changes_many_pages() {
     // Leaves the follower nothing to reclaim, and less room than the pages need.
     disks[short].fill_except(2 << 20);
     eventually("the log and the WAL are reclaimed", SETTLE_TIMEOUT, || {
+        // The copy has 8 MiB. A deleted segment takes space until it is closed.
+        let filler = nodes[short].data.join("lost+found").metadata().expect("a file").len();
         match disks[short].space() {
-            (free, _) if free > 10 << 20 => Ok(()),
-            space => Err(format!("{space:?}")),
+            (free, total) if total - free - filler <= 23 << 19 => Ok(()),
+            space => Err(format!("{space:?}, with {filler} bytes of filler")),
         }
     });
     disks[short].fill_except(11 << 19);
