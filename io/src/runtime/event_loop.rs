@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use crate::discovery::{self, SeedUpdate, Sources};
 use crate::log_store::{DataDir, Options, StoreError};
 use crate::memory;
 use crate::net::{NetConfig, NetEvent, StartError, Transport};
-use crate::snapshot::CopyFiles;
+use crate::snapshot::{CopyFiles, measure_disk};
 use crate::spool::Spooler;
 use crate::sqlite::{ensure_temp_dir, prepare_watchdog};
 
@@ -149,7 +150,7 @@ impl Runtime {
         let backup = backup.map(start_backup).transpose().map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
         CopyFiles::new(dir.path()).reserve_log_space();
-        let (store, recovered) = dir.open(log_options(&config), complete)?;
+        let (store, recovered) = dir.open(log_options(&config, &data), complete)?;
         let (entries_tx, entries) = mpsc::unbounded_channel();
         let entry_reader =
             EntryReader::start(store.reader(), entries_tx).map_err(RuntimeError::Thread)?;
@@ -301,10 +302,16 @@ impl Runtime {
     }
 }
 
-/// The defaults, with buffers that fit the memory of this process.
-fn log_options(config: &NodeConfig) -> Options {
+/// The defaults, with buffers that fit the memory of this process, and segments that fit the disk of
+/// the directory `data`.
+fn log_options(config: &NodeConfig, data: &Path) -> Options {
     let defaults = Options::default();
+    // Freeing a segment needs room for a copy of its live entries. A small disk could otherwise fill
+    // up with a single segment that is mostly dead.
+    let disk = CopyFiles::new(data).disk_space().or_else(|| measure_disk(data).ok());
+    let affordable = disk.map_or(u64::MAX, |disk| disk.reserve() / 2);
     Options {
+        segment_bytes: affordable.clamp(defaults.allocation_bytes, defaults.segment_bytes),
         group_bytes_max: memory::fit(defaults.group_bytes_max),
         carry_bytes_max: memory::fit(defaults.carry_bytes_max),
         window: config.limits.window,

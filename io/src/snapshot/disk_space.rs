@@ -26,7 +26,7 @@ const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Measures the file system of `dir`.
-pub(super) fn measure(dir: &Path) -> Result<DiskSpace, Fault> {
+pub(crate) fn measure(dir: &Path) -> Result<DiskSpace, Fault> {
     let disk = nix::sys::statvfs::statvfs(dir).map_err(|error| io_fault(dir, &error.into()))?;
     #[allow(clippy::useless_conversion, reason = "the types differ between systems")]
     let bytes = |blocks| u64::from(blocks).saturating_mul(disk.fragment_size().into());

@@ -38,7 +38,7 @@ use quorate_core::space::DiskSpace;
 use quorate_core::{Generation, LogId};
 
 pub use backup::{BACKUPS_MAX, archive_copy};
-pub(crate) use disk_space::{check as check_disk_space, has_spare_space};
+pub(crate) use disk_space::{check as check_disk_space, has_spare_space, measure as measure_disk};
 pub use import::PreviousNodeCache;
 pub use incoming::IncomingFile;
 pub use outgoing::OutgoingFile;
