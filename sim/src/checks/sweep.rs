@@ -46,7 +46,9 @@ impl Checks {
             own.any(|(_, other)| other.damaged_since.is_none_or(|at| at > since))
         };
         let listed = self.config(cluster).into_iter().flat_map(|config| config.shards());
-        let held = listed.map(|shard| shard.shard.log).filter(|l| directory.written(*l).is_some());
+        // A shard accepts no write before its start is recorded, so until then it needs no node.
+        let started = listed.filter(|shard| !shard.awaits_start());
+        let held = started.map(|shard| shard.shard.log).filter(|l| directory.written(*l).is_some());
         let shards = held.filter_map(|log| self.shard(cluster, log));
         self.config_ledger(cluster).into_iter().chain(shards).try_for_each(|ledger| {
             let membership = ledger.commit_membership.as_ref();
