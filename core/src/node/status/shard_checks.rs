@@ -221,8 +221,8 @@ impl ShardCheck<'_> {
             return self.refusal(local).or_else(|| self.long_wait(local));
         }
         let node = self.node;
-        // A follower goes on naming an owner that has stepped down until its own timeout. The
-        // owner's report knows better.
+        // After an owner steps down, its followers still report it as the owner until their election
+        // timeouts expire. That would hide the outage, so the owner's own report takes precedence.
         let has_resigned = |owner: &NodeId| {
             let mut reports = node.shards.reports.all(node, self.log);
             reports.any(|(author, report)| author == *owner && report.owner.is_none())
