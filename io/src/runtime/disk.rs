@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use super::usage::ProcessMeter;
 use crate::allocator::IdleTrimmer;
 use crate::log_store::Store;
-use crate::snapshot::CopyFiles;
+use crate::snapshot::{CopyFiles, resume_eviction_if_due};
 
 /// The time between periodic measurements of the free space.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -89,6 +89,7 @@ impl DiskMonitor {
                 let usage = (round == 0).then(|| meter.measure()).flatten();
                 usage.iter().for_each(|usage| trimmer.on_usage(usage.processor));
                 let usage = usage.map(|usage| ClusterInput::Usage(usage).into());
+                resume_eviction_if_due();
                 usage.into_iter().chain(gauge.measure()).for_each(|input| _ = inputs.send(input));
                 std::thread::sleep(MEASUREMENT_INTERVAL);
             }

@@ -12,6 +12,7 @@ use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_core::LogId;
@@ -30,13 +31,16 @@ const NAME_FILE: &str = "name";
 /// server.
 pub(super) const REMOVED_MARKER: &str = "gone";
 
-/// Serializes evictions, so that two do not count on the same archives. Holds the time of the last
-/// eviction that freed no space.
-static EVICTION_LOCK: Mutex<Option<Instant>> = Mutex::new(None);
+/// Serializes evictions, so that two do not count on the same archives.
+static EVICTION_LOCK: Mutex<Option<Suspension>> = Mutex::new(None);
 
-/// How long eviction is suspended after it freed no space, since further evictions would not
-/// either.
-const EVICTION_BACKOFF: Duration = Duration::from_secs(600);
+/// The longest that a [`Suspension`] lasts.
+const SUSPENSION_MAX: Duration = Duration::from_secs(600);
+
+/// How long an eviction waits for the space of the deleted files to become free.
+const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the free space is measured during that wait.
+const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes copied between free space checks if preallocation is unsupported.
 const COPY_STEP_BYTES: u64 = 16 * 1024 * 1024;
@@ -45,6 +49,46 @@ const COPY_STEP_BYTES: u64 = 16 * 1024 * 1024;
 pub(super) struct EvictableArchive {
     path: PathBuf,
     bytes: u64,
+}
+
+/// A pause after an eviction that freed no space. If a file system snapshot holds the archives,
+/// further evictions would delete them all for nothing. If a process only had them open, their space
+/// appears later, and that ends the pause.
+struct Suspension {
+    since: Instant,
+    dir: PathBuf,
+    /// The free space of `dir` from which the eviction counts as having worked.
+    expected_free_bytes: u64,
+}
+
+impl Suspension {
+    fn has_space_appeared(&self) -> bool {
+        disk_space::measure(&self.dir).is_ok_and(|disk| disk.free_bytes >= self.expected_free_bytes)
+    }
+
+    fn is_over(&self) -> bool {
+        self.since.elapsed() >= SUSPENSION_MAX || self.has_space_appeared()
+    }
+
+    /// Waits for the space, because some file systems free deleted files in the background. Returns
+    /// whether it has appeared.
+    fn await_space(&self) -> bool {
+        while !self.has_space_appeared() {
+            if self.since.elapsed() >= FREE_SPACE_TIMEOUT {
+                return false;
+            }
+            thread::sleep(FREE_SPACE_POLL_INTERVAL);
+        }
+        true
+    }
+}
+
+/// Ends a suspension of evictions that is over. Call it periodically: by the time of the next
+/// eviction, other writers may have used up the space that appeared. Does not wait for an eviction.
+pub(crate) fn resume_eviction_if_due() {
+    if let Ok(mut suspension) = EVICTION_LOCK.try_lock() {
+        suspension.take_if(|suspension| suspension.is_over());
+    }
 }
 
 /// A shard's name in the backup directory.
@@ -172,12 +216,12 @@ pub(super) fn ensure_space(
     ensure_space_locked(&mut lock_eviction(), (data, shard_name), dir, bytes)
 }
 
-fn lock_eviction() -> MutexGuard<'static, Option<Instant>> {
+fn lock_eviction() -> MutexGuard<'static, Option<Suspension>> {
     lock(&EVICTION_LOCK)
 }
 
 fn ensure_space_locked(
-    last_futile: &mut Option<Instant>,
+    suspension: &mut Option<Suspension>,
     (data, shard_name): (&Path, Option<&str>),
     dir: &Path,
     bytes: u64,
@@ -188,7 +232,7 @@ fn ensure_space_locked(
     }
     let archives = evictable_archives(data, shard_name, dir)?;
     if total(&archives) >= missing {
-        evict(last_futile, archives, (dir, bytes), "not enough disk space for a new copy")?;
+        evict(suspension, archives, (dir, bytes), "not enough disk space for a new copy")?;
     }
     disk_space::check(dir, bytes)
 }
@@ -234,14 +278,16 @@ pub(super) fn copy(
 
 /// Deletes archives in order until `dir` has space for `bytes`.
 fn evict(
-    last_futile: &mut Option<Instant>,
+    suspension: &mut Option<Suspension>,
     archives: Vec<EvictableArchive>,
     (dir, bytes): (&Path, u64),
     reason: &str,
 ) -> Result<(), Fault> {
-    if last_futile.is_some_and(|at| at.elapsed() < EVICTION_BACKOFF) {
+    suspension.take_if(|suspension| suspension.is_over());
+    if suspension.is_some() {
         return Ok(());
     }
+    let free_bytes = disk_space::measure(dir)?.free_bytes;
     let missing = disk_space::missing(dir, bytes)?;
     let mut freed = 0;
     // Track the freed bytes here, since the file system may be slow to report them.
@@ -256,13 +302,15 @@ fn evict(
         warn!(path = %path.display(), bytes, reason, "evicted an archived copy");
     }
     // Expect only half of the freed space, since other writers may have used some.
-    if freed > 0 && !disk_space::wait_for_free_space(dir, bytes, missing.saturating_sub(freed / 2))?
-    {
-        *last_futile = Some(Instant::now());
-        let minutes = EVICTION_BACKOFF.as_secs() / 60;
+    let expected_free_bytes = free_bytes + missing.min(freed / 2);
+    let pause = Suspension { since: Instant::now(), dir: dir.to_owned(), expected_free_bytes };
+    if freed > 0 && !pause.await_space() {
+        *suspension = Some(pause);
+        let minutes = SUSPENSION_MAX.as_secs() / 60;
         warn!(
             "evicting archived copies freed no disk space (a process has them open, or a file \
-             system snapshot holds them); eviction is suspended for {minutes} minutes"
+             system snapshot holds them); eviction is suspended until the space appears, for at \
+             most {minutes} minutes"
         );
     }
     Ok(())

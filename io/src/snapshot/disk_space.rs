@@ -7,8 +7,6 @@
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use quorate_core::engine::Fault;
 use quorate_core::space::DiskSpace;
@@ -18,10 +16,6 @@ use rustix::io::retry_on_intr;
 use crate::sqlite::fault_path;
 use crate::sqlite::io_fault;
 
-/// How long to wait for the space of deleted files to become free.
-pub(super) const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the free space is measured during that wait.
-const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The unit of `st_blocks` in stat(2), whatever the block size of the file system.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -93,19 +87,6 @@ pub(super) fn preallocate(file: &File, bytes: u64) -> std::io::Result<bool> {
         file.set_len(0)?;
     }
     Ok(allocated)
-}
-
-/// Waits until the shortfall for `bytes` is at most `missing`, because some file systems free
-/// deleted files in the background. Returns false on timeout.
-pub(super) fn wait_for_free_space(dir: &Path, bytes: u64, missing: u64) -> Result<bool, Fault> {
-    let deadline = Instant::now() + FREE_SPACE_TIMEOUT;
-    loop {
-        match self::missing(dir, bytes)? <= missing {
-            true => return Ok(true),
-            false if Instant::now() >= deadline => return Ok(false),
-            false => thread::sleep(FREE_SPACE_POLL_INTERVAL),
-        }
-    }
 }
 
 /// Like [`check`], for a duplicate of the file `source`. A missing file counts as empty.

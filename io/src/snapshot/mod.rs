@@ -37,6 +37,7 @@ use quorate_core::engine::Fault;
 use quorate_core::space::DiskSpace;
 use quorate_core::{Generation, LogId};
 
+pub(crate) use archive_eviction::resume_eviction_if_due;
 pub use backup::{BACKUPS_MAX, archive_copy};
 pub(crate) use disk_space::{check as check_disk_space, has_spare_space, measure as measure_disk};
 pub use import::PreviousNodeCache;

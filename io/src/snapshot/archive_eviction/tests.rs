@@ -157,19 +157,24 @@ fn no_wait_for_free_space_if_nothing_was_evicted() {
     let start = std::time::Instant::now();
     (0..10).for_each(|_| CopyFiles::new(dir.path()).try_evict_archives(0).unwrap());
     disk_space::FREE.set(None);
-    assert!(start.elapsed() < 5 * disk_space::FREE_SPACE_TIMEOUT, "{:?}", start.elapsed());
+    assert!(start.elapsed() < 5 * FREE_SPACE_TIMEOUT, "{:?}", start.elapsed());
 }
 
 #[test]
-fn eviction_is_suspended_after_it_frees_no_space() {
+fn eviction_is_suspended_until_the_space_of_the_last_one_appears() {
     let server = Server::new();
     let huge_archive = |index: usize| {
         vec![EvictableArchive { path: server.path(ARCHIVES[index]), bytes: 1 << 50 }]
     };
     // Ask for far more than the disk holds, so that the eviction appears to free nothing.
-    let (needed, mut last_futile) = ((server.dir.path(), 1 << 45), None);
-    evict(&mut last_futile, huge_archive(0), needed, "a test").unwrap();
-    assert!(last_futile.is_some());
-    evict(&mut last_futile, huge_archive(1), needed, "a test").unwrap();
+    let (needed, mut suspension) = ((server.dir.path(), 1 << 45), None);
+    evict(&mut suspension, huge_archive(0), needed, "a test").unwrap();
+    evict(&mut suspension, huge_archive(1), needed, "a test").unwrap();
     assert_eq!(server.remaining(), [1, 2, 3, 4, 5, 6]);
+
+    // The process that had the first archive open closes it, but more space is needed by now.
+    disk_space::FREE.set(Some(1 << 46));
+    evict(&mut suspension, huge_archive(1), (server.dir.path(), 1 << 47), "a test").unwrap();
+    disk_space::FREE.set(None);
+    assert_eq!(server.remaining(), [2, 3, 4, 5, 6]);
 }
