@@ -241,7 +241,7 @@ impl Writer {
     fn explain_disk_full(&self, raft: &Raft, env: &Environment, error: &mut SqlError) {
         if error.is_disk_full() && env.disks.disk(raft.node()).is_some() {
             let room = megabytes(self.admission.room_at_start);
-            error.message = format!("at most {room} would fit on the disk: {}", error.message);
+            error.message = format!("at most {room} would fit on the data disk: {}", error.message);
         }
     }
 
@@ -318,7 +318,10 @@ fn full_disk_message(disk: &Disk) -> String {
     let (server, free) = (&disk.server, megabytes(disk.space.free_bytes));
     let missing = disk.space.missing_bytes().div_ceil(1_000_000).max(1);
     let alternative = match disk.level {
-        SpaceLevel::Exhausted => "or drop a database with `quorate db drop`",
+        // A transfer can hold the reserve for deletes for a few seconds, and a drop is irreversible.
+        SpaceLevel::Exhausted => {
+            "or retry a delete in a minute. If that fails too, only `quorate db drop` frees space"
+        }
         _ => "or delete data: DELETE and DROP TABLE still work",
     };
     format!(
