@@ -1078,7 +1078,7 @@ components:
                     affected: { type: integer }
                     last_insert_rowid: { type: integer, format: int64 }
   schemas:
-    LogEnd: { type: object, required: [index, term], properties: { index: { type: integer, minimum: 0, maximum: 9007199254740991 }, term: { type: integer, minimum: 0, maximum: 9007199254740991 } } }
+    LogEnd: { type: object, required: [index, term], properties: { index: { type: integer, minimum: 0, maximum: 18446744073709551615 }, term: { type: integer, minimum: 0, maximum: 18446744073709551615 } } }
     SurvivingCopy: { type: object, properties: { server: { type: string }, end: { $ref: "#/components/schemas/LogEnd" }, is_damaged: { type: boolean } } }
     RecoveryRequest:
       type: object
