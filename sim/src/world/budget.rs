@@ -10,7 +10,7 @@
 //!
 //! Most plans skip the faults that would exceed the budget. The others inject some of them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::{Configuration, ServerStatus, ShardRef};
 use quorate_core::node::ShardName;
@@ -58,6 +58,9 @@ pub(super) struct Allowance {
     /// The shards with a damaged value that the other copies cannot outvote under every schedule. They may
     /// end with a reported dispute, but with no other problem.
     disputable: BTreeSet<LogId>,
+    /// For each host with log damage that has not taken effect yet, the newest log that existed at the
+    /// injection. The budget of later logs has not been decided.
+    newest_judged: BTreeMap<usize, LogId>,
 }
 
 impl Allowance {
@@ -90,6 +93,12 @@ impl World {
     pub(super) fn inflict(&mut self, host: usize, loss: Loss, fault: &'static str) -> bool {
         let is_injected = self.spend_on(fault, self.logs_broken_by(host, loss));
         self.has_lost_or_damaged |= is_injected;
+        if is_injected
+            && loss == Loss::Log
+            && let Some(newest) = self.config_of(host).map(|config| config.last_log)
+        {
+            self.allowance.newest_judged.insert(host, newest);
+        }
         is_injected
     }
 
@@ -126,13 +135,24 @@ impl World {
         is_gone
     }
 
-    /// Damage to a log takes effect when `host` next starts. A shard that is configured with too few copies to
-    /// survive that may have been placed there since the injection, when no one could know of the damage.
+    fn config_of(&self, host: usize) -> Option<&Configuration> {
+        self.checks.config(self.disks.get(self.hosts[host].dir?).written_log.cluster?)
+    }
+
+    /// Damage to a log takes effect when `host` next starts. Until then no one could know of it. A shard that is
+    /// configured with too few copies to survive it may have been placed there since the injection, and a new
+    /// shard may have started while too few other servers were up.
     pub(super) fn charge_latent_damage(&mut self, host: usize) {
+        let newest_judged = self.allowance.newest_judged.remove(&host);
         let Some(directory) = self.hosts[host].dir.map(|dir| self.disks.get(dir)) else { return };
-        let config = directory.written_log.cluster.and_then(|cluster| self.checks.config(cluster));
-        let fragile = config.into_iter().flat_map(Configuration::shards).filter(|shard| {
-            shard.wanted_voters() < 3 && shard.shard.copies.contains_key(&directory.node)
+        let shards = self.config_of(host).into_iter().flat_map(Configuration::shards);
+        let fragile = shards.filter(|shard| {
+            let log = shard.shard.log;
+            let is_new = newest_judged.is_some_and(|newest| log > newest);
+            let survives =
+                || self.keeps_quorums(shard.config, log, &|node, log| self.integrity(node, log));
+            shard.shard.copies.contains_key(&directory.node)
+                && (shard.wanted_voters() < 3 || is_new && !survives())
         });
         for log in Vec::from_iter(fragile.map(|shard| shard.shard.log)) {
             self.exceed_budget(log, "a corrupt log");
