@@ -235,18 +235,19 @@ fn check_master_remains(config: &Configuration, node: NodeId) -> Result<(), Reje
 
 impl Configuration {
     /// Whether a dynamic server may be removed automatically: another master remains, and each of
-    /// its shards has a complete copy elsewhere. A copy that a move has dropped may still be the only one
-    /// with the latest writes, so its server stays until the move has ended.
-    /// Only the copies on servers for which `is_up` holds count.
+    /// its shards has a complete copy elsewhere. Only the copies on servers for which `is_up` holds
+    /// count.
+    ///
+    /// A shard that is moving away from the server is still one of its shards, because the dropped copy
+    /// keeps its vote. The removal does not wait for the end of that move, which never comes if no
+    /// server is left to take the vote. Test:
+    /// `dynamic_server_is_removed_although_its_vote_has_nowhere_to_move`.
     pub fn is_auto_removable(&self, node: NodeId, is_up: impl Fn(NodeId) -> bool) -> bool {
-        // A copy that has been placed on the server again is judged like any other. The move may be waiting
-        // for it to vote, and would then never end.
-        let is_dropped = |it: ShardRef<'_>| {
-            it.shard.outgoing.contains(&node) && !it.shard.copies.contains_key(&node)
-        };
+        let mut shards = self
+            .shards()
+            .filter(|it| it.shard.copies.contains_key(&node) || it.shard.outgoing.contains(&node));
         check_master_remains(self, node).is_ok()
-            && check_complete_copy_remains(self, node, is_up).is_ok()
-            && !self.shards().any(is_dropped)
+            && shards.all(|shard| has_complete_copy_elsewhere(shard, node, &is_up))
     }
 
     /// Rejects an operator command that would remove the only server known to hold a shard's data,
@@ -285,16 +286,20 @@ impl Configuration {
 
 /// Rejects automatically removing a server that may hold the only complete copy of a shard. Once
 /// removed, it could return only as a new server without data, so it is recorded as away instead.
-fn check_complete_copy_remains(
-    config: &Configuration,
-    node: NodeId,
-    is_up: impl Fn(NodeId) -> bool,
-) -> Result<(), Rejection> {
+fn check_complete_copy_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
     let is_last = |shard: &ShardRef<'_>| {
-        let mut others = shard.shard.copies.keys().filter(|id| **id != node && is_up(**id));
-        shard.shard.copies.contains_key(&node) && !others.any(|id| shard.is_complete_on(*id))
+        shard.shard.copies.contains_key(&node)
+            && !has_complete_copy_elsewhere(*shard, node, |_| true)
     };
     config.shards().find(is_last).map_or(Ok(()), |shard| Err(last_copy(shard, node)))
+}
+
+fn has_complete_copy_elsewhere(
+    shard: ShardRef<'_>,
+    node: NodeId,
+    is_up: impl Fn(NodeId) -> bool,
+) -> bool {
+    shard.shard.copies.keys().any(|id| *id != node && is_up(*id) && shard.is_complete_on(*id))
 }
 
 /// Rejects a change that would leave a shard without a master that has a complete copy.
@@ -335,7 +340,7 @@ pub(super) fn remove(
     match reason {
         RemoveReason::Operator => check_master_copy_remains(config, node)?,
         RemoveReason::Unreachable | RemoveReason::Left => {
-            check_complete_copy_remains(config, node, |_| true)?
+            check_complete_copy_remains(config, node)?
         }
     }
     remove_entry(config, node);

@@ -368,6 +368,52 @@ fn dynamic_server_is_removed_although_a_move_has_dropped_its_copy_and_added_it_a
 }
 
 #[test]
+fn dynamic_server_is_removed_although_its_vote_has_nowhere_to_move() {
+    let defaults = Defaults { auto_remove: AutoRemove::AfterMs(20_000), ..dynamic() };
+    let mut world = machines(5, &defaults);
+    for at in 0..5 {
+        world[at].config.timings.replace_after = SECOND * 4;
+        world.start(at);
+    }
+    world.converge(SECOND * 5, &[0, 1, 2, 3, 4]);
+    let mut settings = copies(3);
+    settings.roles.insert("n0".to_owned(), Role::Replica);
+    let log = filled(&mut world, &settings);
+    let (holders, spare): (Vec<_>, Vec<_>) =
+        (1..5).partition(|at| status_on(&world, 0, log, world.id(*at)).is_some());
+    let (lost, successor) = (world.id(holders[0]), world.id(spare[0]));
+    world.kill(holders[0]);
+    // The successor fails after its copy is recorded as complete, but before it votes.
+    world.wait(SECOND * 20, |w| {
+        (0..5).any(|at| {
+            at != holders[0] && w.config(at).shard_of(log).unwrap().is_complete_on(successor)
+        })
+    });
+    world.kill(spare[0]);
+    world.run(SECOND * 2);
+    assert!(world.config(0).shard_of(log).unwrap().shard.outgoing.contains(&lost));
+    assert!(voters(&world, holders[1], log).contains(&lost));
+    world.wait(SECOND * 60, |w| {
+        [lost, successor].iter().all(|id| !w.config(0).servers.contains_key(id))
+    });
+    assert_done(&write(&mut world, 0, insert(10)));
+}
+
+#[test]
+fn only_voter_is_not_removed_although_its_successor_has_a_complete_copy() {
+    let mut world = cluster(5, &dynamic());
+    let log = filled(&mut world, &places(&["n1"]));
+    let (former, successor) = (world.id(1), world.id(2));
+    send_configure(&mut world, 0, places(&["n2"]), BTreeMap::new());
+    world.wait(SECOND * 5, |w| w.config(0).shard_of(log).unwrap().is_complete_on(successor));
+    world.kill(1);
+    world.run(SECOND * 20);
+    assert!(!world.leads(2, log) && world.config(0).servers.contains_key(&former));
+    world.start(1);
+    world.wait(SECOND * 20, |w| w.leads(2, log) && keys(w, 2, log) == rows(0..10));
+}
+
+#[test]
 fn dynamic_server_is_not_removed_while_its_vote_has_yet_to_move() {
     let mut world = cluster(5, &dynamic());
     let log = filled(&mut world, &places(&["n1"]));
