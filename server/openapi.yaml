@@ -1190,7 +1190,7 @@ components:
             type: object
             properties:
               name: { type: string }
-              away: { type: boolean, description: Whether the cluster has recorded it as down. }
+              away: { type: boolean, description: "Whether the cluster has recorded it as down, or the answering node cannot reach it." }
               release: { type: [string, "null"], description: What it was last known to run. }
               versions:
                 type: [object, "null"]

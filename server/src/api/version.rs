@@ -1,7 +1,7 @@
 //! The JSON bodies of `/admin/version`, which reports the progress of an upgrade.
 
 use quorate_core::configuration::{Configuration, ConfigurationQueries as _, ServerStatus};
-use quorate_core::{ClusterVersion, Versions};
+use quorate_core::{ClusterVersion, NodeId, Versions};
 use serde::{Deserialize, Serialize};
 
 /// The cluster version, and the progress of an upgrade.
@@ -20,7 +20,7 @@ pub(crate) struct VersionView {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReleaseView {
     pub(crate) name: String,
-    /// Whether the cluster has recorded it as down.
+    /// Whether the cluster has recorded it as down, or the answering node cannot reach it.
     pub(crate) away: bool,
     pub(crate) release: Option<String>,
     pub(crate) versions: Option<Versions>,
@@ -34,10 +34,11 @@ pub(crate) struct VersionRequest {
 }
 
 impl VersionView {
-    pub(crate) fn of(config: &Configuration) -> Self {
-        let mut servers = Vec::from_iter(config.servers.values().map(|server| ReleaseView {
+    pub(crate) fn of(config: &Configuration, is_unreachable: impl Fn(&NodeId) -> bool) -> Self {
+        let mut servers = Vec::from_iter(config.servers.iter().map(|(id, server)| ReleaseView {
             name: server.name.clone(),
-            away: server.status == ServerStatus::Away,
+            // A cluster without a quorum cannot record that its servers are down.
+            away: server.status == ServerStatus::Away || is_unreachable(id),
             release: server.incarnation.map(|it| it.release.to_string()),
             versions: server.incarnation.map(|it| it.release.versions),
         }));

@@ -65,7 +65,7 @@ fn describe(view: &VersionView) -> String {
     let mut servers = table(&["SERVER", "STATUS", "RELEASE", "CLUSTER VERSIONS"]);
     for server in &view.servers {
         let versions = server.versions.map(|versions| versions.to_string());
-        let status = if server.away { "AWAY" } else { "ONLINE" };
+        let status = if server.away { "DOWN" } else { "ONLINE" };
         let [release, versions] =
             [&server.release, &versions].map(|it| it.as_deref().unwrap_or("-"));
         servers.add_row([server.name.as_str(), status, release, versions]);

@@ -55,7 +55,7 @@ fn stale_directory_is_rejected_until_started_with_new_identity() {
     assert!(nodes[2].log().contains("StaleDisk"), "{}", nodes[2].log());
     assert!(nodes[2].log().contains("quorate new-identity --data"), "{}", nodes[2].log());
     lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
-    nodes[0].run(&["upgrade", "status"]).assert(0, &["AWAY", "down: n3;"]);
+    nodes[0].run(&["upgrade", "status"]).assert(0, &["DOWN", "down: n3;"]);
     nodes[2].start_with_new_identity();
     let after = lab.await_cluster(&nodes);
     assert_ne!(after.server("n3").map(|s| &s.id), before.server("n3").map(|s| &s.id));

@@ -19,7 +19,7 @@ use crate::api::backup::RecipientsRequest;
 use crate::api::version::{VersionRequest, VersionView};
 use crate::auth::Principal;
 use crate::http::body::JsonBody;
-use crate::http::{ApiError, App};
+use crate::http::{ApiError, App, unavailable};
 
 pub(crate) async fn tie_breakers(
     State(app): State<App>,
@@ -59,7 +59,8 @@ pub(crate) async fn set_backup_recipients(
 
 pub(crate) async fn version(State(app): State<App>) -> Result<Json<VersionView>, Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
-    Ok(Json(VersionView::of(&config)))
+    let status = app.handle.status().await.map_err(unavailable)?;
+    Ok(Json(VersionView::of(&config, |id| status.unreachable.contains(id))))
 }
 
 pub(crate) async fn finalize(
