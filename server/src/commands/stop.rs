@@ -4,7 +4,7 @@ use clap::Args;
 use ureq::http::Method;
 
 use super::server::{POLL_INTERVAL, drain};
-use crate::api::admin::{Change, StopRequest, StopResponse};
+use crate::api::admin::{Change, DrainRequest, StopRequest, StopResponse};
 use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
@@ -23,8 +23,8 @@ Examples:
 The node first finishes the requests that it has accepted and transfers its leadership. A dynamic
 server is removed from the cluster; a static server is marked AWAY and remains a member.
 
---leave runs `quorate server drain` and then `quorate server remove`. If it is interrupted, run it
-again.")]
+--leave runs `quorate server drain` and then, unless that would end a quorum, `quorate server
+remove`. If it is interrupted, run it again.")]
 pub(crate) struct Stop {
     /// Stop even if the cluster or a shard then has no quorum
     #[arg(long)]
@@ -56,7 +56,17 @@ pub(crate) fn run(args: &Stop) -> Result<(), Failure> {
 fn leave(client: &Client) -> Result<(), Failure> {
     let StatusView { node, name, .. } = client.get("/status")?;
     drain(client, &node)?;
-    // The drain has already printed the warnings of this change.
+    // The answer to a drain names the quorums that the removal would end. Ask again, because the
+    // drain may have taken long.
+    let path = format!("/admin/servers/{node}/drain");
+    let Change { warnings, .. } =
+        client.change(Method::PUT, &path, &DrainRequest { draining: true })?;
+    if let Some(loss) = warnings.first() {
+        return Err(Failure::Refused(format!(
+            "{name} is drained, but was neither removed nor stopped: {loss}. Then run this command \
+             again. To remove it anyway, run `quorate server remove {name}`"
+        )));
+    }
     let _: Change = client.change(Method::DELETE, &format!("/admin/servers/{node}"), &())?;
     while client.get::<StatusView>("/status").is_ok() {
         std::thread::sleep(POLL_INTERVAL);

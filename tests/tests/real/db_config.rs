@@ -213,14 +213,22 @@ fn create_writable(node: &Node, name: &str, settings: &Value) {
 }
 
 #[test]
-fn leaving_server_warns_of_the_write_quorums_that_end() {
+fn server_does_not_leave_if_a_write_quorum_would_end() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 4);
     create_writable(&nodes[0], "fixed", &json!({ "writeQuorum": 4 }));
     create_writable(&nodes[0], "moved", &json!({ "writeQuorum": 3, "copies": 3 }));
     let copies = nodes[0].get("/db/moved").unwrap().1["shards"]["main"]["copies"].take();
     let leaver = nodes.iter().find(|node| copies.get(&node.name).is_some()).unwrap();
-    leaver.run(&["stop", "--leave"]).assert(0, &["no quorum for writes to fixed/main. Add"]);
+    let refusal = "neither removed nor stopped: without";
+    leaver
+        .run(&["stop", "--leave"])
+        .assert(1, &[refusal, "no quorum for writes to fixed/main. Add"]);
+    eventually("fixed accepts writes", SETTLE_TIMEOUT, || {
+        leaver.sql("fixed", "PRAGMA user_version = 2").check(0, &[])
+    });
+    leaver.run_ok(&["db", "drop", "fixed", "--yes"]);
+    leaver.run(&["stop", "--leave"]).assert(0, &["has left the cluster"]);
 }
 
 #[test]
