@@ -60,7 +60,12 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::JoinWithoutQuorum { advice } => {
             (format!("{subject} cannot join a cluster without a quorum"), wording::recovery(advice))
         }
-        Cause::Split { other, obstacle: Some(why @ Rejection::VersionsDiffer { .. }), .. } => (
+        // `quorate merge` would be refused for the same reason.
+        Cause::Split {
+            other,
+            obstacle: Some(why @ (Rejection::VersionsDiffer { .. } | Rejection::DuplicateName { .. })),
+            ..
+        } => (
             format!("cluster {} has the same group name. Both keep serving", other.short()),
             format!("They cannot merge yet: {}", wording::rejection(why)),
         ),
@@ -648,7 +653,7 @@ mod tests {
     use crate::{ClusterId, ClusterVersion};
 
     #[test]
-    fn clusters_of_different_versions_are_not_advised_to_merge() {
+    fn clusters_that_cannot_merge_are_not_advised_to() {
         let next_step = |obstacle| {
             let split = Cause::Split {
                 other: ClusterId(1),
@@ -664,5 +669,8 @@ mod tests {
         assert!(
             advice.contains("`quorate upgrade finalize`") && !advice.contains("`quorate merge")
         );
+        let (name, holder) = ("n1".to_owned(), "10.0.0.1:2434".parse().unwrap());
+        let advice = next_step(Some(Rejection::DuplicateName { name, holder }));
+        assert!(advice.contains("--name") && !advice.contains("`quorate merge"));
     }
 }
