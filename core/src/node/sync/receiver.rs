@@ -334,7 +334,10 @@ impl Receiver {
             let (raft, space) = (local.log(), disk.space);
             let needed_bytes = failure.bytes + space.reserve();
             let is_useless = match local.broken() {
-                Some(Fault::Missing(_)) => false,
+                // There is nothing left to delete. Other missing files do not tell: a copy that
+                // lacks the file of a restore still has its own. Test:
+                // `copy_without_room_for_a_restored_file_makes_room_for_its_replacement`.
+                Some(_) if local.copy().is_released() => false,
                 Some(_) => local.needs_full_sync().is_some(),
                 None => raft.snapshot_needed().is_some(),
             };

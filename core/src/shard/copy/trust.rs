@@ -144,6 +144,12 @@ impl LocalCopy {
         self.trust.is_disputed()
     }
 
+    /// Whether the copy's file has been deleted on purpose, and not replaced yet.
+    #[must_use]
+    pub fn is_released(&self) -> bool {
+        self.trust.record().standing == Standing::Released
+    }
+
     /// Records that corruption was found in the live copy.
     pub(in crate::shard) fn record_corruption(&mut self, env: &Environment, fault: Fault) {
         self.corruption.get_or_insert((env.now, fault));
