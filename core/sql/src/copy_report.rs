@@ -38,6 +38,14 @@ pub enum CopyState {
     Receiving(CopyProgress),
 }
 
+impl CopyState {
+    /// Whether the copy needs a full sync or is receiving one.
+    #[must_use]
+    pub fn awaits_sync(&self) -> bool {
+        matches!(self, Self::NeedsSnapshot(_) | Self::Receiving(_))
+    }
+}
+
 /// Progress of a snapshot transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyProgress {

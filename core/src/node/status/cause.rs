@@ -147,7 +147,7 @@ causes! {
     ShardNoOwner { seen_by: String, voters: Vec<String> }
         => Kind::new(Critical, "shard_no_owner", "WRITES")
             .blocking(&[Writes, LinearizableReads]).delayed();
-    /// Shard: a write needs `needed` of its `voters`, and the `owner` cannot reach the `missing`.
+    /// Shard: a write needs `needed` of its `voters`, and the `owner` cannot replicate to the `missing`.
     WriteQuorumUnmet { owner: String, needed: usize, voters: usize, missing: Vec<String> }
         => Kind::new(Critical, "write_quorum_unmet", "WRITES").blocking(&[Writes]);
     /// Shard: the copy of its `owner` cannot be written, because of `fault`.

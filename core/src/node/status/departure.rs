@@ -10,7 +10,6 @@ use super::condition::ShardName;
 use super::inspector::Inspector;
 use crate::configuration::{Configuration, CopyStatus, QuorumRule, Registration, ShardRef};
 use crate::ids::NodeId;
-use crate::transfer::CopyState;
 
 /// The number of shards that a message names.
 const NAMED_SHARDS_MAX: usize = 5;
@@ -174,9 +173,7 @@ impl Inspector<'_> {
         let awaited = masters.difference(&voters).copied().filter(is_awaited).collect();
         let is_behind = |id: &NodeId| {
             let report = self.copies.report_of(self, self.shards, shard.shard.log, *id);
-            report.is_some_and(|it| {
-                matches!(it.state, CopyState::NeedsSnapshot(_) | CopyState::Receiving(_))
-            })
+            report.is_some_and(|it| it.state.awaits_sync())
         };
         let behind = voters.iter().copied().filter(is_behind).collect();
         Electorate { shard: Some((shard.into(), rule)), voters, awaited, behind }

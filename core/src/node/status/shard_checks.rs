@@ -102,7 +102,8 @@ impl ShardCheck<'_> {
         } else if let Some(details) = self.node.stuck_shard(shard.shard.log) {
             add(Cause::ShardStuck { details });
         } else if !self.node.shards.reports.are_behind_relay(self.node, self.log) {
-            [self.unserved(), self.ownership()].into_iter().flatten().for_each(&mut add);
+            let causes = [self.unserved(), self.ownership(), self.stalled_quorum()];
+            causes.into_iter().flatten().for_each(&mut add);
         }
         if let Some(raft) = self.local().map(Shard::log).filter(|raft| raft.is_leader()) {
             shard_gaps(shard, &raft.membership().incoming.voters).into_iter().for_each(&mut add);
@@ -315,6 +316,33 @@ impl ShardCheck<'_> {
             }
             (RequestError::Unavailable(reason), None) => Cause::OwnerNotReady { owner, reason },
             (error, None) => Cause::OwnerNotReady { owner, reason: error.to_string() },
+        })
+    }
+
+    /// The unmet write quorum, if this node owns the shard and a write would need a voter that is beyond
+    /// the reach of the log. That voter answers, so the owner accepts writes, but they time out until its
+    /// full sync has ended. Test: `quorum_that_awaits_a_full_sync_is_reported_as_unmet`.
+    fn stalled_quorum(&self) -> Option<Cause> {
+        let raft = self.local().filter(|local| local.write_rejection().is_none())?.log();
+        let is_stalled = |node: NodeId| {
+            raft.matched(node).is_some_and(|index| index < raft.snapshot().index)
+                && self.report(node).is_some_and(|it| it.state.awaits_sync())
+        };
+        let can_store = |node: NodeId| raft.is_active(self.node.now, node) && !is_stalled(node);
+        let voters = &raft.membership().incoming.voters;
+        let missing = Vec::from_iter(voters.iter().copied().filter(|node| !can_store(*node)));
+        let mut needed = self.shard.write_quorum().copies(voters.len());
+        if !Quorum::of(raft.membership()).is_met(can_store) {
+            needed = needed.max(voters.len() / 2 + 1);
+        }
+        let is_unmet = voters.len() - missing.len() < needed;
+        (is_unmet && missing.iter().any(|node| is_stalled(*node))).then(|| {
+            Cause::WriteQuorumUnmet {
+                owner: self.node.server_name(),
+                needed,
+                voters: voters.len(),
+                missing: self.names(missing),
+            }
         })
     }
 

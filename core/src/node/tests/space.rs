@@ -260,6 +260,43 @@ fn outdated_copy_makes_room_for_its_replacement_only_while_a_majority_has_newer_
 }
 
 #[test]
+fn copy_without_room_for_a_restored_file_makes_room_for_its_replacement() {
+    let (mut world, log) = on_small_disks(3, &Settings::default());
+    insert_keys(&mut world, 0, 0..200);
+    let owner = owner(&world, log);
+    let short = (owner + 1) % 3;
+    [owner, (owner + 2) % 3].into_iter().for_each(|at| world[at].small_disk = None);
+    let file = super::restore::file(1..200);
+    // The node first gives up its log, and another program takes that space too.
+    for _ in 0..2 {
+        world[short].small_disk = Some(SmallDisk::default());
+        leave_free(&mut world, short, RESERVE + file.len() as u64 / 2);
+        world.run(SECOND * 12);
+    }
+    super::restore::restore(&mut world, owner, file);
+    assert_eq!(keys(&world, owner, log), Vec::from_iter(1..200));
+    world.wait(SECOND * 30, |w| w.generation(short, log) == Some(Generation(2)));
+    world.run(SECOND * 3);
+    assert_eq!(keys(&world, short, log), keys(&world, owner, log));
+}
+
+#[test]
+fn quorum_that_awaits_a_full_sync_is_reported_as_unmet() {
+    let (mut world, log, [away, owner, third]) = outdated_without_room();
+    world.machines.iter_mut().for_each(|machine| machine.small_disk = Some(SmallDisk::default()));
+    world[away].file_latency = SECOND * 600;
+    world.start(away);
+    world.run(SECOND * 10);
+    assert!(!has_condition(&world, owner, "write_quorum_unmet"));
+    world.kill(third);
+    world.run(SECOND * 10);
+    assert!(world.leads(owner, log));
+    assert!([owner, away].iter().all(|at| has_condition(&world, *at, "write_quorum_unmet")));
+    world.start(third);
+    world.wait(SECOND * 10, |w| !has_condition(w, owner, "write_quorum_unmet"));
+}
+
+#[test]
 fn stop_does_not_count_on_a_copy_that_needs_a_full_sync() {
     let (mut world, log, [away, _, third]) = outdated_without_room();
     world[away].file_latency = SECOND * 60;
