@@ -34,7 +34,23 @@ fn run_check(conn: &Connection, pragma: &str) -> Result<(), Fault> {
     }
     let report = String::from_utf8_lossy(&report).replace('\n', " ");
     let path = fault_path(Path::new(conn.path().unwrap_or_default()));
-    Err(Fault::Corrupt(format!("{path} fails its integrity check: {report}")))
+    Err(match is_failed_read(&report) {
+        true => Fault::Io(format!("{path} cannot be read for its integrity check: {report}")),
+        false => Fault::Corrupt(format!("{path} fails its integrity check: {report}")),
+    })
+}
+
+/// Whether the first finding of an integrity check is only that a page could not be read.
+///
+/// SQLite 3.54 does not fail the statement for an I/O error in a b-tree or the free list. It returns a
+/// row with one of these texts (`checkTreePage`, `checkList` and `checkPtrmap` in btree.c). An intact
+/// copy would then be given up for one failed read. A wrong checksum gives the same rows, and must be
+/// ruled out first. Test: `failed_read_does_not_make_an_intact_copy_corrupt`.
+fn is_failed_read(report: &str) -> bool {
+    const TEXTS: [&str; 3] =
+        ["unable to get the page", "failed to get page", "Failed to read ptrmap"];
+    // Only the findings about pages have this heading. The others contain names that clients chose.
+    report.starts_with("*** in database main ***") && TEXTS.iter().any(|text| report.contains(text))
 }
 
 /// Runs [`check_integrity`] on a live copy. Calls `should_continue` as it progresses, and fails if

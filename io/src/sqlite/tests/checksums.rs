@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::*;
+use crate::sqlite::ffi::cached_reads::only_cached;
+use crate::sqlite::files::integrity::check_integrity;
 use crate::sqlite::{
     HashTask, PinnedFile, adopt, check_copy_pages, check_file_pages, checkpoint_all, checksum,
     snapshot_to, verify_file,
@@ -448,6 +450,26 @@ fn background_scrub_mostly_sleeps_and_gives_the_same_hash() {
     let (hash, on_cpu) = results.recv().unwrap();
     assert!(on_cpu * 8 < started.elapsed(), "{on_cpu:?} of {:?}", started.elapsed());
     assert_eq!(hash, copies.owner.content_hash());
+}
+
+#[test]
+fn failed_read_does_not_make_an_intact_copy_corrupt() {
+    let (_dir, path) = closed(&[&[
+        "CREATE TABLE t(a)",
+        "INSERT INTO t VALUES(zeroblob(20000)), (zeroblob(20000))",
+        "DELETE FROM t WHERE rowid = 1",
+    ]]);
+    let mut reports = String::new();
+    // From some read on, all of them fail.
+    for reads in 0..20 {
+        let conn = open_sealing(&path);
+        conn.execute_batch("PRAGMA table_list").unwrap();
+        match only_cached(reads, || check_integrity(&conn)).0 {
+            Err(Fault::Io(text)) => reports += &text,
+            other => other.unwrap(),
+        }
+    }
+    assert!(reports.contains("failed to get page"), "{reports}");
 }
 
 #[test]
