@@ -91,7 +91,7 @@ use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
 use crate::peers::links::RelayRoutes;
 use crate::raft::{Paces, Raft};
 use crate::time::Time;
-use crate::wire::{HEARD_MAX, Packet};
+use crate::wire::{HEARD_MAX, Packet, PeerInfo};
 use crate::{Context, Link, Output, View};
 
 pub use gauges::{Stall, Usage};
@@ -118,7 +118,7 @@ pub enum Fitness {
     /// Nothing is known against it.
     Healthy,
     /// It is impaired but has not been slow lately, has just had an outage, has a very long round
-    /// trip, or needs an impaired server for its majority.
+    /// trip, needs an impaired server for its majority, or cannot follow the configuration.
     OnProbation,
     /// It has been slow lately, or has stopped answering.
     Slow,
@@ -309,8 +309,12 @@ impl Health {
         // No verdict can reach a server that is cut off, so it has to judge for itself. A single
         // silent peer does not show which end has failed. Test:
         // `server_that_restarts_behind_a_partition_sends_its_clients_away`.
-        let is_cut_off =
-            self.round_trips.len() > 1 && self.round_trips.values().all(RoundTrips::is_silent);
+        //
+        // A server measures nothing until its start is durable, and serves nothing either. Test:
+        // `server_that_restarts_on_a_hung_disk_sends_its_clients_away`.
+        let peers = || servers(cx).filter(|node| *node != cx.id());
+        let is_silent = |node| self.round_trips.get(&node).is_none_or(RoundTrips::is_silent);
+        let is_cut_off = peers().count() > 1 && peers().all(is_silent);
         // Clients read verdicts from the configuration, and this node's does not have it.
         let is_verdict_missed =
             self.impairment(cx, cx.id()).is_some() && cx.impairment(cx.id()).is_none();
@@ -351,6 +355,8 @@ impl Health {
         {
             return Fitness::Unreachable;
         }
+        let misses_changes =
+            |info: &PeerInfo| info.coordinator.is_none() && info.version < cx.config_version();
         let score = self.scores.get(&node);
         match (score.is_some_and(Score::is_suspect), is_impaired) {
             (true, _) if is_impaired || node != me => Fitness::Slow,
@@ -363,6 +369,9 @@ impl Health {
             // As a leader it would be as slow as that peer. Test:
             // `owner_that_needs_an_impaired_peer_for_its_majority_hands_over`.
             _ if self.needs_impaired_peer(cx, node) => Fitness::OnProbation,
+            // It would judge by outdated verdicts, and might hand the shard straight back. Test:
+            // `shard_is_not_offered_to_a_server_that_misses_the_verdicts`.
+            _ if cx.links.info(node).is_some_and(misses_changes) => Fitness::OnProbation,
             (_, false) => Fitness::Healthy,
         }
     }

@@ -1,5 +1,6 @@
 //! Servers that are slow, and those that only look slow.
 
+use super::space::{RESERVE, SmallDisk, leave_free};
 use super::*;
 use crate::node::Condition;
 
@@ -266,9 +267,22 @@ fn server_with_an_outdated_configuration_keeps_the_shard_that_it_gets_back() {
     assert_eq!((ailment(&world, 1, 1), world.leads(1, log)), (Some(Ailment::Storage), false));
     world.cut(0, 1);
     world[1].sync_latency = STEP;
+    world.wait(SECOND * 30, |w| ailment(w, 2, 1).is_none());
+    // It is offered the shard only while the others cannot do better.
+    for at in [2, 3, 2, 3] {
+        world[at].small_disk = Some(SmallDisk::default());
+        leave_free(&mut world, at, RESERVE * 3 / 2);
+        // The first time, the node gets some space back from its log.
+        world.run(SECOND * 6);
+    }
     world.wait(SECOND * 30, |w| w.leads(1, log));
     let before = term(&world, 1, log);
-    keep_writing(&mut world, 2, SECOND * 15);
+    for at in [2, 3] {
+        world[at].small_disk = Some(SmallDisk::default());
+    }
+    world.run(SECOND * 5);
+    assert_done(&write(&mut world, 2, insert(-1)));
+    world.run(SECOND * 15);
     assert_eq!(term(&world, 2, log), before);
 }
 
@@ -413,6 +427,26 @@ fn owner_that_needs_an_impaired_peer_for_its_majority_hands_over() {
     keep_writing(&mut world, leader, SECOND * 10);
     assert!(!world.leads(1, log));
     assert!(keep_writing(&mut world, leader, SECOND * 5) < SLOW / 10);
+}
+
+#[test]
+fn shard_is_not_offered_to_a_server_that_misses_the_verdicts() {
+    let order = places(&["n1", "n2", "n3"]);
+    let mut world = with_database(5, &Defaults::default(), &order);
+    world.run(SECOND * 3);
+    let (log, leader, slow) = (log(&world, 0, "demo"), 0, 3);
+    assert_eq!(coordinator(&world, 0), leader);
+    world[slow].sync_latency = SLOW;
+    world.wait(SECOND * 15, |w| ailment(w, 1, slow).is_some());
+    // The preferred owner now needs the slow server, and will not learn of its recovery.
+    [leader, 4].iter().for_each(|at| world.cut(1, *at));
+    world.wait(SECOND * 15, |w| !w.leads(1, log));
+    world[slow].sync_latency = STEP;
+    world.wait(SECOND * 30, |w| ailment(w, leader, slow).is_none());
+    world.run(SECOND * 5);
+    let settled_term = term(&world, slow, log);
+    keep_writing(&mut world, slow, SECOND * 15);
+    assert_eq!(term(&world, slow, log), settled_term);
 }
 
 #[test]
@@ -606,6 +640,18 @@ fn server_that_restarts_behind_a_partition_sends_its_clients_away() {
     world.wait(SECOND / 10, is_avoided);
     world.heal();
     world.wait(SECOND * 10, |w| !is_avoided(w));
+}
+
+#[test]
+fn server_that_restarts_on_a_hung_disk_sends_its_clients_away() {
+    let (mut world, ..) = settled();
+    world[0].sync_latency = SECOND * 20;
+    world.restart(0);
+    let is_avoided = |w: &World| w.node(0).layout().unwrap().is_sender_impaired;
+    world.run(SECOND);
+    assert!(is_avoided(&world));
+    world[0].sync_latency = STEP;
+    world.wait(SECOND * 60, |w| !is_avoided(w));
 }
 
 #[test]
