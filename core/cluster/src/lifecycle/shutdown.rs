@@ -53,8 +53,9 @@ pub(crate) struct Shutdown {
     /// The stop reason that follows from the coordinator's response. Shards may still need this
     /// node.
     outcome: Option<StopReason>,
-    /// Whether the node was still listed after that response.
-    was_listed: bool,
+    /// Whether the configuration log may count on the node's vote although the outcome is known: the
+    /// node was still listed after that response, or has had none.
+    may_vote: bool,
     /// Since when none of the shards that need this node has made progress without it.
     stalled_since: Option<Time>,
 }
@@ -82,6 +83,9 @@ impl Shutdown {
         let alone = cx.cluster_config.is_none_or(|it| it.servers.keys().all(|id| *id == cx.id()));
         if !in_cluster || alone {
             self.outcome = Some(StopReason::Left);
+            // The same holds for the configuration log. Test:
+            // `removed_server_that_stops_while_joining_waits_for_the_configuration_log`.
+            self.may_vote = !alone && cx.raft.is_some_and(Raft::may_vote);
         }
         [Action::Transition(Transition::Shutdown), Action::GiveUpShards]
     }
@@ -125,8 +129,8 @@ impl Shutdown {
             // The response covers the configuration log only as it was. If the server is removed
             // afterwards, that log has to exclude it too, and may have no quorum without its vote.
             // Test: `server_that_is_removed_while_it_stops_waits_for_the_configuration_log`.
-            self.was_listed |= *standing == Standing::Listed;
-            let is_removed = self.was_listed && *standing != Standing::Listed;
+            self.may_vote |= *standing == Standing::Listed;
+            let is_removed = self.may_vote && *standing != Standing::Listed;
             if is_removed && !standing.is_released_from(LogId::CONFIGURATION) {
                 return None;
             }

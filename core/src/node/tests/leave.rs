@@ -175,6 +175,28 @@ fn two_servers_stopping_together_leave_the_last_with_a_quorum() {
 
 /// Regression for seed 77520566. The server has been recorded as away, and only waits for its shards.
 #[test]
+fn removed_server_that_stops_while_joining_waits_for_the_configuration_log() {
+    // No shard holds it up.
+    let mut world = with_database(2, &Defaults::default(), &places(&["n1"]));
+    world.run(SECOND * 3);
+    let id = world.id(0);
+    assert_eq!(world.config_log(0).membership().incoming.tie_breaker, Some(id));
+    (0..2).for_each(|at| world[at].sync_latency = Duration::from_millis(5));
+    world.command(0, remove("n0"));
+    world.wait(SECOND * 3, |w| !w.config(0).servers.contains_key(&id));
+    world.kill(1);
+    world.run(SECOND);
+    world.restart(0);
+    world.wait(SECOND * 3, |w| w.status(0).state == State::Joining);
+    world.stop(0);
+    world.run(SECOND);
+    world.start(1);
+    assert_eq!(world.await_stop(SECOND * 12, 0), StopReason::Left);
+    world.wait(SECOND * 5, |w| w.config_log(1).is_leader());
+    assert!(!world.config_log(1).membership().is_voter(id));
+}
+
+#[test]
 fn server_that_is_removed_while_it_stops_waits_for_the_configuration_log() {
     let mut world = two_with_databases(&Defaults::default());
     let id = world.id(1);
