@@ -144,9 +144,14 @@ impl ImportSource {
             self.next_attempt = cx.now;
         }
         self.rejections.retain(|cluster, _| others.contains_key(cluster));
-        // What the others show for a cluster without databases is an offer, not a reservation.
-        if config.database_count_with_reserved() > 0 {
-            others.values().for_each(|other| self.release_if_unused(cx, config.cluster, other));
+        // A peer reports a reservation like an offer. If it is about to absorb this cluster, that ends
+        // either. Otherwise a reservation would keep it from dissolving, even into this cluster. Test:
+        // `reservation_is_released_when_both_clusters_have_dropped_their_databases`.
+        let is_empty = config.database_count_with_reserved() == 0;
+        for other in others.values() {
+            if !is_empty || other.survivor == Some(Side::Local) {
+                self.release_if_unused(cx, config.cluster, other);
+            }
         }
         if self.reserved_at.is_none() {
             // Shards are sealed without a reservation if the node has restarted with a dissolution

@@ -289,6 +289,23 @@ fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive
 }
 
 #[test]
+fn reservation_is_released_when_both_clusters_have_dropped_their_databases() {
+    let mut world = conflicting_clusters(2, 1);
+    // Of two empty clusters, the one with the smaller id survives.
+    assert!(world.config(JOINER).cluster < world.config(0).cluster);
+    world.restart(JOINER);
+    world.heal();
+    await_reservation(&mut world);
+    world.partition(&[JOINER], &[0, 1]);
+    world.restart(JOINER);
+    world.run(SECOND);
+    [0, JOINER].iter().for_each(|at| assert_dropped(&mut world, *at, "demo"));
+    assert!(!world.config(0).reservations.is_empty());
+    world.heal();
+    assert!(await_single_cluster(&mut world, 30), "{world:?}");
+}
+
+#[test]
 fn a_reservation_without_databases_expires_when_its_server_disappears() {
     let mut world = conflicting_clusters(2, 1);
     world.restart(JOINER);
