@@ -75,6 +75,11 @@ impl LocalCopy {
         }
         self.apply_state.has_identity = stored.is_some();
         let (index, base) = (position.index, cx.raft.snapshot().index);
+        // Damage to the WAL can take back what was synced. The log must then keep what it has, even if the
+        // copy cannot continue from it. Test: `log_is_kept_once_the_copy_has_lost_what_it_had_synced`.
+        if self.apply_state.synced.index > index {
+            self.apply_state.synced = position;
+        }
         if index < base {
             let reason = format!(
                 "the copy ends at entry {index}, but the log is compacted up to entry {base}"
@@ -111,9 +116,6 @@ impl LocalCopy {
         let base = cx.raft.snapshot();
         if state.synced.index < base.index {
             state.synced = Position { index: base.index, term: base.term };
-        }
-        if state.synced.index > index {
-            state.synced = position;
         }
         state.applied = index;
         cx.raft.learn_committed(index, position.term);

@@ -371,6 +371,37 @@ fn log_is_retained_for_an_older_replacement_copy() {
 }
 
 #[test]
+fn log_is_kept_once_the_copy_has_lost_what_it_had_synced() {
+    let (mut world, owner) = with_eager_compaction(|_| {});
+    let other = world.other_than(owner);
+    write(&mut world, owner, 0..5);
+    let (early, engine) = snapshot_of(&world.hosts[&other]);
+    write(&mut world, owner, 5..20);
+    world.run(1000);
+    let held = world.shard(other).position().index;
+    let (peer, until) = (NodeId(9), world.now + Duration::from_secs(60));
+    assert!(world.with(other, |shard, now| shard.hold_log(now, peer, held, until)));
+    write(&mut world, owner, 20..40);
+    world.run(1000);
+    world.host(other).engine.fail = Some(Fault::Io("the WAL is damaged".to_owned()));
+    world.write_ok(owner, insert(40));
+    assert!((0..30).any(|_| {
+        world.run(10);
+        !world.shard(other).is_open()
+    }));
+    let before = base(&world, other);
+    assert!(early.index < before && before < world.shard(other).copy().synced().index);
+    let host = world.host(other);
+    (host.engine, host.lost_up_to) = (engine, before);
+    world.run(2000);
+    assert!(world.shard(other).broken().is_some());
+    world.with(other, |shard, _| shard.release_log_hold(peer));
+    write(&mut world, owner, 41..50);
+    world.run(1000);
+    assert_eq!(base(&world, other), before);
+}
+
+#[test]
 fn replacement_from_before_a_restore_is_rejected() {
     reaches!(InstallRefused);
     let (mut world, owner) = with_small_window();

@@ -45,6 +45,8 @@ pub(super) struct Host {
     pub log_reads: VecDeque<LogRead>,
     /// An entry that cannot be read back.
     pub unreadable: Option<Index>,
+    /// The compacted entries that a test has taken from the copy, although they were synced.
+    pub lost_up_to: Index,
     /// The epoch in which a call failed. Its remaining calls are dropped.
     failed_epoch: u64,
     /// The epoch of an unanswered probe.
@@ -264,7 +266,7 @@ impl World {
         }
         host.log_reads.extend(std::iter::from_fn(|| shard.next_read()));
         let base = shard.log().snapshot().index;
-        let synced = host.engine.synced_at().index;
+        let synced = host.engine.synced_at().index.max(host.lost_up_to);
         assert!(base <= synced, "{node:?}: compacted to {base}, but synced only to {synced}");
         while let Some((mark, Ballot { hashed, .. })) = shard.next_ballot() {
             let results = self.hashes.entry(mark).or_default();
