@@ -374,6 +374,22 @@ fn an_operator_merges_from_a_server_that_the_cluster_has_given_no_copy() {
 }
 
 #[test]
+fn merge_ends_the_drain_of_the_merging_server() {
+    let mut world = conflicting_clusters(1, 3);
+    let settings = Settings { copies: Some(1), ..Settings::default() };
+    fill_with(&mut world, 1, "solo", DatabaseRules { settings, ..Default::default() }, 20..22);
+    world.call(1, SECOND * 3, Command::Drain { server: "n2".to_owned(), is_draining: true });
+    world.heal();
+    world.run(SECOND * 3);
+    assert!(world.config(1).servers[&world.id(2)].is_draining);
+    assert!(matches!(request_merge(&mut world, 2, 0), CommandReply::Done { .. }));
+    assert_eq!(archived_rows(&mut world, 2), rows(10..13));
+    await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
+    let has_rows = |w: &World, at| online_keys(w, at, "solo", "main") == Some(rows(20..22));
+    world.wait(SECOND * 10, |w| (0..4).any(|at| has_rows(w, at)));
+}
+
+#[test]
 fn removed_servers_rejoin_when_a_merge_is_interrupted() {
     let mut world = conflicting_clusters(2, 3);
     assert_stays_split(&mut world, JOINER);

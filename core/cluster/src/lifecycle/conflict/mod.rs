@@ -32,8 +32,8 @@ use super::import::is_sole_member;
 use super::remote::{RemoteCluster, RemoteClusters, trusted_clusters, version_conflict};
 use super::{Action, LifecycleContext};
 use crate::configuration::{
-    Absorption, ConfigCommand, Configuration, CopyStatus, CopyUpdate, Rejection, RemoveReason,
-    ServerStatus,
+    Absorption, ConfigCommand, Configuration, CopyStatus, CopyUpdate, OperatorChange, Rejection,
+    RemoveReason, ServerStatus,
 };
 use crate::ids::{ClusterId, LinkId, NodeId};
 use crate::wire::{ClusterSummary, MergeMessage, MergeMode, Packet};
@@ -243,6 +243,12 @@ impl Resolver {
 /// No server is removed until `me` has an online copy of every shard that may have writes. Static
 /// servers are removed too. The reason is `Left`, so that they keep running and ask to rejoin.
 fn shrink_step(config: &Configuration, me: NodeId, is_requested: bool) -> Option<ConfigCommand> {
+    // A server that is being drained gets no copies. The import would end its drain in any case.
+    // Test: `merge_ends_the_drain_of_the_merging_server`.
+    if config.servers.get(&me)?.is_draining {
+        let change = OperatorChange::Drain(false);
+        return Some(ConfigCommand::Operator { node: me, name: None, change });
+    }
     // Test: `an_operator_merges_from_a_server_that_the_cluster_has_given_no_copy`.
     if let Some(placement) = config.next_placement_on(me) {
         return Some(placement);
