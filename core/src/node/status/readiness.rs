@@ -133,9 +133,6 @@ fn decide(facts: &Facts<'_>, traffic: ReadyFor, database: Option<&str>) -> Resul
     if database.is_some_and(|name| !config.databases.contains_key(name)) {
         return Err(NotReady::UnknownDatabase);
     }
-    if !catching_up.is_empty() {
-        return Err(NotReady::CatchingUp(catching_up.len()));
-    }
     let blocking = conditions.clone().filter(|c| makes_unavailable(c, traffic, config));
     let unavailable = count_subjects(blocking.clone());
     let lost = count_subjects(blocking.filter(|c| c.cause.is_shard_loss()));
@@ -149,8 +146,10 @@ fn decide(facts: &Facts<'_>, traffic: ReadyFor, database: Option<&str>) -> Resul
         // Without a coordinator, the shards may only seem lost because this node is cut off.
         None => unavailable < total || lost == total && facts.has_coordinator,
     };
+    // Catching up promises that waiting will help, so it is the reason only if there is no other.
     match is_ready {
-        true => Ok(()),
+        true if catching_up.is_empty() => Ok(()),
+        true => Err(NotReady::CatchingUp(catching_up.len())),
         false => Err(no_quorum.map_or(NotReady::Unavailable { unavailable, total }, Into::into)),
     }
 }

@@ -85,6 +85,24 @@ fn three_of_five() -> World {
 }
 
 #[test]
+fn a_node_does_not_claim_to_be_catching_up_with_a_shard_that_has_no_owner() {
+    let mut world = three_of_five();
+    world.kill(3);
+    insert_keys(&mut world, 2, 0..5);
+    world.kill(2);
+    world.start(3);
+    world.wait(SECOND, |w| w.node(3).inspector().peer(w.id(4)).is_reachable);
+    // It stays reachable, but cannot store a vote.
+    world[4].sync_latency = SECOND * 60;
+    world.run(SECOND * 10);
+    for code in ["shard_no_owner", "copy_catching_up"] {
+        assert!(super::space::has_condition(&world, 3, code), "{:?}", world.node(3).conditions());
+    }
+    let unavailable = NotReady::Unavailable { unavailable: 1, total: 1 };
+    assert_eq!(world.node(3).readiness(ReadyFor::Write, Some("demo")), Err(unavailable));
+}
+
+#[test]
 fn a_node_that_can_write_a_database_is_ready_without_a_coordinator() {
     let mut world = three_of_five();
     fill(&mut world, 0, "everywhere", 0..1);
