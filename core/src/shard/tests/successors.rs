@@ -263,6 +263,22 @@ fn other_writes_keep_their_place_between_lock_holders() {
 }
 
 #[test]
+fn workspace_is_closed_when_its_transaction_moves_to_the_writer() {
+    for moves in [false, true] {
+        let mut owner = Owner::with_waiters(2);
+        let txn = owner.holder();
+        owner.step(txn, insert(1));
+        if moves {
+            owner.world.step(owner.node, txn, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
+            // The engine begins the transaction, and has yet to run the step.
+            owner.world.step_engine(owner.node);
+            assert!(owner.world.shard(owner.node).transactions.uses_writer());
+        }
+        assert_eq!(owner.drop_workspaces(), usize::from(!moves));
+    }
+}
+
+#[test]
 fn workspace_is_handed_on_only_so_often() {
     let mut owner = Owner::with_waiters(4);
     owner.world.with(owner.node, |shard, _| shard.env.limits.lock_handovers_max = 2);

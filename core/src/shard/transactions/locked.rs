@@ -124,6 +124,11 @@ impl Transactions {
     /// Begins the transaction in the engine's writer. It is private until its journal has been
     /// repeated there.
     pub(super) fn enter_writer(&mut self, id: TransactionId, request: ShardRequest) {
+        // Only a reader can return to its snapshot. Any other workspace would just pin the WAL, for as
+        // long as the step takes.
+        if self.private_mut(id).is_some_and(|private| private.has_written) {
+            self.close_workspace(id);
+        }
         self.lock = Some(Lock { id, hold: Hold::Writer });
         self.set_running(id, Running::new(request, Stage::Locking));
         self.actions.push_back(Action::Begin(id));
