@@ -78,6 +78,27 @@ fn losing_a_copy_under_quorum_all_commits_below_quorum() {
 }
 
 #[test]
+fn no_write_starts_while_an_earlier_one_is_overdue_at_the_write_quorum() {
+    let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
+    let (slow, timeout) = (world.other_than(owner), Duration::from_millis(30));
+    world.cut(owner, slow);
+    let [first, retry] = [1, 2].map(|key| {
+        let id = world.send_within(owner, insert(key), Op::Write, timeout);
+        world.run(120);
+        id
+    });
+    assert!(matches!(world.error(first), RequestError::CommittedBelowQuorum { .. }));
+    assert_eq!(world.error(retry), RequestError::TimedOut);
+    let patient = world.write_and_settle(owner, insert(3));
+    let wait = world.shard(owner).write_wait(world.now);
+    assert!(matches!(wait, Some((WriteWait::Replication, _))), "{wait:?}");
+    world.cut.clear();
+    world.run(4000);
+    world.assert_done(patient);
+    assert_eq!(world.keys(slow), [1, 3].into());
+}
+
+#[test]
 fn asynchronous_write_is_acknowledged_at_commit_and_not_before() {
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
     world.update_policy(|policy| policy.asynchronous = true);

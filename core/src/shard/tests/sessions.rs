@@ -363,7 +363,8 @@ fn caretaker_rejection_is_not_final_even_below_quorum() {
     assert!(!reply.is_final(), "{reply:?}");
     world.cut.clear();
     world.update_policy(|policy| policy.static_owner = None);
-    let owner = world.owner_after(1000);
+    // No write starts until the owner has sent the lost entry again.
+    let owner = world.owner_after(3000);
     let again = world.send_and_settle(owner, insert(2), idempotent(session, 1, 0));
     world.assert_done(again);
 }

@@ -106,6 +106,9 @@ impl Writer {
             }
             return false;
         }
+        if self.overdue.is_some() {
+            return false;
+        }
         self.refuse_unrecordable_writes(cx);
         if has_passing {
             return self.gathers_until(cx.transactions).is_none_or(|until| cx.env.now >= until);

@@ -109,6 +109,11 @@ pub(super) struct Writer {
     unresolved: BTreeMap<Position, WriteBatch>,
     /// Committed, but waiting for the write quorum.
     awaiting_quorum: BTreeMap<Index, QuorumWait>,
+    /// The last entry whose request timed out below the write quorum, until the current voters have
+    /// stored it. No write starts meanwhile, because none could be acknowledged any sooner. Otherwise
+    /// the retries of clients could add entries faster than a lagging voter stores them, and every write
+    /// would fail for good.
+    overdue: Option<Index>,
     /// The restore entry that this owner has been asked to propose.
     restore: Option<restore::RestoreRequest>,
     admission: admission::Admission,

@@ -16,7 +16,7 @@ impl Writer {
     /// Acknowledges a committed batch, or holds it until the write quorum is met.
     pub(super) fn on_batch_committed(&mut self, cx: &mut WriterContext, batch: WriteBatch) {
         let governing = cx.raft.membership_at(batch.at.index);
-        if cx.env.policy.asynchronous || self.commit_implies_write_quorum(cx.env, governing) {
+        if !self.awaits_write_quorum(cx.env, governing) {
             self.actions.push_back(WriterAction::Acknowledge(batch));
         } else if let Some(awaiting) = self.awaiting_quorum.get_mut(&batch.at.index) {
             // A retry of a request that is still waiting for the write quorum.
@@ -27,16 +27,17 @@ impl Writer {
         }
     }
 
-    /// Whether a Raft commit under `membership` already satisfies the write quorum. This is the
-    /// case for an odd number of voters and a write quorum of at most a majority.
-    fn commit_implies_write_quorum(&self, env: &Environment, membership: &Membership) -> bool {
+    /// Whether a write under `membership` needs more than a Raft commit to be acknowledged. A commit
+    /// is enough for an odd number of voters and a write quorum of at most a majority.
+    fn awaits_write_quorum(&self, env: &Environment, membership: &Membership) -> bool {
         let voters = membership.incoming.voters.len();
         let enough = match env.policy.write_quorum {
             QuorumRule::Majority => true,
             QuorumRule::All => voters == 1,
             QuorumRule::Count(count) => u64::from(count) <= voters as u64 / 2 + 1,
         };
-        !membership.is_joint() && voters % 2 == 1 && enough
+        let is_implied = !membership.is_joint() && voters % 2 == 1 && enough;
+        !(is_implied || env.policy.asynchronous)
     }
 
     /// Whether enough voters of `membership` have persisted the entry to satisfy the write quorum.
@@ -89,6 +90,11 @@ impl Writer {
             }
         }
         self.acknowledge_replicated(cx);
+        let membership = cx.raft.membership();
+        self.overdue = self.overdue.filter(|index| {
+            self.awaits_write_quorum(cx.env, membership)
+                && !self.meets_write_quorum(cx.raft, cx.env, *index, membership)
+        });
     }
 
     fn acknowledge_replicated(&mut self, cx: &mut WriterContext) {
@@ -209,7 +215,10 @@ impl Writer {
         for batch in self.open.iter_mut().chain(self.unresolved.values_mut()) {
             expire(batch, unknown);
         }
-        for awaiting in self.awaiting_quorum.values_mut() {
+        for (index, awaiting) in &mut self.awaiting_quorum {
+            if awaiting.batch.results.iter().any(|result| late(result.deadline)) {
+                self.overdue = self.overdue.max(Some(*index));
+            }
             expire(&mut awaiting.batch, below_quorum_error);
         }
         timed_out.into_iter().for_each(|(id, error)| self.fail(id, error));
