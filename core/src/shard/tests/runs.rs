@@ -87,6 +87,28 @@ fn chunks_wait_for_the_owners_stalled_disk() {
 }
 
 #[test]
+fn writes_that_wait_for_the_owner_to_read_its_log_are_reported() {
+    let (mut world, _) = with_small_entries();
+    world.window.bytes_max = 0;
+    let owner = world.restart_and_elect();
+    world.write(owner, large());
+    world.write(owner, insert(1));
+    // Everything but the reads of the logs makes progress.
+    for node in [A, B, C].repeat(2000) {
+        world.persist(node);
+        world.step_engine(node);
+        for to in [A, B, C] {
+            world.deliver(node, to);
+        }
+    }
+    let shard = world.shard(owner);
+    assert_eq!(shard.log().commit(), shard.log().last_index());
+    assert!(shard.copy().pending_calls().is_empty());
+    assert_eq!(shard.write_wait(world.now), Some((WriteWait::Engine, Duration::ZERO)));
+    assert_rows(&mut world, ROWS + 1);
+}
+
+#[test]
 fn commit_entry_of_a_run_waits_for_a_backlogged_log() {
     let (mut world, _) = with_small_entries();
     world.uncommitted_max = Some(1);

@@ -54,8 +54,12 @@ impl Writer {
                 Some((WriteWait::Transaction, open_for.max(unserved)))
             }
             None if is_engine_idle => {
-                let is_replicating = raft.commit() < raft.last_index();
-                is_replicating.then_some((WriteWait::Replication, unserved))
+                let is_replicating = raft.commit() < raft.last_index() || self.overdue.is_some();
+                // The engine is also idle while committed entries are read back from the disk.
+                let is_reading = !copy.has_submitted(raft.commit());
+                (is_replicating.then_some(WriteWait::Replication))
+                    .or(is_reading.then_some(WriteWait::Engine))
+                    .map(|wait| (wait, unserved))
             }
             _ => {
                 // A slow engine keeps answering other calls, and still starts no write.
