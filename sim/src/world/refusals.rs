@@ -294,7 +294,18 @@ impl World {
                     && engines.any(|it| it.transaction.is_some() || !it.calls.is_empty())
                     || has_slow_engine
             }
-            WriteWait::Engine => has_slow_engine || is_committing,
+            WriteWait::Engine => {
+                // An owner whose engine has nothing to do is reading entries back from its log.
+                let reads_slow_log = |host: usize| {
+                    self.hosts[host].leaderships.contains_key(&shard.1)
+                        && self.hosts[host]
+                            .engines
+                            .get(&shard.1)
+                            .is_some_and(|it| it.calls.is_empty())
+                        && self.faults.had(host, &[Trouble::SlowDisk], since)
+                };
+                has_slow_engine || is_committing || hosts().any(reads_slow_log)
+            }
             WriteWait::Replication => {
                 is_catching_up
                     || is_committing
