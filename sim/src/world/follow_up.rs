@@ -268,8 +268,8 @@ fn removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command
 }
 
 /// No server can be removed while one of its shards has no complete copy elsewhere. Offline copies
-/// are therefore brought back first, and a new shard whose rules allow no running server is given
-/// others to start on.
+/// are therefore brought back first, and a shard whose rules allow no running server is given others
+/// to start on or to move to. Status gives this advice.
 fn prepare_removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option<Command> {
     // The last master cannot be removed, and the refusal says to promote another server.
     if config.masters().all(|(node, _)| !running.contains(&node)) {
@@ -279,14 +279,14 @@ fn prepare_removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option
         let mut copies = shard.masters().filter(|(node, _)| running.contains(node));
         !copies.any(|(node, _)| shard.shard.copies.get(&node).is_some_and(|it| it.is_complete()))
     };
-    let has_nowhere_to_start = |shard: ShardRef<'_>| {
-        shard.awaits_start()
-            && !shard.shard.placements.contains(&PlacementEntry::NewNode)
-            && shard.masters().all(|(node, _)| !running.contains(&node))
+    let has_nowhere_to_go = |shard: ShardRef<'_>| {
+        let must_start =
+            shard.awaits_start() && !shard.shard.placements.contains(&PlacementEntry::NewNode);
+        let must_move = !shard.shard.outgoing.is_disjoint(running);
+        (must_start || must_move) && shard.masters().all(|(node, _)| !running.contains(&node))
     };
-    let remedy = |shard| {
-        set_online(shard).or_else(|| has_nowhere_to_start(shard).then(|| reset_rules(shard)))
-    };
+    let remedy =
+        |shard| set_online(shard).or_else(|| has_nowhere_to_go(shard).then(|| reset_rules(shard)));
     config.shards().filter(lacks_copy).find_map(remedy).map(Command::Change)
 }
 
