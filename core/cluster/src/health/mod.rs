@@ -453,8 +453,14 @@ impl Health {
         let was_replaced = opinions.any(|it| it.was_replaced);
         // While all servers are late, any owner may lose an election through no fault of its own.
         let is_at_fault = was_replaced && typical().is_some_and(|typical| typical < floor_ms(cx));
+        let lacks_healthy_majority = self.needs_impaired_peer(cx, node);
         let score = self.scores.entry(node).or_insert_with(|| Score::new(cx.now));
         score.update(cx, node, sample, is_slow);
+        // That costs it its shards too, and may depend on a link that comes and goes. Test:
+        // `shard_does_not_return_to_a_server_that_keeps_losing_its_healthy_majority`.
+        if lacks_healthy_majority {
+            score.delay_failback(cx.now);
+        }
         if was_replaced {
             score.on_replaced(cx.now, is_at_fault);
         }

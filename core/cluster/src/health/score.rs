@@ -136,6 +136,11 @@ impl Score {
         self.outages.delays_failback()
     }
 
+    /// Keeps shards from returning to it for the failback delay, without counting an outage.
+    pub(super) fn delay_failback(&mut self, now: Time) {
+        self.outages.delay_failback(now);
+    }
+
     /// Records that it has lost a shard through its silence. It `is_at_fault` unless the others are
     /// slow too. Either way the shard does not return at once, but only a repeated fault impairs
     /// it.

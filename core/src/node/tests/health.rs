@@ -430,6 +430,29 @@ fn owner_that_needs_an_impaired_peer_for_its_majority_hands_over() {
 }
 
 #[test]
+fn shard_does_not_return_to_a_server_that_keeps_losing_its_healthy_majority() {
+    let (mut world, log, others) = with_preferred_owner();
+    let leader = coordinator(&world, 0);
+    let spare = Vec::from_iter(others.iter().copied().filter(|at| *at != leader).rev());
+    let [slow, distant, flapping] = spare[..] else { panic!("{spare:?}") };
+    world[slow].sync_latency = SLOW;
+    [distant, flapping].iter().for_each(|at| world.cut(1, *at));
+    keep_writing(&mut world, leader, SECOND * 10);
+    assert!(!world.leads(1, log));
+    let settled_term = term(&world, leader, log);
+    for _ in 0..3 {
+        world.heal();
+        world.cut(1, distant);
+        keep_writing(&mut world, leader, SECOND * 5);
+        world.cut(1, flapping);
+        keep_writing(&mut world, leader, SECOND * 5);
+    }
+    assert_eq!(term(&world, leader, log), settled_term);
+    world.heal();
+    world.wait(SECOND * 30, |w| w.leads(1, log));
+}
+
+#[test]
 fn shard_is_not_offered_to_a_server_that_misses_the_verdicts() {
     let order = places(&["n1", "n2", "n3"]);
     let mut world = with_database(5, &Defaults::default(), &order);
