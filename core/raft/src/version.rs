@@ -11,10 +11,6 @@
 //!   receive depends on the [`Versions`] that they have announced.
 //! * A gate can be removed once no supported version precedes it, except from `apply` and from readers:
 //!   logs and backups are kept for ever.
-//!
-//! These rules protect releases, and there has been none yet. Until the first, a format may change
-//! without a gate. `tests/record-formats.sh` then moves every constant below beyond the numbers that
-//! have been in use, so that the files and the nodes of earlier builds are refused instead of misread.
 
 use core::fmt;
 use core::ops::RangeInclusive;

@@ -12,8 +12,7 @@ use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, No
 /// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
 ///
 /// Every release must give the same result, for ever. A new rule or limit may therefore apply only from
-/// a [`Configuration::cluster_version`] on. Builds before the first release are exempt, because
-/// their logs are refused: see `version.rs` in `quorate-raft`.
+/// a [`Configuration::cluster_version`] on: see `version.rs` in `quorate-raft`.
 ///
 /// # Errors
 /// A [`Rejection`], which is the same on every node. The configuration is then unchanged.

@@ -20,8 +20,8 @@ impl Configuration {
     }
 
     /// Rejects a command whose gate the cluster version has not reached, because some server may be
-    /// unable to decode it. So far, only commands of the host have a gate. A command that is added
-    /// after the first release needs an arm here.
+    /// unable to decode it. So far, only commands of the host have a gate. A new command needs an
+    /// arm here.
     pub(crate) fn check_gate(&self, command: &ConfigCommand) -> Result<(), Rejection> {
         match *command {
             ConfigCommand::Host { needs, .. } if needs > self.cluster_version => {

@@ -23,7 +23,7 @@ fn shell(lab: &Lab, script: &str) -> String {
 }
 
 #[test]
-#[ignore = "tests/record-formats.sh runs it"]
+#[ignore = "run once for each cluster version; see CONTRIBUTING.md"]
 fn record_fixture() {
     let path = archive(ClusterVersion::NEWEST);
     assert!(!path.exists(), "the fixture of a version is never replaced");
