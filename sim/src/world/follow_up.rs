@@ -282,7 +282,8 @@ fn prepare_removal(config: &Configuration, running: &BTreeSet<NodeId>) -> Option
     let has_nowhere_to_go = |shard: ShardRef<'_>| {
         let must_start =
             shard.awaits_start() && !shard.shard.placements.contains(&PlacementEntry::NewNode);
-        let must_move = !shard.shard.outgoing.is_disjoint(running);
+        let mut others = shard.holders().chain(shard.shard.outgoing.iter().copied());
+        let must_move = others.any(|node| running.contains(&node));
         (must_start || must_move) && shard.masters().all(|(node, _)| !running.contains(&node))
     };
     let remedy =
