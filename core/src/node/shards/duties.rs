@@ -158,7 +158,7 @@ impl ShardDuties {
                 {
                     local.resume_writes(now);
                 }
-            } else if eligible {
+            } else if eligible && is_worth_a_pause(shard, *node) {
                 pause_writes_for_copy(cx, log);
             }
         }
@@ -236,6 +236,14 @@ fn downgraded_status(state: &CopyState, status: CopyStatus) -> Option<CopyStatus
         CopyState::NeedsSnapshot(_) | CopyState::Healthy | CopyState::Opening => return None,
     };
     (status != worse && status.may_become(worse)).then_some(worse)
+}
+
+/// Whether writes should wait for the copy on `node`. An impaired server may be too slow to catch up
+/// within a pause, which would then recur for as long as its fault lasts. Its copy comes online in a
+/// lull, or after its probation. Inserts need a static owner's copy, however slow that is.
+/// Test: `writes_do_not_pause_for_the_copy_of_an_impaired_server`.
+fn is_worth_a_pause(shard: ShardRef<'_>, node: NodeId) -> bool {
+    shard.config.servers[&node].impairment.is_none() || shard.is_static_owner(node)
 }
 
 /// Pauses writes for at most one election timeout, as in a leadership transfer. Under continuous

@@ -37,6 +37,20 @@ fn settled() -> (World, LogId, usize, usize) {
 }
 
 #[test]
+fn writes_do_not_pause_for_the_copy_of_an_impaired_server() {
+    let (mut world, log, owner, slow) = settled();
+    let status = |w: &World| w.config(owner).shard_of(log).unwrap().shard.copies[&w.id(slow)];
+    world[slow].sync_latency = SLOW;
+    keep_writing(&mut world, owner, SECOND * 8);
+    assert!(ailment(&world, owner, slow).is_some());
+    world.kill(slow);
+    world.wait(SECOND * 20, |w| status(w) != CopyStatus::Online);
+    world.start(slow);
+    assert!(keep_writing(&mut world, owner, SECOND * 20) < SLOW / 3);
+    world.wait(SECOND * 10, |w| status(w) == CopyStatus::Online);
+}
+
+#[test]
 fn owner_with_a_slow_disk_hands_over_and_returns_after_a_probation_that_doubles() {
     reaches!(ServerImpaired, ServerRelapsed);
     let (mut world, log, slow, other) = settled();
