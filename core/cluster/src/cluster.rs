@@ -200,6 +200,9 @@ impl Cluster {
                 self.dialer.on_peer_refused(&mut self.node.context(), from)
             }
             Input::Packet { link, bytes } => self.on_bytes(host, link, bytes),
+            Input::Receiving { link } => {
+                self.node.links.all.entry(link).and_modify(|link| link.last_progress = now);
+            }
             Input::Persisted { id } => self.on_persisted(host, id),
             Input::StorageProbed => self.health.gauges.on_storage_probed(now),
             Input::Usage(usage) => self.health.gauges.on_usage(now, usage),
@@ -441,7 +444,9 @@ impl Cluster {
         self.health.discount_pause(now, late);
         self.coordinator.discount_pause(now, late);
         for link in self.node.links.all.values_mut() {
-            link.last_heard = now.min(link.last_heard + late);
+            for at in [&mut link.last_heard, &mut link.last_progress] {
+                *at = now.min(*at + late);
+            }
         }
         if let Some(raft) = &mut self.node.raft {
             raft.paused(now);

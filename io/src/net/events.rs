@@ -41,6 +41,11 @@ pub enum NetEvent {
         /// The address that the connection came from.
         from: SocketAddr,
     },
+    /// More of a packet that is arriving slowly has been received.
+    Receiving {
+        /// The link on which it is arriving.
+        link: LinkId,
+    },
     /// A complete packet was received and decrypted.
     Packet {
         /// The link on which it arrived.

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::BufMut as _;
 use quorate_core::LinkId;
@@ -25,6 +26,8 @@ const READ_BYTES_MAX: usize = 256 * 1024;
 /// The read size is halved after a read that fills less than this fraction (1/n) of it, and doubled
 /// after one that fills it.
 const SHRINK_DIVISOR: usize = 8;
+/// The least time between two reports of the progress of one packet.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason that a link ended.
 #[derive(Debug, Error)]
@@ -108,10 +111,13 @@ async fn read(
     events: &mpsc::Sender<NetEvent>,
 ) -> CloseReason {
     let mut read_size = READ_BYTES_MIN;
+    // While a packet is incomplete: when it began to arrive, or its progress was last reported.
+    let mut reported: Option<Instant> = None;
     loop {
         loop {
             match frames.next_packet() {
                 Ok(Some(bytes)) => {
+                    reported = None;
                     traffic.received(&bytes);
                     if events.send(NetEvent::Packet { link, bytes }).await.is_err() {
                         return CloseReason::Stopped;
@@ -119,6 +125,14 @@ async fn read(
                 }
                 Ok(None) => break,
                 Err(error) => return CloseReason::Frame(error),
+            }
+        }
+        if frames.buffered_bytes() > 0
+            && reported.get_or_insert_with(Instant::now).elapsed() >= PROGRESS_INTERVAL
+        {
+            reported = Some(Instant::now());
+            if events.send(NetEvent::Receiving { link }).await.is_err() {
+                return CloseReason::Stopped;
             }
         }
         frames.buffer().reserve(read_size);

@@ -369,6 +369,7 @@ impl Driver {
                 Input::Cluster(ClusterInput::DialFailed { addr, error })
             }
             NetEvent::PeerRefused { from } => Input::Cluster(ClusterInput::PeerRefused { from }),
+            NetEvent::Receiving { link } => Input::Cluster(ClusterInput::Receiving { link }),
             NetEvent::Packet { link, bytes } => {
                 Input::Cluster(ClusterInput::Packet { link, bytes })
             }

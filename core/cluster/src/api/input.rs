@@ -37,6 +37,9 @@ pub enum Input {
     PeerRefused { from: SocketAddr },
     /// A complete, decrypted packet has arrived on `link`.
     Packet { link: LinkId, bytes: Bytes },
+    /// More of an incomplete packet has arrived on `link`. Send it a few times a second while a packet
+    /// is arriving slowly, or the link is closed as silent and the packet is never delivered.
+    Receiving { link: LinkId },
     /// The [`Output::Persist`](super::Output::Persist) batch with this `id` is durable. Batches
     /// complete in order.
     Persisted { id: PersistId },

@@ -166,7 +166,7 @@ impl Timings {
         (self.max_no_heartbeat / 10).min(KEEPALIVE_INTERVAL_MAX).max(self.heartbeat)
     }
 
-    /// A link that receives no packet for this long is considered dead: four keepalives, and no
+    /// A link that receives nothing for this long is considered dead: four keepalives, and no
     /// less than the two election timeouts for which its peer counts as reachable.
     pub(crate) fn link_timeout(&self) -> Duration {
         (self.keepalive_interval() * 4).max(self.election_max * 2)

@@ -70,6 +70,7 @@ impl Cluster {
             config_sent: ConfigVersion::ZERO,
             opened_at: self.node.now,
             last_heard: self.node.now,
+            last_progress: self.node.now,
         };
         self.node.links.all.insert(link, state);
         self.send_hello(link);
@@ -260,9 +261,13 @@ impl Cluster {
     /// Closes links that have been silent for too long, so that they are redialled. The driver may
     /// never notice that the other end is gone. Test:
     /// `half_open_link_is_replaced_without_a_dial_storm`.
+    ///
+    /// A link is not silent while a packet is arriving. On a narrow link, a large entry would otherwise
+    /// be cut off and sent again without end. Test: `link_stays_open_while_a_packet_is_arriving`.
     pub(crate) fn close_timed_out_links(&mut self, host: &dyn Replicas) {
         let (now, limit) = (self.node.now, self.node.options.timings.link_timeout());
-        for link in self.node.links.matching(|link| now.since(link.last_heard) > limit) {
+        let is_silent = |link: &Link| now.since(link.last_heard.max(link.last_progress)) > limit;
+        for link in self.node.links.matching(is_silent) {
             self.close(host, link);
         }
     }

@@ -53,6 +53,9 @@ pub struct Link {
     pub(crate) opened_at: Time,
     /// When the last valid packet arrived.
     pub last_heard: Time,
+    /// When part of an incomplete packet last arrived. That keeps the link open, but shows nothing about
+    /// the peer's health.
+    pub(crate) last_progress: Time,
 }
 
 impl Link {

@@ -146,6 +146,21 @@ fn half_open_link_is_replaced_without_a_dial_storm() {
 }
 
 #[test]
+fn link_stays_open_while_a_packet_is_arriving() {
+    let mut world = cluster(2, &Defaults::default());
+    world.run(SECOND);
+    let link = world.link_between(0, 1).unwrap();
+    world.block(0, 1);
+    for _ in 0..20 {
+        world.run(SECOND / 2);
+        world.input(1, Input::Receiving { link });
+    }
+    assert_eq!(world.link_between(0, 1), Some(link));
+    world.run(SECOND * 3);
+    assert_ne!(world.link_between(0, 1), Some(link));
+}
+
+#[test]
 fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
     let mut elections = 0;
     for (first, second) in (1..4).flat_map(|a| (1..6).map(move |b| (a, b))) {

@@ -94,11 +94,11 @@ impl Peer {
         }
     }
 
-    /// Returns the next event, skipping notices.
+    /// Returns the next event, skipping notices and reports of progress.
     async fn non_notice_event(&mut self) -> NetEvent {
         loop {
             match self.event().await {
-                NetEvent::Notice(_) => {}
+                NetEvent::Notice(_) | NetEvent::Receiving { .. } => {}
                 event => return event,
             }
         }

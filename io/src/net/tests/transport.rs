@@ -517,3 +517,20 @@ async fn stalled_peer_does_not_block_close_or_shutdown() {
         assert!(rest.is_err() || rest.is_ok_and(|bytes| bytes < 32 * 1024 * 1024));
     }
 }
+
+#[tokio::test]
+async fn progress_of_a_slow_packet_is_reported() {
+    let (mut a, link, mut stream) = link_to_stalled_peer().await;
+    // The longest record is announced, and then arrives one byte at a time.
+    stream.write_all(&u16::MAX.to_be_bytes()).await.unwrap();
+    let trickle = tokio::spawn(async move {
+        while stream.write_all(&[0]).await.is_ok() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    });
+    for _ in 0..2 {
+        let event = a.event().await;
+        assert!(matches!(event, NetEvent::Receiving { link: on } if on == link), "{event:?}");
+    }
+    trickle.abort();
+}
