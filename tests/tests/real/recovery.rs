@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use quorate_tests::{
-    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, add_user_with_token, add_writer, eventually,
+    CheckOutput as _, Checksum, Lab, Node, SETTLE_TIMEOUT, add_user_with_token, add_writer,
+    damage_copy, eventually,
 };
 use serde_json::json;
 
@@ -138,4 +139,36 @@ fn shards_continue_from_a_backup_that_ends_later_than_every_survivor() {
     let output = recover_as_advised(&nodes[2], &["recover", "--unsafe"]);
     assert_eq!(output.matches("keeps     the backup").count(), 2, "{output}");
     ["behind", "elsewhere"].iter().for_each(|name| assert_writable_with_rows(&nodes[2], name, 2));
+}
+
+#[test]
+fn recovery_from_a_damaged_copy_is_repeated_from_the_backup() {
+    let lab = Lab::loopback();
+    let store = lab.path_string("store");
+    let mut nodes = lab.nodes_with(3, ["--backup-to", &store]);
+    lab.start(&mut nodes);
+    nodes[0].run_ok(&["server", "set-tie-breaker", "n2"]);
+    create_on(&lab, &nodes[0], "pair", &["n2", "n3"]);
+    execute(&nodes[0], "pair", "CREATE TABLE IF NOT EXISTS unread AS SELECT 'kettle' AS item");
+    nodes[0].run_ok(&["verify", "pair"]);
+    nodes[0].run_ok(&["backups", "snapshot", "pair"]);
+    nodes[1..].iter_mut().for_each(Node::kill);
+    // The copy still opens, so the damage shows only when the recovery duplicates it.
+    damage_copy(&nodes[2].newest_copy(), (b"kettle", b"broken"), |at| at[0], Checksum::Stale);
+    nodes[2].start();
+
+    let first = ["db", "recover", "pair", "--ignore-backup"];
+    eventually("the plan keeps the copy", SETTLE_TIMEOUT, || {
+        nodes[0].run(&first).check(2, &["keeps     the copy on n3"])
+    });
+    let (_, output) = nodes[0].run(&[&first[..], &["--unsafe", "--stopped", "n2"]].concat());
+    assert!(output.contains("has not started"), "{output}");
+    eventually("the failure is reported", SETTLE_TIMEOUT, || {
+        let (_, status) = nodes[0].run(&["status"]);
+        status.contains("n3 cannot complete the recovery").then_some(()).ok_or(status)
+    });
+    let output = recover_as_advised(&nodes[0], &["db", "recover", "pair"]);
+    assert!(output.contains("keeps     the backup"), "{output}");
+    assert_writable_with_rows(&nodes[0], "pair", 1);
+    assert_eq!(nodes[0].query("pair", "SELECT item FROM unread").unwrap()[0][0], "kettle");
 }

@@ -111,8 +111,11 @@ pub(super) async fn start_from_upload(
             let scope = BarrierScope::Database(shard.database_name.to_owned());
             return Ok(barrier::wait(app, version, scope).await);
         }
+        // This node loads the upload. Another may still be reporting the failure of the attempt that
+        // this one replaces. Test: `recovery_from_a_damaged_copy_is_repeated_from_the_backup`.
         for condition in &status.conditions {
-            if let Cause::RecoveryFailed { reason, .. } = &condition.cause
+            if let Cause::RecoveryFailed { server, reason } = &condition.cause
+                && *server == status.name
                 && condition.subject == Subject::Shard(shard.into())
             {
                 return Err(ApiError::conflict(format!("{reason}; see `quorate status`")).into());
