@@ -6,7 +6,9 @@ mod target;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
-pub(crate) use self::target::{DATA_DEFAULT, SERVICE_DATA, SERVICE_SETTINGS, Target};
+pub(crate) use self::target::{
+    DATA_DEFAULT, SERVICE_DATA, SERVICE_SETTINGS, Target, default_data_dir,
+};
 use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;

@@ -88,7 +88,7 @@ impl Target {
 }
 
 /// The directory of an existing node, for a command without `--data`.
-fn default_data_dir() -> PathBuf {
+pub(crate) fn default_data_dir() -> PathBuf {
     let existing = [DATA_DEFAULT, SERVICE_DATA].into_iter().find(|dir| Path::new(dir).exists());
     let inherited = env::var_os("QUORATE_DATA").filter(|dir| !dir.is_empty());
     inherited.unwrap_or_else(|| existing.unwrap_or(DATA_DEFAULT).into()).into()

@@ -11,6 +11,7 @@ use quorate_io::log_store::{self, DataDir, Predecessor, StoreError};
 
 use super::start::switch_to_owner;
 use crate::advice;
+use crate::cli::default_data_dir;
 use crate::exit::Failure;
 use crate::output::print;
 
@@ -20,12 +21,14 @@ use crate::output::print;
 The contents move to backup/clusters in the same directory; nothing is deleted. The server keeps its \
 name. At its next start it replaces its former self, and downloads the data from the other servers.")]
 pub(crate) struct NewIdentity {
-    /// Data directory of the stopped node
-    #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
-    data: PathBuf,
+    /// Data directory of the stopped node [env: QUORATE_DATA] [default: ./quorate-data, or else
+    /// /var/lib/quorate]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
 }
 
-pub(crate) fn run(NewIdentity { data }: &NewIdentity) -> Result<(), Failure> {
+pub(crate) fn run(args: &NewIdentity) -> Result<(), Failure> {
+    let data = &args.data.clone().unwrap_or_else(default_data_dir);
     if !log_store::is_data_dir(data) {
         return Err(Failure::Usage(format!("{} is not a Quorate data directory", data.display())));
     }
