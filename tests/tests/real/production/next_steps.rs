@@ -122,6 +122,16 @@ fn systemctl(lab: &Lab, action: &str, servers: &[&str]) {
     }
 }
 
+/// Kills the nodes of `servers`, and keeps systemd from starting them again. They are frozen first,
+/// so that none reacts to the loss of another.
+fn crash(lab: &Lab, servers: &[&str]) {
+    systemctl(lab, "kill --signal STOP", servers);
+    for server in servers {
+        let kill = "systemctl kill --signal KILL quorate; systemctl stop quorate";
+        run(lab, &format!("ssh {server} '{kill}'")).assert(0, &[]);
+    }
+}
+
 /// Replaces the disks of `servers` with empty ones.
 fn replace_disks(lab: &Lab, servers: &[&str]) {
     systemctl(lab, "stop", servers);
@@ -138,7 +148,11 @@ pub(super) fn follow_those_of_conditions(lab: &Lab) {
     server_is_away(lab);
     server_is_unhealthy(lab);
     drain_is_blocked(lab);
+    name_is_taken(lab);
+    configurations_differ(lab);
     only_copy_is_lost(lab);
+    recovery_fails(lab);
+    entry_is_lost(lab);
     quorum_is_lost(lab);
     logs_are_damaged(lab);
     shard_is_stuck(lab);
@@ -187,59 +201,150 @@ fn drain_is_blocked(lab: &Lab) {
     assert_repaired(lab);
 }
 
-fn only_copy_is_lost(lab: &Lab) {
-    let create = r#"
-        echo '{"shards": {"main": {"servers": ["db3"]}}}' |
-            ssh db1 quorate db create single --db-config /dev/stdin
-        echo "CREATE TABLE t AS SELECT 'kettle';" | ssh db1 quorate shell single
-        ssh db1 quorate backups snapshot single
+fn name_is_taken(lab: &Lab) {
+    run(lab, "ssh db3 'echo QUORATE_NAME=db2 >> /etc/quorate.env'").assert(0, &[]);
+    replace_disks(lab, &["db3"]);
+    eventually("the name is refused", SETTLE_TIMEOUT, || {
+        run(lab, "ssh db3 quorate status || true").check(0, &["choose another with --name"])
+    });
+    run(lab, "ssh db3 sed -i /QUORATE_NAME/s/db2/db3/ /etc/quorate.env").assert(0, &[]);
+    systemctl(lab, "restart", &["db3"]);
+    assert_repaired(lab);
+}
+
+fn configurations_differ(lab: &Lab) {
+    // These names have the same CRC-32C, so one can replace the other in the log without notice. The
+    // user `prometheus` sorts between them, so the checksum of the configuration does change.
+    let (name, twin) = ("vrsvxkqp", "edknxurb");
+    let fault = format!(
+        "ssh db3 'quorate user add {name} --role monitor && systemctl stop quorate &&
+            LC_ALL=C sed -i s/{name}/{twin}/g /var/lib/quorate/log/* && systemctl start quorate'"
+    );
+    run(lab, &fault).assert(0, &[]);
+    let command = await_advice(lab, advice("db3", "different configurations", "new-identity"));
+    run(lab, &format!("ssh db3 'systemctl stop quorate && {command} && systemctl start quorate'"))
+        .assert(0, &[]);
+    assert_repaired(lab);
+    run(lab, "ssh db3 quorate user list").assert(0, &[name]);
+}
+
+/// Creates the database `name` on `servers` with one row, and backs it up.
+fn create_with_row(lab: &Lab, name: &str, servers: &[&str]) {
+    let create = format!(
+        r#"echo '{{"shards": {{"main": {{"servers": {servers:?}}}}}}}' |
+            ssh db1 quorate db create {name} --db-config /dev/stdin
+        echo "CREATE TABLE t AS SELECT 'kettle';" | ssh db1 quorate shell {name}
+        ssh db1 quorate backups snapshot {name}"#
+    );
+    run(lab, &create).assert(0, &[]);
+}
+
+/// Waits until the row of [`create_with_row`] can be read, and the database can be backed up.
+fn assert_has_row(lab: &Lab, name: &str) {
+    eventually("the row is back", SETTLE_TIMEOUT, || {
+        run(lab, &format!("echo .dump | ssh db1 quorate shell {name}")).check(0, &["kettle"])
+    });
+    run(lab, &format!("ssh db1 quorate backups snapshot {name}")).assert(0, &[]);
+}
+
+/// Saves db3's copy of the database `name`, with the last occurrence of `part` overwritten.
+fn save_damaged_file(lab: &Lab, name: &str, part: &[u8; 6]) {
+    let save = format!("ssh db3 'quorate backup {name} file >&2; cat file; rm file' > damaged");
+    run(lab, &save).assert(0, &[]);
+    let file = lab.path("damaged");
+    edit_copy(&file, "");
+    damage_copy(&file, (part, b"broken"), |found| found[found.len() - 1], Checksum::Stale);
+}
+
+/// Puts the saved file in the place of the newest copy on db3, which is stopped, and starts db3.
+fn install_damaged_file(lab: &Lab) {
+    let install = r#"
+        ssh db3 'cd "$(ls -dv /var/lib/quorate/shards/*/*/ | tail -n 1)" && rm ./* &&
+            install -m 600 -o quorate /dev/stdin copy.sqlite' < damaged
     "#;
-    run(lab, create).assert(0, &[]);
-    let assert_has_row = || {
-        eventually("the row is back", SETTLE_TIMEOUT, || {
-            run(lab, "echo .dump | ssh db1 quorate shell single").check(0, &["kettle"])
-        });
-        run(lab, "ssh db1 quorate backups snapshot single").assert(0, &[]);
-    };
+    run(lab, install).assert(0, &[]);
+    systemctl(lab, "start", &["db3"]);
+}
+
+fn only_copy_is_lost(lab: &Lab) {
+    create_with_row(lab, "single", &["db3"]);
+    // A coordinator would record db3 as away within seconds, which gives another condition.
+    crash(lab, &["db2", "db3"]);
+    follow(lab, advice("db1", "all servers with a copy are down", "db recover --help"), "");
+    systemctl(lab, "start", &["db2", "db3"]);
+    assert_has_row(lab, "single");
 
     // The first damage spares the schema, so the copy still opens.
     for (part, symptom) in [(b"kettle", "is damaged"), (b"SQLite", "no reachable copy")] {
-        let save = "ssh db3 'quorate backup single file >&2; cat file; rm file' > single.sqlite";
-        run(lab, save).assert(0, &[]);
-        let file = lab.path("single.sqlite");
-        edit_copy(&file, "");
-        damage_copy(&file, (part, b"broken"), |found| found[found.len() - 1], Checksum::Stale);
-        let damage = r#"
-            ssh db3 'systemctl stop quorate &&
-                cd "$(ls -dv /var/lib/quorate/shards/*/*/ | tail -n 1)" && rm ./* &&
-                install -m 600 -o quorate /dev/stdin copy.sqlite' < single.sqlite
-            ssh db3 'systemctl start quorate; echo .dump | timeout 5 quorate shell single; true'
-        "#;
-        run(lab, damage).assert(0, &[]);
+        save_damaged_file(lab, "single", part);
+        systemctl(lab, "stop", &["db3"]);
+        install_damaged_file(lab);
+        run(lab, "ssh db3 'echo .dump | timeout 5 quorate shell single; true'").assert(0, &[]);
         let flags = format!("single --from s3://backups/production {KEY} --yes");
         follow(lab, advice("db3", symptom, "restore"), &flags);
-        assert_has_row();
+        assert_has_row(lab, "single");
     }
 
     replace_disks(lab, &["db3"]);
     recover(lab, advice("db1", "not writable", "db recover single"), "--ignore-backup");
     recover(lab, advice("db1", "has had no content", "db recover single"), KEY);
-    assert_has_row();
+    assert_has_row(lab, "single");
     run(lab, "ssh db1 quorate db drop single --yes").assert(0, &[]);
+    assert_repaired(lab);
+}
+
+fn recovery_fails(lab: &Lab) {
+    run(lab, "ssh db1 quorate server set-tie-breaker db2").assert(0, &[]);
+    create_with_row(lab, "pair", &["db2", "db3"]);
+    run(lab, "ssh db1 quorate verify pair").assert(0, &[]);
+    save_damaged_file(lab, "pair", b"kettle");
+    crash(lab, &["db2", "db3"]);
+    install_damaged_file(lab);
+
+    // The first attempt chooses the copy, and finds the damage only while it duplicates the file.
+    let first = "ssh db1 quorate db recover pair --ignore-backup";
+    eventually("the plan keeps the copy", SETTLE_TIMEOUT, || {
+        run(lab, first).check(2, &["keeps     the copy on db3"])
+    });
+    let (_, output) = run(lab, &format!("{first} --unsafe --stopped db2"));
+    assert!(output.contains("has not started"), "{output}");
+    recover(lab, advice("db1", "cannot complete the recovery", "db recover pair"), KEY);
+    assert_has_row(lab, "pair");
+    systemctl(lab, "start", &["db2"]);
+    run(lab, "ssh db1 'quorate db drop pair --yes && quorate server set-tie-breaker --none'")
+        .assert(0, &[]);
+    assert_repaired(lab);
+}
+
+fn entry_is_lost(lab: &Lab) {
+    // Only db1 stores the entry. That needs the write to arrive before db1 misses its followers.
+    let uncommitted_write = r#"
+        ssh db1 quorate server set-owner shop db1
+        ssh db1 quorate verify shop
+        followers=$(for host in db2 db3; do
+            pgrep --exact quorate --ns "$(pgrep --parent "$(cat $host.pid)")" --nslist pid
+        done)
+        kill -STOP $followers
+        curl --max-time 2 --cacert ca.crt --oauth2-bearer "$(cat app.token)" \
+            https://db1:2480/db/shop/execute --json '{"sql": "INSERT INTO orders VALUES (?)", "args": ["saucer"]}' || true
+        ssh db1 grep -r saucer /var/lib/quorate/log || { kill -CONT $followers; false; }
+    "#;
+    eventually("db1 has an uncommitted entry", 2 * SETTLE_TIMEOUT, || {
+        run(lab, uncommitted_write).check(0, &[])
+    });
+    crash(lab, &SERVERS);
+    run(lab, "ssh db1 'LC_ALL=C sed -i s/saucer/broken/g /var/lib/quorate/log/*'").assert(0, &[]);
+    systemctl(lab, "start", &["db1", "db2"]);
+    recover(lab, advice("db1", "cannot read entry", "db recover shop"), KEY);
+    systemctl(lab, "start", &["db3"]);
+    run(lab, "ssh db1 quorate server set-owner shop --none").assert(0, &[]);
     assert_repaired(lab);
 }
 
 fn quorum_is_lost(lab: &Lab) {
     // Leaves no doubt that db1 has the last write.
     run(lab, "ssh db1 quorate verify shop").assert(0, &[]);
-    systemctl(lab, "kill --signal STOP", &["db2", "db3"]);
-    for server in ["db2", "db3"] {
-        run(
-            lab,
-            &format!("ssh {server} 'systemctl kill --signal KILL quorate; systemctl stop quorate'"),
-        )
-        .assert(0, &[]);
-    }
+    crash(lab, &["db2", "db3"]);
     replace_disks(lab, &["db3"]);
     let at_survivor = await_advice(lab, advice("db1", "Nothing can be changed", "recover"));
     let at_newcomer = advice("db3", "cannot join", "recover");
@@ -256,10 +361,9 @@ fn quorum_is_lost(lab: &Lab) {
 
 fn logs_are_damaged(lab: &Lab) {
     run(lab, "ssh db1 quorate verify shop").assert(0, &[]);
-    systemctl(lab, "kill --signal STOP", &["db2", "db3"]);
+    crash(lab, &["db2", "db3"]);
     for server in ["db2", "db3"] {
-        let damage = "systemctl kill --signal KILL quorate; systemctl stop quorate
-            for segment in /var/lib/quorate/log/*; do yes | head -c 1M > $segment; done";
+        let damage = "for segment in /var/lib/quorate/log/*; do yes | head -c 1M > $segment; done";
         run(lab, &format!("ssh {server} '{damage}'")).assert(0, &[]);
     }
     systemctl(lab, "start", &["db2", "db3"]);
