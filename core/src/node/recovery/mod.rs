@@ -23,7 +23,7 @@ use rand_core::Rng as _;
 use self::surveys::{Purpose, Reports};
 use super::context::{Context, View};
 use super::host::ShardHost;
-use super::{Command, CommandReply, StopReason};
+use super::{Command, CommandError, CommandReply, StopReason};
 use crate::configuration::{self, Absorption, Configuration};
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::raft::{Raft, Snapshot};
@@ -132,7 +132,7 @@ impl ShardHost {
                     broadcast(&mut self.common.context(cluster), &RecoveryMessage::Thaw);
                     self.thaw(cluster, self.id);
                 }
-                self.common.context(cluster).reply(id, CommandReply::Failed(error.into()));
+                self.common.context(cluster).reply(id, CommandReply::Failed(error));
             }
         }
     }
@@ -144,7 +144,8 @@ impl ShardHost {
         cluster: &mut Cluster,
         Purpose { id, request, freeze }: Purpose,
         reports: Reports,
-    ) -> Result<(), RecoveryError> {
+    ) -> Result<(), CommandError> {
+        let can_propose = cluster.check_available();
         let cx = &mut self.common.context(cluster);
         let successor =
             ClusterId(u128::from(cx.rng.next_u64()) << 64 | u128::from(cx.rng.next_u64()));
@@ -156,7 +157,7 @@ impl ShardHost {
         let is_abandoned =
             cx.links.peers().values().any(|(_, it)| it.your_cluster == Some(Absorption::Abandoned));
         if plan.cluster.is_some() && is_abandoned {
-            return Err(RecoveryError::AlreadyRecovered);
+            return Err(RecoveryError::AlreadyRecovered.into());
         }
         let Some(approved) = request.approved else {
             cx.reply(id, CommandReply::RecoveryPlan(Box::new(plan)));
@@ -166,13 +167,20 @@ impl ShardHost {
         // only cut off could go on acknowledging writes, which no node can rule out. Test:
         // `plan_is_refused_unless_it_is_confirmed_and_still_true`.
         if approved != plan.id {
-            return Err(RecoveryError::PlanChanged);
+            return Err(RecoveryError::PlanChanged.into());
         }
         if !plan.missing.is_subset(&request.stopped) {
-            return Err(RecoveryError::NotStopped(Vec::from_iter(plan.missing).join(",")));
+            return Err(RecoveryError::NotStopped(Vec::from_iter(plan.missing).join(",")).into());
         }
         let needed = match &decision {
-            Decision::Commit(_, logs) => Freeze::Shards(logs.clone()),
+            Decision::Commit(_, logs) => {
+                // Once the command is submitted, the logs stay frozen whatever its reply, because it
+                // may have been applied. So a node that cannot submit it, such as one that has just
+                // restarted, has to give up here. Otherwise the shards would be down for a whole
+                // lease even if their servers returned. Test: `refused_recovery_leaves_nothing_frozen`.
+                can_propose?;
+                Freeze::Shards(logs.clone())
+            }
             Decision::Replace(_) => Freeze::Cluster,
         };
         match decision {
