@@ -373,17 +373,12 @@ fn survivors_acknowledge_nothing_until_an_abandoned_plan_has_expired() {
 
 #[test]
 fn refused_recovery_leaves_nothing_frozen() {
-    let (mut world, log) = with_unequal_survivors(7, 3);
-    let request = approval(&plan(&mut world, 6));
-    // The others are slow to accept the planning node back after its restart.
-    world.restart(6);
-    world.wait(SECOND, |w| (3..6).all(|at| w.link_between(at, 6).is_some()));
-    (3..6).for_each(|at| world[at].sync_latency = SECOND * 2);
-    world.run(SECOND / 2);
-    assert_matches!(
-        ask(&mut world, 6, request),
-        CommandReply::Failed(CommandError::Cluster(ClusterError::NotMember { .. }))
-    );
+    let (mut world, log) = with_unequal_survivors(9, 3);
+    let request = approval(&plan(&mut world, 8));
+    // A node that is stopping still surveys the others, but proposes nothing.
+    (3..8).for_each(|at| world[at].sync_latency = SECOND / 10);
+    world.command(8, Command::Stop);
+    assert_eq!(ask(&mut world, 8, request), CommandReply::Failed(ClusterError::Stopping.into()));
     world.run(SECOND);
     assert!([3, 4].iter().all(|at| !world.shard(*at, log).log().is_frozen()));
 }
