@@ -23,6 +23,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The database size in thousands of rows, large enough for a kill to interrupt a full sync.
 const KILO_ROWS: usize = 8;
 
+/// The least number of acknowledged writes per round, on average. A slow machine waits for them.
+const WRITES_PER_ROUND: u64 = 50;
+
 /// A splitmix64 generator. A seed fixes the choices, but not process scheduling.
 struct Rng(u64);
 
@@ -156,6 +159,10 @@ fn random_kills_lose_no_acknowledged_write_and_leave_an_intact_copy() {
             rng.pause(200);
             inject_faults(&mut nodes, &mut rng, round);
             rng.pause(300);
+            eventually("enough writes are acknowledged", RECOVERY_TIMEOUT, || {
+                let count = outcomes.acknowledged.lock().expect("not poisoned").len() as u64;
+                if count > WRITES_PER_ROUND * (round + 1) { Ok(()) } else { Err(count.to_string()) }
+            });
         };
         under_load(3, |first, running| write(&clients, first, &outcomes, running), faults);
         await_listed_online(&nodes[0], 3, RECOVERY_TIMEOUT);
@@ -164,7 +171,6 @@ fn random_kills_lose_no_acknowledged_write_and_leave_an_intact_copy() {
     let acknowledged = outcomes.acknowledged.lock().expect("not poisoned").len();
     let rejected = outcomes.rejected.lock().expect("not poisoned").len();
     println!("{rounds} rounds: {acknowledged} writes acknowledged, {rejected} rejected");
-    assert!(acknowledged as u64 > 50 * rounds, "{acknowledged}");
 }
 
 /// Injects the faults of one round.
