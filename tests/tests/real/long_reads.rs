@@ -153,10 +153,13 @@ fn transaction_that_exceeds_the_limit_by_itself_ends_no_reader() {
         node.execute("demo", &insert_pages("big", 500)).unwrap();
     }
     // What the inserts leave in the WAL depends on the speed of checkpoints. The rollback of a
-    // transaction that has enlarged the WAL truncates it.
+    // transaction that has enlarged the WAL truncates it. Part of a transaction stays in the page cache,
+    // so this one is twice as large as all the inserts.
     eventually("the WAL is empty", SETTLE_TIMEOUT, || {
         let mut writer = Stream::at(&lab, node, token);
-        for sql in ["BEGIN", "UPDATE big SET b = 4", "ROLLBACK"] {
+        for sql in
+            ["BEGIN", "UPDATE big SET b = 4", "INSERT INTO big SELECT * FROM big", "ROLLBACK"]
+        {
             writer.run(sql)?;
         }
         node.execute("demo", "UPDATE t SET number = 0")?;
