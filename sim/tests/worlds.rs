@@ -3,7 +3,7 @@
 mod seeds;
 
 use quorate_core::backup::BackupSettings;
-use quorate_core::configuration::{DatabaseRules, PlacementRule, Registration, Role};
+use quorate_core::configuration::{DatabaseRules, PlacementRule, QuorumRule, Registration, Role};
 use quorate_sim::plan::{
     Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan,
     OperatorRequest, PlacementPlan, Plan, Profile, RestoreSource, ScheduledAction, SwapStep,
@@ -404,6 +404,38 @@ fn operator_finds_other_servers_for_a_new_shard_whose_only_one_is_lost() {
     let (report, _) = run_plan(plan, Options::default());
     assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
     assert_eq!((report.counts["servers-lost"], report.budget_exceeded_by), (1, None));
+}
+
+#[test]
+fn operator_removes_a_lost_server_whose_vote_blocks_writes() {
+    // The database moves to a zone that has lost one of its three servers, so one vote stays behind. Then
+    // the server with that vote is lost too. The seed determines the zones of the move and that server.
+    for seed in [11, 16, 72] {
+        let mut rules = DatabaseRules::default();
+        rules.settings.write_quorum = QuorumRule::All;
+        let mut plan = Plan::fault_free(seed, 7, 14_000).with_database();
+        // A transaction that its client has abandoned keeps a former copy until it expires.
+        let limits = &mut plan.databases.as_mut().expect("a database").limits;
+        limits.abandoned_timeout = std::time::Duration::from_secs(30);
+        plan.script = vec![
+            at(4_000, DatabaseRequest::Create(rules.clone()).sent_to(1, 1)),
+            at(5_000, Action::Lose { host: 0 }),
+            at(8_000, DatabaseRequest::Configure(rules, false).sent_to(1, 1)),
+            at(10_000, Action::Lose { host: 3 }),
+        ];
+        plan.placement = Some(PlacementPlan {
+            has_faults: false,
+            zones: ["north", "north", "north", "west", "west", "west", "west"].map(Some).into(),
+            copies: [4; 4],
+            replace_after: std::time::Duration::from_secs(1),
+            recovers_shards: false,
+            lost: Vec::new(),
+            large_disks: 0,
+        });
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean() && report.is_healthy, "seed {seed}: {:?}", report.violation);
+        assert_eq!((report.counts["servers-lost"], report.budget_exceeded_by), (2, None));
+    }
 }
 
 #[test]

@@ -179,10 +179,16 @@ impl World {
         let works_without = |log, masters: BTreeSet<NodeId>, rule| {
             let ledger = self.checks.ledger(config.cluster, log);
             let voters = ledger.and_then(|it| Some(it.commit_membership.as_ref()?.voters()));
-            let needed = copies_needed(rule, masters.len()).max(masters.len() / 2 + 1);
-            masters.is_disjoint(&lost)
-                || (&masters - &lost).len() >= needed
-                    && voters.is_some_and(|voters| (&masters & &lost).is_subset(&voters))
+            let has_quorum = |servers: &BTreeSet<NodeId>| {
+                let needed = copies_needed(rule, servers.len()).max(servers.len() / 2 + 1);
+                servers.is_disjoint(&lost) || (servers - &lost).len() >= needed
+            };
+            // A server whose copy has been dropped keeps its vote until another server takes it over.
+            // Until then the write quorum counts it, although it is no longer a master.
+            has_quorum(&masters)
+                && voters.map_or(masters.is_disjoint(&lost), |voters| {
+                    has_quorum(&voters) && (&masters & &lost).is_subset(&voters)
+                })
         };
         let is_writable = |shard: ShardRef<'_>| {
             let masters = shard.masters().map(|(node, _)| node).collect();
