@@ -360,6 +360,27 @@ fn budget_of_a_shard_shrinks_with_its_number_of_copies() {
 }
 
 #[test]
+fn budget_of_the_cluster_shrinks_when_an_operator_removes_a_master() {
+    let exceeded_by = |order: OperatorRequest| {
+        // The server notices the damage only when it starts again.
+        let script = vec![
+            at(4_000, Action::CorruptLog { host: 0, which: 0, back: 1, more: 0, records: true }),
+            at(5_000, Action::Request { host: 0, order }),
+            at(5_100, Action::Crash { hosts: 1, power: false, down: 10_000_000 }),
+        ];
+        let plan = Plan { script, ..Plan::fault_free(1, 3, 9_000) };
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "{:?}", report.violation);
+        assert_eq!(report.counts["logs-corrupted"], 1);
+        report.budget_exceeded_by
+    };
+    assert_eq!(exceeded_by(OperatorRequest::SetRole(2, Role::Master)), None);
+    for order in [OperatorRequest::SetRole(2, Role::Replica), OperatorRequest::Remove(2)] {
+        assert_eq!(exceeded_by(order).as_deref(), Some("a corrupt log"));
+    }
+}
+
+#[test]
 fn cluster_that_has_lost_every_disk_reports_its_former_backup() {
     // Any earlier, the operator would create the database again.
     let wipe = |host| at(14_900, Action::Wipe { host, down: 1_000_000_000 });

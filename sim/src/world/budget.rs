@@ -12,10 +12,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::{Configuration, ServerStatus, ShardRef};
+use quorate_core::configuration::{Configuration, Role, ServerStatus, ShardRef};
 use quorate_core::node::ShardName;
 use quorate_core::raft::{Membership, VoterSet};
-use quorate_core::{LogId, NodeId, Standing};
+use quorate_core::{Command, LogId, NodeId, Standing};
 
 use super::follow_up::lift_restriction;
 use super::{Probe, World};
@@ -58,9 +58,17 @@ pub(super) struct Allowance {
     /// The shards with a damaged value that the other copies cannot outvote under every schedule. They may
     /// end with a reported dispute, but with no other problem.
     disputable: BTreeSet<LogId>,
-    /// For each host with log damage that has not taken effect yet, the newest log that existed at the
-    /// injection. The budget of later logs has not been decided.
-    newest_judged: BTreeMap<usize, LogId>,
+    /// The hosts with log damage that has not taken effect yet.
+    latent: BTreeMap<usize, LatentDamage>,
+}
+
+/// What was known when log damage was injected and its budget was decided.
+#[derive(Clone, Copy, Debug)]
+struct LatentDamage {
+    /// The budget of later logs has not been decided.
+    newest_log: LogId,
+    /// The number of commands that operators had issued.
+    commands: usize,
 }
 
 impl Allowance {
@@ -95,9 +103,10 @@ impl World {
         self.has_lost_or_damaged |= is_injected;
         if is_injected
             && loss == Loss::Log
-            && let Some(newest) = self.config_of(host).map(|config| config.last_log)
+            && let Some(newest_log) = self.config_of(host).map(|config| config.last_log)
         {
-            self.allowance.newest_judged.insert(host, newest);
+            let commands = self.issued.len();
+            self.allowance.latent.insert(host, LatentDamage { newest_log, commands });
         }
         is_injected
     }
@@ -141,22 +150,41 @@ impl World {
 
     /// Damage to a log takes effect when `host` next starts. Until then no one could know of it. A shard that is
     /// configured with too few copies to survive it may have been placed there since the injection, and a new
-    /// shard may have started while too few other servers were up.
+    /// shard may have started while too few other servers were up. Likewise, operators may have left the cluster
+    /// with too few masters.
     pub(super) fn charge_latent_damage(&mut self, host: usize) {
-        let newest_judged = self.allowance.newest_judged.remove(&host);
+        let latent = self.allowance.latent.remove(&host);
         let Some(directory) = self.hosts[host].dir.map(|dir| self.disks.get(dir)) else { return };
         let shards = self.config_of(host).into_iter().flat_map(Configuration::shards);
         let fragile = shards.filter(|shard| {
             let log = shard.shard.log;
-            let is_new = newest_judged.is_some_and(|newest| log > newest);
+            let is_new = latent.is_some_and(|it| log > it.newest_log);
             let survives =
                 || self.keeps_quorums(shard.config, log, &|node, log| self.integrity(node, log));
             shard.shard.copies.contains_key(&directory.node)
                 && (shard.wanted_voters() < 3 || is_new && !survives())
         });
-        for log in Vec::from_iter(fragile.map(|shard| shard.shard.log)) {
+        let is_shrunk = latent.is_some_and(|it| self.has_shrunk_onto_damage(host, it));
+        let logs = fragile.map(|shard| shard.shard.log);
+        for log in Vec::from_iter(logs.chain(is_shrunk.then_some(LogId::CONFIGURATION))) {
             self.exceed_budget(log, "a corrupt log");
         }
+    }
+
+    /// Whether operators have taken masters away since `damage` was injected, and those that remain are too
+    /// few to do without `host`. Removals that the cluster decides by itself excuse nothing.
+    fn has_shrunk_onto_damage(&self, host: usize, damage: LatentDamage) -> bool {
+        let Some(config) = self.config_of(host) else { return false };
+        let was_requested = self.issued[damage.commands..].iter().any(|it| {
+            matches!(
+                it.command,
+                Command::RemoveServer { .. } | Command::SetRole { role: Role::Replica, .. }
+            )
+        });
+        let integrity = |node, log| self.integrity(node, log);
+        was_requested
+            && config.masters().count() < 3
+            && !self.keeps_quorums(config, LogId::CONFIGURATION, &integrity)
     }
 
     /// A shard that is configured with one copy survives no damage. An operator may have asked for that since
