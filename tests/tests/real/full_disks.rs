@@ -224,7 +224,12 @@ fn full_disks_admit_deletes_with_the_change_feed_on() {
     (0..20).for_each(|_| write(node, &insert(100)));
     await_readiness(&nodes, 200);
     await_verified(node, "demo");
-    node.run(&["changes", "demo"]).assert(0, &["INSERT t"]);
+    // The feed is emptied when a transaction does not fit with its events, which may be the last one.
+    eventually("the feed delivers a new change", SETTLE_TIMEOUT, || {
+        write(node, &insert(1));
+        let (_, output) = node.run(&["changes", "demo"]);
+        if output.contains("INSERT t") { Ok(()) } else { Err(output) }
+    });
 }
 
 #[test]
