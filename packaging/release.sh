@@ -169,7 +169,7 @@ step_test-system() {
     # The skipped tests inject faults with LD_PRELOAD, which a static binary ignores.
     QUORATE_BIN=$prefix/bin/quorate tests/system.sh --quick \
         --skip={lost_writes::,continuous_backup::clocks::} \
-        --skip=gray_failures::{{owner,coordinator}_with_a_slow_disk,owner_whose_copies}
+        --skip=gray_failures::{{owner,coordinator}_with_a_slow_disk,owner_whose_{copies,reads}}
 }
 
 step_test-full() {
