@@ -1,7 +1,7 @@
 openapi: 3.1.0
 info:
   title: Quorate HTTP API
-  version: 0.3.0
+  version: 0.4.0
   license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
   description: >-
     Every node serves this API. `x-role` is the least role that an operation needs, on the whole cluster
