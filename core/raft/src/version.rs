@@ -31,9 +31,11 @@ impl ClusterVersion {
     pub const FIRST: Self = Self(29);
     /// Release 0.3: the configuration and the backup's manifest list the allowed origins of web pages.
     pub const ALLOWED_ORIGINS: Self = Self(30);
+    /// Release 0.4: the commands, fields and messages that make the default settings safe.
+    pub const SAFE_DEFAULTS: Self = Self(31);
 
     /// The version of a new cluster.
-    pub const NEWEST: Self = Self::ALLOWED_ORIGINS;
+    pub const NEWEST: Self = Self::SAFE_DEFAULTS;
 
     /// The numbers of all versions whose logs and backups this build reads.
     pub const READABLE: RangeInclusive<u8> = Self::FIRST.0..=Self::NEWEST.0;
