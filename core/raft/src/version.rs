@@ -22,15 +22,12 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
-    /// Stands for a file that does not state its version, as those of early builds did not.
-    pub const UNSTATED: Self = Self(0);
-    /// The oldest version that can be read. Lower numbers belong to builds before the first release.
+    /// Release 0.3, the first.
     ///
-    /// No release creates a cluster of this version. It gives the first release a version to upgrade
-    /// from, so that upgrades are tested before anybody depends on one.
-    pub const FIRST: Self = Self(29);
-    /// Release 0.3: the configuration and the backup's manifest list the allowed origins of web pages.
-    pub const ALLOWED_ORIGINS: Self = Self(30);
+    /// That release also writes the number 29: as the oldest version that it supports, as the
+    /// version that most of its commands need, and into the directory of a node that has not joined
+    /// a cluster yet. No cluster has had that version, but readers must accept it in those places.
+    pub const FIRST: Self = Self(30);
     /// Release 0.4: the commands, fields and messages that make the default settings safe.
     pub const SAFE_DEFAULTS: Self = Self(31);
 
@@ -40,10 +37,10 @@ impl ClusterVersion {
     /// The numbers of all versions whose logs and backups this build reads.
     pub const READABLE: RangeInclusive<u8> = Self::FIRST.0..=Self::NEWEST.0;
 
-    /// The versions with which the releases up to this one create a cluster, oldest first. Each has a
-    /// directory in `tests/fixtures`.
+    /// The versions of the releases up to this one, oldest first. Each has a directory in
+    /// `tests/fixtures`.
     pub fn of_releases() -> impl Iterator<Item = Self> {
-        Self::READABLE.skip(1).map(Self)
+        Self::READABLE.map(Self)
     }
 }
 
@@ -63,9 +60,7 @@ impl Versions {
     /// The versions of the release that introduces `newest`.
     #[must_use]
     pub const fn up_to(newest: ClusterVersion) -> Self {
-        let has_predecessor = newest.0 > ClusterVersion::FIRST.0;
-        let oldest = if has_predecessor { ClusterVersion(newest.0 - 1) } else { newest };
-        Self { oldest, newest }
+        Self { oldest: ClusterVersion(newest.0 - 1), newest }
     }
 
     /// Whether the range includes `version`.
@@ -80,8 +75,7 @@ impl Versions {
     /// It has none.
     pub fn check(self, found: impl Into<Self>) -> Result<(), VersionMismatch> {
         let found = found.into();
-        let overlaps = found.oldest <= self.newest && self.oldest <= found.newest;
-        match overlaps && found.oldest >= ClusterVersion::FIRST {
+        match found.oldest <= self.newest && self.oldest <= found.newest {
             true => Ok(()),
             false => Err(VersionMismatch { found, supported: self }),
         }
@@ -133,12 +127,6 @@ pub struct VersionMismatch {
 impl fmt::Display for VersionMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { found, supported } = self;
-        if found.oldest < ClusterVersion::FIRST {
-            return f.write_str(
-                "comes from a build before the first release; export each database with that build's \
-                 `quorate backup` or `quorate restore --output`, and load it with `quorate db create --from`",
-            );
-        }
         write!(f, "has cluster version {found}, but this release supports {supported}; ")?;
         match found.oldest > supported.newest {
             true => write!(f, "run a newer release that supports version {}", found.oldest),
@@ -188,12 +176,9 @@ mod tests {
     }
 
     #[test]
-    fn builds_before_the_first_release_are_refused_whatever_else_they_claim() {
-        for oldest in (0..ClusterVersion::FIRST.0).map(ClusterVersion) {
-            for newest in [oldest, ClusterVersion::NEWEST] {
-                let refusal = Versions::SUPPORTED.check(Versions { oldest, newest }).unwrap_err();
-                assert!(refusal.to_string().contains("`quorate db create --from`"), "{refusal}");
-            }
-        }
+    fn first_release_runs_beside_the_second() {
+        let announced = Versions { oldest: ClusterVersion(29), newest: ClusterVersion(30) };
+        assert_eq!(Versions::up_to(ClusterVersion::FIRST), announced);
+        assert_eq!(Versions::up_to(ClusterVersion::SAFE_DEFAULTS).check(announced), Ok(()));
     }
 }

@@ -26,7 +26,7 @@ pub struct HostState {
     pub restored_from: Option<ClusterId>,
     /// The keys to which the continuous backup is encrypted.
     pub backup_recipients: BackupRecipients,
-    /// The web pages that may use the HTTP API. Empty before [`ClusterVersion::ALLOWED_ORIGINS`].
+    /// The web pages that may use the HTTP API.
     #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
     pub allowed_origins: AllowedOrigins,
 }
@@ -83,8 +83,11 @@ impl HostCommand {
 impl From<HostCommand> for ConfigCommand {
     fn from(command: HostCommand) -> Self {
         let needs = match command {
-            HostCommand::SetAllowedOrigins(_) => ClusterVersion::ALLOWED_ORIGINS,
-            _ => ClusterVersion::FIRST,
+            HostCommand::User { .. }
+            | HostCommand::Signing(_)
+            | HostCommand::Restoration(..)
+            | HostCommand::SetBackupRecipients(..)
+            | HostCommand::SetAllowedOrigins(_) => ClusterVersion::FIRST,
         };
         // Applied a second time, these would be rejected, or would affect something created in
         // between.

@@ -29,7 +29,7 @@ struct ManifestIndex {
 /// The part of a manifest that every release can read.
 #[derive(Deserialize)]
 struct Versioned {
-    cluster_version: Option<ClusterVersion>,
+    cluster_version: ClusterVersion,
 }
 
 impl BackupStore {
@@ -83,7 +83,7 @@ impl BackupStore {
         let json = self.identities.decode_all((&path, stored.starts_with(AGE_MAGIC)), &stored)?;
         let Versioned { cluster_version } =
             serde_json::from_slice(&json).map_err(|error| damaged(&path, error))?;
-        check_version(&path, cluster_version.unwrap_or(ClusterVersion::UNSTATED))?;
+        check_version(&path, cluster_version)?;
         let manifest: Manifest =
             serde_json::from_slice(&json).map_err(|error| damaged(&path, error))?;
         match manifest.cluster == cluster {
@@ -94,7 +94,7 @@ impl BackupStore {
 
     /// Refuses the backup of `cluster` if even its oldest manifest has a version that this release
     /// cannot read. Snapshots do not state a version, so without this check a restore that needs no
-    /// log segment would take one of any build for its own.
+    /// log segment would take one of a later release for its own.
     pub(super) async fn check_cluster_version(
         &self,
         cluster: ClusterId,

@@ -334,8 +334,7 @@ impl BackupStore {
             self.identities.decode_all((path, encrypted.is_some()), encrypted.unwrap_or(stored))?;
         let (version, body) = match plain.strip_prefix(SEGMENT_MAGIC) {
             Some([0, version, body @ ..]) => (ClusterVersion(*version), body),
-            Some(body) => (ClusterVersion::UNSTATED, body),
-            None => return Err(damaged(path, "it is not a log segment")),
+            _ => return Err(damaged(path, "it is not a log segment")),
         };
         check_version(path, version)?;
         let segment: Segment = quorate_codec::decode(body).map_err(|error| damaged(path, error))?;
@@ -418,8 +417,7 @@ fn invalid(reason: impl ToString) -> BackupError {
     BackupError::Location(reason.to_string())
 }
 
-/// Refuses an object of a later release, or of a build before the first. Those of all earlier releases
-/// are readable.
+/// Refuses an object of a later release. Those of all earlier releases are readable.
 pub(super) fn check_version(path: &Path, version: ClusterVersion) -> Result<(), BackupError> {
     let readable = Versions { oldest: ClusterVersion::FIRST, ..Versions::SUPPORTED };
     readable

@@ -374,14 +374,10 @@ fn page_check_accepts_virtual_tables_and_functions_in_the_schema() {
 fn segment_of_an_unsupported_version_is_refused_with_advice() {
     let mut fixture = Fixture::new();
     fixture.insert(1);
-    for (plain, advice) in
-        [(b"QRTLOG\x04\x01", "`quorate backup`"), (b"QRTLOG\0\xc8", "supports version 200")]
-    {
-        let stored = zstd::encode_all(&plain[..], 1).unwrap();
-        std::fs::write(fixture.object(2, ".log.zst"), stored).unwrap();
-        let message = fixture.rows(RestoreTarget::Index(Index(2))).unwrap_err();
-        assert!(message.contains(advice), "{message}");
-    }
+    let stored = zstd::encode_all(&b"QRTLOG\0\xc8"[..], 1).unwrap();
+    std::fs::write(fixture.object(2, ".log.zst"), stored).unwrap();
+    let message = fixture.rows(RestoreTarget::Index(Index(2))).unwrap_err();
+    assert!(message.contains("supports version 200"), "{message}");
 }
 
 #[test]

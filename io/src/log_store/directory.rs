@@ -357,10 +357,12 @@ fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreE
     let mut lines = text.lines();
     let unknown =
         || StoreError::Format { dir: dir.to_owned(), found: text.chars().take(80).collect() };
-    let first = lines.next().filter(|line| line.starts_with("quorate ")).ok_or_else(unknown)?;
-    let version = match first.strip_prefix(VERSION_PREFIX) {
-        Some(number) => ClusterVersion(number.parse().map_err(|_| unknown())?),
-        None => ClusterVersion::UNSTATED,
+    let number = lines.next().and_then(|line| line.strip_prefix(VERSION_PREFIX)?.parse().ok());
+    let version = match number.ok_or_else(unknown)? {
+        // Release 0.3.0 writes this until the node has joined a cluster.
+        // Test: `directory_that_has_not_joined_under_the_first_release_opens`.
+        29 => ClusterVersion::FIRST,
+        number => ClusterVersion(number),
     };
     let checked = Versions::SUPPORTED.check(version);
     checked.map_err(|mismatch| StoreError::Version { dir: dir.to_owned(), mismatch })?;

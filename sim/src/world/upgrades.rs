@@ -3,7 +3,9 @@
 //! Both releases run this build's code, and differ in the cluster versions that they announce. The
 //! recorded schemas stand for what the previous one can read.
 
-use quorate_core::configuration::{AllowedOrigins, ConfigCommand, Configuration, HostCommand};
+use quorate_core::configuration::{
+    AllowedOrigins, ConfigCommand, Configuration, HostCommand, HostValue,
+};
 use quorate_core::{ClusterVersion, Command, Output, Release, Versions};
 
 use super::World;
@@ -15,8 +17,9 @@ const NEW: ClusterVersion = Versions::SUPPORTED.newest;
 
 /// A command that needs the newest cluster version.
 pub(super) fn new_feature(turn: usize) -> ConfigCommand {
-    HostCommand::SetAllowedOrigins(AllowedOrigins([format!("https://h{turn}.example")].into()))
-        .into()
+    let origins = AllowedOrigins([format!("https://h{turn}.example")].into());
+    let host_command = HostValue::new(&HostCommand::SetAllowedOrigins(origins));
+    ConfigCommand::Host { host_command, needs: NEW, is_repeatable: true }
 }
 
 impl World {

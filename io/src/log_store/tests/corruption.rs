@@ -520,15 +520,12 @@ fn log_of_another_node_is_rejected() {
 }
 
 #[test]
-fn directory_of_an_earlier_build_is_refused_with_advice() {
+fn directory_that_has_not_joined_under_the_first_release_opens() {
     let fs = three_entries(true);
-    let format = format!("quorate 2\nnode {}\n", quorate_core::NodeId(1));
+    let node = open(&fs, &small()).unwrap().recovered.identity.node;
+    let format = format!("quorate cluster version 29\nnode {node}\n");
     fs.tamper(Path::new("/data/FORMAT"), |bytes| *bytes = format.clone().into_bytes());
-    let message = open(&fs, &small()).err().expect("version 2").to_string();
-    assert!(
-        message.contains("before the first release") && message.contains("`quorate backup`"),
-        "{message}"
-    );
+    assert_eq!(open(&fs, &small()).unwrap().recovered.identity.node, node);
 }
 
 #[test]

@@ -277,9 +277,9 @@ async fn version_mismatch_is_reported_to_both_sides() {
 
     let (mut ours, mut theirs) = duplex(1024);
     theirs.write_all(&MAGIC).await.unwrap();
-    theirs.write_all(&19_u16.to_be_bytes()).await.unwrap();
+    theirs.write_all(&[18, 19]).await.unwrap();
     let initiated = initiate(&mut ours, &credentials, A).await;
-    assert_eq!(mismatch(&initiated), Some((0, 19)));
+    assert_eq!(mismatch(&initiated), Some((18, 19)));
 }
 
 #[tokio::test]

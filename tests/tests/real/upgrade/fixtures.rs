@@ -9,8 +9,11 @@ use quorate_tests::{CheckOutput as _, Lab, Node, eventually, files_under};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{DEADLINE, hash, hashes};
+use super::{DEADLINE, hashes};
 use crate::continuous_backup::await_current;
+
+/// The only write that the data directory has, and the exported `demo.sqlite` lacks.
+pub(super) const LAST_WRITE: &str = "INSERT INTO vectors VALUES (vector32('[-1, 0]'))";
 
 /// What the recording release has observed.
 #[derive(Serialize, Deserialize)]
@@ -81,15 +84,10 @@ pub(super) fn node_of(lab: &Lab, store: &str) -> Node {
     ])
 }
 
-fn extract(archive: &Path) -> Lab {
-    let (lab, archive) = (Lab::loopback(), archive.display().to_string());
+fn unpack(version: ClusterVersion) -> (Lab, Expected) {
+    let (lab, archive) = (Lab::loopback(), archive(version).display().to_string());
     lab.run_program(1, Path::new("tar"), &["-xf", &archive, "-C", &lab.path_string("")])
         .assert(0, &[]);
-    lab
-}
-
-fn unpack(version: ClusterVersion) -> (Lab, Expected) {
-    let lab = extract(&archive(version));
     let expected = fs::read(lab.path("expected.json")).expect("a fixture");
     (lab, serde_json::from_slice(&expected).expect("JSON"))
 }
@@ -161,6 +159,34 @@ fn directory_of_a_supported_release_is_continued_without_new_kinds_of_files() {
 }
 
 #[test]
+fn directory_of_a_supported_release_opens_whole() {
+    for version in
+        ClusterVersion::of_releases().filter(|version| Versions::SUPPORTED.contains(*version))
+    {
+        let (lab, _) = unpack(version);
+        let mut node = node_of(&lab, "encrypted");
+        let files = |node: &Node| {
+            (BTreeSet::from_iter(node.copy_dirs()), hashes(&node.data.join("backup")))
+        };
+        let before = files(&node);
+        node.start();
+        node.run_ok(&["status", "--wait"]);
+        node.run(&["upgrade", "status"]).assert(0, &[&format!("cluster version {version};")]);
+        node.run(&["user", "list"]).assert(0, &["root", "app", "ten*"]);
+        node.run(&["key", "list"]).assert(0, &["signer"]);
+        for database in ["demo", "tenant"] {
+            node.run_ok(&["verify", database]);
+        }
+        assert_eq!(files(&node), before, "a copy was replaced, or an archive changed");
+
+        node.run_ok(&["db", "create", "again", "--from", &lab.path_string("demo.sqlite")]);
+        node.run_ok(&["sql", "again", LAST_WRITE]);
+        let dump = |database| node.run_with(&["shell", database], &[], ".dump\n").assert(0, &[]);
+        assert_eq!(dump("demo"), dump("again"));
+    }
+}
+
+#[test]
 fn backups_of_every_release_rebuild_a_cluster() {
     for (version, store) in
         ClusterVersion::of_releases().flat_map(|it| [(it, "plain"), (it, "encrypted")])
@@ -181,53 +207,9 @@ fn backups_of_every_release_rebuild_a_cluster() {
 fn directory_of_an_unsupported_version_is_refused_and_not_changed() {
     let (lab, _) = unpack(ClusterVersion::NEWEST);
     let mut node = lab.node(1);
-    for (format, advice) in
-        [("cluster version 200", "run a newer release"), ("15", "`quorate backup`")]
-    {
-        fs::write(node.data.join("FORMAT"), format!("quorate {format}\n")).expect("written");
+    for (number, advice) in [(200, "run a newer release"), (15, "one release at a time")] {
+        fs::write(node.data.join("FORMAT"), format!("quorate cluster version {number}\n"))
+            .expect("written");
         super::assert_refused(&mut node, advice);
-    }
-}
-
-/// The directory and the backups that a build with cluster version 1 has written.
-fn unpack_earlier_build() -> Lab {
-    extract(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/earlier-build.tar.xz"))
-}
-
-const EARLIER_BUILD: &str = "comes from a build before the first release; export each database";
-
-#[test]
-fn directory_of_an_earlier_build_is_refused_and_not_changed() {
-    let lab = unpack_earlier_build();
-    let mut node = lab.node(1);
-    super::assert_refused(&mut node, EARLIER_BUILD);
-}
-
-#[test]
-fn backup_of_an_earlier_build_is_refused_and_not_changed() {
-    for name in ["plain", "encrypted"] {
-        let lab = unpack_earlier_build();
-        let [store, key, file] = [name, "backup.key", "out.sqlite"].map(|it| lab.path_string(it));
-        let before = hashes(&lab.path(name));
-        // An operator who moves to a new cluster may well keep the location of the backup.
-        let mut node = lab.node(2).with(["--backup-to", &store]);
-        node.start();
-        lab.await_cluster([&node]);
-        // The last state of `tenant` in the plain backup is a snapshot, which states no version.
-        for command in [
-            &["restore", "demo", "--output", &file][..],
-            &["restore", "tenant", "--output", &file],
-            &["restore-cluster", "--yes"],
-            &["backups", "verify"],
-        ] {
-            node.run(&[command, &["--from", &store, "--identity", &key]].concat())
-                .assert(1, &[EARLIER_BUILD]);
-        }
-        assert!(!Path::new(&file).exists());
-        node.run_ok(&["db", "create", "demo"]);
-        await_current(&node);
-        for (path, expected) in before {
-            assert_eq!(hash(&path), expected, "{} has changed", path.display());
-        }
     }
 }

@@ -7,7 +7,7 @@ use quorate_core::ClusterVersion;
 use quorate_tests::{CheckOutput as _, Lab, add_token};
 use serde_json::{Value, json};
 
-use super::fixtures::{Exchange, Expected, archive, exercise, node_of, send};
+use super::fixtures::{Exchange, Expected, LAST_WRITE, archive, exercise, node_of, send};
 use crate::continuous_backup::await_current;
 
 /// Prints a signed token that expires in 2100, and writes its key to `public.pem`.
@@ -116,7 +116,7 @@ fn record_fixture() {
     node = node_of(&lab, "encrypted").with(["--backup-recipient", &recipient]);
     node.start();
     await_current(&node);
-    node.run_ok(&["sql", "demo", "INSERT INTO vectors VALUES (vector32('[-1, 0]'))"]);
+    node.run_ok(&["sql", "demo", LAST_WRITE]);
     await_current(&node);
     // Leaves a WAL and an open log to recover.
     node.kill();

@@ -1,4 +1,4 @@
-//! A rolling upgrade from a binary of the previous cluster version, which `tests/upgrade.sh` builds.
+//! A rolling upgrade from the binary of the previous release, which `tests/upgrade.sh` builds.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -134,8 +134,12 @@ fn upgrade_rollback_and_finalization_fail_no_request() {
         &PathBuf::from(std::env::var_os("QUORATE_PREVIOUS_BIN").expect("the previous release"));
     let (lab, new) = (Lab::loopback(), quorate());
     let mut nodes = lab.nodes_with(3, ["--backup-to", &lab.path_string("store"), "--expect", "3"]);
+    // The releases differ in what they do without a password.
+    let password =
+        format!("--password-file={}", lab.file("password", "a password for this test\n"));
     for node in &mut nodes {
         node.binary.clone_from(old);
+        node.flags.push(password.clone());
         node.flags.push(format!("--zone={}", node.name));
     }
     let nodes = &mut with_database_on(&lab, nodes)[..];
@@ -159,8 +163,7 @@ fn upgrade_rollback_and_finalization_fail_no_request() {
     copy_dir(&lab.path("store"), &lab.path("old-store"));
     nodes.iter().for_each(Node::thaw);
 
-    let (finalize, new_feature) =
-        (["upgrade", "finalize", "--yes"], ["origins", "set", "https://app.example"]);
+    let finalize = ["upgrade", "finalize", "--yes"];
     let operate = || {
         install(nodes, 0, new, load);
         fetch_and_own(&nodes[0], load);
@@ -168,7 +171,7 @@ fn upgrade_rollback_and_finalization_fail_no_request() {
         install(nodes, 1, new, load);
         fetch_and_own(&nodes[2], load);
         install(nodes, 2, new, load);
-        nodes[0].run(&new_feature).assert(1, &["`quorate upgrade finalize`"]);
+        nodes[0].run_ok(&["origins", "set", "https://app.example"]);
         nodes[0].run_ok(&["user", "add", "meanwhile", "--role", "reader"]);
 
         (0..3).for_each(|index| install(nodes, index, old, load));
@@ -179,7 +182,6 @@ fn upgrade_rollback_and_finalization_fail_no_request() {
 
         (0..3).for_each(|index| install(nodes, index, new, load));
         println!("{}{}", nodes[1].run_ok(&["upgrade", "status"]), nodes[1].run_ok(&finalize));
-        nodes[2].run_ok(&new_feature);
         assert_eq!(nodes[0].stop(), 0);
         nodes[0].binary.clone_from(old);
         assert_refused(&mut nodes[0], "run a newer release");
@@ -213,7 +215,7 @@ fn upgrade_rollback_and_finalization_fail_no_request() {
     await_current(&nodes[0]);
     assert_eq!(restore(&lab, new, "old-store"), Ok(backed_up));
     assert!(restore(&lab, old, "store").is_err_and(|error| error.contains("run a newer release")));
-    let mut older = lab.node(4).with(["--group", "older"]);
+    let mut older = lab.node(4).with(["--group", "older", &password]);
     older.binary.clone_from(old);
     older.start();
     lab.await_cluster([&older]);

@@ -23,6 +23,14 @@ fn host_command_waits_for_its_cluster_version() {
 }
 
 #[test]
+fn host_command_of_the_first_release_needs_a_version_before_the_first() {
+    let config = Configuration { cluster_version: ClusterVersion::FIRST, ..cluster(&["a"]) };
+    let (host_command, needs) = (HostValue::new(&"x"), ClusterVersion(29));
+    let command = ConfigCommand::Host { host_command, needs, is_repeatable: false };
+    assert_eq!(after(&config, &command).checksum(), after(&config, &Secret::set("x")).checksum());
+}
+
+#[test]
 fn host_state_counts_towards_the_size_of_the_configuration() {
     let huge = Secret::set(&"x".repeat(Configuration::BYTES_MAX));
     assert!(matches!(refused(&cluster(&["a"]), &huge), Rejection::ConfigTooLarge { .. }));
