@@ -91,7 +91,7 @@ fn bodies() -> Vec<Body> {
         Body::PreVote { next: term, last_index, last_term },
         Body::PreVoteReply { next: term, granted: true },
         Body::Vote { last_index, last_term, transfer: false },
-        Body::VoteReply { granted: false },
+        Body::VoteReply { granted: false, silence_ms: None },
         Body::Append { prev_index: index, prev_term: term, entries: vec![], commit: index },
         Body::Appended { matched: index },
         Body::AppendRefused { prev_index: index, hint_index: index, hint_term: term },

@@ -174,8 +174,6 @@ counts! {
     RequestsFailed = "requests-failed",
     /// A default read was checked against the writes that were acknowledged before it.
     FreshReads = "fresh-reads",
-    /// A default read was stale, and the injected faults allowed that.
-    StaleReadsExcused = "stale-reads-excused",
     /// A consumer of a change feed received an event.
     FeedEvents = "feed-events",
     /// A consumer of a change feed received a snapshot.

@@ -132,6 +132,31 @@ fn interrupted_transactions_are_replayed_or_rejected() {
 }
 
 #[test]
+fn default_reads_are_fresh_at_a_replaced_owner_with_the_slowest_clock() {
+    let (mut waits, mut confirmations) = (0, 0);
+    // One of the hosts is the owner. The others see their links to it break, and it does not.
+    for (slow, cut_at) in [0, 1, 2].into_iter().flat_map(|host| [(host, 10_000), (host, 10_050)]) {
+        let ppm = |host| if host == slow { -200_000 } else { 200_000 };
+        let mut script =
+            Vec::from_iter((0..3).map(|host| at(5_000, Action::Drift { host, ppm: ppm(host) })));
+        let (from, lasts) = (1 << slow, 3_000_000_000);
+        let (both, datagrams, streams) = (true, true, true);
+        let cut =
+            Action::Partition { id: 1, from, to: 0b111 ^ from, both, datagrams, streams, lasts };
+        script.push(at(cut_at, cut));
+        let others = (0..3).filter(|host| *host != slow);
+        script.extend(others.map(|host| at(cut_at + 1, Action::Reset { host, one_in: 1 })));
+        let plan = Plan { script, ..Plan::fault_free(1, 3, 15_000).with_database() };
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "host {slow}: {:?}", report.violation);
+        let reached = |mark: &str| report.marks.get(mark).copied().unwrap_or(0);
+        waits += reached("successor-awaits-lease");
+        confirmations += reached("read-without-lease");
+    }
+    assert!(waits > 0 && confirmations > 0, "{waits} waits, {confirmations} confirmations");
+}
+
+#[test]
 fn default_reads_are_fresh_while_followers_apply_slowly() {
     let slow = |host| Action::SlowEngines { host, extra: 1_500_000_000, lasts: 15_000_000_000 };
     let mut redirected = 0;
@@ -142,7 +167,6 @@ fn default_reads_are_fresh_while_followers_apply_slowly() {
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "host {host}: {:?}", report.violation);
         let reached = |mark: &str| report.marks.get(mark).copied().unwrap_or(0);
-        assert_eq!(reached("read-without-owner"), 0, "host {host}: every read is checked");
         redirected += reached("read-sent-to-owner");
     }
     assert!(redirected > 0);

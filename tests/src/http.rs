@@ -111,7 +111,7 @@ impl Node {
         self.post_ok(&format!("/db/{database}/execute"), &json!({ "sql": sql }))
     }
 
-    /// Runs one statement through `/query` and returns its rows. The node's copy may lag.
+    /// Runs one statement through `/query` and returns its rows.
     pub fn query(&self, database: &str, sql: &str) -> Result<Vec<Value>, String> {
         let response = self.post_ok(&format!("/db/{database}/query"), &json!({ "sql": sql }))?;
         Ok(response["results"][0]["rows"].as_array().cloned().unwrap_or_default())

@@ -132,6 +132,7 @@ impl Raft {
                 progress.entry(member).or_insert_with(|| Progress::new(last, now));
             }
         }
+        self.update_lease();
         // With fewer voters, the existing acknowledgements may already form a quorum.
         self.advance_commit(now);
         index

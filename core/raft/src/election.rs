@@ -22,7 +22,7 @@ impl Raft {
                 return false;
             }
             // A node that returns with a higher term must not disrupt a live leader.
-            Body::Vote { transfer: false, .. } if self.has_lease(now) => {
+            Body::Vote { transfer: false, .. } if self.has_live_leader(now) => {
                 sometimes!(DisruptionIgnored);
                 return false;
             }
@@ -44,7 +44,7 @@ impl Raft {
             // start over, and would take the reply as confirming its reads.
             Body::Heartbeat { .. } | Body::Install { .. } => Body::HeartbeatReply { round: 0 },
             Body::PreVote { next, .. } => Body::PreVoteReply { next: *next, granted: false },
-            Body::Vote { .. } => Body::VoteReply { granted: false },
+            Body::Vote { .. } => Body::VoteReply { granted: false, silence_ms: None },
             _ => return,
         };
         self.send(from, body, DurabilityBarrier::HardState);
@@ -52,7 +52,7 @@ impl Raft {
 
     /// Whether this node leads, or has heard from a leader within the minimum election timeout. It
     /// then rejects candidates.
-    fn has_lease(&self, now: Time) -> bool {
+    fn has_live_leader(&self, now: Time) -> bool {
         let is_recent = |heard| now.since(heard) < self.settings.election_min;
         self.is_leader()
             || self.follows_sleeper()
@@ -98,7 +98,9 @@ impl Raft {
         self.role_state = RoleState::Follower;
         self.leader = Some(leader);
         self.leader_heard = Some(now);
-        self.is_leader_asleep = false;
+        if std::mem::take(&mut self.is_leader_asleep) {
+            self.grants.record_answer(now);
+        }
         self.reset_election(now);
     }
 
@@ -170,6 +172,7 @@ impl Raft {
         self.become_follower(now, Term(self.term.next().0 + skipped));
         self.vote = Some(self.settings.node);
         self.write_state();
+        self.begin_lease_wait(now);
         self.role_state =
             RoleState::Candidate { granted: BTreeSet::new(), refused: BTreeSet::new() };
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
@@ -196,7 +199,7 @@ impl Raft {
         }
     }
 
-    fn other_voters(&self) -> BTreeSet<NodeId> {
+    pub(super) fn other_voters(&self) -> BTreeSet<NodeId> {
         let mut voters = self.log.membership().voters();
         voters.remove(&self.settings.node);
         voters
@@ -215,7 +218,7 @@ impl Raft {
                 && self.leader.is_none()
                 && self.vote.is_none_or(|vote| vote == from));
         let granted =
-            can_vote && !self.has_lease(now) && self.log.is_up_to_date(last_index, last_term);
+            can_vote && !self.has_live_leader(now) && self.log.is_up_to_date(last_index, last_term);
         // On slow links, campaigns overlap and would split the vote. Only once, since the other node
         // may be unable to win.
         let is_rival =
@@ -266,8 +269,8 @@ impl Raft {
         transfer: bool,
     ) {
         let can_vote = self.vote.is_none_or(|vote| vote == from) && self.leader.is_none();
-        let lease = self.has_lease(now) && !transfer;
-        let granted = can_vote && !lease && self.log.is_up_to_date(last_index, last_term);
+        let is_loyal = self.has_live_leader(now) && !transfer;
+        let granted = can_vote && !is_loyal && self.log.is_up_to_date(last_index, last_term);
         if granted {
             if self.vote.is_none() {
                 self.vote = Some(from);
@@ -276,7 +279,8 @@ impl Raft {
             self.role_state = RoleState::Follower;
             self.reset_election(now);
         }
-        self.send(from, Body::VoteReply { granted }, DurabilityBarrier::HardState);
+        let silence_ms = self.silence_ms(now);
+        self.send(from, Body::VoteReply { granted, silence_ms }, DurabilityBarrier::HardState);
     }
 
     pub(super) fn count_vote(&mut self, now: Time, from: NodeId, granted: bool) {
@@ -325,6 +329,7 @@ impl Raft {
             term_start: last.next(),
             round: 0,
             reads: Reads::default(),
+            lease: self.new_lease(),
             transfer: None,
             unsent: true,
             notify_commit_at: None,
@@ -332,6 +337,7 @@ impl Raft {
             heartbeat: now,
         }));
         self.append_own(Payload::Empty);
+        self.update_lease();
         self.tick_leader(now);
     }
 
@@ -395,6 +401,7 @@ impl Raft {
         let me = self.settings.node;
         let may_lead = self.log.membership().is_voter(me) && self.first_lost().is_none();
         if self.leader == Some(from) && may_lead {
+            self.record_predecessor(from);
             self.campaign(now, true);
         }
     }

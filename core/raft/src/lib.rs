@@ -2,7 +2,8 @@
 //!
 //! It follows Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm* (extended
 //! version), with these features from Ongaro's thesis: pre-vote (9.6), check-quorum (6.2),
-//! leadership transfer (3.10), learners (4.2.1), joint consensus (4.3) and read index (6.4).
+//! leadership transfer (3.10), learners (4.2.1), joint consensus (4.3), read index (6.4) and leases
+//! (6.4.1).
 //!
 //! The main difference is the [`Quorum`]: a majority, or exactly half of the voters if they include
 //! the *tie-breaker*. This makes single-server changes unsafe, so every change of the voters or the
@@ -36,6 +37,7 @@ mod close;
 mod election;
 mod fetch;
 mod latency;
+mod lease;
 mod log;
 mod log_types;
 #[cfg(feature = "model")]
@@ -65,6 +67,7 @@ use thiserror::Error;
 use crate::ids::{Generation, LogId};
 use crate::storage::{CopyTrust, HardState, RecoveredLog, StorageOp, Window};
 use crate::time::Time;
+use lease::{Grants, Lease};
 use log::Log;
 use outbox::{DurabilityBarrier, Outbox};
 use progress::Progress;
@@ -73,6 +76,7 @@ use read::Reads;
 pub use change::{ChangeError, MembershipChange};
 pub use fetch::UnreadableEntry;
 pub use latency::Latency;
+pub use lease::LEASE;
 #[cfg(feature = "model")]
 pub use model::TimerEvent;
 pub use outbox::Ticket;
@@ -166,7 +170,7 @@ pub struct RaftSettings {
     pub snapshot_data: SnapshotData,
     /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// Minimum election timeout. Also the length of the leader's lease.
+    /// Minimum election timeout. A follower rejects candidates for this long after it has heard its leader.
     pub election_min: Duration,
     /// The upper end of the range from which election timeouts are drawn.
     pub election_max: Duration,
@@ -244,6 +248,7 @@ struct LeaderState {
     /// The latest heartbeat round sent.
     round: u64,
     reads: Reads,
+    lease: Lease,
     transfer: Option<Transfer>,
     /// Whether the next flush has new entries or a new commit index to send.
     unsent: bool,
@@ -284,8 +289,9 @@ pub struct Raft {
     appended_bytes: u64,
     role_state: RoleState,
     leader: Option<NodeId>,
-    /// When the leader was last heard from, which starts its lease.
+    /// When the leader was last heard from.
     leader_heard: Option<Time>,
+    grants: Grants,
     /// See [`Raft::follows_sleeper`]. Void without a leader.
     is_leader_asleep: bool,
     election_deadline: Time,
@@ -351,6 +357,7 @@ impl Raft {
             role_state: RoleState::Follower,
             leader: None,
             leader_heard: None,
+            grants: Grants::new(now),
             is_leader_asleep: false,
             election_deadline: now,
             abstains: damaged,
@@ -434,7 +441,12 @@ impl Raft {
             Body::Vote { last_index, last_term, transfer } => {
                 self.on_vote(now, from, last_index, last_term, transfer);
             }
-            Body::VoteReply { granted } => self.count_vote(now, from, granted),
+            Body::VoteReply { granted, silence_ms } => {
+                if granted && !self.is_leader() {
+                    self.extend_lease_wait(now, silence_ms);
+                }
+                self.count_vote(now, from, granted);
+            }
             Body::Append { prev_index, prev_term, entries, commit } => {
                 self.follow_leader(now, from);
                 self.on_append(from, prev_index, prev_term, entries, commit);
@@ -445,6 +457,7 @@ impl Raft {
             }
             Body::Heartbeat { commit, round } => {
                 self.follow_leader(now, from);
+                self.grants.record_answer(now);
                 self.on_heartbeat(from, commit, round);
             }
             Body::Appended { matched } => self.on_appended(now, from, matched),
@@ -455,6 +468,9 @@ impl Raft {
             Body::TimeoutNow => self.on_timeout_now(now, from),
             Body::AskStored { index, term } => self.on_ask_stored(from, index, term),
             Body::Stored { index } => self.on_stored(from, index),
+        }
+        if has_term {
+            self.shorten_lease_wait(now, Some(from));
         }
     }
 
@@ -474,7 +490,8 @@ impl Raft {
         match &self.role_state {
             RoleState::Leader(leading) => {
                 let due = leading.heartbeat.min(leading.check_quorum);
-                leading.notify_commit_at.map_or(due, |at| due.min(at))
+                let others = [leading.notify_commit_at, self.lease_wait_end()];
+                others.into_iter().flatten().fold(due, Time::min)
             }
             _ if self.follows_sleeper() => Time(u64::MAX),
             _ => self.election_deadline,
@@ -678,14 +695,17 @@ impl Raft {
     /// Reports that the last link to `peer` has closed, so messages in flight are lost.
     ///
     /// If `peer` was the leader, this node campaigns soon instead of waiting for the election
-    /// timeout. One broken link cannot depose the leader, because the other voters still honour its
-    /// lease.
+    /// timeout. One broken link cannot depose the leader, because the other voters still follow
+    /// it.
     pub fn link_lost(&mut self, now: Time, peer: NodeId) {
         if let RoleState::Leader(leading) = &mut self.role_state {
             if let Some(progress) = leading.progress.get_mut(&peer) {
                 progress.probe();
             }
         } else if self.leader == Some(peer) {
+            if std::mem::take(&mut self.is_leader_asleep) {
+                self.grants.record_answer(now);
+            }
             self.leader = None;
             self.leader_heard = None;
             // The other followers may lose their links at the same moment. A random delay of up to

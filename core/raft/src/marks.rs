@@ -30,7 +30,7 @@ marks! {
     ElectedUnderJoint = "elected-under-a-joint-membership",
     /// A leader is elected by exactly half of the voters, including the tie-breaker.
     ElectedByTieBreaker = "elected-by-the-tie-breaker",
-    /// A vote request with a higher term is ignored, because the leader's lease is still valid.
+    /// A vote request with a higher term is ignored, because its recipient has just heard its leader.
     DisruptionIgnored = "disruptive-candidate-ignored",
     /// The election timeout fires while the candidate is still persisting its own vote.
     OwnVoteSlow = "own-vote-slower-than-an-election",
@@ -276,9 +276,11 @@ marks! {
     ReplayMismatch = "replay-mismatch",
     /// A client abandons a transaction whose id it has not received.
     BeginAbandoned = "begin-abandoned",
-    /// A default read uses its copy as it is, because the shard has no working owner.
-    ReadWithoutOwner = "read-without-owner",
-    /// A default read goes to the owner, because its copy is behind or an election is under way.
+    /// A new leader commits nothing yet, because an earlier one may still have a lease.
+    SuccessorAwaitsLease = "successor-awaits-lease",
+    /// An owner without a lease asks a quorum before it answers a default read.
+    ReadWithoutLease = "read-without-lease",
+    /// A default read goes to the owner, because its copy is behind or knows no owner.
     ReadSentToOwner = "read-sent-to-owner",
     /// A client's session expires, and its unapplied requests move to a new one.
     SessionReplaced = "client-session-replaced",

@@ -27,7 +27,7 @@ impl Paces {
     }
 
     /// The longest silence for which a leader counts on a member, whatever its factor. A leader
-    /// that has been replaced serves stale reads until it notices, so that must take at most three
+    /// that has been replaced holds up requests until it notices, so that must take at most three
     /// timeouts.
     #[must_use]
     pub fn silence_max(election_max: Duration, heartbeat: Duration) -> Duration {

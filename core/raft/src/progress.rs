@@ -48,6 +48,8 @@ pub(super) struct Progress {
     pub is_asleep: bool,
     /// The highest heartbeat round acknowledged.
     pub round: u64,
+    /// The end of the lease that the member has granted.
+    pub lease_end: Time,
     /// Since when the member has answered heartbeats but not appends.
     pub stalled_since: Option<Time>,
     /// Acknowledgement latency, for statistics only.
@@ -74,6 +76,7 @@ impl Progress {
             has_responded: false,
             is_asleep: false,
             round: 0,
+            lease_end: Time::ZERO,
             stalled_since: None,
             latency: LatencyTracker::default(),
             // The first round's target is the whole log.

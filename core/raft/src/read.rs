@@ -1,11 +1,12 @@
 //! Linearizable reads with the read index protocol (Ongaro's thesis, section 6.4). Does not rely on
-//! leases.
+//! clocks.
 
 use std::collections::VecDeque;
 
 use thiserror::Error;
 
 use super::{Index, Quorum, Raft, RoleState};
+use crate::time::Time;
 
 /// Why a read index request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -36,7 +37,7 @@ impl Raft {
     ///
     /// # Errors
     /// A [`ReadError`] if the request is rejected.
-    pub fn read(&mut self, token: u64) -> Result<(), ReadError> {
+    pub fn read(&mut self, now: Time, token: u64) -> Result<(), ReadError> {
         let (established, commit) = (self.is_established_leader(), self.commit);
         let RoleState::Leader(leading) = &mut self.role_state else {
             return Err(ReadError::NotLeader);
@@ -48,7 +49,7 @@ impl Raft {
             return Err(ReadError::Busy);
         }
         leading.reads.waiting.push_back((token, commit, leading.round + 1));
-        self.send_heartbeats();
+        self.send_heartbeats(now);
         self.serve_reads();
         Ok(())
     }

@@ -194,14 +194,17 @@ impl Raft {
         let Some(progress) = leading.progress.get_mut(&from) else { return };
         progress.mark_active(now);
         // A round that has not begun confirms nothing.
+        let mut began = None;
         if round <= leading.round {
             progress.round = progress.round.max(round);
+            began = leading.lease.start_of(round);
         }
         progress.on_heartbeat_reply(now, heartbeat);
         let behind = progress.matched < last;
         // Probe even if there is no entry to send: only a rejection reveals that a snapshot was
         // lost. A member that has the whole log leaves this state only by acknowledging one.
         let probing = matches!(progress.state, ProgressState::Probe { .. });
+        began.into_iter().for_each(|began| self.extend_lease(from, began));
         self.serve_reads();
         if behind || probing {
             self.send_entries(now, from, probing);
@@ -278,11 +281,12 @@ impl Raft {
     }
 
     pub(super) fn tick_leader(&mut self, now: Time) {
+        self.shorten_lease_wait(now, None);
         let beat = self.next_heartbeat(now);
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         if now >= leading.heartbeat {
             leading.heartbeat = beat;
-            self.send_heartbeats();
+            self.send_heartbeats(now);
         }
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         leading.unsent |= leading.notify_commit_at.is_some_and(|at| now >= at);
@@ -319,11 +323,12 @@ impl Raft {
         }
     }
 
-    pub(super) fn send_heartbeats(&mut self) {
+    pub(super) fn send_heartbeats(&mut self, now: Time) {
         let commit = self.commit;
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         leading.round += 1;
         let round = leading.round;
+        leading.lease.begin_round(round, now);
         let members: Vec<(NodeId, Index)> =
             leading.progress.iter().map(|(m, p)| (*m, p.matched)).collect();
         for (member, matched) in members {
@@ -354,10 +359,13 @@ impl Raft {
     }
 
     /// Commits the highest index stored on a quorum, if that entry is from the current term (Raft
-    /// paper, section 5.4.2).
+    /// paper, section 5.4.2), and no earlier leader may still have a lease.
     pub(super) fn advance_commit(&mut self, now: Time) {
         let me = self.settings.node;
         let RoleState::Leader(leading) = &self.role_state else { return };
+        if leading.lease.has_rivals() {
+            return;
+        }
         let match_index = |node: NodeId| {
             if node == me {
                 return leading.durable;

@@ -1,8 +1,8 @@
 //! Lets a log without work do without heartbeats of its own.
 //!
 //! A quiescent leader *falls asleep*. The caller then exchanges one heartbeat per peer for all sleeping
-//! logs. Until it reports otherwise, the leader counts its members as active, and they keep their
-//! lease and have no election timeout.
+//! logs. Until it reports otherwise, the leader counts its members as active, and they reject
+//! candidates and have no election timeout.
 
 use serde::{Deserialize, Serialize};
 
@@ -139,13 +139,15 @@ impl Raft {
         self.is_leader_asleep && self.leader.is_some() && !self.is_leader()
     }
 
-    /// Restarts the lease and the election timeout of a sleeping leader's follower, from the time at
-    /// which the leader was last `heard`.
-    pub fn leader_fell_silent(&mut self, heard: Time) {
+    /// Restarts the election timeout of a sleeping leader's follower, from the time at which the leader
+    /// was last `heard`.
+    pub fn leader_fell_silent(&mut self, now: Time, heard: Time) {
         if self.follows_sleeper()
             && let Some(leader) = self.leader
         {
             self.follow_leader(heard, leader);
+            // The clock may have jumped since `heard`.
+            self.grants.record_answer(now);
         }
     }
 }

@@ -41,13 +41,17 @@ pub enum Body {
         last_index: Index,
         /// The term of that entry.
         last_term: Term,
-        /// Whether the leader requested this election, which overrides its lease.
+        /// Whether the leader requested this election, so that its followers do not reject it.
         transfer: bool,
     },
     /// The response to a vote request in the message's term.
     VoteReply {
         /// Whether the vote was granted.
         granted: bool,
+        /// For how long the sender has answered no heartbeat, and so has extended no lease. Absent before
+        /// [`ClusterVersion::SAFE_DEFAULTS`](crate::version::ClusterVersion::SAFE_DEFAULTS).
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        silence_ms: Option<u16>,
     },
     /// Replicates zero or more entries (AppendEntries).
     Append {

@@ -290,8 +290,8 @@ pub enum Consistency {
     /// Every write acknowledged before the read began. Only the owner can serve this.
     Linearizable,
     /// The database's default. A copy first catches up with the writes that the owner has
-    /// acknowledged. If that takes over a second, the owner serves the read, or the copy as it is if
-    /// there is no owner. The node that receives the request makes this
+    /// acknowledged. If that takes over a second, the owner serves the read. Without an owner it
+    /// fails. The node that receives the request makes this
     /// [`Consistency::Linearizable`] if `readQuorum` exceeds 1, and [`Consistency::Local`] if
     /// `readYourWrites` is off.
     AsConfigured,
@@ -311,7 +311,7 @@ impl Consistency {
         !matches!(self, Self::Linearizable | Self::LinearizableAtLeast(_))
     }
 
-    /// Whether a copy must first catch up with the owner, if there is one.
+    /// Whether a copy must first catch up with the owner.
     #[must_use]
     pub fn follows_owner(self) -> bool {
         matches!(self, Self::AsConfigured | Self::Since(_))

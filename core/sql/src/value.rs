@@ -115,8 +115,8 @@ pub struct Statements {
     /// For how many milliseconds the client has already tried to get the lock for these statements. The
     /// request is queued ahead of those that have waited less.
     pub waited_ms: u32,
-    /// Whether a default read always follows the owner, whatever `readYourWrites` says, and fails rather than
-    /// use a copy that has none. A failover client retries it until its timeout.
+    /// Whether a default read always follows the owner, whatever `readYourWrites` says. A failover client
+    /// retries it until its timeout, even if the quorum is lost.
     pub refuses_stale: bool,
     /// Whether the last result of a read or a write has [`Rows::feed_position`]. Not for a step of
     /// an interactive transaction, whose events have no position yet.

@@ -26,6 +26,9 @@ pub trait ShardQueries {
 
     /// The effective `readYourWrites` setting.
     fn read_your_writes(self) -> bool;
+
+    /// Whether the operator has chosen stale reads: a default read uses any copy as it is.
+    fn has_stale_reads(self) -> bool;
 }
 
 impl ShardQueries for ShardRef<'_> {
@@ -47,6 +50,10 @@ impl ShardQueries for ShardRef<'_> {
 
     fn read_your_writes(self) -> bool {
         self.shard.read_your_writes.unwrap_or(self.database.settings.read_your_writes)
+    }
+
+    fn has_stale_reads(self) -> bool {
+        !self.read_your_writes() && !self.reads_are_linearizable()
     }
 }
 

@@ -186,7 +186,10 @@ impl ShardHost {
             CheckContent { link, log, live } => {
                 Output::Copy { log, call: CopyCall::CheckRows { link, live } }
             }
-            Event(event) => Output::Event(self::Event::Cluster(event)),
+            Event(event) => {
+                self.sql.contact.on_event(self.now, &event);
+                Output::Event(self::Event::Cluster(event))
+            }
             Stop(reason) => return self.stopping = Some(reason),
         };
         self.common.out.push_back(output);
@@ -298,6 +301,7 @@ impl ShardHost {
             Notice::Paused => self.common.shards.on_paused(),
             Notice::Keepalive(paces) => {
                 self.common.shards.set_paces(&paces);
+                self.permits.set_contact(self.sql.contact.renew(cluster));
                 // The voucher for a damaged peer needs a confirmed round of every log.
                 let mut infos = cluster.view().links.all.values().filter_map(|it| it.info.as_ref());
                 if infos.any(|info| info.damaged) {
@@ -432,6 +436,7 @@ impl ShardHost {
     fn flush(&mut self, cluster: &mut Cluster) {
         self.drain_shards(cluster);
         self.find_idle_shards(cluster);
+        self.share_leases();
         // The next timeout, which the cluster is about to get, depends on this.
         self.update_local_permits(cluster);
     }

@@ -11,7 +11,6 @@ use super::host::ShardHost;
 use super::shards::owner_commands::{Assignment, Requester};
 use crate::engine::Work;
 use crate::ids::{CommandId, LinkId, NodeId};
-use crate::shard::Shard;
 use crate::transfer::CopyMessage;
 use crate::wire::{self, Packet};
 
@@ -163,12 +162,16 @@ impl ShardHost {
                 response,
             ),
             Packet::OwnerQuery { log, number } => {
-                if let Some(index) =
-                    self.common.shards.shard(log).and_then(Shard::acknowledged_index)
-                {
+                let shard = self.common.shards.bookkeeping(log).filter(|it| it.log().is_leader());
+                let Some(acknowledged) = shard.map(|it| it.acknowledged_index(self.now)) else {
+                    return;
+                };
+                if let Some(index) = acknowledged {
                     self.common
                         .context(cluster)
                         .send_packet(link, &Packet::OwnerAnswer { log, number, index });
+                } else if let Some(shard) = self.common.shards.touch(log) {
+                    shard.confirm_owner_query(self.now, link, number);
                 }
                 if self.common.shards.shard(log).is_some_and(|it| it.log().has_unannounced_commit())
                     && let Some(shard) = self.common.shards.touch(log)

@@ -63,6 +63,8 @@ pub struct ShardPolicy {
     /// Whether the shard must not accept writes yet, because it may still start again. See
     /// [`ShardRef::awaits_start`](crate::configuration::ShardRef::awaits_start).
     pub awaits_start: bool,
+    /// Whether every server waits for the lease of a former owner, so that an owner may take one.
+    pub has_leases: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a
     /// caretaker, which may not insert.
     pub static_owner: Option<StaticOwner>,

@@ -24,6 +24,7 @@
 //! | `Writer` | The owner's writes, from the queue to the reply |
 //! | `Transactions` | Interactive transactions |
 //! | `Reads` | Reads, and the confirmation of leadership |
+//! | `HeldReplies` | The results of transactions that wait for that confirmation |
 //! | `Handover` | Leadership transfers and write pauses |
 //! | `LogRetention` | Compaction points and holds |
 //! | `Progress` | Probes of long-running requests |
@@ -33,10 +34,10 @@ mod batch;
 mod compaction;
 mod copy;
 mod disks;
-mod election_wait;
 mod entry;
 mod environment;
 mod handover;
+mod held_replies;
 mod identity;
 mod log_decoder;
 mod owner_poll;
@@ -59,7 +60,7 @@ use bytes::Bytes;
 use crate::activity::ActivityState;
 use crate::backup::Stamp;
 use crate::engine::{Fault, Pace};
-use crate::ids::{Generation, Index, NodeId, Term};
+use crate::ids::{Generation, Index, LinkId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::raft::{
     Body, ChangeError, Entry, LogRead, Membership, MembershipChange, Message, ProposeError, Raft,
@@ -80,6 +81,7 @@ use compaction::LogRetention;
 use copy::{ApplyGroup, ApplyStep, CopyContext, PendingEngineCall};
 use environment::{Environment, not_owner};
 use handover::Handover;
+use held_replies::HeldReplies;
 use progress::{Progress, ProgressContext};
 use reads::{Read, ReadAction, ReadContext, Reads};
 use transactions::{Action, TransactionContext, Transactions};
@@ -97,6 +99,7 @@ pub use identity::CopyIdentity;
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;
 pub use read_permit::ReadPermit;
+pub(crate) use read_permit::SharedLease;
 pub use session::{CachedResponse, Session};
 pub use transactions::TransactionCounters;
 pub(crate) use transactions::{OpenTransaction, SnapshotShares, too_many_snapshots};
@@ -144,6 +147,7 @@ pub struct Shard {
     writer: Writer,
     transactions: Transactions,
     reads: Reads,
+    held: HeldReplies,
     handover: Handover,
     retention: LogRetention,
     progress: Progress,
@@ -181,6 +185,7 @@ impl Shard {
             writer: Writer::default(),
             transactions: Transactions::default(),
             reads: Reads::default(),
+            held: HeldReplies::default(),
             handover: Handover::new(now),
             retention: LogRetention::new(&raft, now),
             progress: Progress::default(),
@@ -262,6 +267,7 @@ impl Shard {
         self.env.now = now;
         self.env.policy = policy;
         self.raft.set_local_log_count(self.env.policy.local_shard_count);
+        self.raft.enable_leases(self.env.policy.has_leases);
         self.drive();
     }
 
@@ -308,6 +314,9 @@ impl Shard {
     /// making progress. A read-only transaction begins with [`Shard::begin_read_only`] instead.
     pub fn request(&mut self, now: Time, request: ShardRequest) {
         self.env.now = now;
+        if self.raft.is_leader() && now >= self.raft.lease_end() && self.held.add(&request) {
+            self.reads.confirm_request(request.id);
+        }
         match request.op {
             Op::Read(consistency) | Op::ReadFeed(consistency, _) => {
                 let ShardRequest { id, transaction, deadline, .. } = request;
@@ -427,16 +436,22 @@ impl Shard {
         self.reads.is_reading(id)
     }
 
-    /// If this replica leads and is not handing over, an index that covers every write acknowledged
-    /// so far.
+    /// If this replica leads and has a lease, an index that covers every write acknowledged so far.
     #[must_use]
-    pub fn acknowledged_index(&self) -> Option<Index> {
-        self.reads.fresh_index(&self.raft, &self.copy)
+    pub fn acknowledged_index(&self, now: Time) -> Option<Index> {
+        self.reads.fresh_index(now, &self.raft, &self.copy)
     }
 
-    /// Reports which peers answer. Default reads wait for an election only if a quorum does.
-    pub(crate) fn observe_peers(&mut self, is_answering: impl Fn(NodeId) -> bool) {
-        self.reads.observe_peers(&self.raft, is_answering);
+    /// Answers a follower's query once a quorum has confirmed this leader, because it has no lease.
+    pub(crate) fn confirm_owner_query(&mut self, now: Time, link: LinkId, number: u64) {
+        self.env.now = now;
+        self.with_reads(|reads, cx| reads.confirm_owner_query(cx, link, number));
+        self.drive();
+    }
+
+    /// The next such answer: its link, the number of its query, and the index.
+    pub(crate) fn next_owner_answer(&mut self) -> Option<(LinkId, u64, Index)> {
+        self.reads.next_owner_answer()
     }
 
     /// The permit to read the copy directly, if it has every write that this node has acknowledged.
@@ -1533,7 +1548,7 @@ impl Shard {
     fn respond(&mut self, id: RequestId, response: Response) {
         match id {
             UPKEEP_REQUEST => self.writer.on_feed_upkeep(self.env.now, &response.reply),
-            _ => self.replies.push_back((id, response)),
+            _ => self.replies.extend(self.held.screen(id, response).map(|it| (id, it))),
         }
     }
 
@@ -1589,6 +1604,10 @@ impl Shard {
                 }
                 ReadAction::Answer(id, _, response) => self.respond(id, response),
                 ReadAction::Acknowledge(batch) => self.acknowledge(batch),
+                ReadAction::Release(id, is_confirmed) => {
+                    let response = self.held.release(id, is_confirmed);
+                    self.replies.extend(response.map(|response| (id, response)));
+                }
             }
         }
     }

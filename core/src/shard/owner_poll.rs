@@ -4,8 +4,8 @@
 //! a follower therefore waits until the owner has reported how far it has acknowledged, and until
 //! the copy has applied that much. One query serves all reads that arrived before it was sent.
 //!
-//! No quorum confirms the answer. A read waits for at most [`WAIT_MAX`] and then goes to the owner.
-//! Only a copy that has no owner and [expects none](super::election_wait) serves what it has.
+//! The owner answers by its lease, or else once a quorum has confirmed it. A read waits for at most
+//! [`WAIT_MAX`] and then goes to the owner.
 
 use std::time::Duration;
 
@@ -41,11 +41,6 @@ impl OwnerPoll {
     pub(super) fn register(&mut self, now: Time) -> (u64, Time) {
         self.is_wanted = true;
         (self.sent + 1, self.silent_since.unwrap_or(now) + WAIT_MAX)
-    }
-
-    /// Whether the owner has been silent or unknown for too long to wait for it.
-    pub(super) fn is_owner_lost(&self, now: Time) -> bool {
-        self.silent_since.is_some_and(|since| now >= since + WAIT_MAX)
     }
 
     /// Follows the log. News from a leader shows that it is worth waiting for again.

@@ -1,18 +1,20 @@
-//! Local and linearizable reads. Linearizable reads use Raft's ReadIndex protocol.
+//! Reads at each level of consistency.
+//!
+//! A default read sees every acknowledged write, or fails. It relies on the owner's lease. An owner that
+//! has none uses Raft's ReadIndex protocol, as it always does for a linearizable read.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::api::{EngineCallKind, RequestId};
 use super::batch::WriteBatch;
 use super::copy::LocalCopy;
-use super::election_wait::ElectionWait;
 use super::environment::{Environment, committed_term, not_owner};
 use super::owner_poll::{OwnerPoll, WAIT_MAX};
 use super::read_permit::ReadPermit;
 use crate::engine::Fault as EngineFault;
 use crate::engine::{PrivateOptions, SnapshotKey, Work};
 use crate::feed::{FeedError, FeedQuery};
-use crate::ids::{Index, NodeId};
+use crate::ids::{Index, LinkId, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Raft;
 use crate::sql::{
@@ -59,8 +61,7 @@ pub(super) enum QueryEnd {
     At(Position),
 }
 
-/// A read that waits for more than its token requires. At `until`, it goes to the owner or uses the
-/// copy as it is.
+/// A read that waits for more than its token requires. At `until`, a default read goes to the owner.
 #[derive(Debug)]
 struct FreshRead {
     read: Read,
@@ -84,6 +85,10 @@ enum UnconfirmedRequest {
     Read(Read),
     /// A batch that changed nothing. It needs no entry, only proof that it saw the latest state.
     Batch(WriteBatch),
+    /// A follower's query: its link and its number.
+    OwnerQuery(LinkId, u64),
+    /// A request of a transaction, which runs meanwhile. See [`super::held_replies`].
+    Held(RequestId),
 }
 
 /// The shard state that reads borrow.
@@ -102,6 +107,8 @@ pub(super) enum ReadAction {
     Answer(RequestId, QueryEnd, Response),
     /// Reply to each request in the batch with its outcome.
     Acknowledge(WriteBatch),
+    /// Stop holding the reply to a request. The flag says whether this replica was still the leader.
+    Release(RequestId, bool),
 }
 
 /// The reads that a copy has accepted and not answered yet.
@@ -117,7 +124,7 @@ pub(super) struct Reads {
     /// Reads that wait for what the owner has acknowledged, or for a change.
     fresh: Vec<FreshRead>,
     poll: OwnerPoll,
-    election: ElectionWait,
+    owner_answers: VecDeque<(LinkId, u64, Index)>,
     /// The highest index that the copy failed to apply in time for a default read. Until it gets
     /// there, further reads do not wait for it.
     overdue: Index,
@@ -175,7 +182,7 @@ impl Reads {
         } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_)) {
             self.wait_for(self.required_index(&read), read);
         } else {
-            let acknowledged = self.fresh_index(cx.raft, cx.copy);
+            let acknowledged = self.fresh_index(cx.env.now, cx.raft, cx.copy);
             let (wait, until) = match (read.consistency, acknowledged) {
                 (Consistency::After(index), _) => (FreshWait::Beyond(index), cx.env.now + WAIT_MAX),
                 (_, Some(index)) => (FreshWait::Applied(index), cx.env.now + WAIT_MAX),
@@ -209,21 +216,23 @@ impl Reads {
         })
     }
 
-    /// The index that a default read must see, if this replica can tell. During a handover it cannot:
-    /// the successor may acknowledge writes before this replica hears of its election.
-    pub(super) fn fresh_index(&self, raft: &Raft, copy: &LocalCopy) -> Option<Index> {
-        if raft.is_transferring() { None } else { self.acknowledged_index(raft, copy) }
+    /// The index that a default read must see, if this replica can tell. Without a lease it cannot: a
+    /// successor may have acknowledged writes before this replica hears of its election.
+    pub(super) fn fresh_index(&self, now: Time, raft: &Raft, copy: &LocalCopy) -> Option<Index> {
+        if now < raft.lease_end() { self.acknowledged_index(raft, copy) } else { None }
     }
 
     /// The current permit to read the copy, unless every read has to wait or fail.
     pub(super) fn permit(&self, raft: &Raft, copy: &LocalCopy) -> Option<ReadPermit> {
         let (applied, position) = (copy.applied(), copy.position());
         let is_usable = copy.is_open() && !copy.is_disputed();
+        let is_current = self.acknowledged_index(raft, copy).is_some_and(|index| index <= applied);
         (is_usable && applied >= self.last_acknowledged).then(|| ReadPermit {
             epoch: copy.epoch(),
             position,
             term_start: raft.term_start(position.index),
-            is_owner: self.fresh_index(raft, copy).is_some_and(|index| index <= applied),
+            lease_end: is_current.then(|| raft.lease_end()),
+            shared_lease: None,
         })
     }
 
@@ -243,33 +252,22 @@ impl Reads {
         }
     }
 
-    /// Reports which peers answer, which decides whether reads wait for an election. See
-    /// [`ElectionWait::observe_peers`].
-    pub(super) fn observe_peers(&mut self, raft: &Raft, is_answering: impl Fn(NodeId) -> bool) {
-        self.election.observe_peers(raft, is_answering);
-    }
-
     /// Releases the default reads that have caught up, redirects those that have waited long enough,
     /// and asks the owner on behalf of the others.
     fn serve_fresh_reads(&mut self, cx: &mut ReadContext) {
         let (now, applied) = (cx.env.now, cx.copy.applied());
         self.poll.observe(now, cx.raft.leader(), cx.raft.commit());
-        self.election.observe(now, cx.raft);
         let remote_owner = if cx.raft.is_leader() { None } else { cx.raft.leader() };
-        // No copy is known to be further, and this one is about to catch up.
-        let is_owner_catching_up =
-            cx.raft.is_leader() && applied < cx.raft.commit() || cx.env.is_new_leader(cx.raft);
-        // A handover leaves the shard without an owner for a moment.
-        let is_between_owners = cx.raft.leader().is_none() && !self.poll.is_owner_lost(now);
-        // Winning the election must not cut that wait short.
-        let is_taking_over = cx.raft.is_leader()
-            && !cx.raft.is_established_leader()
-            && self.election.is_shorter_than(now, WAIT_MAX);
         let mut has_waiters = false;
         for mut fresh in std::mem::take(&mut self.fresh) {
             if let FreshWait::Answer(_) = fresh.wait {
-                fresh.wait =
-                    self.fresh_index(cx.raft, cx.copy).map_or(fresh.wait, FreshWait::Applied);
+                if let Some(index) = self.fresh_index(now, cx.raft, cx.copy) {
+                    fresh.wait = FreshWait::Applied(index);
+                } else if cx.raft.is_leader() {
+                    sometimes!(ReadWithoutLease);
+                    self.unconfirmed.push(UnconfirmedRequest::Read(fresh.read));
+                    continue;
+                }
             }
             let mut is_late = now >= fresh.until;
             let reached = match fresh.wait {
@@ -288,24 +286,14 @@ impl Reads {
             if let Some(index) = reached {
                 // The copy may be reopened at an earlier position before the read runs.
                 self.wait_for(index.max(self.required_index(&fresh.read)), fresh.read);
-            } else if !is_late || is_owner_catching_up || is_between_owners || is_taking_over {
+            } else if !is_late || cx.raft.is_leader() {
+                // No other copy is known to be further than a leader's.
                 has_waiters |= matches!(fresh.wait, FreshWait::Answer(_));
                 self.fresh.push(fresh);
-            } else if remote_owner.is_some()
-                || self.election.expects_owner(now, fresh.read.deadline)
-            {
-                // Without an owner, the router retries the read, and may find a peer that has one.
+            } else {
+                // Without an owner, the router looks for one, and reports a lost quorum.
                 sometimes!(ReadSentToOwner);
                 self.fail_read(fresh.read.id, not_owner(cx.raft));
-            } else if fresh.read.transaction.refuses_stale {
-                let reason = "the shard has no working owner, so this server's copy may be stale";
-                self.fail_read(fresh.read.id, RequestError::Unavailable(reason.to_owned()));
-            } else if applied < self.required_index(&fresh.read) {
-                // It cannot run yet, and whatever brings the copy further may be a working owner.
-                self.fresh.push(fresh);
-            } else {
-                sometimes!(ReadWithoutOwner);
-                self.wait_for(self.required_index(&fresh.read), fresh.read);
             }
         }
         if let Some(owner) = remote_owner {
@@ -345,6 +333,22 @@ impl Reads {
         self.unconfirmed.push(UnconfirmedRequest::Batch(batch));
     }
 
+    /// Asks a quorum whether this replica still led when the request with this `id` arrived.
+    pub(super) fn confirm_request(&mut self, id: RequestId) {
+        self.unconfirmed.push(UnconfirmedRequest::Held(id));
+    }
+
+    /// Queues a follower's query. If there is no room, the follower repeats it.
+    pub(super) fn confirm_owner_query(&mut self, cx: &ReadContext, link: LinkId, number: u64) {
+        if cx.raft.is_leader() && self.count() < cx.env.limits.queue_max {
+            self.unconfirmed.push(UnconfirmedRequest::OwnerQuery(link, number));
+        }
+    }
+
+    pub(super) fn next_owner_answer(&mut self) -> Option<(LinkId, u64, Index)> {
+        self.owner_answers.pop_front()
+    }
+
     pub(super) fn serve_reads(&mut self, cx: &mut ReadContext) {
         self.serve_fresh_reads(cx);
         self.take_confirmed(cx);
@@ -352,7 +356,7 @@ impl Reads {
             self.last_token += 1;
             let token = self.last_token;
             // Fails until the leader has committed an entry in its term; retried on the next call.
-            if cx.raft.read(token).is_ok() {
+            if cx.raft.read(cx.env.now, token).is_ok() {
                 self.confirming = Some((token, std::mem::take(&mut self.unconfirmed)));
                 // A single voter confirms its own leadership immediately.
                 self.take_confirmed(cx);
@@ -384,10 +388,16 @@ impl Reads {
                         Consistency::LinearizableAtLeast(at) => {
                             self.wait_for(index.max(at.index), read)
                         }
-                        _ => self.wait_for(index, read),
+                        _ => self.wait_for(index.max(self.required_index(&read)), read),
                     },
                     UnconfirmedRequest::Batch(batch) => {
                         self.actions.push_back(ReadAction::Acknowledge(batch))
+                    }
+                    UnconfirmedRequest::OwnerQuery(link, number) => {
+                        self.owner_answers.push_back((link, number, index))
+                    }
+                    UnconfirmedRequest::Held(id) => {
+                        self.actions.push_back(ReadAction::Release(id, true))
                     }
                 }
             }
@@ -513,6 +523,10 @@ impl Reads {
                 UnconfirmedRequest::Batch(batch) => {
                     batch.results.iter().for_each(|write| self.fail_read(write.id, error.clone()));
                 }
+                UnconfirmedRequest::OwnerQuery(..) => {}
+                UnconfirmedRequest::Held(id) => {
+                    self.actions.push_back(ReadAction::Release(id, false))
+                }
             }
         }
     }
@@ -532,6 +546,8 @@ impl Reads {
                 batch.results.retain(|write| keep(write.id, write.deadline));
                 !batch.results.is_empty()
             }
+            // A leader that no quorum confirms soon steps down.
+            UnconfirmedRequest::OwnerQuery(..) | UnconfirmedRequest::Held(_) => true,
         };
         self.unconfirmed.retain_mut(&mut keep_request);
         if let Some((_, confirming)) = &mut self.confirming {

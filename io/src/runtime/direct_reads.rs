@@ -14,6 +14,7 @@ use quorate_core::engine::Work;
 use quorate_core::node::{PermitUpdate, ReadPermits};
 use quorate_core::sql::{Request, Response};
 
+use super::clock::Clock;
 use super::engines::CopyEngine;
 
 /// The most reads of a copy that are left to the pool after a direct read has failed.
@@ -23,14 +24,19 @@ const BACKOFF_MAX: u32 = 255;
 pub(super) struct DirectReads {
     /// Whether a read from the data directory can be kept from waiting for the disk.
     is_supported: bool,
+    clock: Clock,
     /// Held only to look up or change an entry, never during a query.
     table: RwLock<(ReadPermits, BTreeMap<LogId, Weak<CopyEngine>>)>,
 }
 
 impl DirectReads {
     /// `file` is any regular file in the data directory.
-    pub(super) fn new(file: &File) -> Self {
-        Self { is_supported: crate::sqlite::supports_cached_reads(file), table: RwLock::default() }
+    pub(super) fn new(file: &File, clock: Clock) -> Self {
+        Self {
+            is_supported: crate::sqlite::supports_cached_reads(file),
+            clock,
+            table: RwLock::default(),
+        }
     }
 
     /// Whether the file system lets SQLite run on a thread that must not wait for the disk.
@@ -48,7 +54,7 @@ impl DirectReads {
         match &update {
             PermitUpdate::Copy(log, Some(_)) => _ = engines.insert(*log, engine(*log)),
             PermitUpdate::Copy(log, None) => _ = engines.remove(log),
-            PermitUpdate::Configuration(_) | PermitUpdate::Local(..) => {}
+            _ => {}
         }
         permits.apply(update);
     }
@@ -60,7 +66,7 @@ impl DirectReads {
         }
         let (read, engine) = {
             let (permits, engines) = &*self.table.read().ok()?;
-            let read = permits.admit(request)?;
+            let read = permits.admit(self.clock.now(), request)?;
             (read, engines.get(&read.log())?.upgrade()?)
         };
         let response = engine.read_directly(read, &request.transaction);

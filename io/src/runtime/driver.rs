@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
 
 use quorate_core::ClusterEvent;
 use quorate_core::ClusterInput;
@@ -22,9 +21,9 @@ use quorate_core::{
     Term, Time,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::clock::Clock;
 use super::direct_reads::DirectReads;
 use super::disk::{self, DiskGauge, DiskMonitor};
 use super::engines::{EngineJob, Engines, TaggedResponse};
@@ -41,9 +40,6 @@ use crate::net::{NetEvent, NetNotice, Outbox, Transport};
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
 use crate::sqlite::BRIEF_TIME;
-
-/// The delay that stands in for a deadline too distant for an `Instant`: one day.
-const FAR_FUTURE: Duration = Duration::from_secs(86_400);
 
 /// The driver of a running node, shared by the threads that deliver inputs.
 pub(super) struct SharedDriver {
@@ -309,22 +305,6 @@ pub(super) struct Driver {
 pub(super) struct PendingSql {
     reply_tx: oneshot::Sender<Response>,
     on_progress: ProgressListener,
-}
-
-/// Monotonic time since the node started.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Clock(pub(super) Instant);
-
-impl Clock {
-    pub(super) fn now(self) -> Time {
-        Time::ZERO + self.0.elapsed()
-    }
-
-    pub(super) fn instant(self, time: Time) -> Instant {
-        // A deadline that overflows `Instant` is treated as far in the future.
-        let later = self.0.checked_add(time.since(Time::ZERO));
-        later.unwrap_or_else(|| Instant::now() + FAR_FUTURE)
-    }
 }
 
 impl Driver {

@@ -18,9 +18,10 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
+use super::clock::Clock;
 use super::direct_reads::DirectReads;
 use super::disk::{DiskGauge, DiskMonitor};
-use super::driver::{Advertised, Clock, Driver, SharedDriver};
+use super::driver::{Advertised, Driver, SharedDriver};
 use super::engines::Engines;
 use super::event_logger::EventLogger;
 use super::handle::{Inbox, NodeRequest};
@@ -134,7 +135,8 @@ impl Runtime {
             backup,
             local_reads,
         } = setup;
-        let direct_reads = DirectReads::new(dir.lock_file());
+        let clock = Clock::start();
+        let direct_reads = DirectReads::new(dir.lock_file(), clock);
         let disk = Arc::new(DiskGauge::new(dir.path()));
         let shared = Arc::new(SharedDriver::new(Arc::clone(&disk), direct_reads));
         let (for_store, for_engines) = (Arc::clone(&shared), Arc::clone(&shared));
@@ -176,7 +178,6 @@ impl Runtime {
         config.seed_sources = discovery.pending();
         let (seed_updates, seeds) = mpsc::channel(1);
         let resolver = tokio::spawn(discovery::poll(discovery, config.seeds.clone(), seed_updates));
-        let clock = Clock(Instant::now());
         let local_reads = LocalReads::start(local_reads, &data, clock)?;
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(RuntimeError::Random)?;
@@ -345,7 +346,7 @@ enum RuntimeEvent {
 impl EventLoop {
     /// Runs until the node has stopped or panicked.
     async fn run(&mut self, inbox: &mut Inbox) {
-        let mut timer = std::pin::pin!(tokio::time::sleep_until(self.clock.0));
+        let mut timer = std::pin::pin!(tokio::time::sleep_until(Instant::now()));
         let mut event = RuntimeEvent::Timer;
         loop {
             self.run_periodic_checks();

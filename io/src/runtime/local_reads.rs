@@ -9,14 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_core::Time;
 use quorate_core::node::LocalPermit;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tracing::warn;
 
 use super::RuntimeError;
-use super::driver::Clock;
+use super::clock::Clock;
 use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::sqlite::local::offer::{Offer, share};
@@ -48,9 +47,6 @@ pub(super) struct LocalReads {
 struct Listener {
     offer: CurrentOffer,
     task: JoinHandle<()>,
-    /// The node's time zero on the machine's clock, as of the previous permit. A suspension of the
-    /// machine moves it forward, and must not extend the permit that was being confirmed.
-    origin: Time,
 }
 
 impl LocalReads {
@@ -65,7 +61,7 @@ impl LocalReads {
                 bind(&grant).map_err(|error| RuntimeError::LocalReads(grant.clone(), error))?;
             let offer = CurrentOffer::default();
             let task = tokio::spawn(serve(socket, group, Arc::clone(&offer)));
-            listeners.insert(grant.database, Listener { offer, task, origin: origin(clock) });
+            listeners.insert(grant.database, Listener { offer, task });
         }
         Ok(Self { files: CopyFiles::new(data), clock, listeners })
     }
@@ -73,10 +69,8 @@ impl LocalReads {
     /// Renews or withdraws the permit of a database. Readers see that when this returns.
     pub(super) fn apply(&mut self, database: &str, permit: Option<&LocalPermit>) {
         let Some(listener) = self.listeners.get_mut(database) else { return };
-        let origin = std::mem::replace(&mut listener.origin, origin(self.clock));
         let Some(&permit) = permit else { return listener.withdraw() };
-        let permit =
-            LocalPermit { confirmed: origin + permit.confirmed.since(Time::ZERO), ..permit };
+        let permit = LocalPermit { confirmed: self.clock.on_machine(permit.confirmed), ..permit };
         match &mut *lock(&listener.offer) {
             Some(offer) => offer.renew(permit),
             // If descriptors are short, the next renewal tries again.
@@ -101,11 +95,6 @@ impl Drop for Listener {
         self.withdraw();
         self.task.abort();
     }
-}
-
-/// A delay between the two readings makes the result earlier, which only shortens a permit.
-fn origin(clock: Clock) -> Time {
-    Time(system::now().0.saturating_sub(clock.now().0))
 }
 
 fn bind(LocalGrant { database, group, root }: &LocalGrant) -> Result<(UnixListener, u32)> {

@@ -19,6 +19,7 @@
 //! ```
 
 mod activity;
+mod clock;
 mod direct_reads;
 mod disk;
 mod driver;

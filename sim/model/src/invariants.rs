@@ -262,7 +262,7 @@ pub(crate) fn check_send(
     let durable = term >= message.term
         && match body {
             Body::Vote { .. } => voted(from),
-            Body::VoteReply { granted: true } => voted(to),
+            Body::VoteReply { granted: true, .. } => voted(to),
             Body::Appended { matched } => {
                 *matched == Index::ZERO
                     || host.raft.term_at(*matched).is_some_and(|term| host.holds(*matched, term))

@@ -292,12 +292,6 @@ impl Ledger {
         self.commit_times.get(offset).copied()
     }
 
-    /// The time of the last commit before `time`, and the term of the leader that made it.
-    pub(crate) fn last_commit_before(&self, time: u64) -> Option<(u64, Term)> {
-        let last = self.commit_times.partition_point(|at| *at < time).checked_sub(1)?;
-        Some((self.commit_times[last], self.committed[last].1))
-    }
-
     /// The configurations that have been current at or after `time`.
     pub(crate) fn configs_since(&self, time: u64) -> impl Iterator<Item = &Configuration> {
         self.history().skip(self.times.partition_point(|at| *at < time).saturating_sub(1))

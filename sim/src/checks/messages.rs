@@ -107,7 +107,7 @@ impl Checks {
         })?;
         match &message.body {
             Body::Vote { .. } => check_vote_durable(directory, log, term, node),
-            Body::VoteReply { granted: true } => {
+            Body::VoteReply { granted: true, .. } => {
                 check_vote_durable(directory, log, term, to)?;
                 let before = *self.votes.entry((node, log, term)).or_insert(to);
                 ensure(before == to, "voted-twice", || {

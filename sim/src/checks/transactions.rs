@@ -214,15 +214,7 @@ impl Checks {
         let transcript = transcript.confirmed();
         let is_consistent = transcript.holds_since(&content.rows, Index::ZERO);
         ensure(is_consistent, "inconsistent-snapshot", describe)?;
-        // Only an owner that has been deposed may not know of an acknowledged write.
-        let acknowledged = transcript.before.acknowledged;
-        let term = self.shards[&shard].committed_term(acknowledged);
-        let is_informed =
-            transcript.begun.is_some_and(|(owners_term, _)| Some(owners_term) >= term);
-        ensure(
-            !is_informed || transcript.holds_since(&content.rows, acknowledged),
-            "stale-transaction",
-            describe,
-        )
+        let is_current = transcript.holds_since(&content.rows, transcript.before.acknowledged);
+        ensure(is_current, "stale-transaction", describe)
     }
 }

@@ -241,7 +241,7 @@ mod tests {
     fn batch_takes_the_kind_of_its_non_routine_message() {
         let message = |kind| (LogId(1), Message { term: Term(3), body: kind });
         let heartbeat = Body::Heartbeat { commit: Index(4), round: 1 };
-        let vote = Body::VoteReply { granted: true };
+        let vote = Body::VoteReply { granted: true, silence_ms: None };
         assert_eq!(
             summarize_batch(&[message(heartbeat.clone()), message(heartbeat.clone())]).kind,
             20

@@ -13,7 +13,7 @@ use quorate_core::{CommandId, Input, LogId, Output};
 
 use super::fresh_reads::has_linearizable_reads;
 use super::{ProcessId, SimEvent, World};
-use crate::checks::workloads::ShardProgress;
+use crate::checks::ShardKey;
 use crate::counts::Count;
 use crate::outcome::{CheckResult, ensure};
 
@@ -38,7 +38,7 @@ impl World {
     ) -> CheckResult {
         self.note_transaction_step(host, &request);
         let state = &self.hosts[host];
-        let read = match state.permits.admit(&request) {
+        let read = match state.permits.admit(state.clock.local(self.now), &request) {
             // The driver may always decline, for example if it has no open connection.
             Some(read) if !state.paused && self.rng.engine.one_in(2) => read,
             _ => return self.deliver(host, Input::Sql { id, request }, false),
@@ -60,19 +60,24 @@ impl World {
         Ok(())
     }
 
-    /// Checks the permit that a node has just published, whether or not a client uses it in time.
+    /// Checks the permits for a shard after a reply, if several nodes believe that they own it.
+    pub(super) fn check_rival_permits(&self, (cluster, log): ShardKey) -> CheckResult {
+        let mut owners = (0..self.hosts.len()).filter(|host| {
+            self.hosts[*host].leaderships.contains_key(&log)
+                && self.config_at(*host).is_some_and(|it| it.cluster == cluster)
+        });
+        match owners.clone().count() {
+            0 | 1 => Ok(()),
+            _ => owners.try_for_each(|host| self.check_permit(host, log)),
+        }
+    }
+
+    /// Checks a permit, whether or not a client uses it in time.
     /// Reports `stale-read-permitted` if it admits a default read that may miss an acknowledged write.
     pub(super) fn check_permit(&self, host: usize, log: LogId) -> CheckResult {
         let listed = self.config_at(host).and_then(|config| config.shard_of(log));
-        let written = self.directory_of(host).and_then(|it| it.written(log));
-        let Some((shard, written)) = listed.zip(written) else { return Ok(()) };
-        let cluster = shard.config.cluster;
-        let ShardProgress { acknowledged, committed } = self.checks.shard_progress(cluster, log);
-        // An owner that has been deposed unawares cannot know the writes of its successor.
-        let term = self.checks.shard(cluster, log).and_then(|it| it.committed_term(committed));
-        if !shard.read_your_writes() || term > Some(written.hard.term) {
-            return Ok(());
-        }
+        let Some(shard) = listed.filter(|it| it.read_your_writes()) else { return Ok(()) };
+        let acknowledged = self.checks.shard_progress(shard.config.cluster, log).acknowledged;
         let request = Request {
             database: shard.database_name.to_owned(),
             shard: Some(shard.name.to_owned()),
@@ -80,7 +85,8 @@ impl World {
             transaction: Statements::new(Vec::new()).into(),
             timeout: Duration::ZERO,
         };
-        let Some(read) = self.hosts[host].permits.admit(&request) else { return Ok(()) };
+        let now = self.hosts[host].clock.local(self.now);
+        let Some(read) = self.hosts[host].permits.admit(now, &request) else { return Ok(()) };
         ensure(read.at_least() >= acknowledged, "stale-read-permitted", || {
             format!("host {host} admits {read:?}, but entry {acknowledged} has been acknowledged")
         })
@@ -108,7 +114,6 @@ impl World {
         };
         self.fingerprint.word(0x480 + host as u64);
         self.counts.add(Count::DirectReads);
-        self.hosts[host].queried_at.insert(log, self.now);
         self.execute_output(host, Output::SqlReply { id, response }, false)?;
         self.run_deferred_checks(host)
     }

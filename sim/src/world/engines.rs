@@ -460,7 +460,6 @@ impl World {
         if self.crash_if_fatal(process.host, executed_by(&call.kind))? {
             return Ok(());
         }
-        self.hosts[process.host].queried_at.insert(log, self.now);
         let fault = match call.kind {
             EngineCallKind::Supervise(_) => {
                 // A slow engine is working, and a hung one is not.

@@ -1,5 +1,5 @@
 //! Records until when each kind of injected fault was in force on each host. Checks ask this record,
-//! and not a node, whether a stale read or a refusal had a cause.
+//! and not a node, whether a refusal had a cause.
 
 use std::collections::BTreeSet;
 

@@ -94,8 +94,6 @@ pub(crate) struct Host {
     pub reads_hang_until: u64,
     /// The process that has a hung read, and when its first one began.
     pub hung_read: Option<(ProcessId, u64)>,
-    /// When the copy of each shard last ran a query.
-    pub queried_at: BTreeMap<LogId, u64>,
     /// When an engine was last seen executing a batch.
     pub executing_at: u64,
     /// The configuration version that the node acts on, and since when.

@@ -666,7 +666,8 @@ impl World {
                     self.checks.check_comparison(&request, &copies)?
                 }
                 DeferredCheck::ClientReply(request, reply) => {
-                    self.checks.check_reply(&request, &reply)?
+                    self.checks.check_reply(&request, &reply)?;
+                    self.check_rival_permits((request.cluster, request.log))?
                 }
                 DeferredCheck::Transaction(shard, transcript, ending) => {
                     self.checks.check_transcript(shard, &transcript, ending)?

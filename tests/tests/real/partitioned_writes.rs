@@ -1,5 +1,5 @@
 //! Databases during a network partition: at most one side accepts writes, the other rejects them
-//! but serves reads, and all copies converge afterwards.
+//! and default reads, and all copies converge afterwards.
 
 use std::collections::BTreeSet;
 
@@ -48,6 +48,14 @@ fn await_no_quorum(node: &Node, missing: &str) {
     });
 }
 
+/// Checks that `node` serves the first row only to a client that accepts stale data.
+fn assert_reads_fail(node: &Node) {
+    assert!(ids(node).is_err_and(|error| error.contains("no-quorum")));
+    let local = json!({ "sql": "SELECT id FROM t WHERE id IN (1, 999)", "consistency": "local" });
+    let response = node.post_ok("/db/demo/query", &local).expect("a local read");
+    assert_eq!(response["results"][0]["rows"], json!([[1]]));
+}
+
 #[test]
 fn two_dynamic_nodes_split_and_converge() {
     let lab = Lab::bridged(2);
@@ -63,7 +71,7 @@ fn two_dynamic_nodes_split_and_converge() {
     lab.unplug(2);
     lab.wait_until(winner, "continues alone", |v| v.servers.len() == 1 && v.no_quorum.is_none());
     await_no_quorum(loser, &winner.name);
-    assert_eq!(ids(loser), Ok([1].into()), "local reads must still work");
+    assert_reads_fail(loser);
     // The shard's tie-breaker may be the other node. In that case neither side can write, and the
     // error says so.
     let body = json!({ "sql": "INSERT INTO t VALUES (2, 'x')" });
@@ -94,8 +102,7 @@ fn three_static_nodes_split_and_converge() {
         await_write(&nodes[usize::try_from(id % 2).unwrap_or(0)], id);
     }
     await_no_quorum(&nodes[2], "n1");
-    let present = ids(&nodes[2]).expect("local reads still work");
-    assert!(!present.contains(&999) && present.contains(&1), "{present:?}");
+    assert_reads_fail(&nodes[2]);
     lab.heal();
     lab.await_cluster(&nodes);
     await_exact_ids(&nodes, &(1..20).collect());

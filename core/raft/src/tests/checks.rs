@@ -113,7 +113,7 @@ impl Checks {
         assert!(state.term >= *term, "{body:?} was sent before term {term} was durable");
         match body {
             Body::Vote { .. } => assert_eq!((state.term, state.vote), (*term, Some(from))),
-            Body::VoteReply { granted: true } => {
+            Body::VoteReply { granted: true, .. } => {
                 let voted = (state.term, state.vote);
                 assert_eq!(voted, (*term, Some(to)), "a vote was granted before it was durable");
             }

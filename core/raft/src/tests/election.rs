@@ -66,7 +66,7 @@ fn vote_does_not_count_as_a_pre_vote() {
     deliver(&mut net, B, 2, grant(3));
     assert_eq!(net.raft(A).role(), Role::PreCandidate);
     // Now a has two pre-votes for term 3 and two votes in term 2, which must not be combined.
-    deliver(&mut net, C, 2, Body::VoteReply { granted: true });
+    deliver(&mut net, C, 2, Body::VoteReply { granted: true, silence_ms: None });
     assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
 }
 
@@ -102,7 +102,11 @@ fn votes_from_before_a_restart_are_ignored() {
     net.timeout(A);
     assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
     for voter in [B, C] {
-        net.inject(voter, A, Message { term: Term(2), body: Body::VoteReply { granted: true } });
+        net.inject(
+            voter,
+            A,
+            Message { term: Term(2), body: Body::VoteReply { granted: true, silence_ms: None } },
+        );
     }
     assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
 }
@@ -244,9 +248,17 @@ fn vote_is_repeated_only_for_the_same_candidate() {
     net.persist(B);
     for round in 0..3 {
         net.inject(C, B, request.clone());
-        assert_eq!(last_reply(&net, C), Some(Body::VoteReply { granted: false }), "round {round}");
+        assert_eq!(
+            last_reply(&net, C),
+            Some(Body::VoteReply { granted: false, silence_ms: None }),
+            "round {round}"
+        );
         net.inject(A, B, request.clone());
-        assert_eq!(last_reply(&net, A), Some(Body::VoteReply { granted: true }), "round {round}");
+        assert_eq!(
+            last_reply(&net, A),
+            Some(Body::VoteReply { granted: true, silence_ms: None }),
+            "round {round}"
+        );
         net.lose_everything();
         if round == 1 {
             // The vote also survives a restart.
@@ -277,7 +289,10 @@ fn candidate_with_an_outdated_log_gets_no_vote() {
         let body = Body::Vote { last_index, last_term, transfer: false };
         net.inject(C, B, Message { term: Term(term), body });
         while net.persist(B) {}
-        assert_eq!(net.wire(B, C).last().cloned(), Some(Body::VoteReply { granted }));
+        assert_eq!(
+            net.wire(B, C).last().cloned(),
+            Some(Body::VoteReply { granted, silence_ms: None })
+        );
     }
 }
 

@@ -172,7 +172,7 @@ impl Explorer {
         self.requests += 1;
         if self.chance(3) {
             let token = self.requests;
-            if self.net.with(leader, |raft, _| raft.read(token)).is_ok() {
+            if self.net.with(leader, |raft, now| raft.read(now, token)).is_ok() {
                 self.reads.insert(token, self.committed);
             }
         } else {

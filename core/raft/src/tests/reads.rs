@@ -4,7 +4,7 @@ use super::super::*;
 use super::net::*;
 
 fn read(net: &mut Net, node: NodeId, token: u64) -> Result<(), ReadError> {
-    net.with(node, |raft, _| raft.read(token))
+    net.with(node, |raft, now| raft.read(now, token))
 }
 
 #[test]

@@ -153,7 +153,7 @@ fn read_heartbeats_do_not_trigger_retransmission() {
     net.deliver_all(A, B);
     // While b's disk is slow, a hundred reads each trigger a heartbeat.
     for token in 0..100 {
-        net.with(A, |raft, _| raft.read(token)).unwrap();
+        net.with(A, |raft, now| raft.read(now, token)).unwrap();
         net.round_trip(A, B);
     }
     assert_eq!(progress(&net, A, B).state, ProgressState::Replicate);

@@ -138,7 +138,7 @@ impl Player {
             }
             "read" => {
                 let token = words[0].parse().expect("a number");
-                self.net.with(id, |raft, _| raft.read(token)).err().map(|e| e.to_string())
+                self.net.with(id, |raft, now| raft.read(now, token)).err().map(|e| e.to_string())
             }
             _ => {
                 let version = words[0].trim_start_matches('v').parse().expect("v and a number");

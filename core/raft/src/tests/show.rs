@@ -62,7 +62,7 @@ fn body(body: &Body) -> String {
             let cause = if *transfer { ", leadership transfer" } else { "" };
             format!("Vote, last entry {last_index}/{last_term}{cause}")
         }
-        Body::VoteReply { granted } => format!("VoteReply: {}", yes_no(*granted)),
+        Body::VoteReply { granted, .. } => format!("VoteReply: {}", yes_no(*granted)),
         Body::Append { prev_index, prev_term, entries: list, commit } => {
             let list = if list.is_empty() { "no entries".to_owned() } else { entries(list) };
             format!("Append after {prev_index}/{prev_term}: {list}; commit {commit}")

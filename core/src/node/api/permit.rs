@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::configuration::Configuration;
-use crate::ids::{Generation, Index, LogId};
+use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::shard::ReadPermit;
 use crate::sql::ShardId;
 use crate::time::Time;
@@ -15,6 +15,11 @@ pub enum PermitUpdate {
     Configuration(Option<Arc<Configuration>>),
     /// The permit of the copy with this log; `None` withdraws it.
     Copy(LogId, Option<ReadPermit>),
+    /// The last shared heartbeat that a peer has answered: its round, and when that began. It extends the
+    /// leases of the sleeping shards.
+    Answer(NodeId, (u64, Time)),
+    /// The time until which users may read copies that are not known to be current.
+    Contact(Time),
     /// The permit for other processes to read the database with this name; `None` withdraws it.
     Local(String, Option<Box<LocalPermit>>),
 }

@@ -6,25 +6,29 @@
 //! [`Input::Sql`](crate::Input::Sql), so that only the router waits, retries or reports errors.
 //!
 //! [`Output::Permit`] precedes all other outputs of its input. A permit therefore covers a write
-//! before the write is acknowledged, and is withdrawn before its copy is closed or replaced.
+//! before the write is acknowledged, and is withdrawn before its copy is closed or replaced. A
+//! node that is paused withdraws nothing, so the right to serve default reads also ends with a lease.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::sql_router::resolve_consistency;
+use super::sql_router::{contact, resolve_consistency};
 use crate::configuration::{Configuration, MAIN};
 use crate::engine::Work;
-use crate::ids::{Index, LogId};
+use crate::ids::{Index, LogId, NodeId};
 use crate::node::Output;
 use crate::node::{LocalPermit, PermitUpdate};
 use crate::shard::{ReadPermit, shard_id};
 use crate::sql::{Op, Outcome, Position, Reply, Request, Response, ShardId};
+use crate::time::Time;
 
 /// The reads that a node allows its driver to run by itself. Initially there are none.
 #[derive(Default, Debug)]
 pub struct ReadPermits {
     configuration: Option<Arc<Configuration>>,
     copies: BTreeMap<LogId, ReadPermit>,
+    answers: BTreeMap<NodeId, (u64, Time)>,
+    contact_end: Time,
 }
 
 impl ReadPermits {
@@ -35,13 +39,16 @@ impl ReadPermits {
             PermitUpdate::Configuration(configuration) => self.configuration = configuration,
             PermitUpdate::Copy(log, Some(permit)) => _ = self.copies.insert(log, permit),
             PermitUpdate::Copy(log, None) => _ = self.copies.remove(&log),
+            PermitUpdate::Answer(peer, answer) => _ = self.answers.insert(peer, answer),
+            PermitUpdate::Contact(end) => self.contact_end = end,
             PermitUpdate::Local(..) => {}
         }
     }
 
-    /// Admits `request` if it is a read that the local copy can serve without waiting.
+    /// Admits `request` if it is a read that the local copy can serve without waiting. `now` is a
+    /// reading of the node's clock from after the request has arrived.
     #[must_use]
-    pub fn admit(&self, request: &Request<Work>) -> Option<DirectRead> {
+    pub fn admit(&self, now: Time, request: &Request<Work>) -> Option<DirectRead> {
         let (Op::Read(consistency) | Op::ReadFeed(consistency, _)) = request.op else {
             return None;
         };
@@ -53,7 +60,14 @@ impl ReadPermits {
         let shard = self.configuration.as_ref()?.shard(&request.database, name)?;
         let permit = self.copies.get(&shard.shard.log)?;
         let consistency = resolve_consistency(shard, consistency, &request.transaction).ok()?;
-        let at_least = permit.position_for(consistency)?.index;
+        let is_current = permit.is_current(now, &self.answers);
+        if !is_current
+            && now >= self.contact_end
+            && contact::is_required(shard, &request.op, &request.transaction)
+        {
+            return None;
+        }
+        let at_least = permit.position_for(consistency, is_current)?.index;
         Some(DirectRead { shard: shard_id(shard), epoch: permit.epoch(), at_least })
     }
 }
@@ -111,6 +125,18 @@ impl PermitPublisher {
     pub(crate) fn set(&mut self, log: LogId, permit: Option<ReadPermit>) {
         if self.permits.copies.get(&log) != permit.as_ref() {
             self.update(PermitUpdate::Copy(log, permit));
+        }
+    }
+
+    /// Records the last shared heartbeat that `peer` has answered.
+    pub(crate) fn set_answer(&mut self, peer: NodeId, answer: (u64, Time)) {
+        self.update(PermitUpdate::Answer(peer, answer));
+    }
+
+    /// Records until when this node counts as [in contact](contact) with its cluster.
+    pub(crate) fn set_contact(&mut self, end: Time) {
+        if self.permits.contact_end != end {
+            self.update(PermitUpdate::Contact(end));
         }
     }
 

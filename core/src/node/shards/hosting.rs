@@ -296,7 +296,7 @@ impl ShardHost {
         // An idle shard may have to wait for its turn.
         if let Some(local) = self.common.shards.bookkeeping(log) {
             local.set_policy(now, policy);
-            self.permits.set(log, local.read_permit());
+            self.permits.set(log, self.common.shards.read_permit(log));
         }
     }
 
@@ -352,7 +352,7 @@ impl ShardHost {
             candidates.into_iter().flatten().find(|node| Some(*node) != lost) != Some(self.id)
         });
         for log in leaderless {
-            self.permits.set(log, self.common.shards.shard(log).and_then(Shard::read_permit));
+            self.permits.set(log, self.common.shards.read_permit(log));
             self.common.shards.wake_for(log, Reason::Election);
         }
         self.common.shards.wake_waiting();
@@ -443,6 +443,17 @@ impl ShardHost {
         self.common.shards.make_idle(logs);
     }
 
+    /// Updates the leases of the sleeping owners for direct reads. The permits come first, because an
+    /// answer must not count for a shard that its sender has just refused.
+    pub(crate) fn share_leases(&mut self) {
+        for log in self.common.shards.take_changed_sleepers() {
+            self.permits.set(log, self.common.shards.read_permit(log));
+        }
+        for (peer, answer) in self.common.shards.take_shared_answers() {
+            self.permits.set_answer(peer, answer);
+        }
+    }
+
     /// Whether a local shard, the checks of its copy or its leader's tasks have anything to do.
     fn has_work(&self, cluster: &Cluster, log: LogId) -> bool {
         let (cx, shards) = (&self.common.view(cluster), &self.common.shards);
@@ -512,7 +523,12 @@ impl ShardHost {
                     coalesced.entry(link).or_default().push((log, message));
                 }
             }
-            shard.observe_peers(|node| cluster.view().peer(node).is_answering);
+            while let Some((link, number, index)) = shard.next_owner_answer() {
+                if cluster.view().links.all.contains_key(&link) {
+                    let answer = Packet::OwnerAnswer { log, number, index };
+                    push_packet(&mut self.common.out, link, &answer);
+                }
+            }
             if let Some((owner, number)) = shard.next_owner_query()
                 && let Some(link) = cluster.view().links.usable(owner)
             {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quorate_cluster::{Cluster, Fitness};
 
 use super::registry::ShardRegistry;
+use crate::ClusterVersion;
 use crate::configuration::{
     CopyStatus, DatabaseRecord, ExecutionMode, ShardQueries as _, ShardRef, SqlSettings,
 };
@@ -61,6 +62,7 @@ impl PolicyInputs<'_> {
             is_impaired,
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
             awaits_start: shard.awaits_start(),
+            has_leases: shard.config.cluster_version >= ClusterVersion::SAFE_DEFAULTS,
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.len(),
             ddl_refusal: self.sqlite_versions.ddl_refusal(self.cx, shard),

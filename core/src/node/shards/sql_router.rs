@@ -27,6 +27,7 @@
 //! - Every request in the table has a timer, and holds memory from the node's budget.
 
 mod activity;
+pub(crate) mod contact;
 mod crashes;
 mod progress;
 mod sessions;
@@ -41,6 +42,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand_core::Rng as _;
 
+use self::contact::Contact;
 use self::crashes::Suspicion;
 use self::sessions::{Protection, SessionName, Sessions};
 use self::targets::Route;
@@ -144,6 +146,7 @@ pub(crate) struct SqlRouter {
     sessions: Sessions,
     stopping: activity::Stopping,
     confirmations: Vec<Confirmation>,
+    pub(crate) contact: Contact,
 }
 
 /// The result of [`SqlRouter::confirm`]: the log, when it began, and the index unless it failed.
@@ -202,7 +205,8 @@ impl SqlRouter {
         let target = shard_named(cx, &database, shard.as_deref(), is_draining);
         let target = target.and_then(|target| {
             confine_to_user(&mut op, &transaction)?;
-            resolve(cx, target, &mut op, &transaction)
+            let shard = resolve(cx, target, &mut op, &transaction)?;
+            self.contact.check(cx, target, &op, &transaction).map(|()| shard)
         });
         match target {
             Ok(shard) => {
@@ -532,7 +536,8 @@ impl SqlRouter {
         let Some(PendingSql { log, op, quorum_lost_since, .. }) = self.pending.get_mut(&id) else {
             return;
         };
-        if op.can_use_any_copy() || !availability::has_lost_quorum(cx, *log, quorum_lost_since) {
+        let needs_quorum = !op.can_use_any_copy() || follows_owner(op);
+        if !needs_quorum || !availability::has_lost_quorum(cx, *log, quorum_lost_since) {
             return self.retry_later(cx.now, id);
         }
         sometimes!(QuorumUnreachable);
@@ -616,6 +621,9 @@ impl SqlRouter {
                     }
                     Some(_) => self.dispatch(cx, id),
                     None if owner.is_some() => self.retry_later(cx.now, id),
+                    // The copy knows no owner, so the read has to find one as a write would. Test:
+                    // `default_read_without_a_quorum_fails_early`.
+                    None if follows_owner(&pending.op) => self.read_at_owner(cx, id),
                     None => self.await_route(cx, id),
                 }
             }

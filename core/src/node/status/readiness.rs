@@ -163,7 +163,7 @@ fn makes_unavailable(condition: &Condition, traffic: ReadyFor, config: &Configur
             let shard = config.shard(&name.database, &name.shard);
             condition.blocks(Blocked::Reads)
                 || condition.blocks(Blocked::LinearizableReads)
-                    && shard.is_some_and(|shard| shard.reads_are_linearizable())
+                    && shard.is_some_and(|shard| !shard.has_stale_reads())
         }
     }
 }

@@ -683,7 +683,7 @@ fn read_quorum_above_one_makes_default_reads_linearizable() {
 }
 
 #[test]
-fn default_reads_wait_for_acknowledged_writes_on_a_best_effort_basis() {
+fn default_reads_see_acknowledged_writes_or_fail() {
     let (mut world, _, owner, other) = owner_and_follower();
     world.run(SECOND);
     for count in 1..=20 {
@@ -697,17 +697,8 @@ fn default_reads_wait_for_acknowledged_writes_on_a_best_effort_basis() {
     world.wait(SECOND, |w| w[other].sql_replies.contains_key(&id));
     world.cut(other, owner);
     world.cut(other, (owner + 2) % 3);
-    let rows = |world: &mut World, within| {
-        let kind = Op::Read(Consistency::AsConfigured);
-        let id = world.sql(other, "demo", kind, select_all());
-        assert!(world.until(within, |w| w[other].sql_replies.contains_key(&id)), "no reply");
-        let Reply::Done { rows, .. } = &world[other].sql_replies[&id] else {
-            panic!("{:?}", world[other].sql_replies[&id]);
-        };
-        rows[0].rows.len()
-    };
-    assert_eq!(rows(&mut world, SECOND * 2), 20, "a partitioned node serves its local state");
-    assert_eq!(rows(&mut world, SECOND / 10), 20, "only the first read waits");
+    let reply = world.query(other, "demo", Op::Read(Consistency::AsConfigured), select_all());
+    assert_matches!(reply, Reply::Failed(RequestError::NoQuorum { .. }));
 }
 
 #[test]

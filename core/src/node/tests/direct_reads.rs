@@ -6,7 +6,7 @@ use crate::sql::{Outcome, Position, Request};
 fn admit(world: &World, at: usize, consistency: Consistency) -> Option<crate::node::DirectRead> {
     let (database, op) = ("demo".to_owned(), Op::Read(consistency));
     let request = Request { database, shard: None, op, transaction: select_all(), timeout: SECOND };
-    world[at].permits.admit(&request)
+    world[at].permits.admit(world.now, &request)
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Default reads are stale only while the owner is unreachable.
+//! A default read at any node is current, or it fails.
 
 use super::*;
 use crate::sql::{Reply, TransactionMode};
@@ -79,7 +79,7 @@ fn a_new_owner_that_is_behind_makes_default_reads_wait() {
 }
 
 #[test]
-fn a_copy_that_is_behind_serves_what_it_has_once_the_owner_is_gone() {
+fn a_copy_that_is_behind_serves_nothing_once_the_owner_is_gone() {
     let (mut world, _, owner, follower) = owner_and_follower();
     write_slowly(&mut world, owner, &[follower], SECOND * 15);
     world[owner].engine = SECOND * 15;
@@ -88,7 +88,7 @@ fn a_copy_that_is_behind_serves_what_it_has_once_the_owner_is_gone() {
     assert!(!world[follower].sql_replies.contains_key(&id), "the owner is running it");
     world.partition(&[follower], &[owner, (follower + 1) % 3]);
     world.wait(SECOND * 8, |w| w[follower].sql_replies.contains_key(&id));
-    assert_eq!(row_count(&world[follower].sql_replies[&id]), 0);
+    assert_matches!(world[follower].sql_replies[&id], Reply::Failed(RequestError::NoQuorum { .. }));
 }
 
 /// Kills the owner after it has acknowledged a write, before the others know of the commit.
@@ -121,20 +121,21 @@ fn default_reads_wait_for_a_slow_election() {
 }
 
 #[test]
-fn default_reads_outlast_an_election_that_never_ends() {
+fn default_read_times_out_in_an_election_that_never_ends() {
     let (mut world, [at, _]) = lose_owner_after_a_write(SECOND * 60);
-    let waits = [(); 3].map(|()| read(&mut world, at, Op::Read(DEFAULT)).1.as_secs());
-    // The first ends before its timeout, and the second when the election is given up.
-    assert!(matches!(waits, [8, 1 | 2, 0]), "{waits:?}");
+    let id = world.submit(at, ("demo", None), Op::Read(DEFAULT), select_all(), SECOND * 20);
+    world.wait(SECOND * 21, |w| w[at].sql_replies.contains_key(&id));
+    assert!(!is_success(&world[at].sql_replies[&id]));
 }
 
 #[test]
-fn default_reads_wait_for_no_election_without_a_quorum() {
+fn default_read_without_a_quorum_fails_early() {
     let (mut world, _, owner, follower) = owner_and_follower();
-    world.run(SECOND);
-    world.partition(&[follower], &[owner, (follower + 1) % 3]);
-    let waits = [(); 2].map(|()| read(&mut world, follower, Op::Read(DEFAULT)).1);
-    assert!(waits[0] < SECOND * 2 && waits[1] < SECOND / 10, "{waits:?}");
+    world.partition(&[follower], &[owner, 3 - owner - follower]);
+    world.run(SECOND * 12);
+    let id = world.submit(follower, ("demo", None), Op::Read(DEFAULT), select_all(), SECOND * 10);
+    world.wait(SECOND * 3, |w| w[follower].sql_replies.contains_key(&id));
+    assert_matches!(world[follower].sql_replies[&id], Reply::Failed(RequestError::NoQuorum { .. }));
 }
 
 #[test]
@@ -157,7 +158,7 @@ fn read_that_finds_an_owner_while_it_waits_for_its_token_is_not_stale() {
     world.start(follower);
     let Reply::Done { at, .. } = write(&mut world, owner, insert(0)) else { panic!() };
     (1..10).for_each(|key| assert_done(&write(&mut world, owner, insert(key))));
-    assert_eq!(read(&mut world, follower, Op::Read(DEFAULT)).0, 0);
+    assert!(!is_success(&world.query(follower, "demo", Op::Read(DEFAULT), select_all())));
     world[follower].engine = SECOND / 50;
     let database = world.node(owner).configuration().unwrap().databases["demo"].id;
     let since = Consistency::Since(crate::sql::ConsistencyToken { database, log, at });

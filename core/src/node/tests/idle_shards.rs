@@ -120,10 +120,13 @@ fn requested_shard_is_elected_before_those_that_wait_for_their_turn() {
     let orphans = led_by(&world, 0);
     let name = world.node(1).host.common.shards.name_of(*orphans.last().unwrap()).0;
     world.kill(0);
-    assert_done(&insert_into(&mut world, 1, &name, 1));
+    let write = world.sql(1, &name, Op::Write, insert(1));
+    let requested = *orphans.last().unwrap();
+    world.wait(SECOND, |w| [1, 2].iter().any(|at| w.shard(*at, requested).log().is_leader()));
     let elected =
         |w: &World| orphans.iter().filter(|it| w.leads(1, **it) || w.leads(2, **it)).count();
     assert!(elected(&world) <= orphans.len() / 2, "{} of {}", elected(&world), orphans.len());
+    assert_done(&await_reply(&mut world, 1, write));
     world.wait(SECOND * 3, |w| elected(w) == orphans.len());
 }
 
@@ -302,7 +305,7 @@ fn isolated_owner_gives_up_the_shards_that_wait_to_wake() {
             transaction: select_all(),
             timeout: SECOND,
         });
-        reads.filter(|read| world[0].permits.admit(read).is_some()).count()
+        reads.filter(|read| world[0].permits.admit(world.now, read).is_some()).count()
     };
     assert!(served_as_owner(&world) > 20);
     world.partition(&[0], &[1, 2]);

@@ -38,6 +38,7 @@ mod idle_shards;
 mod import;
 mod integrity;
 mod interactive;
+mod leases;
 mod leave;
 mod lifecycle;
 mod local_peers;

@@ -4,7 +4,6 @@ use super::super::*;
 use super::world::*;
 use crate::configuration::QuorumRule;
 use crate::engine::Engine;
-use crate::marks::reaches;
 use crate::sql::{Consistency, Position};
 
 /// Whether a query has been submitted. A real engine may run it before the calls to its writer.
@@ -73,7 +72,7 @@ fn default_reads_at_a_follower_share_a_query_and_wait_for_the_acknowledged_write
     world.cut(owner, other);
     world.write_ok(owner, insert(1));
     let ids: Vec<_> = (0..50).map(|_| world.read(other, Consistency::AsConfigured)).collect();
-    let index = world.shard(owner).acknowledged_index().expect("it leads");
+    let index = world.shard(owner).acknowledged_index(world.now).expect("it leads");
     // The reads that arrived after the first query was sent need a second one.
     for number in [1, 2] {
         assert_eq!(world.with(other, |shard, _| shard.next_owner_query()), Some((owner, number)));
@@ -105,28 +104,34 @@ fn follower_applies_a_write_without_delay_only_while_local_reads_are_expected() 
 
 #[test]
 fn default_read_waits_one_second_for_a_silent_owner_and_later_ones_do_not() {
-    reaches!(ReadWithoutOwner);
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     world.isolate(other);
     world.write_ok(owner, insert(1));
     let first = world.read(other, Consistency::AsConfigured);
     world.run(990);
-    world.with(other, |shard, _| shard.observe_peers(|_| false));
     assert!(!world.replies.contains_key(&first));
     world.run(70);
-    assert!(world.rows(first)[0].rows.is_empty());
     let second = world.read(other, Consistency::AsConfigured);
-    world.settle();
-    world.assert_done(second);
-    let mut strict = select();
-    strict.refuses_stale = true;
-    let third = world.send_and_settle(other, strict, Op::Read(Consistency::AsConfigured));
-    assert!(matches!(world.replies[&third], Reply::Failed(RequestError::Unavailable(_))));
+    for id in [first, second] {
+        assert_eq!(world.error(id), RequestError::NotOwner { owner: None });
+    }
 }
 
 #[test]
-fn owner_that_is_handing_over_serves_no_default_read() {
+fn owner_takes_no_lease_until_every_server_waits_for_one() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    world.update_policy(|policy| policy.has_leases = false);
+    world.run(200);
+    assert_eq!(world.shard(owner).acknowledged_index(world.now), None);
+    let id = world.read(owner, Consistency::AsConfigured);
+    assert!(!has_query(&world, owner));
+    world.settle();
+    world.assert_done(id);
+}
+
+#[test]
+fn successor_waits_for_the_lease_of_an_owner_that_has_missed_its_handover() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let next = world.other_than(owner);
     world.with(owner, |shard, now| shard.log_mut().transfer(now, next)).expect("it leads");
@@ -136,16 +141,20 @@ fn owner_that_is_handing_over_serves_no_default_read() {
         world.with(next, |shard, now| shard.receive(now, owner, message));
     }
     world.settle();
-    world.write_ok(next, insert(1));
+    let write = world.write_and_settle(next, insert(1));
+    world.run(190);
+    assert!(!world.replies.contains_key(&write));
+    world.run(120);
+    world.assert_done(write);
     assert!(world.shard(owner).log().is_leader());
     let id = world.read(owner, Consistency::AsConfigured);
     world.settle();
     assert!(!world.replies.contains_key(&id));
-    assert_eq!(world.shard(owner).acknowledged_index(), None);
+    assert_eq!(world.shard(owner).acknowledged_index(world.now), None);
 }
 
 #[test]
-fn new_leader_that_cannot_commit_serves_no_default_read_in_its_first_second() {
+fn new_leader_that_cannot_commit_serves_no_default_read() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let next = world.other_than(owner);
     world.write_ok(owner, insert(1));
@@ -312,7 +321,7 @@ fn default_read_at_a_reopened_copy_sees_acknowledged_writes() {
     world.run(200);
     let id = world.read(other, Consistency::AsConfigured);
     let (_, number) = world.with(other, |shard, _| shard.next_owner_query()).unwrap();
-    let index = world.shard(owner).acknowledged_index().unwrap();
+    let index = world.shard(owner).acknowledged_index(world.now).unwrap();
     world.host(other).engine.fail = io_fault();
     world.write_ok(owner, insert(2));
     assert!((0..30).any(|_| {

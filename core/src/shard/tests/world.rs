@@ -140,7 +140,12 @@ impl World {
         let tie_breaker = voters.first().copied();
         let incoming = VoterSet { voters: voters.iter().copied().collect(), tie_breaker };
         let first = Membership { incoming, version: ConfigVersion(1), ..Membership::default() };
-        let policy = ShardPolicy { shard: Some(SHARD), online: true, ..ShardPolicy::default() };
+        let policy = ShardPolicy {
+            shard: Some(SHARD),
+            online: true,
+            has_leases: true,
+            ..ShardPolicy::default()
+        };
         let mut world = Self { now: Time::from_millis(1000), policy, ..Self::default() };
         for node in voters {
             let payload = Payload::Membership(first.clone());

@@ -21,7 +21,7 @@ use crate::ids::{LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::NodeConfig;
 use crate::raft::{Message, Paces, Raft, SleepPoint};
-use crate::shard::Shard;
+use crate::shard::{ReadPermit, Shard, SharedLease};
 use crate::time::Time;
 use crate::wire::SleepMessage;
 
@@ -46,6 +46,10 @@ pub(super) struct IdleShards {
     waking: WakeQueue,
     /// The shards that have lost their leader in the current input.
     leaderless: Vec<LogId>,
+    /// The shards that have fallen asleep as leaders in the current input, or have lost a member since.
+    changed_sleepers: Vec<LogId>,
+    /// The shared heartbeats that have been answered in the current input.
+    answers: Vec<(NodeId, (u64, Time))>,
     /// `None` while the node has no shard.
     next_tick: Option<Time>,
     ticks: u64,
@@ -55,7 +59,9 @@ pub(super) struct IdleShards {
     search_requested: bool,
     timings: Timings,
     /// Each log gets these when it is next changed.
-    pub(super) paces: Paces,
+    paces: Paces,
+    /// See [`Raft::set_skipped_time`].
+    skipped: Duration,
 }
 
 impl IdleShards {
@@ -76,6 +82,18 @@ impl IdleShards {
         move |peer| longest.min(timeout * paces.of(peer))
     }
 
+    /// Notes the time since the previous input. The shared timer causes one in every heartbeat interval,
+    /// so a longer gap may be a jump of the clock.
+    pub(super) fn on_input(&mut self, gap: Duration) {
+        self.skipped += gap.saturating_sub(self.timings.heartbeat);
+    }
+
+    /// Must precede every change to a log.
+    pub(super) fn set_timing(&self, raft: &mut Raft) {
+        raft.set_paces(&self.paces);
+        raft.set_skipped_time(self.skipped);
+    }
+
     /// Notes that a shard has been added.
     pub(super) fn on_added(&mut self, now: Time) {
         self.next_tick.get_or_insert(now.after_multiple(self.timings.heartbeat));
@@ -83,6 +101,7 @@ impl IdleShards {
 
     /// Makes an idle shard active.
     pub(super) fn wake(&mut self, now: Time, log: LogId, shard: &mut Shard) {
+        self.extend_lease(log, shard);
         shard.wake(now, |member| self.led.heard(member));
         self.led.remove(log);
         self.waking.cancel(log);
@@ -102,8 +121,15 @@ impl IdleShards {
         self.waking.release(log);
     }
 
-    /// Lets the shared heartbeats confirm the rounds of a sleeping leader.
+    fn extend_lease(&self, log: LogId, shard: &mut Shard) {
+        self.led
+            .answers(log)
+            .for_each(|(member, began)| shard.log_mut().extend_lease(member, began));
+    }
+
+    /// Lets the shared heartbeats confirm the rounds of a sleeping leader, and extend its lease.
     pub(super) fn advance_round(&mut self, log: LogId, shard: &mut Shard) {
+        self.extend_lease(log, shard);
         self.led.advance_round(log, |answered| shard.log_mut().advance_shared_round(answered));
     }
 }
@@ -198,6 +224,7 @@ impl ShardRegistry {
                 let (point, members) = shard.log_mut().fall_asleep(now);
                 let active = members.iter().map(|(member, heard)| (*member, heard.is_some()));
                 self.idle.led.insert(log, point, active);
+                self.idle.changed_sleepers.push(log);
                 for (member, heard) in members {
                     heard.into_iter().for_each(|at| self.hear_member(member, at));
                 }
@@ -225,7 +252,7 @@ impl ShardRegistry {
         let timeout = self.idle.stretched(self.idle.timings.election_min);
         for (log, heard) in self.idle.followed.take_silent(now, timeout) {
             sometimes!(IdleShardPeerSilent);
-            self.change_log(log, |raft| raft.leader_fell_silent(heard));
+            self.change_log(log, |raft| raft.leader_fell_silent(now, heard));
             self.idle.leaderless.push(log);
         }
         if self.idle.next_tick.is_none_or(|at| now < at) {
@@ -238,8 +265,7 @@ impl ShardRegistry {
             sometimes!(IdleShardPeerSilent);
             let heard = self.idle.led.heard(member);
             self.change_log(log, |raft| raft.set_member_silent(member, Some(heard)));
-            // A shard may wait minutes for its turn, and would serve reads as the owner all that
-            // time.
+            // A shard may wait minutes for its turn, and would claim to be the owner all that time.
             if now.since(heard) > longest
                 && let Some(shard) = self.all.get_mut(&log).filter(|it| it.is_idle())
                 && !shard.log_mut().check_quorum(now)
@@ -253,7 +279,7 @@ impl ShardRegistry {
         }
         let pace = if self.awake.len() > SHARDS_FREE { self.idle.paces.slowest() } else { 1 };
         self.idle.waking.tick(self.idle.ticks, pace);
-        (self.idle.led.begin_round(link_to), self.revisit())
+        (self.idle.led.begin_round(now, link_to), self.revisit())
     }
 
     fn revisit(&mut self) -> Vec<LogId> {
@@ -297,8 +323,11 @@ impl ShardRegistry {
         if self.idle.led.on_answer(sender, round, refused.is_some()) {
             for log in refused.into_iter().flatten() {
                 sometimes!(SleepRefused);
+                // The reply does not cover it, and so must not extend its lease.
+                self.idle.led.uncover(peer, log);
                 self.touch(log);
             }
+            self.idle.answers.extend(self.idle.led.last_answer(peer).map(|answer| (peer, answer)));
         }
         self.hear_member(peer, self.now);
         self.idle.led.take_absent(peer).into_iter().for_each(|log| self.wake_soon(log));
@@ -312,10 +341,10 @@ impl ShardRegistry {
             return point.into_iter().for_each(|_| self.idle.followed.refuse(log, leader));
         };
         let raft = shard.log_mut();
-        raft.set_paces(&self.idle.paces);
+        self.idle.set_timing(raft);
         let before = (raft.leader(), raft.commit());
         if before.0 == Some(leader) {
-            raft.leader_fell_silent(now);
+            raft.leader_fell_silent(now, now);
         }
         match point {
             Some(point) if raft.follow_sleeper(now, leader, point) => {
@@ -339,7 +368,7 @@ impl ShardRegistry {
     /// Changes the replica of a shard without waking it.
     fn change_log(&mut self, log: LogId, change: impl FnOnce(&mut Raft)) {
         if let Some(shard) = self.all.get_mut(&log) {
-            shard.log_mut().set_paces(&self.idle.paces);
+            self.idle.set_timing(shard.log_mut());
             change(shard.log_mut());
         }
     }
@@ -368,7 +397,10 @@ impl ShardRegistry {
         let now = self.now;
         let led = self.idle.followed.on_lost(peer);
         for log in led.iter().filter(|log| !self.awake.contains(log)) {
-            self.all.get_mut(log).into_iter().for_each(|shard| shard.link_lost(now, peer));
+            if let Some(shard) = self.all.get_mut(log) {
+                shard.log_mut().set_skipped_time(self.idle.skipped);
+                shard.link_lost(now, peer);
+            }
         }
         self.idle.leaderless.extend(led);
         self.each_awake_shard(|shard, now| shard.link_lost(now, peer));
@@ -382,9 +414,34 @@ impl ShardRegistry {
                 raft.set_member_silent(peer, Some(heard));
                 raft.restarted(peer);
             });
+            self.idle.changed_sleepers.push(log);
             self.wake_soon(log);
         }
         self.each_awake_shard(|shard, _| shard.restarted(peer));
+    }
+
+    /// The permit to read a copy directly.
+    pub(crate) fn read_permit(&self, log: LogId) -> Option<ReadPermit> {
+        let shard = self.shard(log)?;
+        let raft = shard.log();
+        let coverage = if raft.takes_leases() { self.idle.led.coverage(log) } else { None };
+        let lease = coverage.map(|(since, sleepers)| SharedLease {
+            owner: raft.node(),
+            membership: raft.membership().clone(),
+            sleepers,
+            since,
+        });
+        Some(shard.read_permit()?.with_shared_lease(lease))
+    }
+
+    /// Takes the sleeping shards whose [permit](Self::read_permit) has changed.
+    pub(crate) fn take_changed_sleepers(&mut self) -> Vec<LogId> {
+        std::mem::take(&mut self.idle.changed_sleepers)
+    }
+
+    /// Takes the new answers to shared heartbeats: the peer, the round, and when that began.
+    pub(crate) fn take_shared_answers(&mut self) -> Vec<(NodeId, (u64, Time))> {
+        std::mem::take(&mut self.idle.answers)
     }
 
     /// Lets the heartbeat rounds of all sleeping leaders advance.

@@ -1,10 +1,10 @@
 //! The sleeping shards that this node leads, and the heartbeats that it sends for them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::ids::{LinkId, LogId, NodeId};
-use crate::raft::SleepPoint;
+use crate::raft::{LEASE, SleepPoint};
 use crate::time::Time;
 use crate::wire::SleepMessage;
 
@@ -32,6 +32,8 @@ struct Member {
 pub(super) struct LedSleepers {
     /// The last round that has begun.
     round: u64,
+    /// When the last rounds began, latest first, as far as an answer to them can give a lease.
+    began: VecDeque<Time>,
     /// For each shard, the last round before its log's own current one began.
     since: BTreeMap<LogId, u64>,
     members: BTreeMap<NodeId, Member>,
@@ -74,9 +76,12 @@ impl LedSleepers {
     /// Begins a round. Returns its heartbeats for the members that have a link.
     pub(super) fn begin_round(
         &mut self,
+        now: Time,
         link_to: impl Fn(NodeId) -> Option<LinkId>,
     ) -> Vec<(LinkId, SleepMessage)> {
         self.round += 1;
+        self.began.retain(|began| now.since(*began) < LEASE);
+        self.began.push_front(now);
         self.members.retain(|_, it| it.covered.len() + it.absent.len() + it.changes.len() > 0);
         let round = self.round;
         let heartbeat = |(node, member): (&NodeId, &mut Member)| {
@@ -112,6 +117,37 @@ impl LedSleepers {
             member.answered = round;
         }
         is_in_sequence
+    }
+
+    /// Records that `peer` has refused to sleep in a shard, which must wake at once.
+    pub(super) fn uncover(&mut self, peer: NodeId, log: LogId) {
+        if let Some(member) = self.members.get_mut(&peer)
+            && member.covered.remove(&log).is_some()
+        {
+            member.changes.insert(log, None);
+        }
+    }
+
+    /// The last round that `peer` has answered and when that began, if it is recent.
+    pub(super) fn last_answer(&self, peer: NodeId) -> Option<(u64, Time)> {
+        let round = self.members.get(&peer)?.answered;
+        Some((round, *self.began.get(usize::try_from(self.round - round).ok()?)?))
+    }
+
+    /// For a sleeping shard: the last round that does not cover it, and the members that sleep with it.
+    pub(super) fn coverage(&self, log: LogId) -> Option<(u64, Vec<NodeId>)> {
+        let since = *self.since.get(&log)?;
+        let sleepers = self.members.iter().filter(|(_, it)| it.covered.contains_key(&log));
+        Some((since, sleepers.map(|(node, _)| *node).collect()))
+    }
+
+    /// The members that have recently answered for a sleeping shard, and when that round began.
+    pub(super) fn answers(&self, log: LogId) -> impl Iterator<Item = (NodeId, Time)> {
+        let (since, sleepers) = self.coverage(log).unwrap_or_default();
+        sleepers.into_iter().filter_map(move |member| {
+            let (round, began) = self.last_answer(member)?;
+            (round > since).then_some((member, began))
+        })
     }
 
     /// Records that `peer` has responded `at` a time. If it was silent, returns its shards.
@@ -202,7 +238,7 @@ mod tests {
 
     /// Begins a round. Returns whether its heartbeat is complete, and the number of its changes.
     fn send(led: &mut LedSleepers) -> (bool, usize) {
-        match &led.begin_round(|_| Some(PEER.0))[..] {
+        match &led.begin_round(Time::ZERO, |_| Some(PEER.0))[..] {
             [(_, SleepMessage::Heartbeat { is_complete, changes, .. })] => {
                 (*is_complete, changes.len())
             }

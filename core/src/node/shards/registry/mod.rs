@@ -63,6 +63,7 @@ impl ShardRegistry {
     }
 
     pub(crate) fn begin_input(&mut self, now: Time, wall: Option<Stamp>) {
+        self.idle.on_input(now.since(self.now));
         (self.now, self.wall) = (now, wall);
     }
 
@@ -152,7 +153,7 @@ impl ShardRegistry {
         shard.set_wall_clock(self.wall);
         shard.set_backlog_limits(self.backlog);
         shard.set_disks(&self.disks);
-        shard.log_mut().set_paces(&self.idle.paces);
+        self.idle.set_timing(shard.log_mut());
         if shard.is_idle() {
             self.idle.wake(self.now, log, shard);
             self.awake.insert(log);
