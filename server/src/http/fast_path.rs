@@ -21,7 +21,7 @@ use quorate_http::{BodyReadTimeout, ResponseFuture};
 use super::body::Object;
 use super::routes::sql;
 use super::routes::sql::SqlAccess;
-use super::{App, cors, request_body};
+use super::{App, cors, cut_off, request_body};
 use crate::api::sql::SqlBody;
 use crate::auth::{Need, Peer, Principal};
 use crate::gateway::Backend;
@@ -80,7 +80,20 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
 }
 
 impl FastPath {
-    fn dispatch(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
+    fn dispatch(&self, request: Request<BodyReadTimeout>) -> ResponseFuture {
+        let Some(status) = cut_off::requested_status(&self.app, request.headers()) else {
+            return self.route(request);
+        };
+        let this = self.clone();
+        Box::pin(async move {
+            match cut_off::refusal(&this.app, status).await {
+                Some(refusal) => Ok(refusal),
+                None => this.route(request).await,
+            }
+        })
+    }
+
+    fn route(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
         let length = request.body().size_hint().exact();
         let bounded = length.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX as u64);
         let authenticate = || auth::authenticate_now(&self.app, &self.peer, request.headers());

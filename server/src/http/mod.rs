@@ -17,6 +17,7 @@
 
 mod body;
 mod cors;
+mod cut_off;
 mod error;
 mod fast_path;
 pub(crate) mod layout_feed;
@@ -228,6 +229,12 @@ impl AppState {
         let transaction = Statements::new(vec![Statement::new(sql)]);
         let request = Request { database, shard, transaction, op: Op::Read(consistency), timeout };
         Ok(self.handle.sql(request).await?.reply)
+    }
+
+    /// Whether `principal` may be a user whose access has ended without this node's knowledge. Such a
+    /// user gets only data for which an owner vouches.
+    fn may_have_missed_revocation(&self, principal: &Principal) -> bool {
+        principal.caller().is_some() && !self.handle.configuration_and_currency().1
     }
 
     async fn view(&self) -> Result<StatusView, Response> {

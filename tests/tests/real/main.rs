@@ -22,6 +22,7 @@ mod conflicts;
 mod console;
 mod continuous_backup;
 mod crashes;
+mod current_reads;
 mod damaged_logs;
 mod databases;
 mod db_config;

@@ -7,13 +7,14 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use quorate_core::Index;
-use quorate_core::configuration::{MAIN, ShardRef};
+use quorate_core::configuration::{MAIN, ShardQueries as _, ShardRef};
 use quorate_core::sql::{Consistency, Position, Reply};
 use quorate_io::runtime::{Snapshot, SnapshotError};
 use serde::Deserialize;
@@ -21,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::databases::not_in_cluster;
 use super::remote_copy::RemoteCopy;
+use crate::auth::Principal;
 use crate::http::{ApiError, App, unavailable};
 
 /// How long the owner may take to confirm the last write, and then a copy to become available.
@@ -46,6 +48,7 @@ struct File {
 
 pub(crate) async fn download(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(database): Path<String>,
     Query(BackupParams { shard, allow_stale }): Query<BackupParams>,
 ) -> Result<Response, Response> {
@@ -66,6 +69,12 @@ pub(crate) async fn download(
         }),
     };
     let (File { index, bytes, body }, may_lack_writes) = found.map_err(unavailable)?;
+    if may_lack_writes && !shard.has_stale_reads() && app.may_have_missed_revocation(&principal) {
+        return Err(unavailable(
+            "this node hears neither the coordinator nor the shard's owner, so it cannot tell who may \
+             read; run the command on its machine, with --data",
+        ));
+    }
     // Positions in different logs cannot be compared.
     if app.handle.configuration().is_none_or(|now| now.shard_of(shard.shard.log).is_none()) {
         return Err(unavailable("the shard has just been dropped or recovered; try again"));
