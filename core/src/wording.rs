@@ -15,9 +15,12 @@ pub fn rejection(rejection: &Rejection) -> String {
         return own.to_string();
     }
     let next_step = match rejection {
-        Rejection::DuplicateName { .. } => {
-            "; choose another with --name, or stop that server: once it is recorded as away, a node \
-             without databases replaces it"
+        Rejection::DuplicateName { name, .. } => {
+            return format!(
+                "{rejection}; choose another with --name. If this node is to replace that server, \
+                 run `quorate server remove {name}`, or `quorate new-identity` here if the cluster \
+                 no longer lists it"
+            );
         }
         Rejection::ExpectNotMet { expected, present } => {
             return format!(

@@ -114,7 +114,13 @@ fn duplicate_name_is_rejected_without_changing_the_cluster() {
         reason.contains("'n2' is taken by the server at") && reason.contains(holder),
         "{reason}"
     );
-    assert_undisturbed(&nodes, &before);
+    // The one change is the record that keeps it from replacing n2 later.
+    let recorded = nodes.iter().map(|node| {
+        lab.wait_until(node, "has recorded the namesake", |view| view.version > before.version)
+    });
+    let after = Vec::from_iter(recorded).remove(0);
+    assert_eq!((&after.cluster, &after.servers), (&before.cluster, &before.servers));
+    assert_undisturbed(&nodes, &after);
     let (code, body) = duplicate.get("/readyz").expect("readyz");
     assert_eq!(code, 503);
     assert!(body["reason"].as_str().is_some_and(|r| r.contains("taken")), "{body}");

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DatabaseMap, HostValue, ImportReservation, Registration, Role, Server};
+use super::{DatabaseMap, HostValue, ImportReservation, Namesake, Registration, Role, Server};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 use crate::version::ClusterVersion;
 
@@ -127,6 +127,10 @@ pub struct Configuration {
     pub predecessor: Option<Predecessor>,
     /// The host's own part, such as its users. `None` until its [rules](super::HostRules) set it.
     pub host_state: Option<HostValue>,
+    /// The nodes that have run beside a server of their name, and so may not replace it. Empty before
+    /// [`ClusterVersion::SAFE_DEFAULTS`].
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub namesakes: BTreeMap<NodeId, Namesake>,
 }
 
 /// The point at which a recovery has replaced a cluster.

@@ -205,6 +205,9 @@ pub enum ConfigCommand {
         /// harmless.
         is_repeatable: bool,
     },
+    /// Records that `node` has run beside the server `holder` under the same name, so that it never
+    /// replaces that server. Needs [`ClusterVersion::SAFE_DEFAULTS`].
+    RecordNamesake { node: NodeId, holder: NodeId },
 }
 
 impl ConfigCommand {

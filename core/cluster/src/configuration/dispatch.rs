@@ -5,7 +5,7 @@ use super::validation::Validation;
 use super::{
     Addresses, Applied, ConfigCommand, Configuration, Database, DatabaseChange, Defaults,
     HostRules, Rejection, Server, archiving, bootstrap, check_server_name, databases, import,
-    merge, placer, servers, shard_recovery, upgrade,
+    merge, namesakes, placer, servers, shard_recovery, upgrade,
 };
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
@@ -140,6 +140,7 @@ fn initial_config(
         tie_breakers: Vec::new(),
         predecessor: None,
         host_state: None,
+        namesakes: Default::default(),
     }
 }
 
@@ -162,6 +163,7 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
             Ok(change(&mut server_mut(config, *node)?.impairment, *impairment))
         }
         SetZone { node, zone } => servers::set_zone(config, *node, zone.as_deref()),
+        RecordNamesake { node, holder } => Ok(namesakes::record(config, *node, *holder)),
         Finalize(version) => upgrade::finalize(config, *version),
         SetShortOfSpace { node, is_short } => {
             Ok(change(&mut server_mut(config, *node)?.is_short_of_space, *is_short))

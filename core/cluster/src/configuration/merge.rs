@@ -101,7 +101,10 @@ pub(super) fn recover(
 ) -> Result<Applied, Rejection> {
     let first = *survivors.first().ok_or(Rejection::InvalidBootstrapState)?;
     survivors.iter().try_for_each(|node| server_mut(config, *node).map(drop))?;
-    config.servers.retain(|node, _| survivors.contains(node));
+    for (_, lost) in Vec::from_iter(config.servers.extract_if(.., |it, _| !survivors.contains(it)))
+    {
+        config.release_name(&lost.name);
+    }
     for server in config.servers.values_mut() {
         (server.status, server.is_draining) = (ServerStatus::Online, false);
         server.replaces.clear();

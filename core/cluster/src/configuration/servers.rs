@@ -21,6 +21,7 @@ pub(super) fn join(
 ) -> Result<Applied, Rejection> {
     check_server_name(name)?;
     incarnation.map_or(Ok(()), |it| config.check_release(it.release))?;
+    config.check_namesake(node, name)?;
     let holder = config.by_name(name).map(|(id, s)| (id, s.status, s.addresses.node));
     let replaces = match holder {
         Some((id, _, _)) if id == node => None,
@@ -65,10 +66,12 @@ pub(super) fn join(
         let returned = returned.or(record_incarnation(known, incarnation));
         if renamed == Applied::Changed {
             placement::rename(config, &before, name);
+            config.release_name(&before);
         }
         return Ok(absorbed.or(renamed).or(moved).or(returned));
     }
     config.expelled.remove(&node);
+    config.namesakes.remove(&node);
     let before = config.departed.remove(&node).map(|(_, incarnation)| incarnation);
     let incarnation = newer(before, incarnation);
     let (role, registration, earlier) = match replaces.and_then(|old| remove_entry(config, old)) {
@@ -343,8 +346,10 @@ pub(super) fn remove(
             check_complete_copy_remains(config, node)?
         }
     }
+    let name = config.name_of(node);
     remove_entry(config, node);
     if reason == RemoveReason::Operator {
+        config.release_name(&name);
         config.expelled.insert(node, config.version.next());
         forget_oldest(&mut config.expelled, Configuration::EXPELLED_MAX, |at| *at);
     }
@@ -365,7 +370,11 @@ fn remove_entry(config: &mut Configuration, node: NodeId) -> Option<Server> {
     Some(server)
 }
 
-fn forget_oldest<T>(map: &mut BTreeMap<NodeId, T>, max: usize, key: impl Fn(&T) -> ConfigVersion) {
+pub(super) fn forget_oldest<T>(
+    map: &mut BTreeMap<NodeId, T>,
+    max: usize,
+    key: impl Fn(&T) -> ConfigVersion,
+) {
     if map.len() > max
         && let Some((_, oldest)) = map.iter().map(|(id, value)| (key(value), *id)).min()
     {

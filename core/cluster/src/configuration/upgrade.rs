@@ -20,15 +20,14 @@ impl Configuration {
     }
 
     /// Rejects a command whose gate the cluster version has not reached, because some server may be
-    /// unable to decode it. So far, only commands of the host have a gate. A new command needs an
-    /// arm here.
+    /// unable to decode it. A new command needs an arm here.
     pub(crate) fn check_gate(&self, command: &ConfigCommand) -> Result<(), Rejection> {
-        match *command {
-            ConfigCommand::Host { needs, .. } if needs > self.cluster_version => {
-                Err(Rejection::NotFinalized { needed: needs })
-            }
-            _ => Ok(()),
-        }
+        let needed = match *command {
+            ConfigCommand::Host { needs, .. } => needs,
+            ConfigCommand::RecordNamesake { .. } => ClusterVersion::SAFE_DEFAULTS,
+            _ => return Ok(()),
+        };
+        if needed > self.cluster_version { Err(Rejection::NotFinalized { needed }) } else { Ok(()) }
     }
 
     pub(super) fn check_release(&self, release: Release) -> Result<(), Rejection> {

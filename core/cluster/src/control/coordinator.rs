@@ -93,7 +93,7 @@ use crate::raft::{MembershipChange, Raft};
 use crate::schedule::Schedule;
 use crate::time::Time;
 use crate::wire::Hello;
-use crate::{Context, Event, Fitness, Replicas, State, View};
+use crate::{Context, Event, Fitness, Link, Replicas, State, View};
 
 /// An impaired coordinator waits this many maximum election timeouts between attempts to hand over
 /// its role. Nothing can be proposed during an attempt, which takes up to one such timeout, so this
@@ -255,6 +255,37 @@ impl CoordinatorState {
             is_open.then(|| health.verdict(cx, node)).filter(|it| *it != server.impairment)?;
         sometimes!(impairment.is_some(), ServerImpaired);
         Some(ConfigCommand::SetImpairment { node, impairment })
+    }
+
+    /// Proposes to record a node that wants the name of a server while that is running.
+    /// Test: `refused_namesake_does_not_replace_a_server_that_reboots`.
+    pub(super) fn find_namesake(
+        &self,
+        cx: &View,
+        (holder, server): (NodeId, &Server),
+    ) -> Option<ConfigCommand> {
+        if self.proposed.contains_key(&holder) {
+            return None;
+        }
+        let config = cx.cluster_config?;
+        // A server that restarts on an empty disk may be back before its former link has closed. It
+        // has then been silent on that link since before the new one was opened.
+        let heard = match holder == cx.id() {
+            true => cx.now,
+            false => cx.links.primary_link(holder)?.last_heard,
+        };
+        let is_namesake = |link: &&Link| {
+            let (Some(hello), Some(info)) = (&link.hello, &link.info) else { return false };
+            hello.name == server.name
+                && hello.addresses.node != server.addresses.node
+                && link.opened_at < heard
+                && info.cluster.is_none_or(|cluster| cluster == config.cluster)
+                && !config.servers.contains_key(&link.peer)
+                && config.check_namesake(link.peer, &server.name).is_ok()
+        };
+        let node = cx.links.all.values().find(is_namesake)?.peer;
+        Some(ConfigCommand::RecordNamesake { node, holder })
+            .filter(|command| config.check_gate(command).is_ok())
     }
 
     /// If this coordinator is impaired: a healthier voter to hand its role to.

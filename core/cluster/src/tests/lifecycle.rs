@@ -213,13 +213,13 @@ fn single_server_restarts_without_any_peer() {
 #[test]
 fn a_duplicate_name_is_refused_before_anything_changes() {
     let mut world = cluster(2, &Defaults::default());
-    let version = world.config(0).version;
+    let servers = world.config(0).servers.clone();
     world.launch("n1", Defaults::default());
     world.run(SECOND * 3);
     let refused = world.node(2).diagnostics(&()).join_refusal.cloned();
     let holder = world[1].config.addresses.node;
     assert_eq!(refused, Some(Rejection::DuplicateName { name: "n1".to_owned(), holder }));
-    assert_eq!(world.config(0).version, version);
+    assert_eq!(world.config(0).servers, servers);
     assert_eq!(world.node(2).state(), State::Joining);
 }
 
@@ -238,7 +238,30 @@ fn stopping_server_keeps_its_name_until_it_has_stopped() {
         let other = world.config(1 - first);
         assert!(other.servers.contains_key(&world.id(first)), "{world:?}");
     }
+    world.command(1 - first, remove(&name));
     world.converge(SECOND * 12, &[1 - first, 2]);
+}
+
+#[test]
+fn refused_namesake_does_not_replace_a_server_that_reboots() {
+    for (defaults, member) in [(Defaults::default(), 0), (Defaults::default(), 2), (dynamic(), 2)] {
+        let mut world = cluster(3, &defaults);
+        let name = format!("n{member}");
+        let namesake = world.launch(&name, defaults.clone());
+        world.run(SECOND);
+        world.kill(member);
+        // Neither its own restart nor another coordinator makes the cluster forget it.
+        world.restart(namesake);
+        world.run(SECOND * 15);
+        assert_eq!(world.node(namesake).state(), State::Joining, "{world:?}");
+        world.start(member);
+        world.converge(SECOND * 10, &[0, 1, 2]);
+
+        // The member may still lose its disk, and return on another machine.
+        world.kill(member);
+        let successor = world.launch(&name, defaults);
+        world.converge(SECOND * 15, &[2 - member, 1, successor]);
+    }
 }
 
 #[test]
