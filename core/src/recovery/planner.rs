@@ -296,7 +296,7 @@ impl<'a> Planner<'a> {
                 let (planned, origin) = self.plan_shard(shard)?;
                 plan.shards.push(planned);
                 recoveries.push(ShardRecovery { log, origin });
-            } else if shard.shard.unfinished_recovery().is_some() {
+            } else if shard.shard.unfinished_recovery().is_some() || self.regains_voters(shard) {
                 plan.starting += 1;
             } else {
                 plan.unaffected += 1;
@@ -432,6 +432,15 @@ impl<'a> Planner<'a> {
         !shard.shard.awaits_content()
             && self.replicas(log).all(is_new)
             && Quorum::of(&bootstrap.first).is_met(starts)
+    }
+
+    /// Whether a recovered shard accepts no writes yet, and will once the running masters vote again.
+    fn regains_voters(&self, shard: ShardRef<'_>) -> bool {
+        let needed = shard.write_quorum().copies(shard.surviving_masters().count());
+        let running = shard.surviving_masters().filter(|node| self.voting.contains(node));
+        let suffices = |it: &Membership| !it.is_joint() && it.incoming.voters.len() >= needed;
+        running.count() >= needed
+            && !self.replicas(shard.shard.log).any(|(_, it)| suffices(&it.membership))
     }
 
     /// The nodes that may hold entries of `log`, with repetitions.

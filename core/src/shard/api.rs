@@ -52,6 +52,8 @@ pub struct ShardPolicy {
     /// The masters that should have a copy and are away. A write quorum of all copies waits for
     /// them even if they have never become voters.
     pub away_masters: Vec<NodeId>,
+    /// The masters that the write quorum counts after a recovery, even before they vote again.
+    pub surviving_masters: Vec<NodeId>,
     /// Acknowledge a write at Raft commit, without waiting for a larger write quorum.
     pub asynchronous: bool,
     /// The preferred owner. The leader transfers leadership to it once it has caught up.
@@ -104,8 +106,21 @@ impl ShardPolicy {
         Quorum::of(membership).is_met(&stores)
             && voter_sets.all(|set| {
                 let count = set.voters.iter().filter(|node| stores(**node)).count();
-                count >= self.write_quorum.copies(set.voters.len())
+                count >= self.copies_needed(set.voters.len())
             })
+    }
+
+    /// How many of `voters` must store an entry before it is acknowledged. The surviving masters never
+    /// raise that above the number of voters: with too few of those, no write is run at all.
+    pub(crate) fn copies_needed(&self, voters: usize) -> usize {
+        let of_survivors = self.write_quorum.copies(self.surviving_masters.len());
+        self.write_quorum.copies(voters).max(of_survivors.min(voters))
+    }
+
+    /// Whether a recovered log still has too few voters for its write quorum.
+    pub(super) fn awaits_survivors(&self, membership: &Membership) -> bool {
+        let survivors = self.surviving_masters.len();
+        membership.incoming.voters.len() < self.write_quorum.copies(survivors).min(survivors)
     }
 }
 

@@ -70,10 +70,14 @@ pub(super) fn write_quorum_error(
         let away = policy.away_masters.iter();
         let absent = away.filter(|node| counts_masters && !membership.is_voter(**node));
         let voters = voter_set.voters.len() + absent.clone().count();
+        let voters = voters.max(policy.surviving_masters.len());
         let needed = rule.copies(voters);
         if voter_set.voters.iter().filter(|v| active(v)).count() < needed {
             let inactive = voter_set.voters.iter().filter(|v| !active(v));
-            let missing = inactive.chain(absent).copied().collect();
+            let survivors = policy.surviving_masters.iter().filter(|node| {
+                !voter_set.voters.contains(node) && !absent.clone().any(|it| it == *node)
+            });
+            let missing = inactive.chain(absent.clone()).chain(survivors).copied().collect();
             return Some(RequestError::NoQuorum { missing, needed, voters });
         }
     }

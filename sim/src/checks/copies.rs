@@ -374,8 +374,9 @@ impl Checks {
         let was_held = |id| ledger.is_some_and(|ledger| ledger.was_held_by(at.index, id));
         let holds = |id: &&NodeId| disks.holds(**id, log, at.index, at.term) || was_held(**id);
         let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
+        let survivors = cluster.map_or(0, |cluster| self.lasting_survivors(cluster, log));
         for voter_set in voter_sets {
-            let needed = copies_needed(rule, voter_set.voters.len());
+            let needed = copies_needed(rule, voter_set.voters.len().max(survivors));
             let holding = voter_set.voters.iter().filter(holds).count();
             ensure(holding >= needed, "acknowledged-below-quorum", || {
                 format!(
@@ -386,6 +387,18 @@ impl Checks {
             })?;
         }
         Ok(())
+    }
+
+    /// The number of masters that have survived the recovery which began `log`, without those that an
+    /// operator has taken from the shard at any time since.
+    fn lasting_survivors(&self, cluster: ClusterId, log: LogId) -> usize {
+        let Some(ledger) = self.config_ledger(cluster) else { return 0 };
+        let last = ledger.last_config_with(log).and_then(|config| config.shard_of(log));
+        if last.is_none_or(|it| it.shard.survivors.is_empty()) {
+            return 0;
+        }
+        let shards = ledger.history().filter_map(|config| config.shard_of(log));
+        shards.map(|shard| shard.surviving_masters().count()).min().unwrap_or_default()
     }
 }
 

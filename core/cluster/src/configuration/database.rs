@@ -230,6 +230,10 @@ pub struct Shard {
     pub outgoing: BTreeSet<NodeId>,
     /// How the log is bootstrapped. `None` once no initial voter may still initialize it.
     pub bootstrap: Option<ShardBootstrap>,
+    /// The masters that were running when the shard was last recovered. See
+    /// [`ShardRef::surviving_masters`](super::ShardRef::surviving_masters).
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub survivors: BTreeSet<NodeId>,
 }
 
 /// The location of a shard's initial content: in the importer's former data directory, or after the

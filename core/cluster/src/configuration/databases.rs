@@ -312,7 +312,11 @@ fn store_copy_status(
 }
 
 /// Changes one shard. All others stay shared with the previous version.
-fn change_shard(config: &mut Configuration, log: LogId, edit: impl Fn(&mut Shard)) -> Applied {
+pub(super) fn change_shard(
+    config: &mut Configuration,
+    log: LogId,
+    edit: impl Fn(&mut Shard),
+) -> Applied {
     let Some(before) = config.shard_of(log) else { return Applied::Unchanged };
     let mut edited = before.shard.clone();
     edit(&mut edited);

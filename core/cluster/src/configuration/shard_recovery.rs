@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Applied, Configuration, CopyStatus, ImportOrigin, PlacementEntry, RecoveredContent, Rejection,
-    Role, Settings, Shard, placement, servers,
+    Role, Settings, Shard, ShardRef, databases, placement, servers,
 };
 use crate::ids::{LogId, NodeId};
+use crate::version::ClusterVersion;
 
 /// The recovery of one shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -38,6 +39,23 @@ impl Shard {
     }
 }
 
+impl ShardRef<'_> {
+    /// The masters that have survived the shard's last recovery, and have or will get a copy.
+    ///
+    /// The new log starts with one voter, so a quorum of its voters would be a single disk. The write
+    /// quorum therefore counts at least these. That changes nothing once they all vote again.
+    /// Test: `write_after_a_recovery_needs_a_majority_of_the_surviving_masters`.
+    pub fn surviving_masters(self) -> impl Iterator<Item = NodeId> {
+        let gets_copy = move |node: &NodeId| match self.shard.copies.get(node) {
+            Some(CopyStatus::Offline) | None => false,
+            Some(CopyStatus::NotAvailable) => self.database.settings.auto_deploy,
+            Some(_) => true,
+        };
+        let is_master = move |node: &NodeId| self.masters().any(|(id, _)| id == *node);
+        self.shard.survivors.iter().copied().filter(gets_copy).filter(is_master)
+    }
+}
+
 /// Applies [`ConfigCommand::RecoverShards`](super::ConfigCommand::RecoverShards), entirely or not at all.
 pub(super) fn recover(
     config: &mut Configuration,
@@ -50,9 +68,18 @@ pub(super) fn recover(
         if recovery.origin.recovered != Some(RecoveredContent::Awaited) {
             provide_voters(&mut next, log, recovery.origin.node, absent)?;
         }
+        if next.cluster_version >= ClusterVersion::SAFE_DEFAULTS {
+            record_survivors(&mut next, log, absent);
+        }
     }
     *config = next;
     Ok(Applied::Changed)
+}
+
+fn record_survivors(config: &mut Configuration, log: LogId, absent: &BTreeSet<NodeId>) {
+    let masters = config.shard_of(log).into_iter().flat_map(ShardRef::masters);
+    let survivors = BTreeSet::from_iter(masters.map(|(node, _)| node));
+    databases::change_shard(config, log, |shard| shard.survivors = &survivors - absent);
 }
 
 /// Makes a shard start again from `origin`, and returns its new log.

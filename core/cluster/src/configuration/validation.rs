@@ -124,6 +124,7 @@ impl ShardBuilder<'_> {
             is_moving: before.is_some_and(|shard| shard.is_moving),
             outgoing: before.map(|shard| shard.outgoing.clone()).unwrap_or_default(),
             bootstrap: before.and_then(|shard| shard.bootstrap.clone()),
+            survivors: before.map(|shard| shard.survivors.clone()).unwrap_or_default(),
         };
         if before.is_none() {
             for node in placer::initial_servers(self.view(shard, &built)) {

@@ -57,6 +57,7 @@ impl PolicyInputs<'_> {
             shard: Some(shard_id(shard)),
             write_quorum: shard.write_quorum(),
             away_masters: shard.away_masters().collect(),
+            surviving_masters: shard.surviving_masters().collect(),
             asynchronous: settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: eligible.min_by_key(rank),
             is_impaired,

@@ -479,3 +479,31 @@ fn offline_copies_return_to_service_if_no_other_survives_the_cluster() {
     assert_eq!(online_count(&world, 3, "demo"), 2);
     assert_serves(&mut world, "demo", &[3, 4], &rows(0..3));
 }
+
+#[test]
+fn write_after_a_recovery_needs_a_majority_of_the_surviving_masters() {
+    for count in [5, 7] {
+        let (mut world, _) = with_unequal_survivors(count, 3);
+        world[3].export_latency = SECOND * 30;
+        run_recovery(&mut world, 3);
+        let missing = vec![world.id(4)];
+        let refusal = RequestError::NoQuorum { missing, needed: 2, voters: 2 };
+        assert_eq!(write(&mut world, 3, insert(4)).error(), Some(&refusal));
+        assert_eq!(plan(&mut world, 3).starting, 1, "the command waits");
+        world.run(SECOND * 30);
+        assert_eq!(plan(&mut world, 3).starting, 0);
+        assert_serves(&mut world, "demo", &[3, 4], &rows(0..4));
+    }
+}
+
+#[test]
+fn survivor_that_is_removed_no_longer_holds_up_writes() {
+    let (mut world, _) = with_unequal_survivors(7, 3);
+    world[3].export_latency = SECOND * 60;
+    run_recovery(&mut world, 3);
+    assert_matches!(write(&mut world, 3, insert(4)), Reply::Failed(_));
+    assert_matches!(world.call(3, SECOND * 5, remove("n0")), CommandReply::Done { .. });
+    assert_matches!(world.call(3, SECOND * 5, remove("n4")), CommandReply::Done { .. });
+    world.run(SECOND);
+    assert_done(&write(&mut world, 3, insert(4)));
+}

@@ -1,7 +1,6 @@
 //! Decides when a write is answered, and with which result: commit, write quorum or deadline.
 
 use super::{QuorumWait, Writer, WriterAction, WriterContext};
-use crate::configuration::QuorumRule;
 use crate::ids::Index;
 use crate::marks::sometimes;
 use crate::raft::{Membership, Raft};
@@ -31,11 +30,7 @@ impl Writer {
     /// is enough for an odd number of voters and a write quorum of at most a majority.
     fn awaits_write_quorum(&self, env: &Environment, membership: &Membership) -> bool {
         let voters = membership.incoming.voters.len();
-        let enough = match env.policy.write_quorum {
-            QuorumRule::Majority => true,
-            QuorumRule::All => voters == 1,
-            QuorumRule::Count(count) => u64::from(count) <= voters as u64 / 2 + 1,
-        };
+        let enough = env.policy.copies_needed(voters) <= voters / 2 + 1;
         let is_implied = !membership.is_joint() && voters % 2 == 1 && enough;
         !(is_implied || env.policy.asynchronous)
     }
@@ -52,7 +47,7 @@ impl Writer {
         voter_sets.all(|voter_set| {
             let voters = &voter_set.voters;
             let replicated = voters.iter().filter(|v| raft.durable_at(**v) >= index).count();
-            replicated >= env.policy.write_quorum.copies(voters.len())
+            replicated >= env.policy.copies_needed(voters.len())
         })
     }
 

@@ -71,7 +71,9 @@ impl Writer {
             && !cx.raft.is_transferring()
             && cx.raft.term() == stage.term;
         let busy = self.is_executing() || self.is_sending() || cx.transactions.is_locked();
-        if leads && (busy || cx.env.policy.awaits_start || cx.raft.membership().is_joint()) {
+        let (policy, membership) = (&cx.env.policy, cx.raft.membership());
+        let lacks_voters = policy.awaits_start || policy.awaits_survivors(membership);
+        if leads && (busy || lacks_voters || membership.is_joint()) {
             return;
         }
         let state = match leads {
