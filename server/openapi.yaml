@@ -1120,6 +1120,8 @@ components:
         starting: { type: integer, description: The number of shards that an earlier recovery is starting. }
         leaving_zone: { $ref: "#/components/schemas/Strings", description: The databases that stop committing in their zone. }
         promoted: { $ref: "#/components/schemas/Strings", description: The replicas that become masters. }
+        undrained: { $ref: "#/components/schemas/Strings", description: The servers whose drain ends. }
+        resumed: { $ref: "#/components/schemas/Strings", description: The offline copies that return to service. }
         has_backup: { type: boolean }
     Strings: { type: array, items: { type: string } }
     OptionalString: { type: [string, "null"] }

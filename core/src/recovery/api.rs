@@ -63,6 +63,12 @@ pub struct RecoveryPlan {
     pub leaving_zone: Vec<String>,
     /// The replicas that become masters, because no master is left.
     pub promoted: Vec<String>,
+    /// The servers whose drain ends, because the new cluster may need their copies.
+    #[serde(default)]
+    pub undrained: Vec<String>,
+    /// The offline copies that return to service, each as `DB/SHARD on SERVER`.
+    #[serde(default)]
+    pub resumed: Vec<String>,
     /// Whether a survivor has a continuous backup, so that the caller should supply its ends.
     pub has_backup: bool,
 }

@@ -21,8 +21,8 @@ use super::{
     Source, SurvivingCopy, Survivor,
 };
 use crate::configuration::{
-    self, ConfigCommand, Configuration, ConfigurationQueries as _, ImportOrigin, Predecessor,
-    RecoveredContent, Role, Server, ShardRecovery, ShardRef,
+    self, ConfigCommand, Configuration, ConfigurationQueries as _, CopyStatus, ImportOrigin,
+    Predecessor, RecoveredContent, Role, Server, ShardRecovery, ShardRef,
 };
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::raft::{Membership, Quorum, Snapshot, VoterSet};
@@ -81,7 +81,8 @@ pub(crate) fn plan(
     // given up, and the settings that change. It leaves out the id of the successor, which is
     // random and differs for each survey.
     let sources = Vec::from_iter(plan.shards.iter().map(|shard| (shard.log, &shard.source)));
-    let promises = (&plan.cluster, &plan.missing, sources, &plan.leaving_zone, &plan.promoted);
+    let settings = (&plan.leaving_zone, &plan.promoted, &plan.undrained, &plan.resumed);
+    let promises = (&plan.cluster, &plan.missing, sources, settings);
     plan.id = crc32c::crc32c(&quorate_codec::encode(&promises));
     Ok((plan, decision))
 }
@@ -137,7 +138,7 @@ impl<'a> Planner<'a> {
         let logs = shards.iter().map(|shard| shard.log).collect();
         let absent = config.servers.keys().filter(|node| !self.survivors.contains_key(node));
         let command = ConfigCommand::RecoverShards { shards, absent: absent.copied().collect() };
-        note_changed_settings(&mut plan, config, &after(config.clone(), &command)?);
+        self.note_changed_settings(&mut plan, config, after(config.clone(), &command)?)?;
         Ok((plan, Decision::Commit(Box::new(command), logs)))
     }
 
@@ -198,8 +199,58 @@ impl<'a> Planner<'a> {
         let Configuration { cluster, version, last_log, .. } = config;
         next.predecessor =
             Some(Predecessor { cluster, version, last_log, damaged: self.damaged.clone() });
-        note_changed_settings(&mut plan, &config, &next);
+        self.note_changed_settings(&mut plan, &config, next.clone())?;
         Ok((plan, Decision::Replace(Box::new(self.first_snapshot(next)))))
+    }
+
+    /// Lists in `plan` the settings that the recovery has to override, so that the operator sees them
+    /// before approving it. Both configurations must have the same databases.
+    ///
+    /// Tests: `replica_is_promoted_if_no_master_survives`,
+    /// `database_that_committed_in_a_lost_zone_gets_its_voters_in_another`.
+    fn note_changed_settings(
+        &self,
+        plan: &mut RecoveryPlan,
+        before: &Configuration,
+        next: Configuration,
+    ) -> Result<(), RecoveryError> {
+        // Before `ClusterVersion::SAFE_DEFAULTS`, it is the upload of a file that changes them.
+        let uploads = next.shards().filter(|it| it.shard.awaits_content()).filter_map(|it| {
+            let (node, recovered) = (self.me, Some(RecoveredContent::Upload(0)));
+            let origin = ImportOrigin { node, recovered, ..it.shard.unfinished_recovery()? };
+            Some(ShardRecovery { log: it.shard.log, origin })
+        });
+        let absent = next.servers.keys().copied().filter(|it| !self.survivors.contains_key(it));
+        let uploads =
+            ConfigCommand::RecoverShards { shards: uploads.collect(), absent: absent.collect() };
+        let resumed = before.shards().flat_map(|old| {
+            let offline = old.shard.copies.iter().filter(|(_, it)| **it == CopyStatus::Offline);
+            let new = next.shard(old.database_name, old.name);
+            let is_back = move |node| {
+                let status = new.and_then(|it| it.shard.copies.get(node));
+                status.is_some_and(|it| *it != CopyStatus::Offline)
+            };
+            offline.filter(move |(node, _)| is_back(*node)).map(move |(node, _)| {
+                format!("{}/{} on {}", old.database_name, old.name, before.name_of(*node))
+            })
+        });
+        plan.resumed = resumed.collect();
+        let after = after(next, &uploads)?;
+        let pairs = || before.databases.iter().zip(after.databases.values());
+        let leaving = pairs().filter(|((_, old), new)| old.settings.zone != new.settings.zone);
+        plan.leaving_zone = leaving.map(|((name, _), _)| name.clone()).collect();
+        let servers = |is_changed: &dyn Fn(&Server, &Server) -> bool| {
+            let all = after.servers.iter().filter(|(id, it)| is_changed(&before.servers[*id], it));
+            all.map(|(_, server)| server.name.clone()).collect()
+        };
+        plan.promoted = servers(&|was, server| {
+            was.role == Role::Replica && server.role == Role::Master
+                || pairs().any(|((_, old), new)| {
+                    old.configured_role(server) != new.configured_role(server)
+                })
+        });
+        plan.undrained = servers(&|was, server| was.is_draining && !server.is_draining);
+        Ok(())
     }
 
     /// The survivor whose configuration log ends last, and the configuration there. An intact log
@@ -476,22 +527,4 @@ fn after(config: Configuration, command: &ConfigCommand) -> Result<Configuration
     let mut state = Some(config);
     configuration::apply(&mut state, command)?;
     state.ok_or(RecoveryError::NoConfiguration)
-}
-
-/// Lists in `plan` the settings that the recovery has to override, so that the operator sees them
-/// before approving it. Both configurations must have the same databases.
-///
-/// Tests: `replica_is_promoted_if_no_master_survives`,
-/// `database_that_committed_in_a_lost_zone_gets_its_voters_in_another`.
-fn note_changed_settings(plan: &mut RecoveryPlan, before: &Configuration, after: &Configuration) {
-    let pairs = || before.databases.iter().zip(after.databases.values());
-    let leaving = pairs().filter(|((_, old), new)| old.settings.zone != new.settings.zone);
-    plan.leaving_zone = leaving.map(|((name, _), _)| name.clone()).collect();
-    let is_promoted = |(node, server): &(&NodeId, &Server)| {
-        before.servers[*node].role == Role::Replica && server.role == Role::Master
-            || pairs()
-                .any(|((_, old), new)| old.configured_role(server) != new.configured_role(server))
-    };
-    plan.promoted =
-        after.servers.iter().filter(is_promoted).map(|(_, it)| it.name.clone()).collect();
 }

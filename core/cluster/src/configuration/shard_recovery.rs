@@ -65,10 +65,19 @@ pub(super) fn recover(
     let mut next = config.clone();
     for recovery in shards {
         let log = restart(&mut next, *recovery, absent)?;
-        if recovery.origin.recovered != Some(RecoveredContent::Awaited) {
+        let has_gate = next.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
+        // Settings change with the plan that an operator has approved, and not with the upload that
+        // follows it, perhaps days later.
+        // Test: `recovery_from_the_backup_changes_only_the_settings_that_its_plan_names`.
+        let changes_settings = match recovery.origin.recovered {
+            Some(RecoveredContent::Awaited) => has_gate,
+            Some(RecoveredContent::Upload(_)) => !has_gate,
+            Some(RecoveredContent::Copy(_)) | None => true,
+        };
+        if changes_settings {
             provide_voters(&mut next, log, recovery.origin.node, absent)?;
         }
-        if next.cluster_version >= ClusterVersion::SAFE_DEFAULTS {
+        if has_gate {
             record_survivors(&mut next, log, absent);
         }
     }
@@ -131,7 +140,12 @@ fn provide_voters(
     absent: &BTreeSet<NodeId>,
 ) -> Result<(), Rejection> {
     let has_master = |config: &Configuration| {
-        config.shard_of(log).is_some_and(|it| it.masters().any(|(id, _)| !absent.contains(&id)))
+        config.shard_of(log).is_some_and(|it| {
+            // The shard is placed on the survivor only when that uploads its content.
+            let role = config.servers.get(&survivor).map(|server| it.database.role_of(server));
+            it.masters().any(|(id, _)| !absent.contains(&id))
+                || it.shard.awaits_content() && role == Some(Role::Master)
+        })
     };
     let shard = config.shard_of(log).ok_or(Rejection::UnknownLog { log })?;
     let present = config.servers.iter().filter(|(node, _)| !absent.contains(node));

@@ -475,7 +475,7 @@ fn offline_copies_return_to_service_if_no_other_survives_the_cluster() {
         assert_matches!(world.call(0, SECOND, Command::Change(offline)), CommandReply::Done { .. });
     }
     lose(&mut world, &[0, 1, 2]);
-    run_recovery(&mut world, 3);
+    assert_eq!(run_recovery(&mut world, 3).resumed, ["demo/main on n3", "demo/main on n4"]);
     assert_eq!(online_count(&world, 3, "demo"), 2);
     assert_serves(&mut world, "demo", &[3, 4], &rows(0..3));
 }
@@ -506,4 +506,40 @@ fn survivor_that_is_removed_no_longer_holds_up_writes() {
     assert_matches!(world.call(3, SECOND * 5, remove("n4")), CommandReply::Done { .. });
     world.run(SECOND);
     assert_done(&write(&mut world, 3, insert(4)));
+}
+
+#[test]
+fn recovery_from_the_backup_changes_only_the_settings_that_its_plan_names() {
+    let mut world = machines(5, &Defaults::default());
+    for at in 0..5 {
+        world[at].config.join.zone = Some(if at < 3 { "r" } else { "p" }.to_owned());
+        world.start(at);
+    }
+    world.run(SECOND * 8);
+    let zone = Some("r".to_owned());
+    let settings = Settings { zone, commits_in_zone: true, ..Settings::default() };
+    create_demo_with_table(&mut world, 0, &settings);
+    world.run(SECOND * 2);
+    lose(&mut world, &[0, 1]);
+    let (log, cluster) = (log(&world, 2, "demo"), world.config(2).cluster.to_string());
+    let last = world.shard(2, log).recovery_report().last;
+    let end = Position { index: Index(last.index.0 + 10), ..last };
+    let backups = BTreeMap::from([(log, BackupEnd { cluster, end })]);
+    let request = RecoveryRequest { backups: backups.clone(), ..whole_cluster() };
+    let plan = plan_for(&mut world, 2, &request);
+    assert_eq!(plan.shards[0].source, Source::Backup(end));
+    assert_eq!(plan.leaving_zone, ["demo"]);
+    let request = RecoveryRequest { backups, ..approval(&plan) };
+    assert_matches!(ask(&mut world, 2, request), CommandReply::Done { .. });
+    world.run(SECOND);
+    assert!(!world.config(2).databases["demo"].settings.commits_in_zone);
+}
+
+#[test]
+fn plan_names_the_drain_that_it_ends() {
+    let (mut world, _) = placed(5, &Defaults::default(), &["n0", "n3", "n4"]);
+    world.call(0, SECOND * 3, Command::Drain { server: "n4".to_owned(), is_draining: true });
+    world.run(SECOND);
+    lose(&mut world, &[0, 1, 2]);
+    assert_eq!(plan(&mut world, 3).undrained, ["n4"]);
 }

@@ -38,12 +38,14 @@ pub(super) fn describe(plan: &RecoveryPlan) -> String {
     lines.push(format!("shards         {lost} without a quorum, {kept} left alone"));
     for database in &plan.leaving_zone {
         lines.push(format!(
-            "settings       {database} loses its zone, and commits with a majority of all its masters"
+            "settings       {database} loses its zone and commitInZone, and commits with a majority of all its masters"
         ));
     }
     for server in &plan.promoted {
         lines.push(format!("settings       {server} becomes a master, because no other is left"));
     }
+    lines.extend(plan.undrained.iter().map(|it| format!("settings       the drain of {it} ends")));
+    lines.extend(plan.resumed.iter().map(|it| format!("settings       {it} is no longer OFFLINE")));
     plan.shards.iter().for_each(|shard| describe_shard(shard, &mut lines));
     lines.join("\n") + "\n\n"
 }
